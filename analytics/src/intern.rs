@@ -1,9 +1,9 @@
-//! Intern: small numbers for values that come again.
+//! Interning: maps repeated values to small dense ids.
 //!
-//! Open addressing over a power of two of slots, at most half full. A number is given in the order of first sight, so
-//! that what is built from the same rows is the same.
+//! The hash table uses open addressing over a power-of-two number of slots and is at most half full. Ids are assigned
+//! in order of first occurrence, so the same rows always give the same ids.
 //!
-//! **Invariant.** Equal keys have equal numbers, different keys different ones; numbers are 0, 1, 2, … without gaps.
+//! **Invariant.** Two keys have the same id if and only if they are equal. Ids are 0, 1, 2, … without gaps.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,7 +24,7 @@ pub fn text_hash(text: &str) -> u64 {
     xxh3_64(text.as_bytes())
 }
 
-/// Where numbers are, by the hash of what they stand for; the keys themselves are kept by the interner.
+/// Hash table of ids. The interner stores the keys.
 #[derive(Debug)]
 struct Slots(Vec<u32>);
 
@@ -35,7 +35,7 @@ impl Default for Slots {
 }
 
 impl Slots {
-    /// The number of a key, or the free slot where it would be.
+    /// The id of a key, or the free slot where it would be inserted.
     #[inline(always)]
     fn find(&self, hash: u64, is_key: impl Fn(u32) -> bool) -> Result<u32, usize> {
         let mask = self.0.len() - 1;
@@ -49,7 +49,7 @@ impl Slots {
         }
     }
 
-    /// Puts the next number into a free slot. `hash_of` gives the hash of a number's key, this one's included.
+    /// Puts the next id into a free slot. `hash_of` returns the hash of an id's key, including the new one's.
     fn insert(&mut self, slot: usize, id: u32, hash_of: impl Fn(u32) -> u64) {
         self.0[slot] = id;
         let count = id as usize + 1;
@@ -58,14 +58,14 @@ impl Slots {
             self.0.clear();
             self.0.resize(slots, EMPTY);
             for id in 0..=id {
-                let free = self.find(hash_of(id), |_| false).expect_err("nothing is equal, and half is free");
+                let free = self.find(hash_of(id), |_| false).expect_err("the table has a free slot");
                 self.0[free] = id;
             }
         }
     }
 }
 
-/// Numbers for pairs of words.
+/// Interns pairs of words.
 #[derive(Debug, Default)]
 pub struct WordInterner {
     slots: Slots,
@@ -73,25 +73,25 @@ pub struct WordInterner {
 }
 
 impl WordInterner {
-    /// How many keys it knows.
+    /// The number of distinct keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether it knows none.
+    /// Whether no key has been interned.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Every key, at the place of its number.
+    /// All keys, indexed by id.
     #[must_use]
     pub fn keys(&self) -> &[(u64, u64)] {
         &self.keys
     }
 
-    /// The number of a pair.
+    /// Returns the id of a pair, assigning the next one if it is new.
     #[inline]
     pub fn intern(&mut self, left: u64, right: u64) -> u32 {
         let found = self.slots.find(hash(left, right), |id| self.keys[id as usize] == (left, right));
@@ -114,7 +114,7 @@ fn hash(left: u64, right: u64) -> u64 {
     mix(left ^ right.wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
-/// Texts one after the other, each by its place.
+/// A list of strings stored in one contiguous buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Texts {
     text: String,
@@ -122,25 +122,25 @@ pub struct Texts {
 }
 
 impl Texts {
-    /// Puts a text behind the last one.
+    /// Appends a string.
     pub fn push(&mut self, text: &str) {
         self.text.push_str(text);
         self.ends.push(self.text.len());
     }
 
-    /// How many.
+    /// The number of strings.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there is none.
+    /// Whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The text at a place.
+    /// The string at `index`.
     #[must_use]
     pub fn get(&self, index: usize) -> &str {
         let start = if index == 0 { 0 } else { self.ends[index - 1] };
@@ -152,20 +152,20 @@ impl Texts {
         (0..self.len()).map(|index| self.get(index))
     }
 
-    /// Gives back what was set aside for more.
+    /// Releases unused capacity.
     pub fn shrink(&mut self) {
         self.text.shrink_to_fit();
         self.ends.shrink_to_fit();
     }
 
-    /// Bytes of memory.
+    /// Memory used, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.text.len() + self.ends.len() * size_of::<usize>()
     }
 }
 
-/// Numbers for texts.
+/// Interns strings.
 #[derive(Debug, Default)]
 pub struct TextInterner {
     slots: Slots,
@@ -173,19 +173,19 @@ pub struct TextInterner {
 }
 
 impl TextInterner {
-    /// The texts it knows, each at the place of its number.
+    /// The interned strings, indexed by id.
     #[must_use]
     pub fn texts(&self) -> &Texts {
         &self.texts
     }
 
-    /// The number of a text, if it has one.
+    /// The id of a string, if it has been interned.
     #[must_use]
     pub fn find(&self, text: &str) -> Option<u32> {
         self.slots.find(text_hash(text), |id| self.texts.get(id as usize) == text).ok()
     }
 
-    /// The number of a text.
+    /// Returns the id of a string, assigning the next one if it is new.
     pub fn intern(&mut self, text: &str) -> u32 {
         let found = self.slots.find(text_hash(text), |id| self.texts.get(id as usize) == text);
         found.unwrap_or_else(|slot| {

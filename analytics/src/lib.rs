@@ -1,21 +1,17 @@
-//! # analytics: arithmetic over columns
+//! Columnar analytics engine: SQL aggregation and correlation on the CPU or a GPU.
 //!
-//! ```text
-//!   load ─────▶ store ─▶ chunk          rows become columns: 65,536 rows a chunk, each column in its smallest layout
-//!                 │
-//!   query ────────┼──▶ executor ─▶ kernel ─▶ aggregate ─▶ answer
-//!    text → typed │      which one   │  scalar · cpu · cuda  table, JSON, CSV, Arrow
-//!                 │                  └─ a seam, held together by `kernel::suite`
-//!                 └──▶ correlate      how series over time move together
-//! ```
+//! - `reader`, `load` and `keyspace` turn files, or the keys and JSON values of a keyspace, into columns.
+//! - `store` and `chunk` hold them: 65,536 rows per chunk, each column in its smallest encoding.
+//! - `query` parses and type-checks SQL.
+//! - `executor` picks a `kernel` (scalar, cpu or cuda), which computes `aggregate` states.
+//! - The result set is written as a table, JSON, CSV or Arrow.
+//! - `correlate` computes correlation matrices of time series.
 //!
-//! Rows come from files (`reader`, `load`) or from the keys and JSON values of a keyspace (`keyspace`). Partial
-//! aggregates have a wire format and merge, so that `kvd` can compute them shard by shard.
+//! Partial aggregates have a wire format and can be merged, so `kvd` computes them shard by shard. The crate does no
+//! networking and has no clock; the caller measures time.
 //!
-//! **Invariant.** Whole numbers are exact and never wrap; an f64 answer lies within a stated bound and has the same
-//! bits again. Which kernel answered never changes the answer. What is stored carries a version and a checksum.
-//!
-//! **Deliberately absent.** Other nodes, gRPC, clocks: time is measured by whoever asks.
+//! **Invariant.** Integer results are exact and never wrap. f64 results are within a stated error bound and are
+//! bit-reproducible. The choice of kernel never changes a result. Stored data carries a version and a checksum.
 
 pub mod aggregate;
 pub mod answer;

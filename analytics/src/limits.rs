@@ -1,14 +1,14 @@
-//! Limits: every number that bounds what one query or one load may take.
+//! Resource limits of queries and loads.
 //!
-//! **Invariant.** What would exceed a limit is refused with an error that names it.
+//! **Invariant.** Exceeding a limit is an error that names the limit.
 
-/// Rows of a full chunk.
+/// Rows in a full chunk.
 pub const CHUNK_ROWS: usize = 65_536;
 
-/// What one query may take.
+/// The limits of one query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Groups of one answer.
+    /// Groups in one result.
     pub groups_max: usize,
     /// Distinct values that `top_k` counts, in one group.
     pub top_values_max: usize,
@@ -18,7 +18,7 @@ pub struct Limits {
     pub matrix_columns_max: usize,
     /// Bytes of one query's text.
     pub query_bytes_max: usize,
-    /// How deep expressions may nest.
+    /// Nesting depth of expressions.
     pub depth_max: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Schema: which columns there are, what they hold, and where in a row they come from.
+//! Table schema: column names, types, and the source of each column's values.
 //!
 //! ```text
 //!   "origin:text, distance:i64, day:timestamp=key[0]"
@@ -10,7 +10,7 @@
 use crate::value::ValueType;
 use thiserror::Error;
 
-/// More columns than this are a mistake.
+/// The most columns in a schema.
 pub const COLUMNS_MAX: usize = 4_096;
 
 /// Where a column's value comes from.
@@ -20,11 +20,11 @@ pub enum ColumnSource {
     Field,
     /// The part of the key between separators, counted from 0.
     KeyPart(u16),
-    /// Bytes of a value of fixed width, big-endian: 1, 2, 4 or 8 of them for numbers, any number for text.
+    /// A fixed byte range of the value: 1, 2, 4 or 8 big-endian bytes for numbers, any length for text.
     Bytes {
-        /// Where they begin.
+        /// The offset of the first byte.
         offset: u32,
-        /// How many.
+        /// The number of bytes.
         width: u32,
     },
 }
@@ -32,9 +32,9 @@ pub enum ColumnSource {
 /// One column of a schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// Its name.
+    /// The column's name.
     pub name: String,
-    /// What it holds.
+    /// The column's type.
     pub kind: ValueType,
     /// Where its values come from.
     pub origin: ColumnSource,
@@ -46,7 +46,7 @@ pub struct Schema {
     fields: Vec<Field>,
 }
 
-/// What is wrong with a declared schema.
+/// A declared schema is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SchemaError {
     /// No columns.
@@ -55,22 +55,22 @@ pub enum SchemaError {
     /// Too many columns.
     #[error("{0} columns, more than columns_max ({COLUMNS_MAX})")]
     TooMany(usize),
-    /// The same name twice.
+    /// A duplicate column name.
     #[error("the column `{0}` is declared twice")]
     Twice(String),
     /// Not `name:kind` or `name:kind=origin`.
     #[error("`{0}` is not `name:kind`: the kinds are i64, f64, bool, timestamp, text")]
     Malformed(String),
-    /// Not an origin.
+    /// An invalid column source.
     #[error("`{0}` is not an origin: `key[N]` or `bytes[OFFSET..END]`")]
     Origin(String),
 }
 
 impl Schema {
-    /// A schema of these columns.
+    /// Builds a schema from its columns.
     ///
     /// # Errors
-    /// If there is none, too many, or a name twice.
+    /// If there are no columns, too many, or duplicate names.
     pub fn new(fields: Vec<Field>) -> Result<Self, SchemaError> {
         if fields.is_empty() {
             return Err(SchemaError::Empty);
@@ -96,10 +96,10 @@ impl Schema {
         Schema::new(columns.into_iter().map(field).collect())
     }
 
-    /// Reads `name:kind, name:kind=origin, …`.
+    /// Parses `name:kind, name:kind=origin, …`.
     ///
     /// # Errors
-    /// Names the part that is none.
+    /// If a declaration is malformed; the error quotes it.
     pub fn parse(text: &str) -> Result<Self, SchemaError> {
         Schema::new(text.split(',').map(|part| parse_field(part.trim())).collect::<Result<_, _>>()?)
     }
@@ -110,19 +110,19 @@ impl Schema {
         &self.fields
     }
 
-    /// How many columns.
+    /// The number of columns.
     #[must_use]
     pub fn len(&self) -> usize {
         self.fields.len()
     }
 
-    /// Never: a schema has columns.
+    /// Always false: a schema has at least one column.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty()
     }
 
-    /// The place of the column with this name; names are matched as they are, then without regard to case.
+    /// The index of the column with this name. An exact match is preferred to a case-insensitive one.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         let exact = self.fields.iter().position(|field| field.name == name);

@@ -1,12 +1,11 @@
-//! Store: the chunks of one schema, sealed and open.
+//! In-memory column store: the sealed chunks and open rows of one schema.
 //!
 //! ```text
 //!   append ─▶ open rows ──65,536──▶ sealed chunk, sealed chunk, …       delete(row) marks a bit
 //!                                        └── a fifth of it deleted ──compact──▶ fewer, fuller chunks
 //! ```
 //!
-//! **Invariant.** A reader holds chunks that never change under it. A row keeps its place until a compaction, which
-//! says where it went.
+//! **Invariant.** Readers hold immutable chunks. A row keeps its id until a compaction, which returns the new one.
 
 use crate::{
     chunk::{Builder, Cell, Chunk},
@@ -16,25 +15,25 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Where a row is.
+/// The position of a row in a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowId {
-    /// The number of its chunk.
+    /// The id of its chunk.
     pub chunk: u64,
-    /// Its place there.
+    /// Its index within the chunk.
     pub row: u32,
 }
 
-/// A row that a compaction moved.
+/// The old and new position of a row that a compaction moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowRemap {
-    /// Where it was.
+    /// The old position.
     pub from: RowId,
-    /// Where it is.
+    /// The new position.
     pub to: RowId,
 }
 
-/// Columns of rows.
+/// An in-memory table stored as columnar chunks.
 #[derive(Debug)]
 pub struct Store {
     schema: Arc<Schema>,
@@ -45,30 +44,30 @@ pub struct Store {
 }
 
 impl Store {
-    /// No rows yet.
+    /// Creates an empty store.
     #[must_use]
     pub fn new(schema: Schema) -> Store {
         let open = builder_of(&schema);
         Store { schema: Arc::new(schema), sealed: Vec::new(), open, open_deleted: Vec::new(), next_id: 0 }
     }
 
-    /// Chunks that were sealed before, as a file holds them.
+    /// Creates a store from sealed chunks, such as those of a chunk file.
     #[must_use]
     pub fn of_chunks(schema: Schema, chunks: Vec<Arc<Chunk>>) -> Store {
         let next_id = chunks.iter().map(|chunk| chunk.id() + 1).max().unwrap_or(0);
         Store { sealed: chunks, next_id, ..Store::new(schema) }
     }
 
-    /// Its columns.
+    /// The schema.
     #[must_use]
     pub fn schema(&self) -> &Arc<Schema> {
         &self.schema
     }
 
-    /// Appends a row: a cell a column, in the order of the schema.
+    /// Appends a row with one cell per column, in schema order.
     ///
     /// # Panics
-    /// If there are more or fewer cells, or one is of another kind.
+    /// If the number or types of the cells do not match the schema.
     pub fn append<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> RowId {
         let place = RowId { chunk: self.next_id, row: self.open.rows() as u32 };
         for (column, cell) in cells.into_iter().enumerate() {
@@ -81,7 +80,7 @@ impl Store {
         place
     }
 
-    /// Seals the open rows, few as they may be.
+    /// Seals the open rows into a chunk, even if it is not full.
     pub fn seal(&mut self) {
         if self.open.rows() > 0 {
             let chunk = self.open.seal(self.next_id);
@@ -91,7 +90,7 @@ impl Store {
         }
     }
 
-    /// Deletes a row; whether it was there.
+    /// Deletes a row and returns whether it existed.
     pub fn delete(&mut self, place: RowId) -> bool {
         if place.chunk == self.next_id {
             let exists = (place.row as usize) < self.open.rows() && !self.open_deleted.contains(&place.row);
@@ -109,7 +108,7 @@ impl Store {
         is_deleted
     }
 
-    /// What a reader sees now: the sealed chunks, and the open rows as one more.
+    /// A snapshot for readers: the sealed chunks, plus the open rows as one more chunk.
     #[must_use]
     pub fn chunks(&self) -> Vec<Arc<Chunk>> {
         let mut chunks = self.sealed.clone();
@@ -119,7 +118,7 @@ impl Store {
         chunks
     }
 
-    /// Rewrites the chunks of which a fifth or more is deleted, without the deleted rows. Says where rows went.
+    /// Rewrites the chunks in which at least a fifth of the rows are deleted. Returns the rows that moved.
     pub fn compact(&mut self) -> Vec<RowRemap> {
         self.seal();
         let is_sparse = |chunk: &Arc<Chunk>| (chunk.rows() - chunk.rows_alive()) * 5 >= chunk.rows().max(1);
@@ -137,7 +136,7 @@ impl Store {
         moved
     }
 
-    /// Rows that are not deleted.
+    /// The number of rows that are not deleted.
     #[must_use]
     pub fn rows(&self) -> u64 {
         let sealed: usize = self.sealed.iter().map(|chunk| chunk.rows_alive()).sum();
@@ -151,10 +150,10 @@ impl Store {
     }
 }
 
-/// A value as a cell.
+/// Converts a value to a cell.
 ///
 /// # Panics
-/// For what no column holds: wide numbers and lists.
+/// For wide integers and lists, which no column can hold.
 #[must_use]
 pub fn cell_of(value: &Value) -> Cell<'_> {
     match value {
@@ -175,7 +174,7 @@ fn without_rows(chunk: Chunk, deleted: &[u32]) -> Chunk {
     deleted.iter().fold(chunk, |chunk, row| chunk.without(*row as usize).unwrap_or(chunk))
 }
 
-// A row's place has 32 bits.
+// A row's index within its chunk is a u32.
 const _: () = assert!(CHUNK_ROWS <= u32::MAX as usize);
 
 #[cfg(test)]

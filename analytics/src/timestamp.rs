@@ -1,10 +1,10 @@
-//! Timestamp: between microseconds since 1970-01-01T00:00:00Z and text.
+//! Parses and formats timestamps, stored as microseconds since 1970-01-01T00:00:00Z.
 //!
 //! ```text
 //!   2013-01-01T10:00:00Z    2013-01-01 10:00:00.123456    2013-01-01T12:00:00+02:00    2013-01-01
 //! ```
 //!
-//! **Invariant.** What is printed is read back as the same number. Time zones other than an offset do not exist here.
+//! **Invariant.** A formatted timestamp parses back to the same number. Time zones are supported only as fixed offsets.
 
 use chrono::format::{Parsed, StrftimeItems, parse_and_remainder};
 
@@ -116,7 +116,7 @@ pub fn parse_as(text: &str, format: &str) -> Option<i64> {
         })?;
     }
     if parsed.timestamp().is_none() {
-        // These fail, and change nothing, where the text gave a value.
+        // Default the absent fields. A setter fails without effect if the text gave a value.
         let _ = parsed.set_minute(0);
         let _ = parsed.hour_mod_12().is_none().then(|| parsed.set_hour(0));
         let _ = (parsed.month().is_some() && parsed.day().is_none()).then(|| parsed.set_day(1));
@@ -126,7 +126,7 @@ pub fn parse_as(text: &str, format: &str) -> Option<i64> {
     local.and_utc().timestamp_micros().checked_sub(i64::from(offset) * 1_000_000)
 }
 
-/// The text of a timestamp: seconds, and microseconds where there are some.
+/// Formats a timestamp in UTC, with microseconds only if they are not zero.
 #[must_use]
 pub fn format(micros: i64) -> String {
     let (date, rest) = (civil(micros.div_euclid(DAY_MICROS)), micros.rem_euclid(DAY_MICROS));

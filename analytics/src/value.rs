@@ -1,19 +1,18 @@
-//! Value: one cell, as it goes into a column and as it comes out of an answer.
+//! Scalar values and their types.
 //!
-//! **Invariant.** Values of one kind are totally ordered: numbers by size, NaN above every number, a missing value
-//! above everything. Minus zero is stored as zero and every NaN as the same one, so that equal values have equal
-//! patterns.
+//! **Invariant.** Values of one type are totally ordered: numbers by size, NaN above every number, and a missing value
+//! above everything. Negative zero is stored as zero and all NaNs as one NaN, so equal values have equal bit patterns.
 //!
-//! **Deliberately absent.** Decimals and dates without a time; a date is the timestamp of its midnight, UTC.
+//! There are no decimal or date types; a date is the timestamp of its midnight, UTC.
 
 use std::{cmp::Ordering, fmt, sync::Arc};
 
-/// What a column holds.
+/// The data type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ValueType {
-    /// Integers of 64 bits.
+    /// 64-bit integers.
     I64,
-    /// IEEE 754 numbers of 64 bits.
+    /// 64-bit IEEE 754 floats.
     F64,
     /// True or false.
     Bool,
@@ -24,11 +23,11 @@ pub enum ValueType {
 }
 
 impl ValueType {
-    /// Every kind, in the order of its number on disk.
+    /// All types, in the order of their numbers on disk.
     pub const ALL: [ValueType; 5] =
         [ValueType::I64, ValueType::F64, ValueType::Bool, ValueType::Timestamp, ValueType::Text];
 
-    /// The word of a declared schema.
+    /// The type's name in a schema declaration.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -50,11 +49,11 @@ impl fmt::Display for ValueType {
 /// One cell.
 #[derive(Clone, Debug)]
 pub enum Value {
-    /// A whole number.
+    /// An integer.
     I64(i64),
-    /// A whole number that may exceed 64 bits: an exact sum.
+    /// An integer that may exceed 64 bits: an exact sum.
     Wide(i128),
-    /// A number.
+    /// A floating-point number.
     F64(f64),
     /// True or false.
     Bool(bool),
@@ -62,14 +61,14 @@ pub enum Value {
     Timestamp(i64),
     /// Text.
     Text(Arc<str>),
-    /// Several values: what `top_k`, `histogram` and `correlation` answer.
+    /// A list: the result of `top_k`, `histogram` and `correlation`.
     List(Vec<Value>),
-    /// Nothing is known.
+    /// A missing value (SQL null).
     Missing,
 }
 
 impl Value {
-    /// The number as it is stored and compared: one zero, one NaN.
+    /// Normalizes a float for storage and comparison: a single zero and a single NaN.
     #[must_use]
     pub fn canonical(number: f64) -> f64 {
         if number.is_nan() {
@@ -81,13 +80,14 @@ impl Value {
         }
     }
 
-    /// Whether there is nothing.
+    /// Whether the value is missing.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         matches!(self, Value::Missing)
     }
 
-    /// The 64 bits that stand for it in a column of its kind; text and missing values have none.
+    /// The 64-bit pattern that represents the value in a column; `None` for text, lists, wide integers and missing
+    /// values.
     #[must_use]
     pub fn pattern(&self) -> Option<u64> {
         match self {
@@ -98,7 +98,7 @@ impl Value {
         }
     }
 
-    /// The value a pattern stands for in a column of `kind`.
+    /// Decodes a bit pattern of a column of `kind`.
     ///
     /// # Panics
     /// For text, which has no pattern.
@@ -125,7 +125,7 @@ impl Value {
     }
 }
 
-/// NaN above every number and equal to itself, zeros equal.
+/// A total order of f64: NaN is above every number and equal to itself, and both zeros are equal.
 #[must_use]
 pub fn compare_numbers(left: f64, right: f64) -> Ordering {
     match (left.is_nan(), right.is_nan()) {

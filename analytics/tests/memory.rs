@@ -1,6 +1,6 @@
-//! Memory: what loading a file takes, counted by the allocator of this test.
+//! Peak memory of loading a file, measured by a counting allocator.
 //!
-//! `KVORUM_FLIGHTS` names the file of all flights; without it the project's sample stands in, 80 times over.
+//! `KVORUM_FLIGHTS` names the full flights file. Without it, the project's sample is repeated 80 times.
 
 use flate2::read::GzDecoder;
 use kvorum_analytics::{
@@ -17,15 +17,15 @@ use std::{
 #[global_allocator]
 static HEAP: PeakAlloc = PeakAlloc;
 
-/// The sample's rows, again and again: several chunks of them.
+/// Writes the sample's rows repeatedly, enough for several chunks.
 fn many_flights(directory: &Path) -> PathBuf {
     let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("../data/flights-sample.csv.gz");
     let mut text = String::new();
-    let sample = File::open(sample).expect("the sample lies in the tree");
+    let sample = File::open(sample).expect("the sample is in the repository");
     GzDecoder::new(sample).read_to_string(&mut text).expect("it is text");
     let (names, rows) = text.split_once('\n').expect("the first line names the columns");
     let path = directory.join("flights.csv");
-    std::fs::write(&path, format!("{names}\n{}", rows.repeat(80))).expect("the directory is ours");
+    std::fs::write(&path, format!("{names}\n{}", rows.repeat(80))).expect("the temporary directory is writable");
     path
 }
 
@@ -38,7 +38,7 @@ fn load_peaks_below_1_5x_column_bytes_plus_one_open_chunk() {
     let (store, _) = load(&file, &Options::default()).unwrap();
     let growth = HEAP.peak_usage() - before;
     let columns = store.bytes() as usize;
-    // Open rows are not packed yet: eight bytes a cell.
+    // Open rows are not packed yet: eight bytes per cell.
     let open = CHUNK_ROWS * 8 * store.schema().len();
     println!("{} rows: {columns} bytes of columns, heap grew by {growth}, an open chunk takes {open}", store.rows());
     assert!(store.rows() > 4 * CHUNK_ROWS as u64);

@@ -1,9 +1,9 @@
-//! The admin door: plain HTTP for the machines that look after a node.
+//! Admin HTTP endpoints for monitoring and health checks.
 //!
 //! ```text
-//!   /metrics   figures, for Prometheus
-//!   /healthz   200 as long as the process answers
-//!   /readyz    200 ready │ 503 why not, one reason a line
+//!   /metrics   Prometheus metrics
+//!   /healthz   200 while the process is running
+//!   /readyz    200 ready │ 503 with one reason per line
 //! ```
 
 use crate::{metrics, rpc::status_out::AdminContext};
@@ -11,16 +11,14 @@ use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::sync::Arc;
 
-/// What the handlers look at.
+/// State shared by the HTTP handlers.
 #[derive(Clone)]
 pub struct HttpState {
-    /// The node.
     pub context: Arc<AdminContext>,
-    /// The recorder.
     pub recorder: PrometheusHandle,
 }
 
-/// The pages.
+/// Builds the HTTP router.
 pub fn routes(admin: HttpState) -> Router {
     Router::new()
         .route("/metrics", get(render_metrics))

@@ -1,7 +1,7 @@
-//! Admission: how many requests, and how many bytes of them, are being worked on at once.
+//! Admission control: limits the number and total size of requests in flight.
 //!
-//! **Invariant.** A permit is taken before work begins and given back when it ends, however it ends. Nobody waits here:
-//! a queue at the door would only hide the overload from the one who could go elsewhere.
+//! **Invariant.** A permit is acquired before work starts and released on drop. Requests over a limit are rejected,
+//! never queued, so that the client sees the overload and can try another node.
 
 use kvorum_api::Refused;
 use std::sync::{
@@ -9,10 +9,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// Bytes every request costs besides its content: headers, tasks, bookkeeping.
+/// Fixed per-request overhead charged on top of the payload: headers, tasks, bookkeeping.
 pub const REQUEST_BYTES_MIN: u64 = 1 << 10;
 
-/// One bounded quantity.
+/// A counter with an upper limit.
 #[derive(Debug)]
 struct BoundedCounter {
     name: &'static str,
@@ -35,11 +35,11 @@ impl BoundedCounter {
 
     fn release(&self, amount: u64) {
         let before = self.used.fetch_sub(amount, Ordering::AcqRel);
-        assert!(before >= amount, "{}: more is given back than was taken", self.name);
+        assert!(before >= amount, "{}: released more than was acquired", self.name);
     }
 }
 
-/// What the doors of one node admit.
+/// The admission limits of one node.
 #[derive(Debug)]
 pub struct Admission {
     bytes: BoundedCounter,
@@ -47,18 +47,16 @@ pub struct Admission {
     scans: BoundedCounter,
 }
 
-/// What is in use now.
+/// Current usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InFlight {
-    /// Bytes of requests.
     pub bytes: u64,
-    /// Requests.
     pub requests: u64,
-    /// Scans among them.
+    /// Scans also count as requests.
     pub scans: u64,
 }
 
-/// What one request may use, until dropped.
+/// Capacity reserved for one request, released on drop.
 #[derive(Debug)]
 pub struct Permit {
     admission: Arc<Admission>,
@@ -67,7 +65,6 @@ pub struct Permit {
 }
 
 impl Admission {
-    /// Nothing in use.
     #[must_use]
     pub fn new(bytes_max: u64, requests_max: u64, scans_max: u64) -> Arc<Self> {
         Arc::new(Admission {
@@ -77,7 +74,7 @@ impl Admission {
         })
     }
 
-    /// Admits a request of that many bytes.
+    /// Admits a request with a payload of `bytes`.
     ///
     /// # Errors
     /// `Overloaded`, naming the limit.
@@ -85,7 +82,7 @@ impl Admission {
         self.acquire(bytes + REQUEST_BYTES_MIN, false)
     }
 
-    /// Admits a scan that holds at most that many bytes at a time.
+    /// Admits a scan that buffers at most `bytes` at a time.
     ///
     /// # Errors
     /// `Overloaded`, naming the limit.
@@ -103,7 +100,6 @@ impl Admission {
         Ok(Permit { admission: self.clone(), bytes, is_scan })
     }
 
-    /// What is in use now.
     #[must_use]
     pub fn in_flight(&self) -> InFlight {
         InFlight {

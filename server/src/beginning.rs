@@ -1,15 +1,15 @@
-//! Beginning: who this process is to be, found out before it opens anything.
+//! Startup: resolves the node's identity (bootstrap, join or restart) before storage is opened.
 //!
 //! ```text
-//!   empty directory ─┬─ --join ─▶ directory number durable ─▶ asks those that are in ─▶ cluster, node, map
-//!                    └─ else ───▶ a founder: of the nodes listed, or by itself
-//!   a member ────────▶ the map from its own disk; if that is lost, from the others by asking again
+//!   empty directory ─┬─ --join ─▶ persist directory number ─▶ join request ─▶ cluster id, node id, map
+//!                    └─ else ───▶ bootstrap, with the listed nodes or alone
+//!   a member ────────▶ load the map from disk; if it is lost, repeat the join request
 //!        │
 //!        ▼
-//!   identity with one more start counted · cluster key · map
+//!   identity (start count incremented) · cluster key · map
 //! ```
 //!
-//! **Invariant.** Nothing is made durable that a corrected second attempt could not go on from.
+//! **Invariant.** A failed start persists nothing that would block a retry with corrected settings.
 
 use crate::{
     cluster_key::{self, ClusterKey, KeyError},
@@ -28,51 +28,50 @@ use std::{
     time::Duration,
 };
 
-/// How long a joining node asks to be let in.
+/// How long a joining node retries its join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why the process ends with a failure: one sentence.
+/// An error that ends the process, as a one-line message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Fatal(String);
 
 impl Fatal {
-    /// Of whatever went wrong.
+    /// Wraps any error, joining its lines.
     pub fn of(error: impl ToString) -> Self {
         Fatal(error.to_string().replace('\n', ", "))
     }
 }
 
-/// What the command line says besides the configuration.
+/// Command-line options that are not part of the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Peer addresses of nodes to ask; empty = this node does not join.
+    /// Peer addresses from `--join`; empty if the node is not joining.
     pub join: Vec<String>,
-    /// The file with the cluster's key.
+    /// Path of the cluster key file.
     pub cluster_key: Option<PathBuf>,
 }
 
-/// Who this process is.
+/// The resolved identity and addresses of this node.
 #[derive(Debug)]
 pub struct StartupInfo {
-    /// Of the data directory, this start counted.
+    /// The data directory's identity, with this start counted.
     pub identity: Identity,
-    /// The cluster's key.
     pub key: ClusterKey,
-    /// Where clients reach it.
+    /// Advertised client address.
     pub client: String,
-    /// Where nodes reach it.
+    /// Advertised peer address.
     pub peer: String,
     /// The peer addresses of `--join`.
     pub seeds: Vec<String>,
-    /// The newest map it has; `None` = the cluster is being founded.
+    /// The latest known cluster map; `None` while bootstrapping.
     pub map: Option<ClusterMap>,
 }
 
-/// Finds it out.
+/// Resolves the node's identity, joining a cluster if `--join` is given.
 ///
 /// # Errors
-/// One sentence that says what to correct.
+/// A one-line message that says what to correct.
 pub async fn resolve(
     config: &Config,
     options: &Options,
@@ -105,13 +104,13 @@ pub async fn resolve(
     };
     let identity = directory.record_start(&claim).map_err(Fatal::of)?;
     if is_new && !options.join.is_empty() {
-        // Later starts need neither flag: the directory has all it takes.
+        // Store the key so that later starts need neither `--join` nor `--cluster-key`.
         key.store(directory.path()).map_err(Fatal::of)?;
     }
     Ok(StartupInfo { identity, key, client, peer, seeds: options.join.clone(), map })
 }
 
-/// What a directory says of itself.
+/// The membership recorded in the data directory.
 struct Member {
     cluster: ClusterId,
     node: NodeId,
@@ -131,7 +130,7 @@ fn listed_members(config: &Config) -> BTreeSet<NodeId> {
     config.initial_members.iter().map(|member| member.id).collect()
 }
 
-/// A directory that is of a cluster already.
+/// Resolves the role and map of a directory that already belongs to a cluster.
 async fn resume_member(
     config: &Config,
     options: &Options,
@@ -146,8 +145,8 @@ async fn resume_member(
         refuse_other_cluster(config, options, directory, &member, map.as_ref())?;
         if map.is_none() && config.initial_members.is_empty() && member.initial_member_count > 1 {
             return Err(Fatal::of(format!(
-                "data directory {}: no copy of the cluster's map can be read, and the configuration lists no nodes: \
-                 write [[cluster.nodes]] as at the first start",
+                "data directory {}: no readable copy of the cluster map, and the configuration lists no nodes: \
+                 restore [[cluster.nodes]] as at the first start",
                 directory.path().display()
             )));
         }
@@ -160,8 +159,8 @@ async fn resume_member(
     }
     if !config.initial_members.is_empty() {
         return Err(Fatal::of(format!(
-            "node {} joined its cluster and is none of its founders: remove [[cluster.nodes]], the node knows the others \
-             from its map",
+            "node {} joined its cluster and is not an initial member: remove [[cluster.nodes]]; the node finds its \
+             peers in the cluster map",
             member.node
         )));
     }
@@ -169,16 +168,16 @@ async fn resume_member(
     match (map, options.join.is_empty()) {
         (Some(map), _) => Ok((role, Some(map))),
         (None, true) => Err(Fatal::of(format!(
-            "data directory {}: no copy of the cluster's map can be read: start once with --join and the peer address of \
+            "data directory {}: no readable copy of the cluster map: start once with --join and the peer address of \
              any other node",
             directory.path().display()
         ))),
         (None, false) => {
-            // The same directory is given the same id: asking again only brings the map.
+            // Joining is idempotent per directory: the node keeps its id and only fetches the map.
             let grant = request_join(config, options, directory, key, clock).await?;
             if (grant.cluster, grant.node) != (member.cluster, member.node) {
                 return Err(Fatal::of(format!(
-                    "data directory {} is node {} of cluster {}, and the nodes of --join are of cluster {}",
+                    "data directory {} is node {} of cluster {}, but the --join nodes belong to cluster {}",
                     directory.path().display(),
                     member.node,
                     member.cluster,
@@ -190,8 +189,8 @@ async fn resume_member(
     }
 }
 
-/// A founder that is told to join must be told of its own cluster: it would found or serve that one, and the flag would
-/// be ignored.
+/// Rejects `--join` on an initial member unless it names a node of the same cluster; the flag would otherwise be
+/// silently ignored.
 fn refuse_other_cluster(
     config: &Config,
     options: &Options,
@@ -205,7 +204,7 @@ fn refuse_other_cluster(
         return Ok(());
     }
     Err(Fatal::of(format!(
-        "data directory {}: node {} founded cluster {} here, and the nodes of --join are none of it: leave --join out, or \
+        "data directory {}: node {} bootstrapped cluster {} here, and the --join nodes are not in it: omit --join, or \
          join with an empty data directory",
         directory.path().display(),
         member.node,
@@ -213,7 +212,7 @@ fn refuse_other_cluster(
     )))
 }
 
-/// A directory that is nobody yet, and joins.
+/// Joins a cluster with a directory that has no identity yet.
 async fn join_cluster(
     config: &Config,
     options: &Options,
@@ -223,25 +222,25 @@ async fn join_cluster(
 ) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
     if !config.initial_members.is_empty() {
         return Err(Fatal::of(
-            "--join and [[cluster.nodes]] exclude each other: a founder is listed and does not join, a node that joins \
-             is given its number",
+            "--join and [[cluster.nodes]] exclude each other: initial members are listed, and a joining node is \
+             assigned its id",
         ));
     }
     if config.node.id.is_some() {
-        return Err(Fatal::of("--join and node.id exclude each other: a node that joins is given its number"));
+        return Err(Fatal::of("--join and node.id exclude each other: a joining node is assigned its id"));
     }
     let grant = request_join(config, options, directory, key, clock).await?;
     if let Some(wanted) = config.cluster.filter(|wanted| *wanted != grant.cluster) {
         return Err(Fatal::of(format!(
-            "the nodes of --join are of cluster {}, and cluster.id says {wanted}: correct one of them",
+            "the --join nodes belong to cluster {}, but cluster.id is {wanted}: correct one of them",
             grant.cluster
         )));
     }
     let role = StartupRole::Joined { cluster: grant.cluster, node: grant.node };
-    // On disk before the identity: a member without a map would have to ask again.
+    // Persist the map before the identity: a member without a map would need `--join` again.
     let map = decode_map(&grant)?;
     let map_file = MapFile::new(directory.path(), grant.cluster);
-    map_file.save(&map).map_err(|error| Fatal::of(format!("the map cannot be written: {error}")))?;
+    map_file.save(&map).map_err(|error| Fatal::of(format!("cannot write the cluster map: {error}")))?;
     Ok((role, Some(map)))
 }
 
@@ -258,23 +257,25 @@ async fn request_join(
         ("node.advertise_peer", &peer, config.node.listen_peer),
     ] {
         if listen_address.ip().is_unspecified() && *address == listen_address.to_string() {
-            return Err(Fatal::of(format!("{field} is missing: nobody can reach {address}, write host:port")));
+            return Err(Fatal::of(format!(
+                "{field} is missing: the wildcard address {address} cannot be advertised, write host:port"
+            )));
         }
     }
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
     let request = JoinRequest { directory: number, client, peer, zone: config.node.zone.clone() };
-    tracing::info!(addresses = options.join.join(","), "asking to be let in");
+    tracing::info!(addresses = options.join.join(","), "requesting to join the cluster");
     join::request_join(&options.join, &request, key, JOIN_TIMEOUT).await.map_err(Fatal::of)
 }
 
 fn decode_map(grant: &JoinGrant) -> Result<ClusterMap, Fatal> {
     let map = ClusterMap::decode(grant.map.clone());
     map.map_err(|error| {
-        Fatal::of(format!("the map of the cluster cannot be understood, is it of another build? {error}"))
+        Fatal::of(format!("cannot decode the cluster map (is it from an incompatible build?): {error}"))
     })
 }
 
-/// Where clients and nodes reach this one.
+/// Returns the advertised client and peer addresses.
 fn addresses(config: &Config) -> (String, String) {
     let node = &config.node;
     let id = node.id.unwrap_or(FIRST_NODE);
@@ -307,7 +308,7 @@ fn without_wildcard(address: String, field: &str) -> String {
     socket.to_string()
 }
 
-/// The cluster's key: as given, or as the directory keeps it, or made by a founder that is alone.
+/// Returns the cluster key: the configured file, else the stored key, else a new one for a single-node bootstrap.
 fn key(
     config: &Config,
     options: &Options,
@@ -344,20 +345,20 @@ fn key(
     }
 }
 
-/// A new key, at random.
+/// Generates a random cluster key.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The OS random source failed.
 pub fn new_key() -> Result<ClusterKey, Fatal> {
     let mut bytes = [0; cluster_key::KEY_BYTES];
     OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
     Ok(ClusterKey::new(bytes))
 }
 
-/// A number at random.
+/// Returns a random number from the OS.
 ///
 /// # Errors
-/// The system gives none.
+/// The OS random source failed.
 pub fn random_number() -> Result<u128, Fatal> {
     let mut bytes = [0; 16];
     OsRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
@@ -365,7 +366,7 @@ pub fn random_number() -> Result<u128, Fatal> {
 }
 
 fn rng_error(error: impl ToString) -> Fatal {
-    Fatal::of(format!("the system gives no random numbers: {}", error.to_string()))
+    Fatal::of(format!("the OS random number source failed: {}", error.to_string()))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! The cellar of this process: the engine and the journal of one data directory, opened in the order that lets each
-//! know what the other holds.
+//! Opens a data directory's storage: the engine first, then the write-ahead log (journal), whose batch numbers must
+//! resume above any that the engine has applied.
 //!
 //! ```text
-//!   engine ──▶ positions of every shard ──▶ highest batch they name ──▶ journal resumes above it (rule J2)
+//!   engine ──▶ applied position of every shard ──▶ highest batch ──▶ journal resumes above it
 //! ```
 
 use crate::config::Config;
@@ -22,25 +22,24 @@ use kvorum_storage::{
 };
 use std::{path::Path, sync::Arc};
 
-/// Which part of the engine's memory a layer of the buffer in front of it has, and the rows kept there.
+/// Divisors of `storage.engine_memory`: the share of one write-buffer layer, and of the row cache.
 #[cfg(feature = "rocks")]
 const LAYER_SHARE: usize = 32;
 #[cfg(feature = "rocks")]
 const ROW_CACHE_SHARE: usize = 8;
 
-/// Engine and journal.
+/// The engine and journal of one data directory.
 pub struct Storage {
-    /// Ordered bytes.
     pub engine: Arc<dyn Engine>,
-    /// The log.
+    /// The write-ahead log.
     pub journal: Arc<dyn Journal>,
 }
 
 impl Storage {
-    /// Opens both. May wait for the disk for long: the engine recovers, the journal is read.
+    /// Opens both. Blocks during engine recovery and journal replay, which can take long.
     ///
     /// # Errors
-    /// The disk's, or corruption with its place.
+    /// An I/O error, or corruption with its location.
     pub fn open(config: &Config, directory: &Path) -> Result<Self, StorageError> {
         let engine = open_engine(config, &directory.join("engine"))?;
         let options = JournalOptions {
@@ -70,14 +69,14 @@ fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, Sto
     Ok(Arc::new(Buffer::with_writeback_thread(engine, buffer)))
 }
 
-/// The doors compile and are linted without RocksDB; a process without an engine that keeps data serves nobody.
+/// Lets the crate be compiled and linted without RocksDB. Such a build cannot start a node.
 #[cfg(not(feature = "rocks"))]
 fn open_engine(_: &Config, _: &Path) -> Result<Arc<dyn Engine>, StorageError> {
-    Err(StorageError::Engine("this build leaves RocksDB out (feature rocks) and can keep no data".to_owned()))
+    Err(StorageError::Engine("this build has no RocksDB (feature rocks) and cannot store data".to_owned()))
 }
 
-/// The highest journal batch any position of the engine names. Asked of the engine itself: whatever map this node has
-/// may be older than what it holds.
+/// Returns the highest journal batch in any shard's applied position. Scans the engine because the cached cluster map
+/// may not list every stored shard.
 fn highest_batch(engine: &Arc<dyn Engine>) -> Result<BatchNumber, StorageError> {
     let mut highest = BatchNumber(0);
     let positions = KeyRange::prefix([MetaKind::Position as u8]);
@@ -85,7 +84,7 @@ fn highest_batch(engine: &Arc<dyn Engine>) -> Result<BatchNumber, StorageError> 
     while let Some((key, _)) = cursor.next()? {
         let shard: [u8; 8] =
             key[1..].try_into().map_err(|_| StorageError::Engine("a position without shard".into()))?;
-        // Which keyspace it is of does not matter to its position.
+        // The position does not depend on the keyspace.
         let spec = ShardSpec { shard: ShardId(u64::from_be_bytes(shard)), keyspace: METADATA_KEYSPACE };
         highest = highest.max(CpShard::open(engine.clone(), spec)?.state().applied.batch);
     }

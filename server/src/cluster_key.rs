@@ -1,15 +1,15 @@
-//! The cluster's key: 32 bytes that every node of a cluster knows and nobody else.
+//! The cluster key: a 32-byte secret shared by all nodes of a cluster.
 //!
 //! ```text
-//!   --cluster-key FILE ▸ cluster.key_file ▸ <data>/cluster.key        the first that is there
+//!   --cluster-key FILE ▸ cluster.key_file ▸ <data>/cluster.key        the first one found
 //!        │
-//!        ├─ proof of a joining node   HMAC-SHA256
-//!        └─ seal of gossip            a key derived from it
+//!        ├─ join authentication   HMAC-SHA256
+//!        └─ gossip encryption     a derived key
 //! ```
 //!
-//! **Invariant.** The key never travels, is never logged, and lies in files that only their owner may read.
+//! **Invariant.** The key is never sent or logged, and is written only to files that their owner alone can read.
 //!
-//! **Deliberately absent.** Changing it while the cluster runs.
+//! Online key rotation is not supported.
 
 use crate::durable;
 use hmac::{Hmac, Mac as _};
@@ -25,64 +25,50 @@ use std::{
 };
 use thiserror::Error;
 
-/// Where a data directory keeps its key.
+/// Name of the key file in the data directory.
 pub const FILE: &str = "cluster.key";
 
-/// Bytes of a key.
 pub const KEY_BYTES: usize = 32;
 
-/// Bits of a mode that let the file's group in, and those for all other users.
+/// Permission bits for the file's group and for other users.
 const MODE_GROUP: u32 = 0o070;
 const MODE_OTHERS: u32 = 0o007;
 
-/// Why there is no key. Each is one sentence.
+/// A failure to load or store the cluster key.
 #[derive(Debug, Error)]
 pub enum KeyError {
-    /// The system refused.
     #[error("cluster key {}: cannot {operation}: {why}", .file.display())]
-    Io {
-        /// Which.
-        file: PathBuf,
-        /// What was tried.
-        operation: &'static str,
-        /// What the system said.
-        why: io::Error,
-    },
-    /// The file holds no key.
+    Io { file: PathBuf, operation: &'static str, why: io::Error },
     #[error("cluster key {} must hold {} hexadecimal digits and nothing else: make one with `kvd --new-cluster-key FILE`", .0.display(), 2 * KEY_BYTES)]
     Malformed(PathBuf),
-    /// Others than its owner may read it.
-    #[error("cluster key {} may be read by others than its owner: run `chmod 600 {}`", .0.display(), .0.display())]
+    #[error("cluster key {} is accessible to other users: run `chmod 600 {}`", .0.display(), .0.display())]
     InsecurePermissions(PathBuf),
-    /// Several nodes found a cluster, and nobody gave them a key.
+    /// A multi-node bootstrap was configured without a key.
     #[error(
-        "cluster.key_file is missing: every founding node is given the same file, make one with `kvd --new-cluster-key \
+        "cluster.key_file is missing: all initial members need the same file, create one with `kvd --new-cluster-key \
          FILE`"
     )]
     MissingForBootstrap,
-    /// A node joins, and nobody gave it the key.
-    #[error(
-        "--join needs --cluster-key FILE (or cluster.key_file): the key of the cluster to join, from a node that is in"
-    )]
+    #[error("--join needs --cluster-key FILE (or cluster.key_file): use the key file of an existing member")]
     MissingToJoin,
-    /// The directory keeps another key than the one that is given.
+    /// The given key differs from the stored one.
     #[error(
-        "cluster key {} is another than {}, which this node has: leave it out, or give the key of this node's cluster",
+        "cluster key {} differs from the stored key {}: omit it, or pass the key of this node's cluster",
         .given.display(),
         .stored.display()
     )]
     Mismatch {
-        /// What the command line or the configuration names.
+        /// The file named on the command line or in the configuration.
         given: PathBuf,
-        /// What the data directory keeps.
+        /// The file in the data directory.
         stored: PathBuf,
     },
-    /// A node that is in lost its key.
-    #[error("{} is gone: start with --cluster-key FILE, the key of any other node of the cluster", .0.display())]
+    /// A joined member's stored key is missing.
+    #[error("{} is missing: start with --cluster-key FILE, using the key of any other node of the cluster", .0.display())]
     StoredKeyMissing(PathBuf),
 }
 
-/// The key.
+/// The shared secret. `Debug` does not print it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey([u8; KEY_BYTES]);
 
@@ -93,7 +79,7 @@ impl fmt::Debug for ClusterKey {
 }
 
 impl ClusterKey {
-    /// A key of these bytes, which must be random.
+    /// `bytes` must be random.
     #[must_use]
     pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
         ClusterKey(bytes)
@@ -102,12 +88,12 @@ impl ClusterKey {
     /// Reads a key file.
     ///
     /// # Errors
-    /// It cannot be read, is open to others, or holds no key.
+    /// The file is unreadable, accessible to other users, or malformed.
     pub fn read(file: &Path) -> Result<Self, KeyError> {
         let failed = |operation| move |why| KeyError::Io { file: file.to_owned(), operation, why };
         let text = fs::read_to_string(file).map_err(failed("read it"))?;
-        let metadata = fs::metadata(file).map_err(failed("look at it"))?;
-        // Kubernetes gives a volume to a process through one of its groups.
+        let metadata = fs::metadata(file).map_err(failed("stat it"))?;
+        // Allow access by one of the process's groups: Kubernetes grants access to volumes that way.
         let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
         let is_own_group = groups.any(|group| group.as_raw() == metadata.gid());
         if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
@@ -117,28 +103,28 @@ impl ClusterKey {
         let byte = |at: usize| digits.get(2 * at..2 * at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
         let bytes: Option<Vec<u8>> = (0..KEY_BYTES).map(byte).collect();
         match bytes.filter(|_| digits.len() == 2 * KEY_BYTES && digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
-            Some(bytes) => Ok(ClusterKey(bytes.try_into().expect("counted"))),
+            Some(bytes) => Ok(ClusterKey(bytes.try_into().expect("length was checked"))),
             None => Err(KeyError::Malformed(file.to_owned())),
         }
     }
 
-    /// Writes it to a file that is not there yet, readable by its owner alone.
+    /// Writes the key to a new file with mode 0600.
     ///
     /// # Errors
-    /// The file is there, or the system's.
+    /// The file exists, or an I/O error.
     pub fn write_new(&self, file: &Path) -> Result<(), KeyError> {
         let write = || {
             let mut new = File::options().write(true).create_new(true).mode(0o600).open(file)?;
             new.write_all(self.to_hex().as_bytes())?;
             new.sync_all()
         };
-        write().map_err(|why| KeyError::Io { file: file.to_owned(), operation: "make it", why })
+        write().map_err(|why| KeyError::Io { file: file.to_owned(), operation: "create it", why })
     }
 
-    /// Keeps it in a data directory, durably.
+    /// Durably stores the key in a data directory.
     ///
     /// # Errors
-    /// The system's.
+    /// An I/O error.
     pub fn store(&self, data: &Path) -> Result<(), KeyError> {
         durable::replace_secret(data, FILE, self.to_hex().as_bytes()).map_err(|why| KeyError::Io {
             file: data.join(FILE),
@@ -147,7 +133,7 @@ impl ClusterKey {
         })
     }
 
-    /// The key a data directory keeps, if it keeps one.
+    /// Loads the key stored in a data directory, if any.
     ///
     /// # Errors
     /// As [`ClusterKey::read`].
@@ -155,7 +141,8 @@ impl ClusterKey {
         let file = data.join(FILE);
         match file.exists() {
             true => {
-                // The platform may have opened the whole volume. If this fails, reading judges the mode.
+                // The platform may have widened the permissions of the whole volume. If this fails, `read` checks the
+                // mode.
                 let _ = fs::set_permissions(&file, PermissionsExt::from_mode(0o600));
                 ClusterKey::read(&file).map(Some)
             }
@@ -163,19 +150,19 @@ impl ClusterKey {
         }
     }
 
-    /// A key for another purpose, from which neither this one nor that of a third purpose can be told.
+    /// Derives a subkey that reveals neither this key nor the subkeys of other purposes.
     #[must_use]
     pub fn derive(&self, purpose: &str) -> [u8; KEY_BYTES] {
         self.mac(&[purpose.as_bytes()]).finalize().into_bytes().into()
     }
 
-    /// Proves that whoever wrote these parts, in this order and cut so, knows the key.
+    /// Returns an HMAC over `purpose` and the length-prefixed `parts`.
     #[must_use]
     pub fn prove(&self, purpose: &str, parts: &[&[u8]]) -> Vec<u8> {
         self.mac_of(purpose, parts).finalize().into_bytes().to_vec()
     }
 
-    /// Whether a proof fits; takes as long for a nearly right one as for any other.
+    /// Verifies a proof in constant time.
     #[must_use]
     pub fn verify(&self, purpose: &str, parts: &[&[u8]], proof: &[u8]) -> bool {
         self.mac_of(purpose, parts).verify_slice(proof).is_ok()
@@ -221,7 +208,7 @@ mod tests {
         let file = root.path().join("new");
         key().write_new(&file).unwrap();
         assert_eq!(ClusterKey::read(&file).unwrap(), key());
-        assert!(key().write_new(&file).is_err(), "a key that is there is not overwritten");
+        assert!(key().write_new(&file).is_err(), "an existing key is not overwritten");
     }
 
     #[test]

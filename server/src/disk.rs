@@ -1,14 +1,15 @@
-//! Disk space: a low-water mark, and a ballast that is thrown overboard when it gets serious (rule S5).
+//! Free disk space monitor: rejects new data below a low-water mark, and deletes a ballast file when the disk is nearly
+//! full.
 //!
 //! ```text
 //!   free ──── low_water ────────── ballast_low ───────── 0
-//!    all is well  │  new data refused  │  ballast given up: room for votes, deletes, compaction
+//!    normal       │  new data refused  │  ballast deleted: room for votes, deletes, compaction
 //! ```
 //!
 //! The mark is `low_water` plus what the engine's next flush and compaction may need. Below it, the engine is flushed
 //! and compacted, so that deletes free their space.
 //!
-//! **Invariant.** Refusing is undone by the next look that finds enough space: nobody has to restart anything.
+//! **Invariant.** Writes resume at the next check that finds enough space; no restart is needed.
 
 use kvorum_consensus::{Env, Node};
 use kvorum_storage::{Engine, StorageError};
@@ -27,13 +28,13 @@ const BALLAST: &str = "ballast";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writers can fill this much between two checks, so they are ten times as frequent above the mark.
+/// Within this distance above `low_water`, checks run ten times as often: writers could fill it in one interval.
 const NEAR_BYTES: u64 = 2 << 30;
 
 /// What a flush needs besides the bytes of its rows.
 const FLUSH_MARGIN_BYTES: u64 = 16 << 20;
 
-/// Looks after the disk of one data directory.
+/// Monitors the free space of one data directory.
 #[derive(Debug)]
 pub struct DiskMonitor {
     directory: PathBuf,
@@ -42,12 +43,12 @@ pub struct DiskMonitor {
     ballast: u64,
 }
 
-/// What one look found.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskReport {
     /// Bytes free for this process.
     pub free: u64,
-    /// Why new data is refused; `None` = it is not.
+    /// Why new data is rejected; `None` if there is enough space.
     pub full: Option<String>,
 }
 
@@ -66,40 +67,42 @@ impl DiskMonitor {
         DiskMonitor { directory: directory.to_owned(), free_from, low_water, ballast }
     }
 
-    /// Gives the ballast up if it is time, and takes nothing in. For a start, before anything is opened: identity,
-    /// engine and journal all need some room to begin with, and that is what the ballast is for.
+    /// Deletes the ballast if space is low; never allocates it. Called at startup, because opening the identity file,
+    /// engine and journal needs some free space.
     ///
     /// # Errors
-    /// The system's.
+    /// An I/O error.
     pub fn release_ballast_if_low(&self) -> io::Result<()> {
         let path = self.directory.join(BALLAST);
         match ballast_step(self.free()?, self.low_water, self.ballast, path.exists()) {
             BallastStep::Keep | BallastStep::Allocate => Ok(()),
             BallastStep::Release => {
-                tracing::warn!(bytes = self.ballast, "the disk is nearly full, the ballast is given up");
+                tracing::warn!(bytes = self.ballast, "disk nearly full; deleting the ballast file");
                 fs::remove_file(&path)
             }
         }
     }
 
-    /// A failure for want of room, with what there is and the way out.
+    /// Formats a storage error, adding the free space and the remedy if the disk is full.
     #[must_use]
     pub fn explain(&self, failure: &StorageError) -> String {
         let free = self.free().map_or_else(|error| error.to_string(), |free| format!("{free} bytes are free there"));
         match failure {
             StorageError::DiskFull(_) => format!(
-                "{failure}; {free}, the ballast is given up already: make room on the file system of {} and start again",
+                "{failure}; {free}, and the ballast is already deleted: make room on the file system of {} and start \
+                 again",
                 self.directory.display()
             ),
             _ => failure.to_string(),
         }
     }
 
-    /// Checks the disk once and tells the node the result. Returns the free bytes, and whether that is too little.
+    /// Checks the disk once and updates the node's disk-full state. Returns the free bytes and whether the disk is
+    /// full.
     pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
         let (disk, engine) = (self.clone(), env.engine.clone());
         let report = env.blocking.run(move || disk.poll(engine.scratch_space_bytes())).await.unwrap_or_else(|error| {
-            // Space that cannot be asked for is not taken as space.
+            // Treat unknown free space as full.
             DiskReport {
                 free: 0,
                 full: Some(format!("free space of {} is unknown: {error}", self.directory.display())),
@@ -126,10 +129,11 @@ impl DiskMonitor {
         }
     }
 
-    /// Looks once, and moves the ballast if it is time. `scratch_space_bytes` is what the engine may need. May block.
+    /// Measures free space and allocates or deletes the ballast as needed. `scratch_space_bytes` is the space the
+    /// engine may need for flush and compaction. May block.
     ///
     /// # Errors
-    /// The system's, with what was tried.
+    /// An I/O error.
     pub fn poll(&self, work_bytes: u64) -> io::Result<DiskReport> {
         let free = self.free()?;
         let path = self.directory.join(BALLAST);
@@ -154,7 +158,7 @@ impl DiskMonitor {
             }
             file.sync_all()
         });
-        // A file system that cannot reserve space gets no ballast rather than a file that only looks like one.
+        // If the space cannot be reserved, remove the file rather than keep a ballast that frees nothing.
         allocated.or_else(|error| match error.kind() {
             io::ErrorKind::Unsupported | io::ErrorKind::StorageFull => fs::remove_file(path),
             _ => Err(error),
@@ -164,7 +168,10 @@ impl DiskMonitor {
     fn free(&self) -> io::Result<u64> {
         if let Some(file) = &self.free_from {
             let text = fs::read_to_string(file)?;
-            return text.trim().parse().map_err(|_| io::Error::other(format!("{} holds no number", file.display())));
+            return text
+                .trim()
+                .parse()
+                .map_err(|_| io::Error::other(format!("{} does not contain a number", file.display())));
         }
         let space = statvfs(&self.directory).map_err(io::Error::from)?;
         Ok(space.f_bavail * space.f_frsize)
@@ -173,13 +180,13 @@ impl DiskMonitor {
 
 /// Flushes the deletes if there is space for that, and compacts them with the rows that they remove.
 fn reclaim(engine: &dyn Engine, free: u64) {
-    // A failure is kept by the engine, and poisons the node.
+    // The engine records a flush failure, which poisons the node.
     if free > engine.stats().memory_bytes + FLUSH_MARGIN_BYTES && engine.flush().is_ok() {
         engine.reclaim();
     }
 }
 
-/// Between giving up and taking in lies a wide gap, so that the ballast itself never makes the disk look full again.
+/// Uses hysteresis so that allocating the ballast never makes the disk full again.
 fn ballast_step(free: u64, low_water: u64, ballast: u64, exists: bool) -> BallastStep {
     match exists {
         _ if ballast == 0 && !exists => BallastStep::Keep,
@@ -210,7 +217,6 @@ mod tests {
         assert_eq!(ballast_step(1_000 * MIB, 256 * MIB, 0, false), BallastStep::Keep);
     }
 
-    /// Rule S5: a full disk is noticed, named, and forgotten by itself once there is space.
     #[test]
     fn disk_full_is_reported_and_clears_when_space_returns() {
         let root = tempfile::tempdir().unwrap();

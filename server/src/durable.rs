@@ -1,10 +1,10 @@
-//! Small files that are there whole or not at all, whatever happens in between.
+//! Atomic, durable replacement of small files.
 //!
 //! ```text
 //!   name.new ── written, synced ── renamed over name ── directory synced
 //! ```
 //!
-//! **Invariant.** A reader finds the old bytes or the new ones, never a mixture, and the new ones once this has
+//! **Invariant.** A reader sees the old or the new contents, never a mixture, and the new ones once the call has
 //! returned.
 
 use std::{
@@ -14,38 +14,38 @@ use std::{
     path::Path,
 };
 
-/// Readable by whoever may read the directory.
+/// World-readable.
 const MODE_PUBLIC: u32 = 0o644;
-/// Readable by the owner alone.
+/// Readable by the owner only.
 const MODE_SECRET: u32 = 0o600;
 
-/// Replaces a file of a directory, or makes it.
+/// Atomically creates or replaces `name` in `directory`.
 ///
 /// # Errors
-/// The system's.
+/// An I/O error.
 pub(crate) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     write(directory, name, bytes, MODE_PUBLIC)
 }
 
-/// The same for a file that only its owner may read.
+/// Like `replace`, for a file that only its owner may read.
 ///
 /// # Errors
-/// The system's.
+/// An I/O error.
 pub(crate) fn replace_secret(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     write(directory, name, bytes, MODE_SECRET)
 }
 
-/// Renames a file within a directory, durably once the next [`replace`] in it has returned.
+/// Renames a file within a directory. The rename is durable once the next [`replace`] there has returned.
 ///
 /// # Errors
-/// The system's.
+/// An I/O error.
 pub(crate) fn rename(directory: &Path, from: &str, to: &str) -> io::Result<()> {
     fs::rename(directory.join(from), directory.join(to))
 }
 
 fn write(directory: &Path, name: &str, bytes: &[u8], mode: u32) -> io::Result<()> {
     let new = directory.join(format!("{name}.new"));
-    // What an interrupted attempt left may have another mode.
+    // A temporary file left by an interrupted attempt may have a different mode.
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -1,7 +1,7 @@
-//! What a node is told before it starts: from configuration, identity and the copy of the map.
+//! Builds the consensus `NodeConfig` from the configuration, the identity and the cached cluster map.
 //!
-//! **Invariant.** Every founder tells the same nodes and keyspaces; its own row says where it is now. Once there is a
-//! map, only that row counts.
+//! **Invariant.** All initial members bootstrap with the same nodes and keyspaces, except that each node's own row has
+//! its current addresses. Once a map exists, only that row is used.
 
 use crate::{
     beginning::{Fatal, StartupInfo, random_number},
@@ -15,10 +15,11 @@ use kvorum_consensus::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// A cluster that grows moves a replica every few seconds, and one flush then serves dozens.
+/// How long erased data may wait for a flush. A growing cluster moves a replica every few seconds, so one flush covers
+/// dozens.
 const ERASED_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// The first nodes: those listed, or this one by itself; each where it is by the configuration.
+/// Builds the bootstrap configuration: the listed nodes (or this node alone) and the initial keyspaces.
 #[must_use]
 pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConfig {
     let me = startup.identity.node;
@@ -34,15 +35,15 @@ pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConf
     BootstrapConfig { nodes, keyspaces: keyspaces.collect() }
 }
 
-/// Everything a node is told.
+/// Builds the node's configuration.
 ///
 /// # Errors
-/// The system gives no random numbers, or the founding cannot be.
+/// The OS random source failed, or the bootstrap configuration is invalid.
 pub fn node_config(config: &Config, startup: &StartupInfo) -> Result<NodeConfig, Fatal> {
     let identity = &startup.identity;
     let bootstrap = bootstrap_config(config, startup);
     if startup.map.is_none() {
-        bootstrap.check().map_err(|error| Fatal::of(format!("the cluster cannot be founded: {error}")))?;
+        bootstrap.check().map_err(|error| Fatal::of(format!("cannot bootstrap the cluster: {error}")))?;
     }
     let nodes: BTreeMap<NodeId, String> = bootstrap.nodes.iter().map(|row| (row.node, row.client.clone())).collect();
     Ok(NodeConfig {

@@ -1,13 +1,13 @@
-//! # The composition root: everything a running process holds
+//! The composition root: builds and owns the components of a running server.
 //!
 //! ```text
-//!   engine, journal ─▶ Node ─┬─▶ hall ──▶ doors
-//!                            ├─▶ routing copy on disk
+//!   engine, journal ─▶ Node ─┬─▶ routing table ──▶ listeners
+//!                            ├─▶ cached cluster map on disk
 //!                            ├─▶ gossip
-//!                            └─▶ join desk
+//!                            └─▶ join handler
 //! ```
 //!
-//! **Invariant.** Every task that is begun here ends with the house.
+//! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
 use crate::{
     admission::Admission,
@@ -47,32 +47,32 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-/// Jobs that may wait for the blocking pool.
+/// Maximum jobs queued for the blocking pool.
 const BLOCKING_QUEUE_MAX: usize = 1_024;
 
-/// How often the node's verdicts and its readiness are looked at.
+/// Interval between checks of readiness and of fatal conditions.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long letting a node in may take, and how long until this node's copy of the map shows it.
+/// Timeout of the metadata join command, and again of the wait until the local map shows the new node.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How often a drain looks whether the last request is answered.
+/// Poll interval while waiting for requests in flight to finish.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Everything a running process holds.
+/// A running server.
 pub struct Server {
     config: Config,
     context: Arc<AdminContext>,
-    // These end with the house.
+    // Held so that their tasks stop on drop.
     _gossip: Gossip,
     _tasks: JoinSet<()>,
 }
 
 impl Server {
-    /// Opens the cellar, the node and the hall; the doors are somebody else's.
+    /// Opens storage, starts the node and builds the routing table. The caller starts the listeners.
     ///
     /// # Errors
-    /// One sentence that says what to correct.
+    /// A message that says what to correct.
     pub async fn build(
         config: Config,
         directory: &DataDirectory,
@@ -147,13 +147,14 @@ impl Server {
             start: identity.start,
             started: Instant::now(),
         });
-        // The first check comes before the first request: a node that starts on a full disk admits nothing.
+        // Check the disk before serving, so that a node started on a full disk accepts no new data.
         disk.check(&env, &context.frontend.node).await;
         tasks.spawn(disk.run(env, context.frontend.node.clone()));
         Ok(Server { config, context, _gossip: gossip, _tasks: tasks })
     }
 
-    /// Looks at the node's verdicts, until one says that it must not go on.
+    /// Keeps the gRPC health status current. Returns the reason when the node must stop: its peers rejected it, or its
+    /// build is too old.
     pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
         let mut drift_checked = false;
         loop {
@@ -169,7 +170,7 @@ impl Server {
         }
     }
 
-    /// What is listed and is otherwise by the map is without effect: said once a start, as soon as there is a map.
+    /// Once per start, as soon as there is a map, warns about configured keyspace settings that the map overrides.
     fn warn_about_drift(&self, drift_checked: &mut bool) {
         let map = self.context.frontend.node.map();
         if *drift_checked || map.revision == 0 {
@@ -177,11 +178,11 @@ impl Server {
         }
         *drift_checked = true;
         for why in config::differences(&self.config, &map) {
-            tracing::warn!(%why, "[[keyspaces]] is not in force");
+            tracing::warn!(%why, "[[keyspaces]] differs from the cluster map and is ignored");
         }
     }
 
-    /// An orderly stop.
+    /// Graceful shutdown: finishes requests, transfers leadership, stops the listeners and then the node.
     pub async fn shutdown(
         &self,
         health: &HealthReporter,
@@ -193,10 +194,10 @@ impl Server {
         tracing::info!(patience_ms = drain_timeout.as_millis() as u64, "draining");
         self.context.frontend.drain();
         set_serving_status(health, false).await;
-        // Writes in flight are done in milliseconds: finishing them first spares their clients an unknown outcome.
+        // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.
         self.finish_requests(Instant::now() + drain_timeout / 4).await;
         if self.context.frontend.router.table().map.nodes.len() > 1 {
-            // Whoever is up to date takes over within an election; where nobody is, waiting longer brings nobody.
+            // An up-to-date follower takes over within one election; if there is none, waiting longer does not help.
             let transfer_timeout = (2 * self.config.raft.election_max).min(deadline.duration_since(Instant::now()));
             self.context.frontend.node.drain(transfer_timeout).await;
         }
@@ -210,18 +211,17 @@ impl Server {
         tracing::info!("node stopped");
     }
 
-    /// The end of a node that its peers decided against: it hands nothing over.
+    /// Stops without transferring leadership, for a node that must not keep running.
     pub async fn stop_immediately(&self) {
         self.context.frontend.node.stop().await;
     }
 
-    /// What the doors serve from.
+    /// The state shared with the listeners.
     #[must_use]
     pub fn context(&self) -> Arc<AdminContext> {
         self.context.clone()
     }
 
-    /// Numbers on what the doors admit.
     #[must_use]
     pub fn limits(&self) -> config::Limits {
         self.config.limits
@@ -236,7 +236,8 @@ impl Server {
     }
 }
 
-/// Why this build must not serve in a cluster of that map: it would not apply what the others do.
+/// Returns the reason if this build does not support the cluster's feature version and so would apply entries
+/// differently.
 fn too_old(map: &ClusterMap) -> Option<String> {
     build_too_old(map, ClusterVersion(FEATURE_VERSION))
 }
@@ -247,7 +248,7 @@ async fn set_serving_status(health: &HealthReporter, is_ready: bool) {
     health.set_service_status("kv.v1.Kv", status).await;
 }
 
-/// Keeps the hall as the newest map says.
+/// Rebuilds the routing table whenever the cluster map changes.
 async fn update_routing_table(frontend: Arc<Frontend>) {
     let mut maps = frontend.node.watch_map();
     loop {
@@ -259,7 +260,7 @@ async fn update_routing_table(frontend: Arc<Frontend>) {
     }
 }
 
-/// Lets nodes in, through the metadata, and gives them the map that knows them.
+/// Returns the join callback: it adds the node through the metadata service and returns a map that includes it.
 fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
     Box::new(move |request: JoinRequest| {
         let node = node.clone();
@@ -268,12 +269,12 @@ fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
             let command = MetadataCommand::Join { directory, client, peer, zone };
             let reply = node.change_metadata(command, JOIN_TIMEOUT).await?;
             let unknown = |why: &str| AdminError::Unavailable { why: why.to_owned(), effect: Effect::Unknown };
-            let node_id = reply.node.ok_or_else(|| unknown("the metadata named no node"))?;
+            let node_id = reply.node.ok_or_else(|| unknown("the metadata service returned no node id"))?;
             let mut maps = node.watch_map();
             let updated = timeout(JOIN_TIMEOUT, maps.wait_for(|map| map.nodes.contains_key(&node_id))).await;
             match updated {
                 Ok(Ok(map)) => Ok((node_id, map.encode())),
-                _ => Err(unknown("this node's copy of the map does not know the new node yet")),
+                _ => Err(unknown("the local cluster map does not include the new node yet")),
             }
         })
     })

@@ -1,22 +1,21 @@
-//! Identity: which cluster and node a data directory belongs to, and which of its lives this is.
+//! The data directory's lock and identity file: its cluster, node id and start count.
 //!
 //! ```text
-//!   kvorum identity 3        format; 1 and 2 had no directory and are taken over
-//!   directory <32 hex>       made once, at random; a node that joins is known by it
-//!   cluster <32 hex>         never changes; absent until the node was let in
-//!   node <id>                never changes; absent until the node was let in
+//!   kvorum identity 3        format; 1 and 2 lack `directory` and are upgraded
+//!   directory <32 hex>       random, generated once; identifies a joining node
+//!   cluster <32 hex>         never changes; absent until the node has joined
+//!   node <id>                never changes; absent until the node has joined
 //!   start <count>            grows by one per start, synced before anything is served
 //!   created <unix ms>
-//!   member <id>              one line each: the nodes that founded the cluster, if this is one of them
+//!   member <id>              one line each: the initial members, if this node is one of them
 //!   crc <8 hex>              CRC-32 of every byte before this line
 //! ```
 //!
-//! **Invariant.** A start count is durable before it is used, and never used twice: the file is written beside, synced,
-//! renamed over the old one, and the directory synced. A directory is durable before anybody is asked to let it in:
-//! asked twice, the same directory gets the same node id.
+//! **Invariant.** A start count is durable before it is used and is never reused; the file is replaced atomically. The
+//! directory number is durable before the first join request, so a repeated request gets the same node id.
 //!
-//! **Deliberately absent.** Recognising copies of a directory: that needs the peers (`consensus::peers`). What the
-//! cluster became since it was founded: that is in its map.
+//! Copied directories are detected by the peers, in `consensus`. Membership changes after bootstrap are recorded in the
+//! cluster map.
 
 use crate::durable;
 use kvorum_api::{ClusterId, NodeId, StartCount};
@@ -34,69 +33,32 @@ const HEADER: &str = "kvorum identity 3";
 const HEADER_WITHOUT_DIRECTORY: &str = "kvorum identity 2";
 const HEADER_WITHOUT_MEMBERS: &str = "kvorum identity 1";
 
-/// Why a data directory cannot be used. Each is one sentence.
+/// Why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum IdentityError {
-    /// The system refused.
     #[error("data directory {}: cannot {operation}: {why}", .directory.display())]
-    Io {
-        /// Which.
-        directory: PathBuf,
-        /// What was tried.
-        operation: &'static str,
-        /// What the system said.
-        why: io::Error,
-    },
-    /// Another process has it.
-    #[error("data directory {} is in use by another process: stop that one first, or give this node its own", .0.display())]
+    Io { directory: PathBuf, operation: &'static str, why: io::Error },
+    #[error("data directory {} is in use by another process: stop that process, or use another directory", .0.display())]
     Locked(PathBuf),
-    /// The file is damaged or from another build.
-    #[error("{} cannot be understood ({why}): the other nodes, if there are any, still have their replicas", .file.display())]
-    Corrupt {
-        /// The file.
-        file: PathBuf,
-        /// What is wrong.
-        why: String,
-    },
+    /// The identity file is corrupt or has an unknown format.
+    #[error("{} cannot be parsed ({why}); replicas on other nodes are not affected", .file.display())]
+    Corrupt { file: PathBuf, why: String },
     /// The configuration names another cluster.
     #[error("data directory {} belongs to cluster {found}, and the configuration says {expected}: correct cluster.id or node.data", .directory.display())]
-    ClusterMismatch {
-        /// Which.
-        directory: PathBuf,
-        /// Whose it is.
-        found: ClusterId,
-        /// What the configuration says.
-        expected: ClusterId,
-    },
+    ClusterMismatch { directory: PathBuf, found: ClusterId, expected: ClusterId },
     /// The configuration names another node.
     #[error("data directory {} belongs to node {found}, and the configuration says {expected}: correct node.id or node.data", .directory.display())]
-    NodeMismatch {
-        /// Which.
-        directory: PathBuf,
-        /// Whose it is.
-        found: NodeId,
-        /// What the configuration says.
-        expected: NodeId,
-    },
-    /// The configuration lists other nodes than those that founded the cluster.
+    NodeMismatch { directory: PathBuf, found: NodeId, expected: NodeId },
+    /// The configuration lists different initial members.
     #[error(
-        "data directory {} was founded with the nodes {}, and the configuration lists {}: the list of \
-         founding nodes never changes, correct cluster.nodes (addresses may change, ids may not); further nodes start \
-         with --join",
+        "data directory {} was bootstrapped with the nodes {}, but the configuration lists {}: the initial members \
+         cannot change, correct cluster.nodes (addresses may change, ids may not); add further nodes with --join",
         .directory.display(), list(.found), list(.expected)
     )]
-    MembersMismatch {
-        /// Which.
-        directory: PathBuf,
-        /// Who founded it.
-        found: BTreeSet<NodeId>,
-        /// What the configuration says.
-        expected: BTreeSet<NodeId>,
-    },
-    /// A directory that began to join was started without being told where.
+    MembersMismatch { directory: PathBuf, found: BTreeSet<NodeId>, expected: BTreeSet<NodeId> },
+    /// A directory with an unfinished join was started without `--join`.
     #[error(
-        "data directory {} began to join a cluster and was not let in yet: start it with --join and the peer address of \
-         any node that is in",
+        "data directory {} has not finished joining a cluster: start it with --join and the peer address of any member",
         .0.display()
     )]
     JoinIncomplete(PathBuf),
@@ -107,24 +69,22 @@ fn list(nodes: &BTreeSet<NodeId>) -> String {
     nodes.join(", ")
 }
 
-/// What a data directory says it is.
+/// The identity of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Made once, at random.
+    /// A random number generated once.
     pub directory: u128,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The node.
     pub node: NodeId,
-    /// Which of its lives this is.
+    /// The start count of this boot.
     pub start: StartCount,
     /// When it was first started, Unix milliseconds.
     pub created_ms: u64,
-    /// The nodes that founded the cluster, if this is one of them.
+    /// The cluster's initial members, if this node is one of them.
     pub members: BTreeSet<NodeId>,
 }
 
-/// What the file says, before anybody let the directory in or after.
+/// The contents of the identity file. `member` is `None` until the node has joined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IdentityRecord {
     directory: Option<u128>,
@@ -134,61 +94,57 @@ struct IdentityRecord {
     members: BTreeSet<NodeId>,
 }
 
-/// How far a directory has come.
+/// The membership state of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DirectoryState {
-    /// Nobody started it yet.
+    /// Never started.
     Empty,
-    /// It asked to be let in, and nobody did yet.
+    /// A join was started but not completed.
     Joining,
-    /// It is a node of a cluster.
+    /// Belongs to a cluster.
     Member {
-        /// Which.
         cluster: ClusterId,
-        /// Which node.
         node: NodeId,
-        /// How many founded the cluster, if this is one of them, else 0.
+        /// The number of initial members if this node is one of them, else 0.
         initial_member_count: usize,
     },
 }
 
-/// Who a directory is to be.
+/// How the node becomes a member of its cluster.
 #[derive(Clone, Debug)]
 pub enum StartupRole {
-    /// One of the nodes that found the cluster.
+    /// Takes part in the bootstrap.
     InitialMember {
-        /// The cluster's id if there is none yet: random.
+        /// A random id, used if there is no cluster id yet.
         cluster_if_new: ClusterId,
-        /// The node.
         node: NodeId,
-        /// All founding nodes; empty = the configuration lists none: itself alone, or those it was founded with.
+        /// All initial members. Empty if the configuration lists none: then the recorded ones apply, or this node
+        /// alone.
         members: BTreeSet<NodeId>,
     },
-    /// A node that was let in by those that are in.
+    /// Was added to an existing cluster.
     Joined {
-        /// The cluster.
         cluster: ClusterId,
-        /// The id it was given.
+        /// The id it was assigned.
         node: NodeId,
     },
 }
 
-/// What the configuration and chance say, for a directory that is new or to be checked.
+/// The identity to give a new directory, or to check an existing one against.
 #[derive(Clone, Debug)]
 pub struct IdentityClaim {
     /// The cluster, if the configuration names one.
     pub cluster: Option<ClusterId>,
     /// The node, if the configuration names one.
     pub node: Option<NodeId>,
-    /// Who it is to be, if it is nobody yet.
     pub role: StartupRole,
-    /// The directory's own number if it has none yet: random.
+    /// A random number, used if the directory has none yet.
     pub directory_if_new: u128,
     /// Now, Unix milliseconds.
     pub now_ms: u64,
 }
 
-/// A data directory held by this process until dropped.
+/// A data directory, locked by this process until dropped.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -197,13 +153,13 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Makes the directory if it is missing, and locks it.
+    /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// It cannot be made or written, or another process has it.
+    /// It cannot be created or written, or another process holds the lock.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         let failed = |operation| move |why| IdentityError::Io { directory: path.to_owned(), operation, why };
-        fs::create_dir_all(path).map_err(failed("make it"))?;
+        fs::create_dir_all(path).map_err(failed("create it"))?;
         let lock = File::options().create(true).truncate(false).write(true).open(path.join(LOCK));
         let lock = lock.map_err(failed("write in it"))?;
         match lock.try_lock() {
@@ -213,21 +169,20 @@ impl DataDirectory {
         }
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// How far it has come.
+    /// Reads the directory's membership state.
     ///
     /// # Errors
-    /// Its identity is damaged or cannot be read.
+    /// The identity file is corrupt or unreadable.
     pub fn state(&self) -> Result<DirectoryState, IdentityError> {
         Ok(match self.read()? {
             None => DirectoryState::Empty,
             Some(IdentityRecord { member: None, .. }) => DirectoryState::Joining,
-            // Formats without a directory are of a time when nobody could join.
+            // Formats 1 and 2 have no join, so their node is always an initial member.
             Some(IdentityRecord { member: Some((cluster, node)), directory, members, .. }) => DirectoryState::Member {
                 cluster,
                 node,
@@ -236,10 +191,10 @@ impl DataDirectory {
         })
     }
 
-    /// The number by which this directory asks to be let in, durable before it is used.
+    /// Returns the number that identifies this directory in join requests, persisting `if_new` if it has none.
     ///
     /// # Errors
-    /// Its identity is damaged, or cannot be read or written.
+    /// The identity file is corrupt, or cannot be read or written.
     pub fn directory_number(&self, if_new: u128, now_ms: u64) -> Result<u128, IdentityError> {
         let mut record = self.read()?.unwrap_or(IdentityRecord {
             directory: None,
@@ -256,10 +211,10 @@ impl DataDirectory {
         Ok(if_new)
     }
 
-    /// Begins a life: checks the claim against what the directory says, counts the start, and makes that durable.
+    /// Checks the claim against the stored identity, then durably advances the start count.
     ///
     /// # Errors
-    /// The directory belongs to somebody else, is damaged, or cannot be written.
+    /// The directory belongs to another cluster or node, or its identity is corrupt or cannot be written.
     pub fn record_start(&self, claim: &IdentityClaim) -> Result<Identity, IdentityError> {
         let found = self.read()?;
         let (cluster, node, members) = match &claim.role {
@@ -363,14 +318,14 @@ fn encode(record: &IdentityRecord) -> String {
 }
 
 fn decode(bytes: &[u8]) -> Result<IdentityRecord, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is no text")?;
+    let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
     let first = text.lines().next().unwrap_or_default();
     if ![HEADER, HEADER_WITHOUT_DIRECTORY, HEADER_WITHOUT_MEMBERS].contains(&first) {
-        return Err(format!("it begins with {first:?}, this build knows {HEADER:?}"));
+        return Err(format!("it begins with {first:?}, expected {HEADER:?}"));
     }
     let body = text.rfind("crc ").map(|at| text.split_at(at)).ok_or("its checksum is missing")?;
     if body.1 != format!("crc {:08x}\n", crc32fast::hash(body.0.as_bytes())) {
-        return Err("its checksum does not fit".into());
+        return Err("checksum mismatch".into());
     }
     let mut fields: BTreeMap<&str, &str> = BTreeMap::new();
     let mut members = BTreeSet::new();
@@ -378,7 +333,7 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, String> {
         let (name, value) = line.split_once(' ').ok_or_else(|| format!("line {line:?}"))?;
         match name {
             "member" => drop(members.insert(NodeId(value.parse().map_err(|_| format!("line {line:?}"))?))),
-            // The map knows the keyspaces now.
+            // Older formats list keyspaces; the cluster map supersedes them.
             "keyspace" if first != HEADER => {}
             "directory" | "cluster" | "node" | "start" | "created" if fields.insert(name, value).is_none() => {}
             _ => return Err(format!("line {line:?}")),
@@ -390,15 +345,17 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, String> {
     };
     let member = match (fields.get("cluster"), fields.get("node")) {
         (None, None) if first == HEADER => None,
-        (Some(cluster), Some(_)) => Some((ClusterId::parse(cluster).ok_or("its cluster id")?, NodeId(number("node")?))),
+        (Some(cluster), Some(_)) => {
+            Some((ClusterId::parse(cluster).ok_or("invalid cluster id")?, NodeId(number("node")?)))
+        }
         _ => return Err("it names a cluster without a node, or a node without a cluster".into()),
     };
     let directory = match fields.get("directory") {
-        Some(text) => Some(u128::from_str_radix(text, 16).map_err(|_| "its directory")?),
+        Some(text) => Some(u128::from_str_radix(text, 16).map_err(|_| "invalid directory number")?),
         None => None,
     };
     if directory.is_some() != (first == HEADER) {
-        return Err(format!("its directory does not fit its format {first:?}"));
+        return Err(format!("the directory line does not match format {first:?}"));
     }
     Ok(IdentityRecord {
         directory,

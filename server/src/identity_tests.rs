@@ -1,4 +1,4 @@
-//! Who a data directory is, and who it cannot be.
+//! Tests of the identity file and directory lock.
 
 use super::*;
 use kvorum_storage::spoil::mutate;
@@ -11,15 +11,15 @@ const FIXTURE: &str = "kvorum identity 3\ndirectory 00112233445566778899aabbccdd
                        cluster 30313233343536373839616263646566\nnode 2\nstart 7\ncreated 1700000000000\n\
                        member 1\nmember 2\nmember 3\ncrc 6ac6cbb1\n";
 
-/// Format 3 of a node that nobody let in yet.
+/// Format 3 of a node that has not finished joining.
 const FIXTURE_JOINING: &str = "kvorum identity 3\ndirectory 00112233445566778899aabbccddeeff\nstart 0\n\
                        created 1700000000000\ncrc c754d558\n";
 
-/// Format 2, byte for byte: what a directory of an earlier build holds.
+/// Format 2, byte for byte.
 const FIXTURE_2: &str = "kvorum identity 2\ncluster 30313233343536373839616263646566\nnode 2\nstart 7\n\
                        created 1700000000000\nmember 1\nmember 2\nmember 3\nkeyspace 1 default\ncrc 1da02f5a\n";
 
-/// Format 1, which had no members either.
+/// Format 1, which has no members.
 const FIXTURE_1: &str = "kvorum identity 1\ncluster 30313233343536373839616263646566\nnode 2\nstart 7\n\
                        created 1700000000000\nkeyspace 1 default\ncrc 1608646b\n";
 
@@ -95,11 +95,11 @@ fn every_bit_flip_is_detected() {
     }
 }
 
-/// Also under a checksum that fits.
+/// Also mutates the body under a valid checksum.
 #[test]
 fn fuzz_input_is_rejected_or_round_trips() {
     bolero::check!().with_iterations(2_000).with_max_len(300).for_each(|input: &[u8]| {
-        assert!(decode(input).is_err(), "a checksum does not fit by chance");
+        assert!(decode(input).is_err(), "random input has no valid checksum");
         for fixture in [FIXTURE, FIXTURE_JOINING, FIXTURE_2, FIXTURE_1] {
             let (body, _) = fixture.split_at(fixture.len() - "crc 12345678\n".len());
             let mut bytes = mutate(body.as_bytes(), input);
@@ -113,7 +113,6 @@ fn fuzz_input_is_rejected_or_round_trips() {
     });
 }
 
-/// Rule D1: the start count is synced before the node serves, and grows.
 #[test]
 fn start_count_increases_on_every_start() {
     let root = tempfile::tempdir().unwrap();
@@ -153,11 +152,11 @@ fn mismatched_identity_is_rejected() {
     let others = BTreeSet::from([NodeId(1), NodeId(2), NodeId(4)]);
     let role = StartupRole::InitialMember { cluster_if_new: CLUSTER, node: NodeId(2), members: others };
     let why = directory.record_start(&IdentityClaim { role, ..claim() }).unwrap_err().to_string();
-    assert!(why.contains("founded with the nodes 1, 2, 3, and the configuration lists 1, 2, 4"), "{why}");
-    assert_eq!(directory.record_start(&claim()).unwrap().start, StartCount(2), "refusals count no start");
+    assert!(why.contains("bootstrapped with the nodes 1, 2, 3, but the configuration lists 1, 2, 4"), "{why}");
+    assert_eq!(directory.record_start(&claim()).unwrap().start, StartCount(2), "rejected starts are not counted");
 }
 
-/// The directory's number is durable before anybody is asked, so that asking twice gives one node id.
+/// The number is durable before the join request, so a repeated request gets the same node id.
 #[test]
 fn directory_number_survives_interrupted_join() {
     let root = tempfile::tempdir().unwrap();
@@ -192,6 +191,6 @@ fn failure_to_create_directory_is_a_one_line_error() {
     let root = tempfile::tempdir().unwrap();
     fs::write(root.path().join("file"), b"").unwrap();
     let error = DataDirectory::open(&root.path().join("file/data")).unwrap_err().to_string();
-    assert!(error.contains("cannot make it"), "{error}");
+    assert!(error.contains("cannot create it"), "{error}");
     assert!(!error.contains('\n'));
 }

@@ -1,13 +1,13 @@
-//! Joining: a directory that is nobody yet asks those that are in for a node id.
+//! Join client: a new node requests a node id from an existing member.
 //!
 //! ```text
-//!   joiner                                      any node that is in
-//!     directory number (durable first) ──▶ proof fits the cluster's key? ──▶ metadata: Join
+//!   joiner                                      any member
+//!     directory number (durable first) ──▶ HMAC matches the cluster key? ──▶ metadata: Join
 //!     cluster id, node id, map         ◀────────────────────────────────────────┘
 //! ```
 //!
-//! **Invariant.** The same directory gets the same node id, however often it asks and whoever answers. The key itself
-//! never travels.
+//! **Invariant.** A directory always gets the same node id, regardless of retries and of which member responds. The
+//! cluster key is never sent.
 
 use crate::cluster_key::ClusterKey;
 use bytes::Bytes;
@@ -17,66 +17,58 @@ use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, transport::Endpoint};
 
-/// What the proof of a joining node is for, and its version.
+/// HMAC label of join requests, including a version.
 const PURPOSE: &str = "kvorum join 1";
 
-/// How long one node may take to answer: a change of the metadata, and a leader to be found for it.
+/// Timeout of one attempt, long enough to find the metadata leader and commit a change.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two rounds over all addresses: the first pause, and the longest.
+/// Backoff between rounds over all addresses.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Bytes of the largest map that is taken.
+/// Maximum size of the cluster map in a response.
 const MAP_BYTES_MAX: usize = 64 << 20;
 
-/// What a joining node says of itself.
+/// The details a joining node sends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// Its directory's number.
+    /// The data directory's number.
     pub directory: u128,
-    /// Where clients reach it.
+    /// Advertised client address.
     pub client: String,
-    /// Where nodes reach it.
+    /// Advertised peer address.
     pub peer: String,
-    /// Where it stands.
     pub zone: String,
 }
 
-/// What it is told.
+/// The response to a successful join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinGrant {
-    /// The cluster it is in now.
     pub cluster: ClusterId,
-    /// Its id.
+    /// The assigned node id.
     pub node: NodeId,
-    /// The map, in the codec of `consensus`.
+    /// The encoded `ClusterMap`.
     pub map: Bytes,
 }
 
-/// Why a node was not let in. Each is one sentence.
+/// Why joining failed.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// A node that is in said no, and asking again would not help.
-    #[error("{address} does not let this node in: {why}")]
-    Refused {
-        /// Who.
-        address: String,
-        /// What it said.
-        why: String,
-    },
-    /// Nobody answered in time.
-    #[error("no node let this one in within {timeout_s} s: {}", .failures.join("; "))]
+    /// A member rejected the request permanently.
+    #[error("{address} rejected the join request: {why}")]
+    Refused { address: String, why: String },
+    /// No member accepted the request in time.
+    #[error("could not join the cluster within {timeout_s} s: {}", .failures.join("; "))]
     TimedOut {
-        /// How long it tried.
         timeout_s: u64,
-        /// What each address said last.
+        /// The last failure of each address.
         failures: Vec<String>,
     },
 }
 
 impl JoinRequest {
-    /// As it goes over the wire, with the proof.
+    /// Encodes the request with its HMAC proof.
     #[must_use]
     pub fn to_proto(&self, key: &ClusterKey) -> proto::JoinRequest {
         proto::JoinRequest {
@@ -88,7 +80,7 @@ impl JoinRequest {
         }
     }
 
-    /// Whom a request is from, if its proof fits; `None` = it does not, or the request is none.
+    /// Decodes a request; `None` if it is malformed or its proof is invalid.
     #[must_use]
     pub fn verified(request: proto::JoinRequest, key: &ClusterKey) -> Option<Self> {
         let directory: [u8; 16] = request.directory.as_ref().try_into().ok()?;
@@ -106,10 +98,10 @@ impl JoinRequest {
     }
 }
 
-/// Asks each address in turn, again and again, until one lets this node in or the patience ends.
+/// Tries each address in turn, with backoff between rounds, until the join succeeds or the time limit expires.
 ///
 /// # Errors
-/// Who refused, or what each of them said last.
+/// A permanent rejection, or the last failure of each address.
 pub async fn request_join(
     addresses: &[String],
     joiner: &JoinRequest,
@@ -126,7 +118,7 @@ pub async fn request_join(
                 Ok(grant) => return Ok(grant),
                 Err(AttemptError::Permanent(why)) => return Err(JoinError::Refused { address: address.clone(), why }),
                 Err(AttemptError::Retryable(why)) => {
-                    tracing::info!(%address, %why, "not let in yet");
+                    tracing::info!(%address, %why, "join attempt failed");
                     failures.push(format!("{address}: {why}"));
                 }
             }
@@ -139,11 +131,9 @@ pub async fn request_join(
     }
 }
 
-/// Why one address did not let us in.
+/// The failure of one join attempt.
 enum AttemptError {
-    /// Asking again gives the same.
     Permanent(String),
-    /// Asking again may help.
     Retryable(String),
 }
 
@@ -154,7 +144,7 @@ async fn try_join(
     time_limit: Duration,
 ) -> Result<JoinGrant, AttemptError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| AttemptError::Permanent("it is no host:port".to_owned()))?;
+    let endpoint = endpoint.map_err(|_| AttemptError::Permanent("the address is not host:port".to_owned()))?;
     let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAP_BYTES_MAX);
     let mut request = tonic::Request::new(joiner.to_proto(key));
@@ -162,14 +152,14 @@ async fn try_join(
     let reply = match timeout(time_limit, peer.join(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
         Ok(Err(status)) => return Err(classify(&status)),
-        Err(_) => return Err(AttemptError::Retryable(format!("no answer in {} ms", time_limit.as_millis()))),
+        Err(_) => return Err(AttemptError::Retryable(format!("no response in {} ms", time_limit.as_millis()))),
     };
     match <[u8; 16]>::try_from(reply.cluster.as_ref()) {
         Ok(cluster) if reply.node > 0 => {
             Ok(JoinGrant { cluster: ClusterId(cluster), node: NodeId(reply.node), map: reply.map })
         }
         _ => Err(AttemptError::Permanent(
-            "its answer names no cluster and no node: it is no Kvorum node of this build".to_owned(),
+            "the response has no cluster id or node id: not a compatible Kvorum node".to_owned(),
         )),
     }
 }
@@ -179,10 +169,10 @@ fn classify(status: &Status) -> AttemptError {
     match status.code() {
         Code::PermissionDenied | Code::InvalidArgument | Code::AlreadyExists => AttemptError::Permanent(why),
         Code::Unimplemented => {
-            AttemptError::Permanent("it has no door for joining nodes: give a peer address".to_owned())
+            AttemptError::Permanent("this port does not accept join requests: give a peer address".to_owned())
         }
         Code::Unavailable if why.contains("tcp connect error") || why.contains("transport error") => {
-            AttemptError::Retryable("nobody answers there".to_owned())
+            AttemptError::Retryable("cannot connect".to_owned())
         }
         _ => AttemptError::Retryable(why),
     }
@@ -225,7 +215,7 @@ mod tests {
             .await
             .unwrap_err();
         let why = error.to_string();
-        assert!(why.contains(&address) && why.contains("nobody answers there"), "{why}");
+        assert!(why.contains(&address) && why.contains("cannot connect"), "{why}");
     }
 
     #[tokio::test]

@@ -1,19 +1,19 @@
-//! # server: the process `kvd`
+//! The Kvorum server, `kvd`: startup, listeners, request routing and peer transport.
 //!
 //! ```text
-//!   main ──▶ config ──▶ node ──▶ beginning · house (composition root) ─┬─ cellar · transport ──▶ consensus::Node
-//!                                                 ├─ rpc     front door, back door
-//!                                                 ├─ router  the hall
-//!                                                 ├─ admin   /metrics /healthz /readyz
-//!                                                 └─ disk    low water, ballast
+//!   main ──▶ config ──▶ run ──▶ startup · server ─┬─ datadir · peer ──▶ consensus::Node
+//!                                                 ├─ grpc           client and admin services
+//!                                                 ├─ frontend       admission, routing, dispatch
+//!                                                 ├─ observability  /metrics /healthz /readyz
+//!                                                 └─ gossip         advisory liveness
 //! ```
 //!
-//! Start reading at [`node`].
+//! Start reading at `run`.
 //!
-//! **Invariant.** Every error that leaves a door says whether the write may have happened.
+//! **Invariant.** Every error returned to a client says whether the write may have been applied.
 //!
-//! **Deliberately absent.** Decisions. This crate wires, converts and serves; what a write or a level means is decided
-//! in `consensus` and `storage`.
+//! This crate only wires, converts and serves; the semantics of writes and read levels are in `consensus` and
+//! `storage`.
 
 mod acceptor;
 pub mod admin;
@@ -46,5 +46,5 @@ pub mod telemetry;
 pub mod transport;
 pub mod watch;
 
-/// What this build is called, in status and handshakes.
+/// The build name reported in status and handshakes.
 pub const BUILD: &str = concat!("kvd ", env!("CARGO_PKG_VERSION"));

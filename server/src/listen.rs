@@ -1,6 +1,7 @@
-//! Listening: three ports, bound before anything is started, served until told to stop.
+//! The client, peer and admin listeners.
 //!
-//! **Invariant.** A port that is taken is noticed before the data directory counts a start.
+//! **Invariant.** All three ports are bound before the data directory records a start, so a port conflict does not
+//! advance the start count.
 
 use crate::{
     acceptor::{self, Acceptor, HTTP2_PREFACE_BYTES},
@@ -21,20 +22,18 @@ use tokio::{net::TcpListener, sync::watch};
 use tonic::transport::{Server, server::TcpIncoming};
 use tonic_health::server::HealthReporter;
 
-/// How often a silent connection is asked whether it is still there, and how long it may think.
+/// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Streams on one connection of a peer: a lane is one.
+/// Maximum HTTP/2 streams on one peer connection; each lane uses one.
 const PEER_STREAMS_MAX: u32 = 16;
 
-/// Three ports of this node.
+/// The bound TCP ports of this node.
 pub struct Listeners {
-    /// Front door.
     pub client: TcpListener,
-    /// Back door.
     pub peer: TcpListener,
-    /// For machines that look after it.
+    /// HTTP for metrics and health checks.
     pub admin: TcpListener,
 }
 
@@ -42,7 +41,7 @@ impl Listeners {
     /// Binds all three.
     ///
     /// # Errors
-    /// One sentence that names the port.
+    /// A message that names the address.
     pub async fn bind(config: &Config) -> Result<Self, String> {
         let node = &config.node;
         Ok(Listeners {
@@ -56,7 +55,7 @@ impl Listeners {
 async fn bind(field: &str, address: SocketAddr) -> Result<TcpListener, String> {
     TcpListener::bind(address).await.map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            format!("cannot listen on {address}: the port is in use, stop who has it or choose another {field}")
+            format!("cannot listen on {address}: the port is in use, free it or choose another {field}")
         }
         _ => format!("cannot listen on {address} ({field}): {error}"),
     })
@@ -74,14 +73,14 @@ fn server(streams_max: u32) -> Server {
 }
 
 async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
-    // A sender that is gone means the process is going too.
+    // A dropped sender also means shutdown.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Serves the front door until told to stop, then finishes what is in flight.
+/// Serves the client port until `stop` is set, then finishes the requests in flight.
 ///
 /// # Errors
-/// The port cannot be served any more.
+/// The listener failed.
 pub async fn serve_clients(
     listener: TcpListener,
     context: Arc<AdminContext>,
@@ -117,13 +116,13 @@ pub async fn serve_clients(
         .add_service(reflection().build_v1alpha().map_err(describe)?)
         .serve_with_incoming_shutdown(incoming, wait_for_stop(stop))
         .await
-        .map_err(|error| format!("client door: {error}"))
+        .map_err(|error| format!("client listener: {error}"))
 }
 
-/// Serves the back door until told to stop.
+/// Serves the peer port until `stop` is set.
 ///
 /// # Errors
-/// The port cannot be served any more.
+/// The listener failed.
 pub async fn serve_peers(
     listener: TcpListener,
     context: Arc<AdminContext>,
@@ -144,16 +143,16 @@ pub async fn serve_peers(
         .add_service(peer)
         .serve_with_incoming_shutdown(porch::demultiplex(incoming, handle, stop.clone()), wait_for_stop(stop))
         .await
-        .map_err(|error| format!("peer door: {error}"))
+        .map_err(|error| format!("peer listener: {error}"))
 }
 
-/// Serves the admin door until told to stop.
+/// Serves the admin port until `stop` is set.
 ///
 /// # Errors
-/// The port cannot be served any more.
+/// The listener failed.
 pub async fn serve_admin(listener: TcpListener, admin: HttpState, stop: watch::Receiver<bool>) -> Result<(), String> {
     axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), admin::routes(admin))
         .with_graceful_shutdown(wait_for_stop(stop))
         .await
-        .map_err(|error| format!("admin door: {error}"))
+        .map_err(|error| format!("admin listener: {error}"))
 }

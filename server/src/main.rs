@@ -1,7 +1,7 @@
 //! `kvd`: one node of a Kvorum cluster.
 //!
-//! Exit codes: 0 stopped in order; 1 cannot start or cannot go on; 2 usage or configuration. Every failure is one
-//! sentence on stderr.
+//! Exit codes: 0 after a clean shutdown; 1 for a startup or runtime failure; 2 for a usage or configuration error. A
+//! failure is reported as one line on stderr.
 
 use clap::Parser;
 use kvorum_server::{
@@ -20,10 +20,10 @@ use std::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Usage or configuration.
+/// Exit code of a usage or configuration error.
 const EXIT_USAGE: u8 = 2;
 
-/// One node of a Kvorum cluster. Without arguments: one node by itself, data in ./kvorum-data, on loopback.
+/// Runs one node of a Kvorum cluster. Without arguments: a single node on loopback, with data in ./kvorum-data.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {
@@ -31,15 +31,16 @@ struct Arguments {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Join the cluster of these nodes: their peer addresses. Needs the cluster's key. Not needed again once let in.
+    /// Join an existing cluster through these peer addresses. Requires the cluster key. Not needed after the node has
+    /// joined.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
     join: Vec<String>,
 
-    /// The file with the cluster's key (instead of cluster.key_file).
+    /// The cluster key file (overrides cluster.key_file).
     #[arg(long, value_name = "FILE")]
     cluster_key: Option<PathBuf>,
 
-    /// Make a cluster key, write it to a file that is not there yet, and exit.
+    /// Generate a cluster key, write it to a new file, and exit.
     #[arg(long, value_name = "FILE", exclusive = true)]
     new_cluster_key: Option<PathBuf>,
 
@@ -76,7 +77,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(EXIT_USAGE, &error),
     };
     if !bugs.is_empty() {
-        tracing::warn!(?bugs, "planted bugs act: this is no node to keep anything in");
+        tracing::warn!(?bugs, "planted bugs are active: do not store real data on this node");
     }
     match serve(arguments, config, &logger) {
         Ok(()) => ExitCode::SUCCESS,
@@ -93,8 +94,8 @@ fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fa
     open_files::raise_limit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.thread_name("kvd").enable_all();
-    // Replies become ready together, and the task that writes them should run after all of them, not after the first.
-    // A build outside the checkout lacks this flag, and batches less.
+    // Without the LIFO slot, the task that writes replies runs after all that are ready and batches them. A build
+    // outside the checkout lacks `tokio_unstable` and batches less.
     #[cfg(tokio_unstable)]
     runtime.disable_lifo_slot();
     let options = Options { join: arguments.join, cluster_key: arguments.cluster_key };
@@ -110,12 +111,12 @@ fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fa
 fn peer_address(text: &str) -> Result<String, String> {
     match config::is_host_and_port(text) {
         true => Ok(text.to_owned()),
-        false => Err("write host:port, the peer address of a node that is in".to_owned()),
+        false => Err("write host:port, the peer address of an existing member".to_owned()),
     }
 }
 
 fn fail(code: u8, error: &dyn std::fmt::Display) -> ExitCode {
-    // Nobody is left to tell if stderr is closed.
+    // If stderr is closed, the error cannot be reported.
     let _ = writeln!(io::stderr(), "kvd: {error}");
     ExitCode::from(code)
 }

@@ -1,8 +1,7 @@
-//! Figures of the server: every name, unit and label value in one place, and the reading of figures that other rooms
-//! keep themselves (journal, engine, replicas), taken when somebody asks.
+//! Prometheus metrics of the server: their names, units and label values, and the collection of journal, engine and
+//! replica statistics at scrape time.
 //!
-//! **Invariant.** Labels are closed sets: operations, outcomes, keyspaces of the configuration. Never keys, clients,
-//! peers.
+//! **Invariant.** Labels have bounded cardinality (operations, outcomes, keyspaces), never keys, clients or peers.
 
 use crate::rpc::{
     describe,
@@ -18,40 +17,32 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// Seconds; from a cached read to a deadline.
+/// In seconds, from a cached read up to a request timeout.
 const LATENCY_BUCKETS: &[f64] =
     &[0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// A gauge that was not set for longer than this is shown no more: what it told of is gone, be it a dropped shard.
-/// Every other one is set with each reading, or each second.
+/// Gauges not updated for this long are dropped, such as those of a dropped shard. Live gauges are set on every scrape
+/// or every second.
 const GAUGE_IDLE_MAX: Duration = Duration::from_secs(10);
 
 const REQUESTS: &str = "kv_server_requests_total";
 const REQUEST_SECONDS: &str = "kv_server_request_seconds";
 
-/// What a request is.
+/// The `op` label of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// First words.
     Handshake,
-    /// One key.
     Get,
-    /// Sets one.
     Put,
-    /// Removes one.
     Delete,
-    /// Adds to one.
     Increment,
-    /// Several, atomically.
     Batch,
-    /// A range.
     Scan,
 }
 
 impl Op {
     const ALL: [Op; 7] = [Op::Handshake, Op::Get, Op::Put, Op::Delete, Op::Increment, Op::Batch, Op::Scan];
 
-    /// The label.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -66,10 +57,10 @@ impl Op {
     }
 }
 
-/// Makes the recorder this process writes its figures to.
+/// Installs the global metrics recorder.
 ///
 /// # Errors
-/// There is one already.
+/// A recorder is already installed.
 pub fn install() -> Result<PrometheusHandle, String> {
     builder(GAUGE_IDLE_MAX).and_then(PrometheusBuilder::install_recorder).map_err(|error| error.to_string())
 }
@@ -80,7 +71,7 @@ fn builder(gauge_idle_max: Duration) -> Result<PrometheusBuilder, BuildError> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), LATENCY_BUCKETS)
 }
 
-/// Figures of whoever answers requests: looked up once, because requests are many and small.
+/// Per-operation request metrics. The handles are cached to keep registry lookups off the hot path.
 pub struct RequestMetrics {
     ops: [OpMetrics; Op::ALL.len()],
 }
@@ -91,7 +82,6 @@ struct OpMetrics {
 }
 
 impl RequestMetrics {
-    /// Looks them up.
     #[must_use]
     pub fn new() -> Self {
         let op_metrics = |op: Op| OpMetrics {
@@ -101,12 +91,12 @@ impl RequestMetrics {
         RequestMetrics { ops: Op::ALL.map(op_metrics) }
     }
 
-    /// A unary request was answered.
+    /// Records a finished unary request.
     pub fn record_unary<T>(&self, op: Op, started: Instant, result: &Result<T, Status>) {
         self.record(op, started.elapsed(), result.as_ref().map_or_else(Status::code, |_| Code::Ok));
     }
 
-    /// A call of a stream was answered, so long after its frame was read.
+    /// Records a finished stream call; `elapsed` counts from when its frame was read.
     pub fn record_stream_call(&self, op: Op, elapsed: Duration, outcome: &Outcome) {
         let code = match outcome {
             Outcome::Found { .. } | Outcome::Written { .. } => Code::Ok,
@@ -131,49 +121,49 @@ impl Default for RequestMetrics {
     }
 }
 
-/// A frame of a stream came in or went out.
+/// Counts a stream frame received or sent.
 pub fn stream_frame(direction: &'static str) {
     counter!("kv_server_stream_frames_total", "direction" => direction).increment(1);
 }
 
-/// Rows went out.
+/// Counts rows returned by scans.
 pub fn scanned(rows: usize) {
     counter!("kv_server_scanned_rows_total").increment(rows as u64);
 }
 
-/// A datagram of gossip was dropped, or never sent: `unsealed`, `unreadable` or `too_large`.
+/// Counts a dropped gossip datagram; the reason is `unsealed`, `unreadable` or `too_large`.
 pub fn gossip_dropped(why: &'static str) {
     counter!("kv_server_gossip_dropped_total", "reason" => why).increment(1);
 }
 
-/// Bytes arrived that are no message.
+/// Counts a request that could not be decoded.
 pub fn undecodable() {
     counter!("kv_server_undecodable_requests_total").increment(1);
 }
 
-/// An envelope of another node arrived.
+/// Counts an envelope received from a peer.
 pub fn peer_received(bytes: usize) {
     counter!("kv_server_peer_envelopes_total", "direction" => "in").increment(1);
     counter!("kv_server_peer_bytes_total", "direction" => "in").increment(bytes as u64);
 }
 
-/// An envelope went to another node.
+/// Counts an envelope sent to a peer.
 pub fn peer_sent(bytes: usize) {
     counter!("kv_server_peer_envelopes_total", "direction" => "out").increment(1);
     counter!("kv_server_peer_bytes_total", "direction" => "out").increment(bytes as u64);
 }
 
-/// A frame of envelopes arrived on a lane.
+/// Counts a frame of envelopes received on a peer connection.
 pub fn peer_frame_received() {
     counter!("kv_server_peer_frames_total", "direction" => "in").increment(1);
 }
 
-/// A frame of envelopes left on a lane.
+/// Counts a frame of envelopes sent on a peer connection.
 pub fn peer_frame_sent() {
     counter!("kv_server_peer_frames_total", "direction" => "out").increment(1);
 }
 
-/// A look at the disk.
+/// Records the result of a disk check.
 pub fn disk(free_bytes: u64, is_full: bool) {
     gauge!("kv_server_disk_free_bytes").set(free_bytes as f64);
     gauge!("kv_server_disk_full_state").set(f64::from(is_full));
@@ -202,7 +192,7 @@ fn outcome(code: Code) -> &'static str {
     }
 }
 
-/// Takes the figures other rooms keep, so that the next rendering shows them.
+/// Copies the statistics that other components keep into the recorder. Call before rendering.
 pub fn collect(context: &AdminContext, engine: &dyn Engine) {
     let in_flight = context.frontend.admission.in_flight();
     gauge!("kv_server_in_flight_bytes").set(in_flight.bytes as f64);
@@ -229,13 +219,13 @@ pub fn collect(context: &AdminContext, engine: &dyn Engine) {
     collect_replica_metrics(context);
 }
 
-/// What is done to replicas, by this node's copy of the map.
+/// Collects operator and replica-move metrics from the local cluster map.
 fn collect_operator_metrics(context: &AdminContext) {
     let node = &context.frontend.node;
     let map = node.map();
     let open = map.operators.values().filter(|row| row.is_open()).count() as u64;
     gauge!("kv_consensus_operators_open").set(open as f64);
-    // Every one that was ever made has a number of its own, and ends once.
+    // Operator ids are sequential, so ended = created - open.
     let created = map.counters.next_operator.0.saturating_sub(1);
     counter!("kv_consensus_operators_ended_total").absolute(created.saturating_sub(open));
     counter!("kv_consensus_move_bytes_total").absolute(node.move_bytes());

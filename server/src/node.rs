@@ -1,10 +1,10 @@
-//! # The process: from its configuration to its end
+//! Process lifecycle: startup, signal handling and shutdown.
 //!
 //! ```text
-//!   lock directory ─▶ bind ports ─▶ who am I (perhaps: join) ─▶ house ─▶ doors
+//!   lock directory ─▶ bind ports ─▶ resolve identity (may join) ─▶ server ─▶ listeners
 //!                                                                 │
-//!   first signal:  readiness off ─▶ in flight ─▶ leadership on ─▶ doors shut ─▶ flush, stop
-//!   second signal: at once
+//!   first signal:  readiness off ─▶ finish requests ─▶ transfer leadership ─▶ close listeners ─▶ flush, stop
+//!   second signal: exit immediately
 //! ```
 //!
 //! **Invariant.** Nothing is served before the start count is durable; nothing is acknowledged after the journal
@@ -33,10 +33,10 @@ use tokio::{
     time::timeout,
 };
 
-/// Runs a node until a signal ends it.
+/// Runs a node until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Why it cannot start, or cannot go on.
+/// The node cannot start or cannot continue.
 pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -> Result<(), Fatal> {
     let mut terminate = signal(SignalKind::terminate()).map_err(Fatal::of)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
@@ -45,9 +45,9 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let gossip_port = gossip::bind(config.node.listen_peer).await.map_err(Fatal::of)?;
     let clock = wall_clock(config.fault.clock_offset_ms);
     let disk = disk_monitor(&config, &directory);
-    // Space that cannot be asked for is said by the first look; nothing is lost by going on.
+    // Not fatal: the first disk check reports unknown free space.
     if let Err(error) = disk.release_ballast_if_low() {
-        tracing::warn!(%error, "nobody knows whether the ballast is needed");
+        tracing::warn!(%error, "disk check for the ballast file failed");
     }
     let startup = tokio::select! {
         biased;
@@ -72,7 +72,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     listener_tasks.spawn(listen::serve_peers(listeners.peer, server.context(), stopped.clone()));
     listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
 
-    // A signal before a verdict: an order to stop is obeyed even by a node that could not go on.
+    // Signals take priority: a requested stop is graceful even if the node has also failed.
     let failure = tokio::select! {
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => None,
@@ -80,14 +80,14 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         why = server.monitor(&health, &recorder) => Some(why),
     };
     if let Some(why) = failure {
-        tracing::error!(%why, "the node cannot go on");
-        // The peers decided against this node: it hands nothing over, and what it has stays for whoever looks into it.
+        tracing::error!(%why, "the node cannot continue");
+        // Stop without transferring leadership, and leave the data in place for inspection.
         let _ = timeout(limits.drain_timeout, server.stop_immediately()).await;
         return Err(Fatal::of(why));
     }
     tokio::select! {
         biased;
-        () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped at once by a second signal")),
+        () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped immediately by a second signal")),
         () = server.shutdown(&health, &stop, listener_tasks) => Ok(()),
     }
 }
@@ -107,12 +107,12 @@ async fn any_signal(terminate: &mut Signal, interrupt: &mut Signal) {
 fn listener_exit_reason(result: Result<Result<(), String>, tokio::task::JoinError>) -> String {
     match result {
         Ok(Err(why)) => why,
-        Ok(Ok(())) => "a door was shut while the node was open".to_owned(),
-        Err(error) => format!("a door failed: {error}"),
+        Ok(Ok(())) => "a listener closed unexpectedly".to_owned(),
+        Err(error) => format!("a listener failed: {error}"),
     }
 }
 
-/// The wall clock of this machine, shifted if a test wants it so.
+/// The system wall clock, shifted by `fault.clock_offset`.
 fn wall_clock(offset_ms: i64) -> Clock {
     Clock::new(move || {
         #[expect(clippy::disallowed_methods, reason = "the one place where the process reads the wall clock")]

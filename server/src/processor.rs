@@ -1,28 +1,28 @@
-//! Processor: how a node finds out that the machine has nothing else to do (rule G23).
+//! CPU idleness probe, used to decide how long cross-shard batches wait.
 //!
-//! A thread offers its processor to others, again and again. While anybody takes it, the offer returns late; when it
-//! returns at once, nobody did. That sees other processes too, and on a machine with an idle processor it takes
-//! microseconds, since the thread is run there.
+//! A blocking-pool thread yields repeatedly. A slow yield means that another thread ran; a fast one means that none was
+//! runnable. This also sees other processes, and takes microseconds if any core is idle, because the thread is
+//! scheduled there.
 //!
-//! **Invariant.** No thread that serves requests gives its processor away: it would lose its share to any neighbour.
+//! **Invariant.** Threads that serve requests never yield: they would lose their CPU share to other processes.
 //!
-//! **Deliberately absent.** Quotas of control groups: a node that is throttled beside idle processors finds a lull.
+//! Cgroup quotas are not considered: a throttled node on a machine with idle cores counts as idle.
 
 use kvorum_consensus::IdleProbe;
 use std::time::Duration;
 use tokio::{task::spawn_blocking, time::Instant};
 
-/// An offer that returns sooner was taken by nobody, or by somebody who only makes offers too.
+/// A yield faster than this ran no other thread, or only another probe.
 const FAST_YIELD_MAX: Duration = Duration::from_micros(30);
 
-/// Declined offers in a row that are a lull: a scheduler may pass the others over once.
+/// Consecutive fast yields that count as idle; the scheduler may skip runnable threads once.
 const FAST_YIELDS_MIN: u32 = 3;
 
-/// The processors of this machine.
+/// Returns the idleness probe for this machine.
 pub fn idle_probe() -> IdleProbe {
     IdleProbe::new(|wait_max| {
         let deadline = Instant::now() + wait_max;
-        // It ends by itself within the patience, and a node asks one question at a time.
+        // The thread stops by the deadline, and a node runs one probe at a time.
         let probe = spawn_blocking(move || yield_until_idle(deadline, std::thread::yield_now));
         Box::pin(async move { drop(probe.await) })
     })
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
     use futures::FutureExt as _;
 
-    /// How many offers are made within 10 ms, if they return after so many microseconds.
+    /// Counts the yields made within 10 ms, given the duration of each in microseconds.
     fn count_yields(durations_us: &[u64]) -> usize {
         let mut count = 0;
         yield_until_idle(Instant::now() + Duration::from_millis(10), || {
@@ -58,6 +58,6 @@ mod tests {
     async fn idle_means_three_consecutive_fast_yields() {
         assert_eq!(count_yields(&[1; 9]), 3);
         assert_eq!(count_yields(&[900, 1, 1, 900, 1, 1, 1, 1, 1]), 7);
-        assert_eq!(count_yields(&[3_000; 9]), 4, "the patience has ended");
+        assert_eq!(count_yields(&[3_000; 9]), 4, "stops at the deadline");
     }
 }

@@ -1,17 +1,15 @@
-//! # The hall: key → shard → replicator
+//! The routing table: maps a key to its shard and the local replica.
 //!
 //! ```text
-//!   the cluster's map ──taken in, revision by revision──▶ Hall (swapped whole) ◀── every request takes the newest
+//!   cluster map ──on each revision──▶ RoutingTable (swapped atomically) ◀── each request loads the latest
 //!
 //!   keyspace name ──▶ Keyspace { row, shards } ──▶ placement key ──▶ ShardRoute { row, replica here or elsewhere }
 //! ```
 //!
-//! **Invariant.** Every placement key of a keyspace lies in exactly one of its shards: the first one starts at the
-//! empty key, and each reaches to the start of the next. A request sees one revision of the map from its first look to
-//! its last.
+//! **Invariant.** Every placement key of a keyspace lies in exactly one shard: the first starts at the empty key, and
+//! each ends where the next starts. A request uses one revision of the map throughout.
 //!
-//! **Deliberately absent.** Consistency. The hall shows the way; what a level or an acknowledgement means is decided in
-//! the council room.
+//! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -26,50 +24,48 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// Finds the replica of a shard on this node; `None` = it has not been made yet, or is gone.
+/// Looks up the local replica of a shard; `None` if it is not created yet or was removed.
 pub type ReplicatorLookup = Arc<dyn Fn(ShardId) -> Option<Arc<dyn Replicator>> + Send + Sync>;
 
-/// Bytes of an unknown name that a refusal repeats.
+/// Maximum characters of an unknown keyspace name echoed in an error.
 const NAME_CHARS_SHOWN_MAX: usize = 64;
 
-/// The way to one shard.
+/// The route to one shard.
 pub struct ShardRoute {
-    /// What the map says about it.
     pub row: ShardRow,
-    /// `None` = no replica of it belongs here. Filled when the replica has been made.
+    /// `None` if the map places no replica on this node. Filled once the replica exists.
     local: Option<OnceLock<Arc<dyn Replicator>>>,
     replicator_of: ReplicatorLookup,
 }
 
-/// Why a shard is not served here.
+/// Why a shard has no local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotLocal {
     /// Its replicas are on other nodes.
     Elsewhere,
-    /// Its replica on this node has not been made yet.
+    /// The map places a replica here, but it is not created yet.
     NotCreatedYet,
 }
 
-/// One keyspace, as requests meet it.
+/// A keyspace with the routes to its shards.
 pub struct Keyspace {
-    /// What the map says about it.
     pub row: KeyspaceRow,
     shards: Vec<Arc<ShardRoute>>,
 }
 
-/// Every keyspace, at one revision of the map.
+/// Immutable routes of all keyspaces at one revision of the cluster map.
 pub struct RoutingTable {
-    /// The map it was made from.
+    /// The map it was built from.
     pub map: Arc<ClusterMap>,
     keyspaces: BTreeMap<String, Arc<Keyspace>>,
 }
 
-/// The newest hall.
+/// Holds the current routing table.
 pub struct Router {
     local_node: NodeId,
     replicator_of: ReplicatorLookup,
     table: ArcSwap<RoutingTable>,
-    /// Held while a map is taken in: the newest wins, however many bring one.
+    /// Serializes updates, so that the newest revision wins.
     update_lock: Mutex<()>,
 }
 
@@ -77,7 +73,7 @@ impl ShardRoute {
     /// The replica on this node.
     ///
     /// # Errors
-    /// There is none, or not yet.
+    /// The replica is on other nodes or not created yet.
     pub fn replicator(&self) -> Result<&Arc<dyn Replicator>, NotLocal> {
         let local = self.local.as_ref().ok_or(NotLocal::Elsewhere)?;
         if let Some(replicator) = local.get() {
@@ -87,13 +83,13 @@ impl ShardRoute {
         Ok(local.get_or_init(|| created))
     }
 
-    /// Whether a replica of it belongs on this node.
+    /// Whether the map places a replica on this node.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.local.is_some()
     }
 
-    /// Who leads it, as far as the replica on this node knows.
+    /// The shard's leader, as known to the local replica.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.replicator().ok()?.status().leader
@@ -114,7 +110,7 @@ impl Keyspace {
         &self.shards[after.checked_sub(1).expect("the first shard starts at the empty key")]
     }
 
-    /// The one shard of several placement keys: a batch is atomic within a shard, and refused across.
+    /// Returns the shard that contains all the keys. A batch is atomic only within one shard.
     ///
     /// # Errors
     /// The keys lie in different shards.
@@ -147,7 +143,7 @@ impl RoutingTable {
         for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE) {
             let mut shards = shards.remove(&row.id).unwrap_or_default();
             shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
-            // A keyspace without its first shard is on its way in or out: nobody is shown into half of one.
+            // A keyspace without its first shard is being created or dropped; do not route to it.
             if shards.first().is_some_and(|first| first.row.range.start.is_empty()) {
                 keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), shards }));
             }
@@ -155,10 +151,10 @@ impl RoutingTable {
         RoutingTable { map, keyspaces }
     }
 
-    /// The keyspace of that name.
+    /// Looks up a keyspace by name.
     ///
     /// # Errors
-    /// There is none; the refusal names those there are.
+    /// It does not exist; the error lists the known keyspaces.
     pub fn keyspace(&self, name: &str) -> Result<&Arc<Keyspace>, Refused> {
         self.keyspaces.get(name).ok_or_else(|| Refused::UnknownKeyspace {
             name: name.chars().take(NAME_CHARS_SHOWN_MAX).collect(),
@@ -181,13 +177,13 @@ impl RoutingTable {
         self.keyspaces.values()
     }
 
-    /// The keyspace of a shard, by name.
+    /// The keyspace that a shard belongs to.
     #[must_use]
     pub fn keyspace_of(&self, shard: ShardId) -> Option<&KeyspaceRow> {
         self.map.keyspaces.get(&self.map.shards.get(&shard)?.keyspace)
     }
 
-    /// The way to a shard, whatever its keyspace.
+    /// Looks up a route by shard id.
     #[must_use]
     pub fn route_to(&self, shard: ShardId) -> Option<&Arc<ShardRoute>> {
         let row = self.map.shards.get(&shard)?;
@@ -197,14 +193,14 @@ impl RoutingTable {
 }
 
 impl Router {
-    /// A hall for a node that has no map yet.
+    /// Creates a router with an empty table.
     #[must_use]
     pub fn new(local_node: NodeId, replicator_of: ReplicatorLookup) -> Self {
         let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new() };
         Router { local_node, replicator_of, table: ArcSwap::from_pointee(empty), update_lock: Mutex::new(()) }
     }
 
-    /// Shows the way by this map from now on, unless it already does so by this or a newer one.
+    /// Rebuilds the table from `map`, unless the current one has the same or a newer revision.
     pub fn update(&self, map: &Arc<ClusterMap>) {
         let _guard = self.update_lock.lock();
         if map.revision <= self.table.load().map.revision {
@@ -213,7 +209,7 @@ impl Router {
         self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of)));
     }
 
-    /// The newest hall: taken once by a request, and kept until it is answered.
+    /// Returns the current table. A request loads it once and keeps it until it completes.
     #[must_use]
     pub fn table(&self) -> Arc<RoutingTable> {
         self.table.load_full()

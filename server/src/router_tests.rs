@@ -1,4 +1,4 @@
-//! Which way a key goes.
+//! Routing table tests and fixtures.
 
 use super::*;
 use futures::future::BoxFuture;
@@ -14,7 +14,6 @@ use kvorum_consensus::{
 use kvorum_storage::{WriteCommand, command::ChangeImages, shard::ScanRange};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// This node.
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
 struct UnusedReplicator;
@@ -25,19 +24,19 @@ impl Replicator for UnusedReplicator {
         _: Vec<WriteCommand>,
         _: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
-        unreachable!("the hall calls nobody")
+        unreachable!("routing never calls the replicator")
     }
 
     fn get(&self, _: Bytes, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
-        unreachable!("the hall calls nobody")
+        unreachable!("routing never calls the replicator")
     }
 
     fn scan(&self, _: ScanRange, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
-        unreachable!("the hall calls nobody")
+        unreachable!("routing never calls the replicator")
     }
 
     fn status(&self) -> ReplicaStatus {
-        unreachable!("the hall calls nobody")
+        unreachable!("routing never calls the replicator")
     }
 }
 
@@ -45,7 +44,7 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-/// A map of three nodes, to which keyspaces are added.
+/// A map with three nodes and no keyspaces.
 pub(crate) fn map() -> ClusterMap {
     let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
     for node in 1..=3 {
@@ -56,7 +55,7 @@ pub(crate) fn map() -> ClusterMap {
     map
 }
 
-/// Adds a keyspace; each range comes with the nodes that hold it, the first of which should lead.
+/// Adds a keyspace. Each range lists its nodes; the first is the preferred leader.
 pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: Vec<(PlacementRange, Vec<u64>)>) {
     let id = KeyspaceId(map.keyspaces.len() as u32 + 1);
     let row = KeyspaceRow {
@@ -95,7 +94,7 @@ pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: 
     }
 }
 
-/// As [`add`], of mode ap: nobody leads its shards.
+/// Like [`add`], for an AP keyspace, whose shards have no leader.
 pub(crate) fn add_leaderless(map: &mut ClusterMap, name: &str, shards: Vec<(PlacementRange, Vec<u64>)>) {
     add(map, name, Sharding::Range, shards);
     let row = map.keyspaces.values_mut().last().expect("just added");
@@ -110,7 +109,7 @@ fn table(map: ClusterMap) -> Arc<RoutingTable> {
     router.table()
 }
 
-/// Three shards here: up to `g`, up to `p`, and the rest.
+/// A keyspace of three local shards, split at `g` and `p`.
 pub(crate) fn keyspace() -> Arc<Keyspace> {
     let mut map = map();
     let ranges = PlacementRange::cut(&[bytes("g"), bytes("p")]);
@@ -118,7 +117,7 @@ pub(crate) fn keyspace() -> Arc<Keyspace> {
     table(map).keyspace("default").unwrap().clone()
 }
 
-/// So many shards here, by hash.
+/// A hash-sharded keyspace with local shards.
 pub(crate) fn hashed(shards: u32) -> Arc<Keyspace> {
     let mut map = map();
     let ranges = PlacementRange::of_hashes(shards);
@@ -204,5 +203,5 @@ fn newer_map_replaces_table_and_older_is_ignored() {
     assert!(router.table().keyspace("orders").is_ok(), "an older map changes nothing");
     router.update(&Arc::new(ClusterMap { revision: 8, ..map() }));
     assert!(router.table().keyspace("orders").is_err(), "a dropped keyspace is gone");
-    assert!(pinned.keyspace("orders").is_ok(), "a request keeps the hall that it entered");
+    assert!(pinned.keyspace("orders").is_ok(), "a request keeps the table it loaded");
 }

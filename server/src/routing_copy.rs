@@ -1,16 +1,15 @@
-//! The routing copy: the newest map of the cluster this node has seen, on its own disk.
+//! On-disk cache of the latest cluster map this node has seen.
 //!
 //! ```text
 //!   map            magic "KVMP" · format 1 · cluster (16) · revision (8) · length (4) · the map · CRC-32 of all before
 //!   map.previous   the one before it
 //! ```
 //!
-//! A node that starts while nobody who holds the metadata is up finds its shards and its peers by it.
+//! It lets a node find its shards and peers at startup while no metadata replica is reachable. The map's encoding
+//! belongs to `consensus`.
 //!
-//! **Invariant.** A map is whole or not there: a torn or rotten file is passed over with a warning, and the one before
-//! it is taken. An older map is harmless, because a node catches up from whatever revision it has.
-//!
-//! **Deliberately absent.** The bytes of the map itself: they are `consensus`'s own codec.
+//! **Invariant.** A torn or corrupt file is skipped with a warning, and the previous one is used. A stale map is
+//! harmless, because a node catches up from any revision.
 
 use crate::durable;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -33,10 +32,10 @@ const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 4 + 1 + 16 + 8 + 4;
 const CRC_BYTES: usize = 4;
 
-/// Before a map that could not be written is tried again.
+/// Delay before retrying a failed write.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// One map as it lies on disk.
+/// The contents of a map file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct StoredMap {
     cluster: ClusterId,
@@ -44,7 +43,7 @@ struct StoredMap {
     map: Bytes,
 }
 
-/// The routing copies of one data directory.
+/// The map files of one data directory.
 #[derive(Clone, Debug)]
 pub struct MapFile {
     directory: PathBuf,
@@ -52,20 +51,19 @@ pub struct MapFile {
 }
 
 impl MapFile {
-    /// Those of this directory, which belongs to this cluster.
     #[must_use]
     pub fn new(directory: &Path, cluster: ClusterId) -> Self {
         MapFile { directory: directory.to_owned(), cluster }
     }
 
-    /// The newest map there is; `None` = there is none. What cannot be read is warned about.
+    /// Returns the newest readable map, if any. Unreadable files are logged and skipped.
     #[must_use]
     pub fn load(&self) -> Option<ClusterMap> {
         [FILE, FILE_PREVIOUS].into_iter().find_map(|name| {
             let found = self.read(name).and_then(|found| found.map(decode_map).transpose());
             found.unwrap_or_else(|why| {
                 let file = self.directory.join(name);
-                tracing::warn!(file = %file.display(), %why, "a copy of the cluster's map is passed over");
+                tracing::warn!(file = %file.display(), %why, "skipping an unreadable copy of the cluster map");
                 None
             })
         })
@@ -80,16 +78,16 @@ impl MapFile {
         let stored = decode(Bytes::from(bytes))?;
         match stored.cluster == self.cluster {
             true => Ok(Some(stored)),
-            false => Err(format!("it is of cluster {}, and this node of {}", stored.cluster, self.cluster)),
+            false => Err(format!("it belongs to cluster {}, but this node to {}", stored.cluster, self.cluster)),
         }
     }
 
-    /// Keeps a map, durably, and the one before it.
+    /// Durably saves a map, keeping the previous one.
     ///
     /// # Errors
-    /// The system's.
+    /// An I/O error.
     pub fn save(&self, map: &ClusterMap) -> io::Result<()> {
-        // Only a good copy is worth keeping: a rotten one must not replace the good one before it.
+        // A corrupt current file must not replace a good previous one.
         if matches!(self.read(FILE), Ok(Some(_))) {
             durable::rename(&self.directory, FILE, FILE_PREVIOUS)?;
         }
@@ -98,18 +96,18 @@ impl MapFile {
     }
 }
 
-/// Keeps every newer map, until nobody changes it any more. Changes that come while one is written are written as one.
+/// Saves each new revision until the sender is dropped. Updates that arrive during a write are coalesced.
 pub async fn persist_updates(map_file: MapFile, mut maps: watch::Receiver<Arc<ClusterMap>>, blocking: Blocking) {
     let mut saved_revision: Option<u64> = None;
     loop {
         let map = Arc::clone(&maps.borrow_and_update());
-        // What begins a cluster has no revision yet: it is in the configuration.
+        // Revision 0 precedes bootstrap and comes from the configuration.
         if map.revision > 0 && saved_revision != Some(map.revision) {
             let (map_file, map_to_save) = (map_file.clone(), Arc::clone(&map));
             match blocking.run(move || map_file.save(&map_to_save)).await {
                 Ok(()) => saved_revision = Some(map.revision),
                 Err(error) => {
-                    tracing::warn!(%error, "the cluster's map cannot be kept, and this is tried again");
+                    tracing::warn!(%error, "cannot save the cluster map; retrying");
                     sleep(RETRY_PAUSE).await;
                     continue;
                 }
@@ -125,7 +123,7 @@ fn decode_map(stored: StoredMap) -> Result<ClusterMap, String> {
     let map = ClusterMap::decode(stored.map).map_err(|error| error.to_string())?;
     match map.revision == stored.revision {
         true => Ok(map),
-        false => Err(format!("it says revision {} and holds {}", stored.revision, map.revision)),
+        false => Err(format!("the header has revision {}, but the map has {}", stored.revision, map.revision)),
     }
 }
 
@@ -148,11 +146,11 @@ fn decode(bytes: Bytes) -> Result<StoredMap, String> {
     }
     let (body, mut crc) = (bytes.slice(..bytes.len() - CRC_BYTES), bytes.slice(bytes.len() - CRC_BYTES..));
     if crc32fast::hash(&body) != crc.get_u32() {
-        return Err("its checksum does not fit".into());
+        return Err("checksum mismatch".into());
     }
     let mut rest = body;
     if rest.split_to(MAGIC.len()) != MAGIC.as_slice() {
-        return Err("it is no map".into());
+        return Err("wrong magic: not a map file".into());
     }
     let format = rest.get_u8();
     if format != FORMAT {
@@ -164,7 +162,7 @@ fn decode(bytes: Bytes) -> Result<StoredMap, String> {
     let length = rest.get_u32() as usize;
     match rest.len() == length {
         true => Ok(StoredMap { cluster: ClusterId(cluster), revision, map: rest }),
-        false => Err(format!("it says {length} bytes and has {}", rest.len())),
+        false => Err(format!("the header declares {length} bytes, but there are {}", rest.len())),
     }
 }
 
@@ -208,12 +206,12 @@ mod tests {
         }
     }
 
-    /// Also under a checksum that fits.
+    /// Also mutates the body under a valid checksum.
     #[test]
     fn fuzz_input_is_rejected_or_round_trips() {
         let valid = encode(&StoredMap { map: map(7).encode(), ..stored() });
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
-            assert!(decode(Bytes::copy_from_slice(input)).is_err(), "a checksum does not fit by chance");
+            assert!(decode(Bytes::copy_from_slice(input)).is_err(), "random input has no valid checksum");
             let body = mutate(&valid[..valid.len() - CRC_BYTES], input);
             let bytes = Bytes::from([&body[..], &crc32fast::hash(&body).to_be_bytes()].concat());
             if let Ok(stored) = decode(bytes.clone()) {
@@ -240,7 +238,7 @@ mod tests {
         assert_eq!(loaded(&map_file), Some(1));
         map_file.save(&map(3)).unwrap();
         fs::remove_file(root.path().join(FILE)).unwrap();
-        assert_eq!(loaded(&map_file), Some(1), "the rotten one replaced nothing");
+        assert_eq!(loaded(&map_file), Some(1), "the corrupt file did not replace the previous one");
 
         fs::write(root.path().join(FILE_PREVIOUS), b"").unwrap();
         assert_eq!(loaded(&map_file), None);

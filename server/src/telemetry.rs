@@ -1,7 +1,7 @@
-//! Logging to stderr, as text or JSON, through a bounded queue and a thread of its own.
+//! Logging to stderr, as text or JSON, through a bounded queue and a dedicated thread.
 //!
-//! **Invariant.** A line has ids and sizes, never keys or values. A destination that is slow, full or gone costs
-//! lines, which are counted, and never blocks or ends the node.
+//! **Invariant.** Log lines contain ids and sizes, never keys or values. If stderr is slow, full or closed, lines are
+//! dropped and counted; logging never blocks or stops the node.
 
 use crate::config::{ConfigError, Log, LogFormat};
 use metrics::counter;
@@ -90,7 +90,7 @@ impl Logger {
         reloaded.map_err(|error| ConfigError::invalid("log.filter", error.to_string()))
     }
 
-    /// Writes a line that is no log event, after those that are queued.
+    /// Queues a raw line that is not a log event.
     pub fn write_line(&self, line: &str) {
         let _ = self.queue.clone().write_all(format!("{line}\n").as_bytes());
     }
@@ -106,5 +106,5 @@ impl Drop for Logger {
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, ConfigError> {
     EnvFilter::try_new(filter)
-        .map_err(|error| ConfigError::invalid("log.filter", format!("{filter:?} is no filter: {error}")))
+        .map_err(|error| ConfigError::invalid("log.filter", format!("{filter:?} is not a valid filter: {error}")))
 }

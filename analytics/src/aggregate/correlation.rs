@@ -1,16 +1,16 @@
-//! Correlation: means and co-moments of several columns, for Pearson's coefficients.
+//! Pearson correlation: running means and co-moments of several columns.
 //!
-//! **Invariant.** A row counts if all its values are there. A coefficient is between -1 and 1; between columns of which
-//! one is constant there is none.
+//! **Invariant.** A row counts only if none of its values is missing. A coefficient is between -1 and 1, and is
+//! undefined if either column is constant.
 
 use crate::value::Value;
 
-/// What is known of the rows so far.
+/// Running means and co-moments of the rows added so far.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Correlation {
     pub(super) count: u64,
     pub(super) means: Vec<f64>,
-    /// Of the pairs (row, column) with column ≤ row, row by row.
+    /// Lower triangle (column ≤ row) of the co-moment matrix, in row-major order.
     pub(super) moments: Vec<f64>,
 }
 
@@ -20,20 +20,20 @@ fn triangle_index(one: usize, other: usize) -> usize {
 }
 
 impl Correlation {
-    /// No rows of `columns` columns.
+    /// Creates an empty state for `columns` columns.
     #[must_use]
     pub fn new(columns: usize) -> Correlation {
         Correlation { count: 0, means: vec![0.0; columns], moments: vec![0.0; columns * (columns + 1) / 2] }
     }
 
-    /// What a pass over rows found: their number, means, and co-moments about those means, pair by pair.
+    /// Builds a state from a row count, the column means, and the co-moment of each pair about those means.
     #[must_use]
     pub fn of_parts(count: u64, means: Vec<f64>, moments: Vec<f64>) -> Correlation {
-        assert_eq!(moments.len(), means.len() * (means.len() + 1) / 2, "a co-moment a pair");
+        assert_eq!(moments.len(), means.len() * (means.len() + 1) / 2, "expected one co-moment per pair of columns");
         Correlation { count, means, moments }
     }
 
-    /// Takes one row in.
+    /// Adds one row.
     pub fn add(&mut self, row: &[f64]) {
         self.count += 1;
         let count = self.count as f64;
@@ -47,7 +47,7 @@ impl Correlation {
         }
     }
 
-    /// Takes in what is known of later rows.
+    /// Merges the state of later rows into this one.
     pub fn merge(&mut self, later: &Correlation) {
         if later.count == 0 {
             return;
@@ -69,7 +69,7 @@ impl Correlation {
         self.count += later.count;
     }
 
-    /// The coefficient of two columns.
+    /// The coefficient of two columns; `None` if it is undefined.
     #[must_use]
     pub fn coefficient(&self, one: usize, other: usize) -> Option<f64> {
         let scale = self.moments[triangle_index(one, one)].sqrt() * self.moments[triangle_index(other, other)].sqrt();
@@ -77,7 +77,7 @@ impl Correlation {
         is_defined.then(|| (self.moments[triangle_index(one, other)] / scale).clamp(-1.0, 1.0))
     }
 
-    /// Every coefficient.
+    /// The full correlation matrix, as a list of rows.
     #[must_use]
     pub fn matrix(&self) -> Value {
         let columns = self.means.len();

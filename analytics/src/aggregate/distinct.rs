@@ -1,4 +1,4 @@
-//! Distinct: how many different values there were, within a few kilobytes.
+//! HyperLogLog: estimates the number of distinct values in a few kilobytes.
 //!
 //! ```text
 //!   up to 1,024 hashes:  a sorted set, exact
@@ -8,8 +8,8 @@
 //! Ertl's estimator (New cardinality estimation algorithms for HyperLogLog sketches, 2017) needs no tables of
 //! corrections.
 //!
-//! **Invariant.** The state depends on the set of hashes alone, not on their order. Beyond the exact range the standard
-//! error is 1.04 / sqrt(2^14) = 0.81 %: nineteen answers of twenty are within 1.7 %.
+//! **Invariant.** The state depends only on the set of hashes, not on their order. Beyond the exact range the standard
+//! error is 1.04 / sqrt(2^14) = 0.81 %, so 95 % of estimates are within 1.7 %.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(super) const REGISTERS: usize = 1 << REGISTER_BITS;
 /// A sketch of a set of hashes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Distinct {
-    /// All of them.
+    /// The exact set of hashes.
     Exact(BTreeSet<u64>),
     /// The longest run of zeros in each register, plus one.
     Registers(Vec<u8>),
@@ -33,7 +33,7 @@ impl Default for Distinct {
 }
 
 impl Distinct {
-    /// Takes a hash in.
+    /// Adds a hash.
     pub fn insert(&mut self, hash: u64) {
         match self {
             Distinct::Exact(hashes) => {
@@ -46,7 +46,7 @@ impl Distinct {
         }
     }
 
-    /// Takes in the hashes another sketch has seen.
+    /// Merges another sketch into this one.
     pub fn merge(&mut self, other: &Distinct) {
         match (&mut *self, other) {
             (_, Distinct::Exact(hashes)) => hashes.iter().for_each(|hash| self.insert(*hash)),
@@ -61,7 +61,7 @@ impl Distinct {
         }
     }
 
-    /// How many different hashes there were, about.
+    /// The estimated number of distinct hashes.
     #[must_use]
     pub fn estimate(&self) -> f64 {
         match self {
@@ -79,7 +79,7 @@ fn registers_of(hashes: &BTreeSet<u64>) -> Vec<u8> {
 
 fn update_register(registers: &mut [u8], hash: u64) {
     let register = (hash >> (64 - REGISTER_BITS)) as usize;
-    // A bit below the rest ends the run of zeros that would otherwise reach into the register's own bits.
+    // A sentinel bit caps the run of zeros at the number of bits left after the register index.
     let rest = (hash << REGISTER_BITS) | (1 << (REGISTER_BITS - 1));
     let rank = rest.leading_zeros() as u8 + 1;
     registers[register] = registers[register].max(rank);

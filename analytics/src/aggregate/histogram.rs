@@ -1,6 +1,6 @@
-//! Histogram: counts in bins of equal width, and of what lies outside.
+//! Histogram with equal-width bins, plus an underflow and an overflow bin.
 //!
-//! **Invariant.** A number lies in one bin: `low` is in the first, `high` above the last. NaN is above.
+//! **Invariant.** Every number falls in exactly one bin: `low` in the first, `high` and NaN in the overflow bin.
 
 use crate::value::Value;
 
@@ -12,7 +12,7 @@ pub struct Histogram {
     pub(super) counts: Vec<u64>,
 }
 
-/// The place of a number among `bins` bins: 0 is below the first, `bins + 1` above the last.
+/// The bin index of `number`: 0 is the underflow bin and `bins + 1` the overflow bin.
 #[must_use]
 #[inline]
 pub fn bin_of(number: f64, low: f64, high: f64, bins: usize) -> usize {
@@ -20,36 +20,36 @@ pub fn bin_of(number: f64, low: f64, high: f64, bins: usize) -> usize {
         return 0;
     }
     if number < high {
-        // Rounding may carry a number just below `high` to it.
+        // Rounding can push a number just below `high` past the last bin.
         return (((number - low) / (high - low) * bins as f64) as usize).min(bins - 1) + 1;
     }
     bins + 1
 }
 
 impl Histogram {
-    /// No numbers yet.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new(low: f64, high: f64, bins: usize) -> Histogram {
         Histogram { low, high, counts: vec![0; bins + 2] }
     }
 
-    /// Takes a number in.
+    /// Adds a number.
     pub fn add(&mut self, number: f64) {
         let bins = self.counts.len() - 2;
         self.counts[bin_of(number, self.low, self.high, bins)] += 1;
     }
 
-    /// Adds counts another kernel made, from below the first bin to above the last.
+    /// Adds counts computed by a kernel, from the underflow bin to the overflow bin.
     pub fn add_counts(&mut self, counts: &[u64]) {
         self.counts.iter_mut().zip(counts).for_each(|(count, more)| *count += more);
     }
 
-    /// Takes in what another histogram of the same bins has seen.
+    /// Merges another histogram with the same bins.
     pub fn merge(&mut self, other: &Histogram) {
         self.add_counts(&other.counts);
     }
 
-    /// Below the first bin, each bin, above the last.
+    /// The counts as a list: underflow, each bin, overflow.
     #[must_use]
     pub fn finish(&self) -> Value {
         Value::List(self.counts.iter().map(|count| Value::I64(*count as i64)).collect())

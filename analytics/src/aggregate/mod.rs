@@ -1,4 +1,4 @@
-//! # Aggregate: what is kept while rows are read, and how it becomes an answer
+//! Mergeable aggregate states and their final values.
 //!
 //! ```text
 //!   rows ─▶ State ─┐
@@ -6,9 +6,9 @@
 //!   rows ─▶ State ─┘
 //! ```
 //!
-//! **Invariant.** States of disjoint rows merge into the state of all of them. Counts, whole sums, extremes and
-//! sketches are the same in whatever order they merge; sums of f64 differ within their bound, which is why everybody
-//! merges in the order of the rows: the same query gives the same bits.
+//! **Invariant.** Merging the states of disjoint rows gives the state of their union. Counts, integer sums, extremes
+//! and sketches do not depend on the merge order. f64 sums do, within their error bound, so states are always merged in
+//! row order and the same query gives bit-identical results.
 
 mod correlation;
 mod distinct;
@@ -38,16 +38,16 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// What is known of the rows of one group, for one aggregate.
+/// The running state of one aggregate for one group.
 #[derive(Clone, Debug, PartialEq)]
 pub enum State {
-    /// Rows, or values that are there.
+    /// The number of rows, or of non-missing values.
     Count(u64),
     /// A sketch of distinct values.
     Distinct(Distinct),
-    /// An exact sum and how many values it has.
+    /// An exact integer sum and its value count.
     Whole {
-        /// How many.
+        /// The number of values.
         count: u64,
         /// Their sum: 2^64 values of 64 bits fit.
         sum: i128,
@@ -58,14 +58,14 @@ pub enum State {
     Extreme {
         /// Whether the largest is wanted.
         is_max: bool,
-        /// The best so far.
+        /// The extreme so far.
         best: Value,
     },
-    /// Mean and squared distances from it.
+    /// Mean and sum of squared deviations.
     Moments(Moments),
     /// A sketch of the distribution.
     Quantile(Quantile),
-    /// How often each value was there.
+    /// The frequency of each value.
     Top(BTreeMap<Value, u64>),
     /// Counts in bins.
     Histogram(Histogram),
@@ -74,7 +74,7 @@ pub enum State {
 }
 
 impl State {
-    /// What is known of no rows.
+    /// Creates the empty state of an aggregate.
     #[must_use]
     pub fn new(aggregate: &Aggregate) -> State {
         match &aggregate.function {
@@ -94,13 +94,13 @@ impl State {
         }
     }
 
-    /// Takes the values of one more row in; a missing value changes nothing.
+    /// Adds the arguments of one row. The row is skipped if any of them is missing.
     ///
     /// # Errors
-    /// If there are more distinct values than a limit allows.
+    /// If the number of distinct values exceeds a limit.
     ///
     /// # Panics
-    /// If the values are not of the aggregate's kinds: the query was checked.
+    /// If the values do not have the aggregate's types, which query validation rules out.
     pub fn add(&mut self, values: &[Value], limits: &Limits) -> Result<(), QueryError> {
         if values.iter().any(Value::is_missing) {
             return Ok(());
@@ -127,12 +127,12 @@ impl State {
                 let number = |value: &Value| if let Value::F64(number) = value { *number } else { f64::NAN };
                 correlation.add(&values.iter().map(number).collect::<Vec<_>>());
             }
-            (state, values) => panic!("{state:?} takes no {values:?}: the query was checked"),
+            (state, values) => panic!("{state:?} cannot add {values:?}; the query was type-checked"),
         }
         Ok(())
     }
 
-    /// Takes in what is known of rows that come later.
+    /// Merges the state of later rows into this one.
     ///
     /// # Errors
     /// As [`State::add`].
@@ -168,7 +168,7 @@ impl State {
         Ok(())
     }
 
-    /// The answer.
+    /// Computes the aggregate's final value.
     #[must_use]
     pub fn finish(&self, function: &Function) -> Value {
         match (self, function) {
@@ -192,7 +192,7 @@ impl State {
             (State::Histogram(histogram), _) => histogram.finish(),
             (State::Correlation(correlation), Function::Correlation { is_matrix: true }) => correlation.matrix(),
             (State::Correlation(correlation), _) => correlation.coefficient(0, 1).map_or(Value::Missing, Value::F64),
-            (state, function) => panic!("{state:?} is no state of {function:?}"),
+            (state, function) => panic!("{state:?} is not a state of {function:?}"),
         }
     }
 }
@@ -206,10 +206,10 @@ pub fn hash(value: &Value) -> u64 {
     }
 }
 
-/// Counts a value `times` more.
+/// Adds `times` to the count of `value`.
 ///
 /// # Errors
-/// If it is one more distinct value than the limit allows.
+/// If the number of distinct values exceeds `top_values_max`.
 pub fn add_top(counts: &mut BTreeMap<Value, u64>, value: Value, times: u64, limits: &Limits) -> Result<(), QueryError> {
     *counts.entry(value).or_default() += times;
     if counts.len() > limits.top_values_max {
@@ -219,7 +219,7 @@ pub fn add_top(counts: &mut BTreeMap<Value, u64>, value: Value, times: u64, limi
     Ok(())
 }
 
-/// The most frequent first; of equally frequent ones the smaller value.
+/// Sorts by descending frequency; ties go to the smaller value.
 fn top(counts: &BTreeMap<Value, u64>, k: usize) -> Value {
     let mut ranked: Vec<(&Value, u64)> = counts.iter().map(|(value, count)| (value, *count)).collect();
     ranked.sort_by(|left, right| right.1.cmp(&left.1).then_with(|| left.0.cmp(right.0)));

@@ -1,11 +1,11 @@
-//! Moments: mean and squared distances from it, so that a variance does not drown in a large mean.
+//! Numerically stable variance from the mean and the sum of squared deviations.
 //!
-//! Values go in by Welford's method, states merge by Chan's.
+//! Values are added with Welford's method and states are merged with Chan's.
 //!
-//! **Invariant.** The relative error of a variance is below 2^-52 times the number of values times the square of mean
-//! over standard deviation, as for the textbook two-pass method.
+//! **Invariant.** The relative error of a variance is below 2^-52 × count × (mean / standard deviation)², as for the
+//! textbook two-pass method.
 
-/// Count, mean and sum of squared distances from it.
+/// Count, mean and sum of squared deviations.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Moments {
     pub(super) count: u64,
@@ -14,13 +14,13 @@ pub struct Moments {
 }
 
 impl Moments {
-    /// What two passes over some values found.
+    /// Builds a state from the result of a two-pass computation.
     #[must_use]
     pub fn of_parts(count: u64, mean: f64, squares: f64) -> Moments {
         Moments { count, mean, squares }
     }
 
-    /// Takes one value in.
+    /// Adds one value.
     #[inline]
     pub fn add(&mut self, number: f64) {
         self.count += 1;
@@ -29,7 +29,7 @@ impl Moments {
         self.squares += distance * (number - self.mean);
     }
 
-    /// Takes in what is known of later rows.
+    /// Merges the state of later rows into this one.
     pub fn merge(&mut self, later: &Moments) {
         if later.count == 0 {
             return;
@@ -46,7 +46,7 @@ impl Moments {
         self.count += later.count;
     }
 
-    /// The sample variance; `None` of fewer than two values.
+    /// The sample variance; `None` for fewer than two values.
     #[must_use]
     pub fn variance(&self) -> Option<f64> {
         (self.count > 1).then(|| self.squares / (self.count - 1) as f64)

@@ -1,6 +1,7 @@
-//! Partial: what some rows add up to, group by group, to be merged with what others add up to.
+//! Partial aggregation: per-group states of a subset of the rows.
 //!
-//! **Invariant.** Groups ascend by their key, each once. Without `group by` there is one group, also of no rows.
+//! **Invariant.** Groups are sorted by key and keys are unique. Without `group by` there is exactly one group, even for
+//! no rows.
 
 use super::State;
 use crate::{
@@ -9,23 +10,23 @@ use crate::{
     value::Value,
 };
 
-/// One group: its key, and a state an aggregate.
+/// One group: its key and one state per aggregate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Group {
     /// The values of the group's columns.
     pub key: Vec<Value>,
-    /// A state an aggregate, in their order.
+    /// One state per aggregate, in query order.
     pub states: Vec<State>,
 }
 
-/// What some rows add up to.
+/// The per-group aggregate states of a subset of the rows.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Partial {
     groups: Vec<Group>,
 }
 
 impl Partial {
-    /// Of no rows.
+    /// Creates the partial result of no rows.
     #[must_use]
     pub fn new(query: &Query) -> Partial {
         let mut partial = Partial::default();
@@ -35,11 +36,11 @@ impl Partial {
         partial
     }
 
-    /// Of groups in any order, with distinct keys.
+    /// Builds a partial result from groups with distinct keys, in any order.
     #[must_use]
     pub fn of_groups(mut groups: Vec<Group>) -> Partial {
         groups.sort_by(|left, right| left.key.cmp(&right.key));
-        assert!(groups.windows(2).all(|pair| pair[0].key < pair[1].key), "a group has one key");
+        assert!(groups.windows(2).all(|pair| pair[0].key < pair[1].key), "duplicate group key");
         Partial { groups }
     }
 
@@ -49,10 +50,10 @@ impl Partial {
         &self.groups
     }
 
-    /// Takes in what later rows add up to.
+    /// Merges the partial result of later rows into this one.
     ///
     /// # Errors
-    /// If there are more groups, or more distinct values within one, than the limits allow.
+    /// If the number of groups, or of distinct values in a group, exceeds its limit.
     pub fn merge(&mut self, later: Partial, limits: &Limits) -> Result<(), QueryError> {
         let mut merged = Vec::with_capacity(self.groups.len().max(later.groups.len()));
         let mut mine = std::mem::take(&mut self.groups).into_iter().peekable();
@@ -83,16 +84,16 @@ impl Partial {
     }
 }
 
-/// A fresh state an aggregate.
+/// One empty state per aggregate of the query.
 #[must_use]
 pub fn states(query: &Query) -> Vec<State> {
     query.aggregates.iter().map(State::new).collect()
 }
 
-/// Whether so many groups are allowed.
+/// Checks a group count against `groups_max`.
 ///
 /// # Errors
-/// Names the limit if they are not.
+/// If the count exceeds the limit.
 pub fn check_groups(groups: usize, limits: &Limits) -> Result<(), QueryError> {
     if groups <= limits.groups_max {
         return Ok(());

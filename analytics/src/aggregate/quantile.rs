@@ -1,15 +1,14 @@
-//! Quantile: the distribution of numbers, to a relative precision.
+//! Quantile sketch with a bounded relative error.
 //!
 //! ```text
 //!   cell = sign, exponent and first 9 bits of the fraction of an f64, as an ordered number
 //!   …│ 1.000 │ 1.002 │ 1.004 │ … │ 2.000 │ 2.004 │…      512 cells between one power of two and the next
 //! ```
 //!
-//! No logarithm is taken: the cell is cut out of the number's own bits, so that every kernel finds the same one.
+//! The cell is taken from the number's bits instead of a logarithm, so every kernel computes the same cell.
 //!
-//! **Invariant.** An answer is the end of a cell that is nearer to zero: its distance from the true value at that
-//! rank is less than 2^-9 (0.2 %) of it. Whole numbers up to 1,024 are their own cell's end and are exact. Sketches
-//! merge by adding counts: in any order, without loss.
+//! **Invariant.** A result is the cell boundary nearer to zero, so its relative error is below 2^-9 (0.2 %). Integers
+//! up to 1,024 lie on a boundary and are exact. Sketches merge losslessly and in any order by adding counts.
 
 use std::collections::BTreeMap;
 
@@ -29,29 +28,29 @@ pub struct Quantile {
 pub fn cell_of(number: f64) -> i32 {
     let number = if number.is_nan() { f64::NAN } else { number + 0.0 };
     let magnitude = ((number.to_bits() & !(1 << 63)) >> DROPPED_BITS) as i32;
-    // Negative numbers mirror the positive ones: −1 is below 0, and no cell holds numbers of both signs but zero's own.
+    // Negative numbers mirror the positive ones. Only the cell of zero holds numbers of both signs.
     if number.is_sign_negative() && !number.is_nan() { -magnitude } else { magnitude }
 }
 
-/// The end of a cell that is nearer to zero.
+/// The cell boundary nearer to zero.
 fn number_of(cell: i32) -> f64 {
     let magnitude = f64::from_bits(u64::from(cell.unsigned_abs()) << DROPPED_BITS);
     if cell < 0 { -magnitude } else { magnitude }
 }
 
 impl Quantile {
-    /// Takes a number in, `times` times.
+    /// Adds a number `times` times.
     pub fn add(&mut self, number: f64, times: u64) {
         self.add_cell(cell_of(number), times);
     }
 
-    /// Takes numbers of one cell in.
+    /// Adds `times` numbers to one cell.
     pub fn add_cell(&mut self, cell: i32, times: u64) {
         *self.cells.entry(cell).or_default() += times;
         self.count += times;
     }
 
-    /// Takes in what another sketch has seen.
+    /// Merges another sketch into this one.
     pub fn merge(&mut self, other: &Quantile) {
         other.cells.iter().for_each(|(cell, times)| self.add_cell(*cell, *times));
     }

@@ -1,14 +1,13 @@
-//! FloatSum: the sum of f64, as two numbers whose sum is more exact than either.
+//! Compensated summation of f64.
 //!
-//! Each addition keeps what rounding lost (Knuth's two-sum) in a second number. Infinities and NaN go through the first
-//! number alone, so that they come out as IEEE 754 says.
+//! Each addition keeps its rounding error (Knuth's two-sum) in a second number. Infinities and NaN affect only the
+//! first number, so they propagate as in IEEE 754.
 //!
-//! **Invariant.** Adding values one by one, the result is within 2^-52 of the exact sum, relative to it, plus 2^-100
-//! times the sum of magnitudes for each value. A kernel may hand in sums of values that it added in plain f64: then the
-//! bound is 2^-53 of the sum of magnitudes for each of them, of which there are at most 65,536, or 32 times the groups
-//! there may be.
+//! **Invariant.** When values are added one by one, the error is at most 2^-52 of the exact sum plus, per value, 2^-100
+//! of the sum of magnitudes. A kernel may add partial sums computed in plain f64. The bound is then 2^-53 of the sum of
+//! magnitudes per value of such a sum, which has at most 65,536 values, or 32 times the number of possible groups.
 
-/// A sum and how many values it has.
+/// A compensated sum and its value count.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct FloatSum {
     pub(super) count: u64,
@@ -17,13 +16,13 @@ pub struct FloatSum {
 }
 
 impl FloatSum {
-    /// Takes one value in.
+    /// Adds one value.
     #[inline]
     pub fn add(&mut self, number: f64) {
         self.add_sum(number, 1);
     }
 
-    /// Takes a sum of `count` values in.
+    /// Adds a sum of `count` values.
     #[inline]
     pub fn add_sum(&mut self, number: f64, count: u64) {
         let sum = self.high + number;
@@ -36,19 +35,19 @@ impl FloatSum {
         self.count += count;
     }
 
-    /// Takes the sum of later rows in.
+    /// Merges the sum of later rows into this one.
     pub fn merge(&mut self, later: &FloatSum) {
         self.add_sum(later.high, later.count);
         self.low += later.low;
     }
 
-    /// How many values.
+    /// The number of values.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Their sum.
+    /// The sum of the values.
     #[must_use]
     pub fn total(&self) -> f64 {
         if self.high.is_finite() { self.high + self.low } else { self.high }

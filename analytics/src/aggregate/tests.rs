@@ -1,5 +1,4 @@
-//! What states promise: parts merge into the whole, sums are exact or within their bound, answers are those of a plain
-//! reading.
+//! Tests of aggregate states: merging, error bounds, and agreement with a naive computation.
 
 use super::*;
 use crate::query::{Expr, Text};

@@ -1,7 +1,7 @@
-//! Arrow: an answer as an Arrow IPC stream, for whatever reads columns.
+//! Writes a result set as an Arrow IPC stream.
 //!
-//! **Invariant.** A column's type follows its values: Int64, Decimal128 where a sum exceeds 64 bits, Float64, Boolean,
-//! Timestamp in microseconds UTC, Utf8; lists are Utf8 holding JSON. A column without any value is Utf8.
+//! **Invariant.** A column's type follows its values: Int64, Decimal128 if a sum exceeds 64 bits, Float64, Boolean,
+//! Timestamp in microseconds UTC, or Utf8. Lists are JSON in Utf8. A column with only missing values is Utf8.
 
 use super::{ResultSet, text_of};
 use crate::value::Value;
@@ -14,7 +14,7 @@ use arrow_schema::{Field, Schema};
 use std::{io::Write, sync::Arc};
 use thiserror::Error;
 
-/// Why no stream was written.
+/// Writing an Arrow stream failed.
 #[derive(Debug, Error)]
 #[error("writing arrow: {0}")]
 pub struct ArrowError(#[from] arrow_schema::ArrowError);

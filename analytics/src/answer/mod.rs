@@ -1,11 +1,7 @@
-//! # Answer: rows of values under names, and its forms
+//! Query result set and its output formats: text, JSON, CSV and Arrow IPC.
 //!
-//! ```text
-//!   Partial ─finish─▶ Answer ─▶ text │ JSON │ CSV │ Arrow IPC
-//! ```
-//!
-//! **Invariant.** One row a group, in the order of the groups' keys; a missing value is empty in text and CSV, null in
-//! JSON and Arrow. Lists (`top_k`, `histogram`, `correlation`) are JSON wherever the form has no lists of its own.
+//! **Invariant.** There is one row per group, sorted by group key. A missing value is empty in text and CSV, and null
+//! in JSON and Arrow. Lists (`top_k`, `histogram`, `correlation`) are written as JSON in formats without lists.
 
 mod arrow;
 
@@ -15,7 +11,7 @@ use crate::{aggregate::Partial, query::Query, schema::Schema, timestamp, value::
 use serde_json::{Map, Value as Json, json};
 use std::io::Write;
 
-/// Rows of values under names.
+/// A query result: named columns and rows of values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResultSet {
     names: Vec<String>,
@@ -23,7 +19,7 @@ pub struct ResultSet {
 }
 
 impl ResultSet {
-    /// What the groups of a query add up to.
+    /// Finalizes the aggregates of every group.
     #[must_use]
     pub fn new(query: &Query, schema: &Schema, partial: &Partial) -> ResultSet {
         let groups = query.groups.iter().map(|column| schema.fields()[*column].name.clone());
@@ -36,13 +32,13 @@ impl ResultSet {
         ResultSet { names, rows: rows.collect() }
     }
 
-    /// Rows that were made elsewhere.
+    /// Builds a result set from existing rows.
     ///
     /// # Panics
     /// If a row has more or fewer values than there are names.
     #[must_use]
     pub fn of_rows(names: Vec<String>, rows: Vec<Vec<Value>>) -> ResultSet {
-        assert!(rows.iter().all(|row| row.len() == names.len()), "one value a name");
+        assert!(rows.iter().all(|row| row.len() == names.len()), "expected one value per column name");
         ResultSet { names, rows }
     }
 
@@ -58,7 +54,7 @@ impl ResultSet {
         &self.rows
     }
 
-    /// An array of objects. Numbers that JSON readers would round are text.
+    /// The rows as an array of JSON objects. Numbers that JSON parsers would round are written as strings.
     #[must_use]
     pub fn json(&self) -> Json {
         let object = |row: &Vec<Value>| {
@@ -83,7 +79,7 @@ impl ResultSet {
     }
 }
 
-/// A value for people, and for CSV.
+/// Formats a value for text and CSV output.
 #[must_use]
 pub fn text_of(value: &Value) -> String {
     match value {
@@ -107,7 +103,7 @@ pub(crate) fn json_of(value: &Value) -> Json {
     match value {
         Value::I64(number) => json!(number),
         Value::Wide(number) => json!(number.to_string()),
-        // JSON has no NaN and no infinities: they are text, not null, which would mean missing.
+        // JSON has no NaN or infinities. They are written as strings because null means missing.
         Value::F64(number) if !number.is_finite() => json!(format_number(*number)),
         Value::F64(number) => json!(number),
         Value::Bool(flag) => json!(flag),

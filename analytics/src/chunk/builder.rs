@@ -1,16 +1,16 @@
-//! Builder: rows on their way into a chunk, column by column.
+//! Chunk builder: buffers rows column by column until they are sealed.
 //!
 //! **Invariant.** Between rows every column has the same length, at most [`CHUNK_ROWS`].
 
 use super::{Chunk, Column, Selection};
 use crate::{intern::TextInterner, limits::CHUNK_ROWS, value::ValueType};
 
-/// One cell on its way in.
+/// One input value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Cell<'a> {
-    /// Nothing is known.
+    /// A missing value.
     Missing,
-    /// The pattern of a value ([`crate::Value::pattern`]).
+    /// The bit pattern of a value ([`crate::Value::pattern`]).
     Pattern(u64),
     /// Text.
     Text(&'a str),
@@ -30,13 +30,13 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// No rows, of these kinds.
+    /// Creates an empty builder with these column types.
     #[must_use]
     pub fn new(kinds: impl IntoIterator<Item = ValueType>) -> Builder {
         Builder { columns: kinds.into_iter().map(Pending::new).collect(), rows: 0 }
     }
 
-    /// How many rows.
+    /// The number of rows.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
@@ -48,10 +48,10 @@ impl Builder {
         self.rows == CHUNK_ROWS
     }
 
-    /// Puts a cell at the end of one column. Every column gets one, then the row ends.
+    /// Appends a cell to one column. Push one cell to every column, then call `end_row`.
     ///
     /// # Panics
-    /// If a text goes into a column of numbers, or the other way.
+    /// If text is pushed to a non-text column, or the reverse.
     #[inline]
     pub fn push(&mut self, column: usize, cell: Cell<'_>) {
         match (&mut self.columns[column], cell) {
@@ -71,27 +71,30 @@ impl Builder {
                 codes.push(0);
                 present.push(false);
             }
-            _ => panic!("a cell goes into a column of its kind"),
+            _ => panic!("cell type does not match the column type"),
         }
     }
 
     /// Ends a row.
     ///
     /// # Panics
-    /// If a column got no cell, or two, or the chunk is full.
+    /// If a column did not get exactly one cell, or the chunk is full.
     pub fn end_row(&mut self) {
-        assert!(!self.is_full(), "a full chunk takes no more rows");
+        assert!(!self.is_full(), "the chunk is full");
         self.rows += 1;
-        assert!(self.columns.iter().all(|column| column.rows() == self.rows), "one cell a column and row");
+        assert!(
+            self.columns.iter().all(|column| column.rows() == self.rows),
+            "expected one cell per column in each row"
+        );
     }
 
-    /// The rows so far as a chunk; they stay open.
+    /// Copies the rows so far into a chunk without clearing the builder.
     #[must_use]
     pub fn snapshot(&self, id: u64) -> Chunk {
         Chunk::new(id, self.rows, self.columns.iter().map(Pending::encode).collect())
     }
 
-    /// Seals the rows into a chunk and begins anew.
+    /// Seals the rows into a chunk and clears the builder.
     pub fn seal(&mut self, id: u64) -> Chunk {
         let columns = self.columns.iter_mut().map(Pending::take).collect();
         Chunk::new(id, std::mem::take(&mut self.rows), columns)
@@ -199,7 +202,7 @@ mod tests {
         assert!(matches!(layout(&numbers(|row| row.wrapping_mul(0x1234_5678_9ABC_DEF1))), Encoding::Words(_)));
         let floats: Vec<Value> = (0..4_096).map(|row| Value::F64(f64::from(row % 7) / 3.0)).collect();
         assert!(matches!(check(ValueType::F64, &floats).encoding(), Encoding::Distinct { .. }));
-        assert_eq!(sealed(ValueType::I64, &[Value::I64(1)]).rows(), 0, "a sealed builder begins anew");
+        assert_eq!(sealed(ValueType::I64, &[Value::I64(1)]).rows(), 0, "sealing clears the builder");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Codec: chunks as bytes, and files of chunks.
+//! Binary format of chunks and chunk files.
 //!
 //! ```text
 //!   file    "KVCHUNKS" │ version 1 │ schema │ crc │ (length u64 │ chunk)*  │ length 0
@@ -6,10 +6,10 @@
 //!   column  kind │ missing u32 │ nans u32 │ zone │ present │ layout
 //! ```
 //!
-//! Numbers are big-endian; the words of a column lie as they do in memory, so that nothing is turned around between the
-//! file and the GPU. A checksum is the CRC-32 of everything before it.
+//! Numbers are big-endian. Column words keep their in-memory layout, so no byte swapping is needed between the file and
+//! the GPU. A checksum is the CRC-32 of everything before it.
 //!
-//! **Invariant.** Whatever bytes are read, the outcome is a chunk every reader can walk, or an error.
+//! **Invariant.** Decoding arbitrary bytes yields either an error or a chunk that is safe to read.
 
 use super::{Chunk, Column, Dictionary, Encoding, Packed, Selection, ZoneMap};
 use crate::{
@@ -29,25 +29,25 @@ const VERSION: u8 = 1;
 /// Larger than any chunk of [`COLUMNS_MAX`] reasonable columns.
 const CHUNK_BYTES_MAX: u64 = 1 << 32;
 
-/// Why bytes are no chunks.
+/// A chunk or chunk file could not be decoded.
 #[derive(Debug, Error)]
 pub enum DecodeError {
-    /// They are something else.
+    /// The input is not a chunk file.
     #[error("not a chunk file: it does not begin with KVCHUNKS")]
     Foreign,
     /// Written by a later version.
-    #[error("version {0} of the chunk format is not known here")]
+    #[error("unsupported chunk format version {0}")]
     Version(u8),
-    /// They end too early.
-    #[error("the bytes end in the middle of {0}")]
+    /// The input is truncated.
+    #[error("unexpected end of input in {0}")]
     Truncated(&'static str),
-    /// A checksum does not match: the bytes are not those that were written.
-    #[error("the checksum of {0} does not match: its bytes have changed since they were written")]
+    /// A checksum does not match.
+    #[error("the checksum of {0} does not match: the data is corrupt")]
     Checksum(String),
-    /// The checksum matches and the content makes no sense.
+    /// The checksum matches but the content is invalid.
     #[error("malformed chunk: {0}")]
     Malformed(&'static str),
-    /// The schema makes no sense.
+    /// The schema is invalid.
     #[error("malformed chunk file: {0}")]
     Schema(#[from] SchemaError),
     /// Reading failed.
@@ -55,7 +55,7 @@ pub enum DecodeError {
     Read(#[from] io::Error),
 }
 
-/// A chunk as bytes.
+/// Encodes a chunk.
 #[must_use]
 pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
     let mut out = vec![VERSION];
@@ -140,7 +140,7 @@ fn put_column(out: &mut Vec<u8>, column: &Column) {
 /// Reads what [`encode_chunk`] wrote.
 ///
 /// # Errors
-/// If the bytes are anything else.
+/// If the bytes are not a valid chunk.
 pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
     let (body, sum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Truncated("a checksum"))?;
     let mut reader = Reader { bytes: body };
@@ -154,7 +154,7 @@ pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
     }
     let rows = reader.u32()? as usize;
     if rows > CHUNK_ROWS {
-        return Err(DecodeError::Malformed("more rows than a chunk has"));
+        return Err(DecodeError::Malformed("too many rows"));
     }
     let columns = u16::from_be_bytes(reader.array()?);
     let deleted = reader.selection(rows)?;
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        Ok(self.take(N)?.try_into().expect("as many as were asked for"))
+        Ok(self.take(N)?.try_into().expect("`take` returns N bytes"))
     }
 
     fn byte(&mut self) -> Result<u8, DecodeError> {
@@ -206,7 +206,7 @@ impl<'a> Reader<'a> {
                 let words = self.words()?;
                 Selection::of_words(words, rows).map(Some).ok_or(DecodeError::Malformed("rows of a selection"))
             }
-            _ => Err(DecodeError::Malformed("mark of a selection")),
+            _ => Err(DecodeError::Malformed("tag of a selection")),
         }
     }
 
@@ -219,7 +219,7 @@ impl<'a> Reader<'a> {
     fn codes(&mut self, rows: usize, distinct: usize, present: Option<&Selection>) -> Result<Packed, DecodeError> {
         let codes = self.packed(rows)?;
         let is_present = |row: usize| present.is_none_or(|present| present.contains(row));
-        // A code nobody may look up is harmless; a column of numbers is looked up in every row.
+        // Codes of missing text values are never looked up; a numeric column looks up the code of every row.
         let is_valid = |row: usize| (codes.get(row) as usize) < distinct || (distinct == 0 && !is_present(row));
         if (0..rows).all(is_valid) { Ok(codes) } else { Err(DecodeError::Malformed("a code without a value")) }
     }
@@ -230,12 +230,12 @@ impl<'a> Reader<'a> {
         let ends = match self.byte()? {
             0 => None,
             1 => Some((self.u64()?, self.u64()?)),
-            _ => return Err(DecodeError::Malformed("mark of a zone")),
+            _ => return Err(DecodeError::Malformed("tag of a zone map")),
         };
         let present = self.selection(rows)?;
         let present_count = present.as_ref().map_or(rows as u64, Selection::count);
         if u64::from(missing) + present_count != rows as u64 || u64::from(nans) > present_count {
-            return Err(DecodeError::Malformed("counts of a zone"));
+            return Err(DecodeError::Malformed("counts of a zone map"));
         }
         let encoding = self.encoding(kind, rows, present.as_ref())?;
         let (min, max) = match (&encoding, ends) {
@@ -243,10 +243,10 @@ impl<'a> Reader<'a> {
                 let value = |text: Option<&str>| text.map_or(Value::Missing, |text| Value::Text(text.into()));
                 (value(dictionary.iter().next()), value(dictionary.iter().next_back()))
             }
-            (Encoding::Text { .. }, Some(_)) => return Err(DecodeError::Malformed("zone of a text")),
+            (Encoding::Text { .. }, Some(_)) => return Err(DecodeError::Malformed("zone map of a text column")),
             (_, Some((min, max))) => (zone_bound(kind, min)?, zone_bound(kind, max)?),
             (_, None) if present_count == u64::from(nans) => (Value::Missing, Value::Missing),
-            (_, None) => return Err(DecodeError::Malformed("a column without its zone")),
+            (_, None) => return Err(DecodeError::Malformed("missing zone map")),
         };
         Ok(Column { kind, rows, encoding, present, zone: ZoneMap { min, max, missing, nans } })
     }
@@ -301,11 +301,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// One end of a zone: a pattern that a value of this kind has, NaN excepted.
+/// Decodes a zone map bound, which must be a valid value of `kind` and not NaN.
 fn zone_bound(kind: ValueType, pattern: u64) -> Result<Value, DecodeError> {
     let value = Value::of_pattern(kind, pattern);
     let is_valid = value.pattern() == Some(pattern) && !matches!(value, Value::F64(number) if number.is_nan());
-    if is_valid { Ok(value) } else { Err(DecodeError::Malformed("end of a zone")) }
+    if is_valid { Ok(value) } else { Err(DecodeError::Malformed("bound of a zone map")) }
 }
 
 /// Writes a file of chunks.
@@ -343,7 +343,7 @@ pub fn write_chunks(out: &mut impl Write, schema: &Schema, chunks: &[Arc<Chunk>]
 /// Reads a file of chunks.
 ///
 /// # Errors
-/// If it is none, or not whole, or its bytes have changed.
+/// If the input is not a chunk file, or is truncated or corrupt.
 pub fn read_chunks(mut input: impl Read) -> Result<(Schema, Vec<Arc<Chunk>>), DecodeError> {
     let schema = read_header(&mut input)?;
     let mut chunks = Vec::new();
@@ -357,7 +357,7 @@ pub fn read_chunks(mut input: impl Read) -> Result<(Schema, Vec<Arc<Chunk>>), De
         if length > CHUNK_BYTES_MAX {
             return Err(DecodeError::Checksum(format!("the length of chunk {}", chunks.len())));
         }
-        // A length that lies must not cost memory before the bytes are there.
+        // Grow the buffer as bytes arrive, so that a corrupt length cannot cause a huge allocation.
         let mut bytes = Vec::new();
         input.by_ref().take(length).read_to_end(&mut bytes)?;
         if (bytes.len() as u64) < length {
@@ -366,7 +366,7 @@ pub fn read_chunks(mut input: impl Read) -> Result<(Schema, Vec<Arc<Chunk>>), De
         let chunk = decode_chunk(&bytes)?;
         let kinds = chunk.columns().iter().map(Column::kind);
         if !kinds.eq(schema.fields().iter().map(|field| field.kind)) {
-            return Err(DecodeError::Malformed("columns that are not those of the schema"));
+            return Err(DecodeError::Malformed("columns do not match the schema"));
         }
         chunks.push(Arc::new(chunk));
     }

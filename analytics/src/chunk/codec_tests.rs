@@ -1,4 +1,4 @@
-//! What the chunk format promises: every layout comes back, a changed byte is refused by name, no bytes make it panic.
+//! Tests of the chunk format: round trips, golden bytes, corruption detection and fuzzing.
 
 use super::*;
 use crate::chunk::{Builder, builder::Cell};
@@ -59,7 +59,7 @@ fn every_encoding_round_trips() {
     assert_eq!(*chunks[1], chunk);
 }
 
-/// The bytes of version 1: if this changes, the version must.
+/// If these bytes change, the format version must change too.
 #[test]
 fn format_1_golden_bytes() {
     let bytes = encode_chunk(&sample_chunk());
@@ -75,7 +75,7 @@ fn bit_flips_and_truncation_are_detected() {
     for at in 0..file.len() {
         let mut corrupted = file.clone();
         corrupted[at] ^= 1 << (at % 8);
-        assert!(read_chunks(&corrupted[..]).is_err(), "byte {at} may change unnoticed");
+        assert!(read_chunks(&corrupted[..]).is_err(), "corruption of byte {at} was not detected");
     }
     let mut corrupted = file.clone();
     let middle = file.len() - 200;
@@ -83,7 +83,7 @@ fn bit_flips_and_truncation_are_detected() {
     let error = read_chunks(&corrupted[..]).unwrap_err().to_string();
     assert!(error.starts_with("the checksum of chunk 3 does not match"), "{error}");
     for length in 0..file.len() {
-        assert!(read_chunks(&file[..length]).is_err(), "{length} bytes pass for a whole file");
+        assert!(read_chunks(&file[..length]).is_err(), "truncation to {length} bytes was not detected");
     }
 }
 
@@ -92,7 +92,7 @@ fn fuzz_decode_fails_or_yields_a_readable_chunk() {
     let valid = encode_chunk(&sample_chunk());
     bolero::check!().with_iterations(2_000).with_max_len(300).for_each(|input: &[u8]| {
         let _result = read_chunks(input);
-        // Spoil a sound chunk and make its checksum right again, so that the fields behind it are reached.
+        // Corrupt a valid chunk and recompute its checksum, so that field validation is exercised.
         let mut corrupted = valid[..valid.len() - 4].to_vec();
         for triple in input.chunks_exact(3) {
             let at = usize::from(u16::from_be_bytes([triple[0], triple[1]])) % corrupted.len();

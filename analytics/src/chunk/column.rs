@@ -1,15 +1,15 @@
-//! Column: the values of one column in one chunk, encoded, and what is known of them without reading them.
+//! Encoded column of a chunk, with its zone map.
 //!
 //! ```text
 //!   Words       64 bits a row
 //!   Packed      base + number of 0 to 32 bits            frame of reference
-//!   Distinct    place in a list of 64-bit values          few values, far apart
+//!   Distinct    index in a list of 64-bit values          few values, far apart
 //!   Runs        (value, last row + 1), …                  sorted, or constant for long
-//!   Text        place in a dictionary of texts
+//!   Text        index in a dictionary of texts
 //! ```
 //!
-//! **Invariant.** Every row has a readable value; where the value is missing it means nothing. The zone holds: no value
-//! that is there lies outside it.
+//! **Invariant.** Every row has a readable bit pattern, which is meaningless if the value is missing. Every present
+//! value lies within the zone map's bounds.
 
 use super::{Dictionary, Packed, Selection};
 use crate::value::{Value, ValueType};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub enum Encoding {
     /// 64-bit patterns.
     Words(Arc<[u64]>),
-    /// `base + number`, for kinds whose patterns are integers.
+    /// `base + number`, for types whose bit patterns are integers.
     Packed {
         /// What every number is relative to.
         base: i64,
@@ -31,7 +31,7 @@ pub enum Encoding {
     Distinct {
         /// The patterns.
         values: Arc<[u64]>,
-        /// A code a row.
+        /// One code per row.
         codes: Packed,
     },
     /// Runs of equal patterns.
@@ -45,21 +45,21 @@ pub enum Encoding {
     Text {
         /// The texts.
         dictionary: Dictionary,
-        /// A code a row.
+        /// One code per row.
         codes: Packed,
     },
 }
 
-/// What is known without reading the values.
+/// Statistics of a column in one chunk, used to skip chunks without reading them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneMap {
-    /// The smallest value that is there and not NaN; `Missing` = none.
+    /// The smallest present, non-NaN value; `Missing` if there is none.
     pub min: Value,
-    /// The largest.
+    /// The largest such value.
     pub max: Value,
-    /// How many are missing.
+    /// The number of missing values.
     pub missing: u32,
-    /// How many are NaN.
+    /// The number of NaN values.
     pub nans: u32,
 }
 
@@ -74,19 +74,19 @@ pub struct Column {
 }
 
 impl Column {
-    /// What it holds.
+    /// The data type.
     #[must_use]
     pub fn kind(&self) -> ValueType {
         self.kind
     }
 
-    /// How many rows.
+    /// The number of rows.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// Its layout.
+    /// The encoding.
     #[must_use]
     pub fn encoding(&self) -> &Encoding {
         &self.encoding
@@ -98,7 +98,7 @@ impl Column {
         self.present.as_ref()
     }
 
-    /// What is known without reading it.
+    /// The zone map.
     #[must_use]
     pub fn zone(&self) -> &ZoneMap {
         &self.zone
@@ -158,7 +158,7 @@ impl Column {
         patterns.into_iter().enumerate().filter(|(row, _)| self.present.as_ref().is_none_or(|it| it.contains(*row)))
     }
 
-    /// Bytes of memory the values take.
+    /// Memory used by the values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let values = match &self.encoding {

@@ -1,16 +1,16 @@
-//! Dictionary: the distinct texts of one column of one chunk, in order.
+//! Sorted dictionary of the distinct strings of one column in one chunk.
 //!
-//! **Invariant.** Texts ascend strictly, so that codes compare as their texts do.
+//! **Invariant.** Strings are strictly ascending, so codes compare like their strings.
 
 use crate::intern::Texts;
 use std::{ops::Deref, sync::Arc};
 
-/// Distinct texts, ascending; the code of a text is its place.
+/// Distinct strings in ascending order. A string's code is its index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dictionary(Arc<Texts>);
 
 impl Dictionary {
-    /// A dictionary of texts that ascend strictly; `None` if they do not.
+    /// Builds a dictionary; `None` if the strings are not strictly ascending.
     #[must_use]
     pub fn of_sorted<'a>(sorted: impl IntoIterator<Item = &'a str>) -> Option<Dictionary> {
         let (mut texts, mut last) = (Texts::default(), None);

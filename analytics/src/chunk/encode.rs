@@ -1,7 +1,7 @@
-//! Encode: from plain values to the layout that takes the fewest bytes.
+//! Column encoding: picks the smallest layout for a column's values.
 //!
-//! **Invariant.** The choice depends on the values alone: the same rows give the same bytes, wherever they are sealed.
-//! Runs are chosen only where they halve what the next best takes, because a run is found by searching.
+//! **Invariant.** The choice depends only on the values, so the same rows always give the same bytes. Run-length
+//! encoding needs a binary search per lookup, so it is chosen only if it halves the size of the next best layout.
 
 use super::{Column, Dictionary, Encoding, Packed, Selection, ZoneMap, packed};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use std::cmp::Ordering;
 
-/// More distinct values than this are not worth a list.
+/// The most distinct values for which dictionary encoding is tried.
 const DISTINCT_MAX: usize = 4_096;
 
 impl Column {
@@ -22,13 +22,13 @@ impl Column {
         }
     }
 
-    /// Encodes the patterns of one column; `present` says which are there.
+    /// Encodes the bit patterns of one column. `present` marks the rows that have a value.
     ///
     /// # Panics
-    /// If the two speak about different numbers of rows, or for text.
+    /// If `patterns` and `present` differ in length, or `kind` is text.
     #[must_use]
     pub fn of_patterns(kind: ValueType, mut patterns: Vec<u64>, present: Selection) -> Column {
-        assert_eq!(patterns.len(), present.rows(), "one presence bit a value");
+        assert_eq!(patterns.len(), present.rows(), "expected one presence bit per value");
         assert!(kind != ValueType::Text, "text is encoded through its dictionary");
         let rows = patterns.len();
         fill_gaps(&mut patterns, &present);
@@ -37,13 +37,13 @@ impl Column {
         Column { kind, rows, encoding, present: some_if_gaps(present), zone }
     }
 
-    /// Encodes texts: a code a row into `texts`, which are distinct and in any order.
+    /// Encodes a text column. `codes` has one index per row into `texts`, which are distinct and in any order.
     ///
     /// # Panics
     /// If a code has no text.
     #[must_use]
     pub fn of_codes(texts: &Texts, codes: &[u32], present: Selection) -> Column {
-        assert_eq!(codes.len(), present.rows(), "one presence bit a value");
+        assert_eq!(codes.len(), present.rows(), "expected one presence bit per value");
         let mut order: Vec<u32> = (0..u32::try_from(texts.len()).expect("codes have 32 bits")).collect();
         order.sort_unstable_by_key(|code| texts.get(*code as usize));
         let mut rank_of = vec![0_u32; texts.len()];
@@ -70,7 +70,7 @@ fn some_if_gaps(present: Selection) -> Option<Selection> {
     (present.count() < present.rows() as u64).then_some(present)
 }
 
-/// A missing value repeats the one before it: that keeps runs whole and widens no range.
+/// Fills each missing value with the previous one, which neither breaks a run nor widens the range.
 fn fill_gaps(patterns: &mut [u64], present: &Selection) {
     if present.count() == present.rows() as u64 {
         return;
@@ -88,7 +88,7 @@ fn fill_gaps(patterns: &mut [u64], present: &Selection) {
 fn zone_of(kind: ValueType, patterns: &[u64], present: &Selection) -> ZoneMap {
     let missing = (present.rows() as u64 - present.count()) as u32;
     let nothing = ZoneMap { min: Value::Missing, max: Value::Missing, missing, nans: 0 };
-    // Gaps repeat a value that is there, so only a column without any value needs a second look.
+    // Missing values were filled with present ones, so only an all-missing column needs special handling.
     if present.count() == 0 {
         return nothing;
     }
@@ -143,7 +143,7 @@ fn encode_numbers(patterns: Vec<u64>) -> Encoding {
         .unwrap_or_else(|| Encoding::Words(padded(patterns)))
 }
 
-/// Whole 16-byte loads may read one word past an odd number of rows.
+/// Pads to an even length, because a 16-byte load may read one word past an odd number of rows.
 fn padded(mut patterns: Vec<u64>) -> std::sync::Arc<[u64]> {
     if patterns.len() % 2 == 1 {
         patterns.push(0);
@@ -151,7 +151,7 @@ fn padded(mut patterns: Vec<u64>) -> std::sync::Arc<[u64]> {
     patterns.into()
 }
 
-/// Runs, if they take fewer than `bytes_max` bytes.
+/// Run-length encoding, if it takes fewer than `bytes_max` bytes.
 fn runs_within(patterns: &[u64], bytes_max: usize) -> Option<Encoding> {
     let changes = patterns.windows(2).filter(|pair| pair[0] != pair[1]).count();
     if (changes + 1) * 12 >= bytes_max {
@@ -169,7 +169,7 @@ fn runs_within(patterns: &[u64], bytes_max: usize) -> Option<Encoding> {
     Some(Encoding::Runs { ends: ends.into(), values: values.into() })
 }
 
-/// A list of the distinct patterns and a code a row, if that takes fewer than `bytes_max` bytes.
+/// Dictionary encoding, if it takes fewer than `bytes_max` bytes.
 fn distinct_within(patterns: &[u64], bytes_max: usize) -> Option<Encoding> {
     if patterns.is_empty() {
         return None;

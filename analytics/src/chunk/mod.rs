@@ -1,4 +1,4 @@
-//! # Chunk: up to 65,536 rows, column by column
+//! Columnar chunk: an immutable block of up to 65,536 rows.
 //!
 //! ```text
 //!   chunk ─┬─ column origin    dictionary │ codes     │ validity │ zone
@@ -8,8 +8,8 @@
 //!   builder ──seal──▶ Chunk ──codec──▶ bytes with a version and a checksum
 //! ```
 //!
-//! **Invariant.** A sealed chunk never changes: deleting a row makes a new chunk that shares the columns. Its bytes are
-//! the same on a processor and on a GPU.
+//! **Invariant.** A sealed chunk never changes: deleting a row creates a new chunk that shares the columns. Its memory
+//! layout is the same on the CPU and the GPU.
 
 mod builder;
 mod codec;
@@ -48,19 +48,19 @@ impl Chunk {
         Chunk { id, rows, columns: columns.into(), deleted: None }
     }
 
-    /// Its number in its store.
+    /// The chunk's id within its store.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// How many rows, deleted ones included.
+    /// The number of rows, including deleted ones.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// How many rows are not deleted.
+    /// The number of rows that are not deleted.
     #[must_use]
     pub fn rows_alive(&self) -> usize {
         self.rows - self.deleted.as_ref().map_or(0, |deleted| deleted.count() as usize)
@@ -84,7 +84,7 @@ impl Chunk {
         self.deleted.as_deref()
     }
 
-    /// The same chunk without `row`. `None` if it was deleted before.
+    /// Returns a copy with `row` marked deleted; `None` if it already is.
     ///
     /// # Panics
     /// If there is no such row.
@@ -98,17 +98,17 @@ impl Chunk {
         Some(Chunk { deleted: Some(Arc::new(deleted)), ..self.clone() })
     }
 
-    /// The same columns with another delete bitmap.
+    /// Replaces the delete bitmap.
     ///
     /// # Panics
-    /// If the bitmap has another number of rows.
+    /// If the bitmap has a different number of rows.
     #[must_use]
     pub fn with_deleted(self, deleted: Option<Arc<Selection>>) -> Chunk {
-        assert!(deleted.as_ref().is_none_or(|deleted| deleted.rows() == self.rows), "one bit a row");
+        assert!(deleted.as_ref().is_none_or(|deleted| deleted.rows() == self.rows), "expected one bit per row");
         Chunk { deleted, ..self }
     }
 
-    /// Bytes of memory.
+    /// Memory used, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.columns.iter().map(Column::bytes).sum::<usize>()

@@ -1,29 +1,28 @@
-//! Packed: small numbers side by side in 64-bit words.
+//! Bit packing of small integers into 64-bit words.
 //!
 //! ```text
 //!   4 bits:   word 0 = │15│14│ … │ 2│ 1│ 0│    lowest bits first; on little-endian machines words of 8, 16 and 32 bits
 //!             word 1 = │31│30│ … │18│17│16│    are arrays of u8, u16 and u32
 //! ```
 //!
-//! **Invariant.** Widths are 0, 1, 2, 4, 8, 16 or 32 bits, so that no number straddles a word and any of them is one
-//! shift and one mask away, on a processor as on a GPU. The words are padded with zeros to 16 bytes, the width of the
-//! widest load.
+//! **Invariant.** Widths are 0, 1, 2, 4, 8, 16 or 32 bits, so no number straddles a word and each is read with one
+//! shift and one mask, on the CPU and the GPU. The words are zero-padded to 16 bytes, the widest load.
 //!
-//! **Deliberately absent.** Widths between: they pack up to 45 % better and cost every reader a second word.
+//! Other widths would pack up to 45 % better, but every reader would have to load a second word.
 
 use std::sync::Arc;
 
-/// Widths in use.
+/// The supported bit widths.
 pub const WIDTHS: [u8; 7] = [0, 1, 2, 4, 8, 16, 32];
 
-/// Numbers of one width.
+/// Bit-packed numbers of one width.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packed {
     bits: u8,
     words: Arc<[u64]>,
 }
 
-/// Packed numbers as an array, where they are one.
+/// A view of packed numbers as a native array, if their width allows it.
 #[derive(Clone, Copy, Debug)]
 pub enum Lanes<'a> {
     /// Every number is zero.
@@ -55,10 +54,10 @@ impl Packed {
     /// Packs numbers, each of which fits into `bits` bits.
     ///
     /// # Panics
-    /// If `bits` is no width in use.
+    /// If `bits` is not a supported width.
     #[must_use]
     pub fn pack(bits: u8, numbers: impl Iterator<Item = u32>, rows: usize) -> Packed {
-        assert!(WIDTHS.contains(&bits), "{bits} is no width in use");
+        assert!(WIDTHS.contains(&bits), "unsupported bit width {bits}");
         let mut words = vec![0_u64; words_for(rows, bits)];
         if bits > 0 {
             let per_word = 64 / usize::from(bits);
@@ -69,13 +68,13 @@ impl Packed {
         Packed { bits, words: words.into() }
     }
 
-    /// Words that were packed before; `None` if they are not as many as `rows` numbers take.
+    /// Wraps already packed words; `None` if the width is unsupported or the word count does not match `rows`.
     #[must_use]
     pub fn of_words(bits: u8, words: Arc<[u64]>, rows: usize) -> Option<Packed> {
         (WIDTHS.contains(&bits) && words.len() == words_for(rows, bits)).then_some(Packed { bits, words })
     }
 
-    /// Bits of a number.
+    /// Bits per number.
     #[must_use]
     pub fn bits(&self) -> u8 {
         self.bits
@@ -99,7 +98,7 @@ impl Packed {
         (word >> (row * bits % 64)) as u32 & mask(self.bits)
     }
 
-    /// The numbers as an array, where they are one.
+    /// The numbers as a native array, if their width allows it.
     #[must_use]
     pub fn lanes(&self) -> Lanes<'_> {
         match self.bits {
@@ -139,7 +138,7 @@ fn widen<T: Copy + Into<u32>>(from: &[T], to: &mut [u32]) {
 
 #[inline(always)]
 fn unpack_narrow(bits: u8, words: &[u64], out: &mut [u32]) {
-    // The width is a constant within each arm, so that the loops unroll into shifts the compiler knows.
+    // A constant width in each arm lets the compiler unroll the loops into fixed shifts.
     match bits {
         1 => unpack_constant::<1>(words, out),
         2 => unpack_constant::<2>(words, out),
@@ -157,7 +156,7 @@ fn unpack_constant<const BITS: usize>(words: &[u64], out: &mut [u32]) {
     }
 }
 
-// The arrays above read words as they lie in memory.
+// `lanes` reinterprets the words in memory order.
 const _: () = assert!(cfg!(target_endian = "little"), "packed columns are laid out for little-endian machines");
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Selection: a set of rows of one portion: which are wanted, there, or deleted; one bit a row.
+//! Row bitmap: marks the selected, present or deleted rows of a chunk.
 //!
-//! **Invariant.** Bits beyond the last row are zero, so that counting and comparing look at whole words.
+//! **Invariant.** Bits beyond the last row are zero, so counting and comparing can use whole words.
 
-/// A set of rows of one portion.
+/// A set of rows, stored as one bit per row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selection {
     words: Vec<u64>,
@@ -10,7 +10,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Every row of `rows`.
+    /// Selects all of `rows` rows.
     #[must_use]
     pub fn all(rows: usize) -> Self {
         let mut words = vec![u64::MAX; rows.div_ceil(64)];
@@ -20,7 +20,7 @@ impl Selection {
         Selection { words, rows }
     }
 
-    /// No row of `rows`.
+    /// Selects none of `rows` rows.
     #[must_use]
     pub fn none(rows: usize) -> Self {
         Selection { words: vec![0; rows.div_ceil(64)], rows }
@@ -36,13 +36,13 @@ impl Selection {
         selection
     }
 
-    /// How many rows it speaks about, selected or not.
+    /// The total number of rows, selected or not.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// How many are selected.
+    /// The number of selected rows.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.words.iter().map(|word| u64::from(word.count_ones())).sum()
@@ -55,13 +55,13 @@ impl Selection {
         self.words[row / 64] >> (row % 64) & 1 == 1
     }
 
-    /// Takes `row` out.
+    /// Deselects `row`.
     pub fn remove(&mut self, row: usize) {
         assert!(row < self.rows, "row {row} of {}", self.rows);
         self.words[row / 64] &= !(1 << (row % 64));
     }
 
-    /// Puts `row` in.
+    /// Selects `row`.
     pub fn insert(&mut self, row: usize) {
         assert!(row < self.rows, "row {row} of {}", self.rows);
         self.words[row / 64] |= 1 << (row % 64);
@@ -76,20 +76,20 @@ impl Selection {
         self.rows += 1;
     }
 
-    /// Words written before; `None` if they are not as many as `rows` rows take, or a bit beyond them is set.
+    /// Wraps existing words; `None` if their count does not match `rows`, or a bit beyond the last row is set.
     #[must_use]
     pub fn of_words(words: Vec<u64>, rows: usize) -> Option<Self> {
         let beyond = if rows.is_multiple_of(64) { 0 } else { words.last().map_or(0, |last| last >> (rows % 64)) };
         (words.len() == rows.div_ceil(64) && beyond == 0).then_some(Selection { words, rows })
     }
 
-    /// The bits, 64 rows a word, lowest bit first. Bits beyond the last row are zero.
+    /// The bits, 64 rows per word, lowest bit first. Bits beyond the last row are zero.
     #[must_use]
     pub fn words(&self) -> &[u64] {
         &self.words
     }
 
-    /// The same, to be narrowed a word at a time. A kernel clears bits and sets none.
+    /// The bits, for narrowing a word at a time. Kernels only clear bits.
     pub fn words_mut(&mut self) -> &mut [u64] {
         &mut self.words
     }

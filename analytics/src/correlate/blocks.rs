@@ -1,32 +1,31 @@
-//! Blocks: a matrix of correlations, several pairs of columns at once.
+//! Cache-blocked computation of a correlation matrix.
 //!
 //! ```text
-//!   columns less their means, padded with zeros ─▶ panels of 512 rows ─▶ tiles of 4 by 3 columns ─▶ sums of products
+//!   mean-centred, zero-padded columns ─▶ panels of 512 rows ─▶ tiles of 4 by 3 columns ─▶ sums of products
 //! ```
 //!
-//! A tile's sums stay in registers, and each number that is read is multiplied three or four times; a panel of its
-//! seven columns stays in the nearest cache.
+//! A tile's sums stay in registers, and each loaded number is multiplied three or four times. A panel of the tile's
+//! seven columns fits in the L1 cache.
 //!
-//! **Invariant.** Which thread multiplies never decides where a sum is kept or in which order panels are added up: the
-//! same data give the same bits.
+//! **Invariant.** The order of additions does not depend on which thread does the work, so results are bit-identical.
 
 use super::{Matrix, Series, pair};
 use crate::kernel::cpu::dispatch::{Level, Work, run};
 
-/// Columns of a tile, on either side: 12 sums of four places leave registers for what is read.
+/// Tile dimensions in columns. 12 sums of four lanes leave registers free for the loads.
 const LEFT: usize = 4;
 const RIGHT: usize = 3;
 
-/// Places of a sum.
+/// SIMD lanes per sum.
 const LANES: usize = 4;
 
-/// Rows of a panel.
+/// Rows per panel.
 const PANEL_ROWS: usize = 512;
 
-/// Fewer products than this are done before a second thread has started.
+/// Below this many products, starting a second thread costs more than it saves.
 const PRODUCTS_MIN: usize = 1 << 20;
 
-/// The columns of a window less their means, one after the other, padded with zeros to whole tiles.
+/// The mean-centred columns of a window, stored consecutively and zero-padded to whole tiles.
 pub struct Centred {
     numbers: Vec<f64>,
     rows: usize,
@@ -42,7 +41,7 @@ impl Centred {
         let mut has_gaps = Vec::with_capacity(count);
         for (column, centred) in numbers.chunks_mut(padded_rows).take(count).enumerate() {
             let window = &series.column(column)[first..first + rows];
-            // A missing value is NaN, and makes the sum one.
+            // A missing value is NaN and makes the sum NaN.
             let mean = run(level, Total(window)) / rows as f64;
             has_gaps.push(!mean.is_finite());
             if mean.is_finite() {
@@ -63,13 +62,13 @@ impl Centred {
         &self.numbers[column * self.padded_rows..(column + 1) * self.padded_rows]
     }
 
-    /// The sums of products of every two columns, row by row, on so many threads.
+    /// The dot product of every pair of columns, as a row-major matrix, computed on `threads` threads.
     pub fn products(&self, threads: usize) -> Vec<f64> {
         let (count, level) = (self.has_gaps.len(), Level::detect());
         let bands = count.div_ceil(LEFT);
         let is_small = count * count / 2 * self.rows < PRODUCTS_MIN;
         let threads = if is_small { 1 } else { threads.clamp(1, bands) };
-        // Later bands have fewer pairs: threads take them in turn.
+        // Later bands have fewer pairs, so bands are assigned round-robin.
         let share = |thread: usize| {
             let bands = (thread..bands).step_by(threads);
             bands.map(|band| (band, self.band(level, band * LEFT))).collect::<Vec<_>>()
@@ -77,7 +76,7 @@ impl Centred {
         let done: Vec<_> = std::thread::scope(|scope| {
             let others: Vec<_> = (1..threads).map(|thread| scope.spawn(move || share(thread))).collect();
             let mine = share(0);
-            let others = others.into_iter().map(|other| other.join().expect("it only multiplies"));
+            let others = others.into_iter().map(|other| other.join().expect("multiplying does not panic"));
             std::iter::once(mine).chain(others).flatten().collect()
         });
         let mut products = vec![0.0; count * count];
@@ -93,7 +92,7 @@ impl Centred {
         products
     }
 
-    /// The sums of products of four columns with all that are not before them; `LEFT` sums a column.
+    /// The dot products of the `LEFT` columns from `first` with all columns from `first` on; `LEFT` sums per column.
     fn band(&self, level: Level, first: usize) -> Vec<f64> {
         let columns = self.numbers.len() / self.padded_rows;
         let mut sums = vec![0.0; columns * LEFT];
@@ -112,7 +111,7 @@ impl Centred {
     }
 }
 
-/// The matrix of the rows `first .. first + rows`, from sums of products that somebody computes.
+/// The correlation matrix of rows `first .. first + rows`. `products` computes the dot products.
 pub fn matrix<E>(
     series: &Series,
     (first, rows): (usize, usize),
@@ -155,7 +154,7 @@ impl Work for Total<'_> {
     }
 }
 
-/// Twelve sums of products in one walk.
+/// Computes twelve dot products in one pass.
 struct Tile<'a> {
     left: [&'a [f64]; LEFT],
     right: [&'a [f64]; RIGHT],
@@ -167,7 +166,7 @@ impl Work for Tile<'_> {
     #[inline(always)]
     fn work(self) -> Self::Output {
         let blocks = self.left[0].len() / LANES;
-        // Saying once that all are as long as the first one takes the checks out of the loop.
+        // Slicing all columns to one length removes the bounds checks from the loop.
         let (left, right) = (self.left.map(|column| &column.as_chunks::<LANES>().0[..blocks]), self.right);
         let right = right.map(|column| &column.as_chunks::<LANES>().0[..blocks]);
         let mut sums = [[[0.0_f64; LANES]; LEFT]; RIGHT];

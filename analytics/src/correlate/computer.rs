@@ -1,43 +1,44 @@
-//! Computer: who multiplies for a matrix of correlations.
+//! Selects the CPU or GPU backend for correlation matrices.
 //!
-//! **Invariant.** What a GPU cannot do is done by the processor, and said; the coefficients differ by rounding alone.
+//! **Invariant.** If the GPU fails, the CPU computes the matrix and the reason is reported. Coefficients differ only by
+//! rounding.
 
 use super::{Matrix, Series, matrix_by_loop};
 #[cfg(feature = "gpu")]
 use crate::kernel::cuda::{Cuda, open};
 
-/// Who multiplies.
+/// The backend that computes correlation matrices.
 #[derive(Clone, Debug)]
 pub enum Backend {
-    /// One pair after the other.
+    /// A plain loop over the pairs.
     Scalar,
-    /// So many threads.
+    /// The CPU, with this many threads.
     Cpu(usize),
-    /// A GPU, and the threads that stand in for it.
+    /// A GPU, and the number of threads for the CPU fallback.
     #[cfg(feature = "gpu")]
     Device(Cuda, usize),
 }
 
 impl Backend {
-    /// A GPU.
+    /// Opens the GPU backend.
     ///
     /// # Errors
-    /// Says why there is none.
+    /// If no GPU is usable; the message gives the reason.
     #[cfg(feature = "gpu")]
     pub fn device(threads: usize) -> Result<Backend, String> {
         Ok(Backend::Device(open()?, threads))
     }
 
-    /// A GPU.
+    /// Opens the GPU backend.
     ///
     /// # Errors
-    /// Always: this build has no kernel for one.
+    /// Always: this build has no GPU support.
     #[cfg(not(feature = "gpu"))]
     pub fn device(_: usize) -> Result<Backend, String> {
         Err("built without the feature `gpu`".to_owned())
     }
 
-    /// The matrix of some rows, and why somebody else than this one computed it, if so.
+    /// Computes the matrix of rows `first .. first + rows`. Also returns the reason if it fell back to the CPU.
     #[must_use]
     pub fn matrix(&self, series: &Series, first: usize, rows: usize) -> (Matrix, Option<String>) {
         match self {

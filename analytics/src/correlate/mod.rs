@@ -1,15 +1,11 @@
-//! # Correlate: how series over time move together
+//! Pearson correlation matrices of time series, over one window or rolling windows.
 //!
-//! ```text
-//!   store ─▶ Series (a column a symbol, a row a moment) ─▶ returns │ levels ─▶ a matrix a window
+//! The input has one column per series and one row per point in time, taken as levels or as returns. For each window
+//! the columns are mean-centred and their pairwise dot products computed, by `blocks` on the CPU or `kernel::cuda` on a
+//! GPU.
 //!
-//!   a window: each column less its mean, then every pair's products summed, several pairs at once: `blocks` on the
-//!   processor, `kernel::cuda` on a GPU
-//! ```
-//!
-//! **Invariant.** A coefficient is computed from the rows where both series have a value. It is between -1 and 1, and
-//! missing where a series does not move. Sums go to fixed places: the same data give the same bits on any number of
-//! threads.
+//! **Invariant.** A coefficient uses the rows where both series have a value. It is between -1 and 1, and missing if a
+//! series is constant. The order of additions is fixed, so results are bit-identical on any number of threads.
 
 mod blocks;
 mod computer;
@@ -23,7 +19,7 @@ use crate::{
 use std::{convert::Infallible, sync::Arc};
 use thiserror::Error;
 
-/// More series than this make a matrix nobody reads.
+/// The most series in one matrix.
 pub const SERIES_MAX: usize = 4_096;
 
 /// What is correlated.
@@ -35,36 +31,36 @@ pub enum Measure {
     Returns,
 }
 
-/// Why there is no matrix.
+/// Invalid input for a correlation matrix.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CorrelateError {
-    /// Nothing to correlate.
-    #[error("a correlation is between two columns of numbers or more, there are {0}")]
+    /// Fewer than two series.
+    #[error("correlation needs at least two numeric columns, found {0}")]
     TooFew(usize),
-    /// Too many.
+    /// More than `SERIES_MAX` series.
     #[error("{0} columns, more than series_max ({SERIES_MAX})")]
     TooMany(usize),
-    /// Not numbers.
-    #[error("the column `{0}` is {1}, not numbers")]
+    /// A column is not numeric.
+    #[error("the column `{0}` is {1}, not numeric")]
     NotNumbers(String, ValueType),
     /// A window that does not fit.
     #[error("a window of {window} rows does not fit into {rows}")]
     Window {
-        /// Rows asked for.
+        /// The requested window size, in rows.
         window: usize,
-        /// Rows there are.
+        /// The number of rows available.
         rows: usize,
     },
 }
 
-/// Series of the same length, side by side; NaN = no value.
+/// Series of equal length. NaN marks a missing value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Series {
     columns: Vec<Vec<f64>>,
     rows: usize,
 }
 
-/// Coefficients of every pair; NaN = none.
+/// The correlation coefficient of every pair of series. NaN marks an undefined one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Matrix {
     series: usize,
@@ -72,13 +68,13 @@ pub struct Matrix {
 }
 
 impl Matrix {
-    /// A matrix of coefficients, row by row.
+    /// Builds a matrix from coefficients in row-major order.
     ///
     /// # Panics
     /// If there are not `series` × `series` of them.
     #[must_use]
     pub fn of(series: usize, coefficients: Vec<f64>) -> Matrix {
-        assert_eq!(coefficients.len(), series * series, "a coefficient a pair");
+        assert_eq!(coefficients.len(), series * series, "expected one coefficient per pair of series");
         Matrix { series, coefficients }
     }
 
@@ -89,7 +85,7 @@ impl Matrix {
         (!coefficient.is_nan()).then_some(coefficient)
     }
 
-    /// All of them, row by row; NaN = none.
+    /// All coefficients in row-major order; NaN if undefined.
     #[must_use]
     pub fn coefficients(&self) -> &[f64] {
         &self.coefficients
@@ -97,7 +93,7 @@ impl Matrix {
 }
 
 impl Series {
-    /// Series of the same length.
+    /// Wraps series of equal length.
     ///
     /// # Errors
     /// If there are fewer than two, or too many.
@@ -116,10 +112,10 @@ impl Series {
         Ok(Series { columns, rows })
     }
 
-    /// Columns of chunks, in the order of the rows.
+    /// Extracts columns from chunks, in row order, skipping deleted rows.
     ///
     /// # Errors
-    /// As [`Series::new`], and if a column holds no numbers.
+    /// As [`Series::new`], and if a column is not numeric.
     pub fn of_chunks(chunks: &[Arc<Chunk>], columns: &[(usize, &str)]) -> Result<Series, CorrelateError> {
         let mut series = vec![Vec::new(); columns.len()];
         for chunk in chunks {
@@ -139,19 +135,19 @@ impl Series {
         Series::new(series)
     }
 
-    /// How many series.
+    /// The number of series.
     #[must_use]
     pub fn len(&self) -> usize {
         self.columns.len()
     }
 
-    /// Never: there are two or more.
+    /// Always false: there are at least two series.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.columns.is_empty()
     }
 
-    /// How many rows.
+    /// The number of rows.
     #[must_use]
     pub fn rows(&self) -> usize {
         self.rows
@@ -163,7 +159,8 @@ impl Series {
         &self.columns[index]
     }
 
-    /// What is to be correlated. Returns are one row fewer; one from or to a missing value, or from zero, is missing.
+    /// Converts the series to `measure`. Returns have one row fewer; a return from or to a missing value, or from zero,
+    /// is missing.
     #[must_use]
     pub fn measured(self, measure: Measure) -> Series {
         match measure {
@@ -176,10 +173,10 @@ impl Series {
         }
     }
 
-    /// The matrix of the rows `first .. first + rows`, on so many threads.
+    /// The correlation matrix of rows `first .. first + rows`, computed on `threads` threads.
     ///
     /// # Panics
-    /// If there are no such rows.
+    /// If the range is out of bounds.
     #[must_use]
     pub fn matrix(&self, first: usize, rows: usize, threads: usize) -> Matrix {
         let products = |centred: &blocks::Centred| Ok::<_, Infallible>(centred.products(threads));
@@ -187,22 +184,22 @@ impl Series {
         matrix
     }
 
-    /// The same on a GPU.
+    /// Like `matrix`, on a GPU.
     ///
     /// # Errors
-    /// Says why the device was not able.
+    /// If the device fails; the message gives the reason.
     ///
     /// # Panics
-    /// If there are no such rows.
+    /// If the range is out of bounds.
     #[cfg(feature = "gpu")]
     pub fn matrix_on(&self, device: &crate::kernel::cuda::Cuda, first: usize, rows: usize) -> Result<Matrix, String> {
         blocks::matrix(self, (first, rows), |centred| device.products(centred.columns()))
     }
 
-    /// Where windows of `window` rows begin, `step` apart, the last one at the end of the data.
+    /// The first rows of windows of `window` rows, `step` apart, aligned so that the last window ends with the data.
     ///
     /// # Errors
-    /// If none fits.
+    /// If `window` is less than two or exceeds the number of rows.
     pub fn windows(&self, window: usize, step: usize) -> Result<Vec<usize>, CorrelateError> {
         if window < 2 || window > self.rows {
             return Err(CorrelateError::Window { window, rows: self.rows });
@@ -212,7 +209,7 @@ impl Series {
     }
 }
 
-/// One pair after the other, one row after the other: the specification, and what the fast way is measured against.
+/// Reference implementation and benchmark baseline: a plain loop over pairs and rows.
 #[must_use]
 pub fn matrix_by_loop(series: &Series, first: usize, rows: usize) -> Matrix {
     let count = series.len();
@@ -248,7 +245,7 @@ fn pair(left: &[f64], right: &[f64]) -> Option<f64> {
     coefficient(products, squares_left.sqrt(), squares_right.sqrt())
 }
 
-/// From the sum of products, and the roots of the sums of squares.
+/// Computes a coefficient from the dot product and the two norms.
 fn coefficient(products: f64, root_left: f64, root_right: f64) -> Option<f64> {
     let scale = root_left * root_right;
     (scale > 0.0 && scale.is_finite()).then(|| (products / scale).clamp(-1.0, 1.0))

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Compilation and uploads are amortized over the scans that need them (see [`Forecast`]). The device's initial rates
-//! are assumptions; all rates follow what is observed.
+//! are assumptions; all rates adapt to measurements.
 
 use crate::kernel::offload::Forecast;
 use std::{fmt, time::Duration};
@@ -14,19 +14,19 @@ use std::{fmt, time::Duration};
 /// Assumed time to load the driver and create a context.
 pub(super) const OPEN: Duration = Duration::from_millis(300);
 
-/// Scans below this say nothing about a rate.
+/// Smaller scans are too short to measure a rate.
 const OBSERVED_BYTES_MIN: u64 = 1 << 20;
 
-/// Bytes a second, and the time before the first one.
+/// Throughputs in bytes per second, and the launch overhead.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rates {
-    /// One thread of the processor.
+    /// Scan rate of one CPU thread.
     pub thread: f64,
-    /// The device, from its own memory.
+    /// Scan rate of the device, from its own memory.
     pub device: f64,
-    /// From here to the device.
+    /// Host-to-device transfer rate.
     pub transfer: f64,
-    /// Before the device begins, and to wait for it.
+    /// Fixed cost of launching a kernel and waiting for it.
     pub launch: Duration,
 }
 
@@ -36,17 +36,17 @@ impl Default for Rates {
     }
 }
 
-/// What a scan is expected to take, here and there.
+/// The estimated duration of a scan on the CPU and on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Estimate {
-    /// On the processor.
+    /// On the CPU.
     pub cpu: Duration,
     /// On the device.
     pub device: Duration,
 }
 
 impl Rates {
-    /// What reading `bytes` takes, of which the device misses `moved`.
+    /// Estimates a scan of `bytes`, of which `moved` must first be uploaded to the device.
     #[must_use]
     pub fn estimate(&self, bytes: u64, moved: u64, threads: usize) -> Estimate {
         let seconds = |bytes: u64, rate: f64| Duration::from_secs_f64(bytes as f64 / rate);
@@ -56,7 +56,7 @@ impl Rates {
         }
     }
 
-    /// Learns from a scan of `bytes`, of which a device missed `moved`: a quarter of the way to what it showed.
+    /// Updates a rate (moving average, weight 1/4) from a scan of `bytes`, of which `moved` were uploaded.
     pub fn observe(&mut self, executor: &str, (bytes, moved): (u64, u64), took: Duration, threads: usize) {
         if bytes < OBSERVED_BYTES_MIN || took.is_zero() {
             return;
@@ -65,7 +65,7 @@ impl Rates {
         match executor {
             "cpu" => self.thread += (seen(bytes) / threads as f64 - self.thread) / 4.0,
             "cuda" if moved == 0 => self.device += (seen(bytes) - self.device) / 4.0,
-            // The way there is what took the time.
+            // The upload dominated the time.
             "cuda" if moved >= OBSERVED_BYTES_MIN => self.transfer += (seen(moved) - self.transfer) / 4.0,
             _ => {}
         }
@@ -94,7 +94,7 @@ impl CostModel {
         estimate
     }
 
-    /// Learns from a scan on the device: the term that was expected to dominate takes the difference.
+    /// Updates the model from a device scan. The estimation error is attributed to the term expected to dominate.
     pub fn observe_device(&mut self, bytes: u64, forecast: &Forecast, took: Duration) {
         if forecast.requests_ahead > 0 || took.is_zero() {
             return;
@@ -144,7 +144,7 @@ mod tests {
         let rates = Rates::default();
         assert!(!rates.estimate(100_000, 0, 2).is_device_faster(), "the launch alone takes longer");
         assert!(rates.estimate(1 << 30, 0, 2).is_device_faster(), "resident");
-        assert!(!rates.estimate(1 << 30, 1 << 30, 16).is_device_faster(), "it would have to be moved first");
+        assert!(!rates.estimate(1 << 30, 1 << 30, 16).is_device_faster(), "the upload takes longer");
     }
 
     #[test]

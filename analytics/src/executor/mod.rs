@@ -1,17 +1,14 @@
-//! # Executor: which kernel answers, and what it cost
+//! Query executor: chooses a kernel for each scan, runs it and reports its cost.
 //!
-//! ```text
-//!   Query + chunks ─▶ choose (asked for, or by cost) ─▶ scan ─▶ finish ─▶ Answer + Explain
-//!                          └── unable: missing driver, memory, device lost ─▶ the next kernel: counted, logged once
-//! ```
+//! The caller names the kernel, or the cost model picks it. If a kernel cannot run (no driver, out of memory, device
+//! lost), the next one takes over; fallbacks are counted and the first is logged.
 //!
-//! One executor serves a whole process and any number of threads. [`Executor::on_demand`] opens the driver only when a
-//! query asks for it or it is expected to pay; [`Executor::stats`] has what a server exports.
+//! One executor serves a whole process and any number of threads. [`Executor::on_demand`] opens the GPU driver only
+//! when a query requests it or it is expected to pay off. [`Executor::stats`] returns the metrics that a server
+//! exports. The caller supplies the clock.
 //!
-//! **Invariant.** A fallback never changes an answer. A kernel that was asked for by name and is not there is an
-//! error; one that fails while it works is replaced.
-//!
-//! **Deliberately absent.** A clock: who asks hands one in.
+//! **Invariant.** A fallback never changes a result. Requesting an unavailable kernel by name is an error; a kernel
+//! that fails during a scan is replaced.
 
 mod cost;
 
@@ -34,63 +31,63 @@ use std::{
 };
 use thiserror::Error;
 
-/// Which kernel shall answer.
+/// Which kernel runs a query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KernelChoice {
-    /// The cheapest that is there.
+    /// The cheapest available kernel.
     #[default]
     Auto,
     /// The GPU.
     Cuda,
-    /// The processor.
+    /// The vectorized CPU kernel.
     Cpu,
-    /// The specification.
+    /// The row-at-a-time reference kernel.
     Scalar,
 }
 
-/// Why there is no answer.
+/// A query could not be executed.
 #[derive(Debug, Error)]
 pub enum ExecuteError {
-    /// The query is at fault.
+    /// The query is invalid or exceeds a limit.
     #[error(transparent)]
     Query(#[from] QueryError),
-    /// The kernel that was asked for is not there.
+    /// The requested kernel is unavailable.
     #[error("--executor {name}: {reason}")]
     NotThere {
-        /// Its name.
+        /// The kernel's name.
         name: &'static str,
-        /// Why not.
+        /// Why it is unavailable.
         reason: String,
     },
 }
 
-/// How an answer came about.
+/// How a query was executed.
 #[derive(Clone, Debug)]
 pub struct Explain {
-    /// Which kernel answered.
+    /// The kernel that produced the result.
     pub executor: &'static str,
-    /// Why that one.
+    /// Why the first kernel tried was chosen.
     pub reason: String,
     /// What it read.
     pub cost: Cost,
-    /// What each stage took.
+    /// The duration of each stage.
     pub stages: Vec<(&'static str, Duration)>,
-    /// Kernels that were asked first and were not able.
+    /// Kernels that were tried first and failed, with the reason.
     pub fallbacks: Vec<String>,
 }
 
-/// Time since some moment.
+/// A monotonic clock: the time since an arbitrary origin.
 pub type Clock<'a> = &'a dyn Fn() -> Duration;
 
-/// What an executor has done so far.
+/// Cumulative statistics of an executor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExecutorStats {
-    /// Counter: scans that the GPU answered.
+    /// Counter: scans run on the GPU.
     pub device_scans: u64,
-    /// Counter: scans that the CPU answered, with either of its kernels.
+    /// Counter: scans run on the CPU, by either of its kernels.
     pub cpu_scans: u64,
-    /// Counter: times that a kernel was tried and another one had to answer.
+    /// Counter: fallbacks from one kernel to another.
     pub fallbacks: u64,
     /// The GPU; `None` if there is none or it has not been opened.
     pub device: Option<DeviceStats>,
@@ -151,7 +148,7 @@ impl Executor {
         Executor::on_demand(Cpu::default(), open_device)
     }
 
-    /// How often a kernel was not able and another one answered.
+    /// The number of fallbacks from one kernel to another.
     #[must_use]
     pub fn fallbacks(&self) -> u64 {
         self.state().stats.fallbacks
@@ -171,10 +168,10 @@ impl Executor {
         self.state.lock().expect("no panic while the lock is held")
     }
 
-    /// Answers a query.
+    /// Executes a query.
     ///
     /// # Errors
-    /// If the query has no answer over these rows, or the kernel that was asked for is not there.
+    /// If the query fails on these rows, or the requested kernel is unavailable.
     pub fn execute(
         &self,
         (schema, chunks): (&Schema, &[Arc<Chunk>]),
@@ -304,7 +301,7 @@ impl Executor {
                 }
             }
         }
-        unreachable!("the scalar kernel is last, and able to answer everything")
+        unreachable!("the scalar kernel runs last and supports every query")
     }
 }
 
@@ -334,10 +331,10 @@ pub fn open_device_with_budget(bytes: u64) -> Result<Arc<dyn Kernel>, String> {
     Ok(Arc::new(crate::kernel::cuda::open_with_budget(bytes)?))
 }
 
-/// Says why there is no GPU.
+/// Stub for builds without GPU support.
 ///
 /// # Errors
-/// Always: this build has no kernel for one.
+/// Always.
 #[cfg(not(feature = "gpu"))]
 pub fn open_device_with_budget(_bytes: u64) -> Result<Arc<dyn Kernel>, String> {
     Err("built without the feature `gpu`".to_owned())
@@ -348,7 +345,7 @@ mod tests {
     use super::*;
     use crate::{kernel::suite, query::Text};
 
-    /// A device that breaks in the middle of every query.
+    /// A device that fails every scan.
     struct Broken;
 
     impl Kernel for Broken {

@@ -1,16 +1,12 @@
-//! # Kernel: a query over chunks; a seam
+//! The `Kernel` trait: runs a query over chunks and returns partial aggregates.
 //!
-//! ```text
-//!   Query + chunks ──scan──▶ Partial + Cost
+//! - `scalar`: row at a time; the reference implementation.
+//! - `cpu`: vectorized and multi-threaded, over cache-sized batches.
+//! - `cuda`: on a GPU, with a kernel generated for the query.
 //!
-//!   scalar   one row after the other: the specification
-//!   cpu      decode, filter and aggregate in one pass over pieces that stay in the cache, on every core
-//!   cuda     the same on a GPU, in a kernel written for the query
-//! ```
-//!
-//! **Invariant.** Which kernel answered never changes the answer: counts, whole sums, extremes and sketches are
-//! equal, sums of f64 lie within the bound of [`crate::aggregate::FloatSum`]. The same kernel gives the same bits
-//! again, however many threads it has. [`suite`] holds them to it.
+//! **Invariant.** The result does not depend on the kernel: counts, integer sums, extremes and sketches are equal, and
+//! f64 sums are within the bound of [`crate::aggregate::FloatSum`]. Each kernel is bit-reproducible on any number of
+//! threads. [`suite`] checks this.
 
 pub mod cpu;
 #[cfg(feature = "gpu")]
@@ -35,33 +31,34 @@ use thiserror::Error;
 /// What a scan touched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// Rows it looked at.
+    /// Rows scanned.
     pub rows: u64,
-    /// Bytes of the columns it read.
+    /// Column bytes read.
     pub bytes: u64,
-    /// Chunks whose zones said that no row passes.
+    /// Chunks skipped by zone map pruning.
     pub chunks_skipped: u64,
-    /// Chunks it read.
+    /// Chunks scanned.
     pub chunks_read: u64,
 }
 
-/// Why a kernel gave no answer.
+/// A scan failed.
 #[derive(Clone, Debug, Error)]
 pub enum ScanError {
-    /// Nobody can answer this: the query itself is at fault.
+    /// The query fails on every kernel.
     #[error(transparent)]
     Query(#[from] QueryError),
-    /// This kernel cannot, another one may: the device is missing, full or lost, or does not know the shape.
+    /// This kernel cannot run the query but another may: the device is missing, full or lost, or the query shape is
+    /// unsupported.
     #[error("{0}")]
     Unable(String),
 }
 
-/// Arithmetic over chunks.
+/// Filters, groups and aggregates chunks.
 pub trait Kernel: Send + Sync {
     /// Its name, as in `--executor`.
     fn name(&self) -> &'static str;
 
-    /// How many of the bytes a scan would read have to be moved to the kernel's own memory first.
+    /// The bytes that a scan would first have to upload to the kernel's own memory.
     fn bytes_to_move(&self, _query: &Query, _chunks: &[Arc<Chunk>]) -> u64 {
         0
     }
@@ -71,15 +68,16 @@ pub trait Kernel: Send + Sync {
         None
     }
 
-    /// What the rows of `chunks` add up to.
+    /// Aggregates the rows of `chunks`.
     ///
     /// # Errors
-    /// [`ScanError::Query`] if the query has no answer over these rows, [`ScanError::Unable`] if another kernel must be
-    /// asked.
+    /// [`ScanError::Query`] if the query fails on these rows; [`ScanError::Unable`] if the caller should fall back to
+    /// another kernel.
     fn scan(&self, query: &Query, chunks: &[Arc<Chunk>], limits: &Limits) -> Result<(Partial, Cost), ScanError>;
 }
 
-/// The chunks a scan has to read, with what their zones say, and what that costs.
+/// Zone map pruning: returns the chunks to scan, each with whether all its rows pass the filter, and the cost of the
+/// scan.
 #[must_use]
 pub fn pruned<'a>(query: &Query, chunks: &'a [Arc<Chunk>]) -> (Vec<(&'a Arc<Chunk>, bool)>, Cost) {
     let columns = query.columns();

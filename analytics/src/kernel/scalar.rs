@@ -1,6 +1,6 @@
-//! Scalar: one row after the other, the way one would explain it. The specification of every kernel.
+//! Row-at-a-time reference kernel, which specifies the results of all kernels.
 //!
-//! **Deliberately absent.** Speed. What makes this faster belongs into another kernel, so that this one stays obvious.
+//! Keep it obvious rather than fast; optimizations belong in the other kernels.
 
 use super::{Cost, Kernel, ScanError};
 use crate::{

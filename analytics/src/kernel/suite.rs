@@ -1,8 +1,8 @@
-//! What every kernel must do. A new kernel is finished when [`check`] passes.
+//! Conformance suite for kernels. Every kernel must pass [`check`].
 //!
-//! Expected answers are worked out here from plain lists of values where that is easy to see, and by [`Scalar`] for
-//! everything else. Random columns come from a fixed seed: a failure is the same every time, and names its query.
-//! Missing values have the most harmful numbers standing in their place: whoever reads them is found out.
+//! Expected results are computed naively where that is simple, and by [`Scalar`] otherwise. Random columns use fixed
+//! seeds, so a failure is reproducible, and it names its query. The slots of missing values hold numbers that change
+//! the result if a kernel reads them.
 
 use super::{Kernel, Scalar, ScanError};
 use crate::{
@@ -48,10 +48,10 @@ const FILTERS: [Option<&str>; 16] = [
 const GROUPS: [Option<&str>; 7] =
     [None, Some("name"), Some("byte"), Some("name, flag, place"), Some("few"), Some("wide, name"), Some("sorted, at")];
 
-/// Chunks of random rows: every layout, gaps, deleted rows, a chunk that is not full.
+/// Chunks of random rows, covering every encoding, missing values, deleted rows and partly filled chunks.
 #[must_use]
 pub fn chunks(seed: u64, sizes: &[usize]) -> (Schema, Vec<Arc<Chunk>>) {
-    let schema = Schema::parse(SCHEMA).expect("it is one");
+    let schema = Schema::parse(SCHEMA).expect("the schema is valid");
     let mut state = seed;
     let mut rng = move || {
         state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -115,7 +115,7 @@ pub fn check(kernel: &dyn Kernel) {
         let (schema, chunks) = chunks(seed, sizes);
         for (which, filter) in FILTERS.into_iter().enumerate() {
             for (other, groups) in GROUPS.into_iter().enumerate() {
-                // Every filter meets every grouping; the aggregates take turns.
+                // Every filter is combined with every grouping; the aggregates rotate.
                 let aggregates = AGGREGATES[(which + other) % 4];
                 agrees_with_scalar(kernel, &schema, &chunks, Text { aggregates, filter, groups });
             }
@@ -123,10 +123,10 @@ pub fn check(kernel: &dyn Kernel) {
     }
 }
 
-/// For kernels that are compiled for each query: fewer queries, and each must be answered, not handed on.
+/// A smaller suite for kernels that are compiled per query. At least 80 % of its queries must be supported.
 ///
 /// # Panics
-/// If the kernel disagrees, or answers none of its queries.
+/// If the kernel disagrees, or supports too few of the queries.
 pub fn check_shapes(kernel: &dyn Kernel) {
     matches_naive_computation(kernel);
     empty_input_gives_empty_aggregates(kernel);
@@ -148,10 +148,10 @@ pub fn check_shapes(kernel: &dyn Kernel) {
     assert!(supported * 10 >= FILTERS.len() * 8, "{} answered {supported} of {}", kernel.name(), FILTERS.len());
 }
 
-/// What kernels have short ways for: columns without gaps, nothing deleted.
+/// Covers the fast paths, which need columns without missing values or deleted rows.
 fn fused_paths_agree_with_scalar(kernel: &dyn Kernel) {
     let (schema, chunks) = chunks(8, &[700, 49, 33]);
-    // So few rows that none was deleted from the last ones; the first chunk takes the long way.
+    // The last two chunks are too small to have deleted rows; the first takes the general path.
     for (filter, groups) in [
         (Some("half < 30000"), None),
         (Some("id >= 20"), None),
@@ -174,7 +174,7 @@ fn parse(text: Text<'_>, schema: &Schema) -> Query {
     Query::parse(text, schema, &Limits::default()).unwrap_or_else(|error| panic!("{text:?}: {error}"))
 }
 
-/// A kernel's answer. A kernel that is not able to answer a shape is left out: another one is asked then.
+/// A kernel's result; `None` if it does not support the query.
 fn try_scan(kernel: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Option<Result<Partial, QueryError>> {
     match kernel.scan(query, chunks, &Limits::default()) {
         Ok((partial, _)) => Some(Ok(partial)),
@@ -190,7 +190,7 @@ fn agrees_with_scalar(kernel: &dyn Kernel, schema: &Schema, chunks: &[Arc<Chunk>
     let Some(got) = try_scan(kernel, &query, chunks) else { return };
     let got = got.unwrap_or_else(|error| panic!("{} on {text:?}: {error}", kernel.name()));
     let case = format!("{} on {text:?}", kernel.name());
-    assert_eq!(keys(&got), keys(&expected), "{case}: other groups");
+    assert_eq!(keys(&got), keys(&expected), "{case}: groups differ");
     for (mine, theirs) in got.groups().iter().zip(expected.groups()) {
         for (index, aggregate) in query.aggregates.iter().enumerate() {
             let value = mine.states[index].finish(&aggregate.function);
@@ -209,7 +209,7 @@ fn keys(partial: &Partial) -> Vec<&Vec<Value>> {
     partial.groups().iter().map(|group| &group.key).collect()
 }
 
-/// Equal, f64 to nine digits of what they were summed from here.
+/// Equality, with a relative tolerance of 1e-9 for f64.
 fn is_near(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::F64(left), Value::F64(right)) => {
@@ -223,7 +223,7 @@ fn is_near(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// Two kernels that must give the same bits: the same one again, or on more threads.
+/// Checks that two kernels give bit-identical results: the same kernel twice, or with different thread counts.
 ///
 /// # Panics
 /// If a bit differs.
@@ -259,7 +259,8 @@ fn matches_naive_computation(kernel: &dyn Kernel) {
     let value = |index: usize| got.groups()[0].states[index].finish(&query.aggregates[index].function);
     assert_eq!(value(0), Value::Wide(passing.iter().sum()), "{}", kernel.name());
     assert_eq!(value(1), Value::I64(passing.len() as i64), "{}", kernel.name());
-    let end = |number: Option<&i128>| Value::I64(i64::try_from(*number.expect("some pass")).expect("it was one"));
+    let end =
+        |number: Option<&i128>| Value::I64(i64::try_from(*number.expect("some pass")).expect("the value is an i64"));
     assert_eq!((value(2), value(3)), (end(passing.iter().min()), end(passing.iter().max())), "{}", kernel.name());
 }
 
@@ -279,9 +280,9 @@ fn empty_input_gives_empty_aggregates(kernel: &dyn Kernel) {
     }
 }
 
-/// A chunk of one column of whole numbers.
+/// A chunk with one integer column.
 fn column(numbers: &[i64]) -> (Schema, Vec<Arc<Chunk>>) {
-    let schema = Schema::parse("n:i64").expect("it is one");
+    let schema = Schema::parse("n:i64").expect("the schema is valid");
     let mut builder = Builder::new([crate::value::ValueType::I64]);
     for number in numbers {
         builder.push(0, Cell::Pattern(number.cast_unsigned()));
@@ -321,7 +322,7 @@ fn overflows_and_limits_are_errors(kernel: &dyn Kernel) {
         "{}: {overflow:?}",
         kernel.name()
     );
-    // The row that would overflow is not wanted.
+    // The row that would overflow is filtered out.
     let filtered = scan("sum(n + 1)", Some("n < 10"), None);
     assert!(matches!(filtered, Ok(_) | Err(ScanError::Unable(_))), "{}: {filtered:?}", kernel.name());
     let groups = scan("count()", None, Some("n"));

@@ -1,6 +1,6 @@
-//! Cells: from the text of one cell to what a column holds, and what was wrong on the way.
+//! Parses text cells into column values and reports malformed ones.
 //!
-//! **Invariant.** What is malformed is missing in the column and counted in the report: nothing is guessed.
+//! **Invariant.** A malformed cell becomes a missing value and is counted in the report; nothing is guessed.
 
 use super::LoadError;
 use crate::{
@@ -11,23 +11,23 @@ use crate::{
     value::{Value, ValueType},
 };
 
-/// What loading met.
+/// Statistics of a load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Rows.
+    /// The number of rows.
     pub rows: u64,
-    /// For each column: what did not read as its kind.
+    /// Missing and malformed cells per column.
     pub columns: Vec<ColumnReport>,
 }
 
-/// What loading met in one column.
+/// Load statistics of one column.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ColumnReport {
     /// Cells without a value.
     pub missing: u64,
-    /// Cells that are not of the column's kind, and missing for that.
+    /// Cells that do not parse as the column's type; they are stored as missing.
     pub malformed: u64,
-    /// The first of those: line and text.
+    /// The line and text of the first malformed cell.
     pub first_malformed: Option<(u64, String)>,
 }
 
@@ -38,7 +38,8 @@ impl Report {
         self.columns.iter().map(|column| column.malformed).sum()
     }
 
-    /// A few strange cells are dirt in the data; more strange than sound ones mean that the schema is wrong.
+    /// Fails if most of a column's values are malformed: a few are dirty data, a majority means that the schema is
+    /// wrong.
     pub(super) fn check(&self, schema: &Schema) -> Result<(), LoadError> {
         for (field, column) in schema.fields().iter().zip(&self.columns) {
             let values = self.rows - column.missing;
@@ -57,7 +58,7 @@ impl Report {
     }
 }
 
-/// The cell of a text, if it reads as `kind`.
+/// Parses `text` as `kind`; `None` if it is malformed.
 #[must_use]
 pub fn read(kind: ValueType, text: &str) -> Option<Cell<'_>> {
     Some(match kind {
@@ -69,7 +70,7 @@ pub fn read(kind: ValueType, text: &str) -> Option<Cell<'_>> {
     })
 }
 
-/// Digits with a sign; faster than the general reader for what columns are full of.
+/// Parses an integer, with a fast path for plain digits.
 fn parse_integer(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     if (1..=18).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_digit) {

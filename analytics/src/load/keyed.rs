@@ -1,12 +1,12 @@
-//! Keyed: rows of a keyspace, from the parts of their key and their value.
+//! Converts key-value pairs to rows, from the parts of the key and from the value.
 //!
 //! ```text
 //!   key    2013-07-04/UA/1545        parts between `/`
-//!   value  {"origin": "JFK", …}      fields; or bytes at fixed places, big-endian
+//!   value  {"origin": "JFK", …}      fields; or bytes at fixed offsets, big-endian
 //! ```
 //!
-//! **Invariant.** A part, field or byte that is not there is missing; one that does not read as its kind is malformed,
-//! which is missing and said so. No key and no value makes it panic.
+//! **Invariant.** An absent key part, field or byte range is a missing value. One that does not parse as its type is
+//! stored as missing and counted as malformed. No input causes a panic.
 
 use super::cells;
 use crate::{
@@ -17,10 +17,10 @@ use crate::{
 };
 use serde_json::{Map, Value as Json};
 
-/// What a row came to.
+/// The result of appending a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// Where it is.
+    /// The row's position in the store.
     pub place: RowId,
     /// How many of its cells were malformed.
     pub malformed: u32,
@@ -54,7 +54,8 @@ pub fn append(store: &mut Store, separator: u8, key: &[u8], value: &[u8]) -> App
     Appended { place: store.append(cells), malformed }
 }
 
-/// The cell of a JSON value in a column of `kind`; `None` = malformed. `scratch` holds texts that had to be written.
+/// Converts a JSON value for a column of `kind`; `None` if it is malformed. `scratch` holds the text of a non-string
+/// value.
 fn json_cell<'a>(kind: ValueType, value: &'a Json, scratch: &'a mut String) -> Option<Cell<'a>> {
     match value {
         Json::Null => Some(Cell::Missing),
@@ -70,7 +71,7 @@ fn needs_object(schema: &Schema) -> bool {
     schema.fields().iter().any(|field| field.origin == ColumnSource::Field)
 }
 
-/// One part of a key; `None` if it does not read as the field's kind.
+/// Parses one part of a key; `None` if it is malformed.
 pub(crate) fn key_part<'a>(field: &Field, key: &'a [u8], separator: u8, part: u16) -> Option<Cell<'a>> {
     match key.split(|byte| *byte == separator).nth(usize::from(part)) {
         None => Some(Cell::Missing),
@@ -78,7 +79,7 @@ pub(crate) fn key_part<'a>(field: &Field, key: &'a [u8], separator: u8, part: u1
     }
 }
 
-/// Bytes at a fixed place. Whole numbers are two's complement of 1, 2, 4 or 8 bytes, f64 of 4 or 8.
+/// Reads a fixed byte range. Integers are two's complement of 1, 2, 4 or 8 bytes; floats have 4 or 8.
 pub(crate) fn fixed<'a>(field: &Field, value: &'a [u8], (offset, width): (u32, u32)) -> Option<Cell<'a>> {
     let start = offset as usize;
     let Some(bytes) = value.get(start..start.saturating_add(width as usize)) else { return Some(Cell::Missing) };

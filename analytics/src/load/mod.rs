@@ -1,12 +1,13 @@
-//! # Load: the rows of a file into columns
+//! Loads files into columnar chunks.
 //!
 //! ```text
 //!   reader ─▶ dictionaries of cells ─▶ types, from all rows ─▶ Dataset ─▶ run a statement
 //!   keyspace rows ─▶ cells (`keyed`) ─▶ store
 //! ```
 //!
-//! **Invariant.** An inferred type holds every cell of its column. A cell that does not read as a declared type is
-//! missing, and counted; a row that cannot be read and a schema that most of a column contradicts are errors.
+//! **Invariant.** An inferred type fits every cell of its column. A cell that does not parse as its declared type
+//! becomes missing and is counted. An unreadable row is an error, as is a declared type that most of a column
+//! contradicts.
 
 pub(crate) mod cells;
 mod columns;
@@ -35,101 +36,102 @@ use thiserror::Error;
 /// Not used: types are inferred from all rows.
 pub const SAMPLE_ROWS: usize = 10_000;
 
-/// Why a file was not loaded.
+/// A file could not be loaded.
 #[derive(Debug, Error)]
 pub enum LoadError {
-    /// It cannot be opened or read.
+    /// The file cannot be opened or read.
     #[error("{path}: {error}")]
     File {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// It is compressed and ends in the middle, or is damaged.
+    /// The gzip stream is truncated or corrupt.
     #[error("{path}: the gzip stream is truncated or damaged: {error}")]
     Gzip {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: io::Error,
     },
-    /// A row is not one.
+    /// A row is malformed.
     #[error("line {line}: {message}")]
     Row {
-        /// Where.
+        /// The line number.
         line: u64,
         /// What is wrong.
         message: String,
     },
-    /// There is nothing in it.
-    #[error("{0} has no rows: nothing says what its columns are")]
+    /// The file is empty.
+    #[error("{0} has no rows, so its columns cannot be inferred")]
     Empty(PathBuf),
-    /// A declared column is not there.
+    /// A declared column is not in the file.
     #[error("the schema declares `{column}`, which the file does not have: it has {there}")]
     NoColumn {
-        /// Which.
+        /// The declared column.
         column: String,
-        /// What there is.
+        /// The columns that the file has.
         there: String,
     },
-    /// Most of a column is not what the schema says.
+    /// Most values of a column do not have the declared type.
     #[error(
         "the schema says that `{column}` is {kind}, but {malformed} of {values} values are not: `{text}` in line {line}"
     )]
     Contradiction {
-        /// Which.
+        /// The column.
         column: String,
-        /// What the schema says.
+        /// The declared type.
         kind: ValueType,
-        /// How many values are something else.
+        /// The number of malformed values.
         malformed: u64,
-        /// Of how many.
+        /// The number of non-missing values.
         values: u64,
-        /// The first that is.
+        /// The first malformed value.
         text: String,
-        /// Where it is.
+        /// Its line number.
         line: u64,
     },
-    /// A chunk file that is none.
+    /// A chunk file is invalid.
     #[error("{path}: {error}")]
     Chunks {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: DecodeError,
     },
-    /// Column names that make no schema.
+    /// The column names do not form a valid schema.
     #[error(transparent)]
     Schema(#[from] crate::schema::SchemaError),
 }
 
-/// What a file holds.
+/// A file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Cells with a delimiter between them, names in the first line.
+    /// Delimiter-separated values, with column names in the first line.
     Delimited(u8),
-    /// One JSON object a line.
+    /// One JSON object per line.
     JsonLines,
-    /// What `write_chunks` wrote.
+    /// A chunk file written by `write_chunks`.
     Chunks,
 }
 
-/// How to read.
+/// Options of a load.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The columns; `None` = look at the data.
+    /// The columns; `None` infers them from the data.
     pub schema: Option<Schema>,
-    /// What the file holds; `None` = its name and first bytes say.
+    /// The file format; `None` detects it from the name and first bytes.
     pub format: Option<Format>,
-    /// Texts that stand for a missing value, beside the empty one.
+    /// Strings that mean a missing value, besides the empty string.
     pub missing: Vec<String>,
 }
 
-/// Reads a file into columns: with a schema, exactly the declared ones. [`Dataset`] has more options, and warnings.
+/// Reads a file into columns. With a schema, the result has exactly the declared columns. [`Dataset`] has more options,
+/// and warnings.
 ///
 /// # Errors
-/// If it cannot be read, or makes no sense.
+/// If the file cannot be read or is invalid.
 pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError> {
     let (format, delimiter) = match options.format {
         Some(Format::Delimited(delimiter)) => (Some(reader::Format::Delimited), Some(delimiter)),

@@ -1,5 +1,4 @@
-//! What loading promises: kinds are found, what is missing or malformed is counted, what makes no sense is refused by
-//! its place.
+//! Tests of loading: type inference, counting of missing and malformed cells, and error locations.
 
 use super::*;
 use crate::{chunk::write_chunks, value::Value};

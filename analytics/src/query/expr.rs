@@ -1,13 +1,11 @@
-//! Expr: a typed expression over the columns of one row, and its value in one row.
+//! Typed expressions and their row-at-a-time evaluation.
 //!
-//! ```text
-//!   kinds      i64 ∘ i64 → i64 (exact or an error) │ f64 ∘ f64 → f64 │ comparison → bool
-//!   missing    arithmetic and comparisons with it are missing; and, or, not follow three-valued logic
-//!   documented x / 0, x // 0 and x % 0 are missing for integers; `/` is always f64, as IEEE 754 has it
-//! ```
+//! - Integer arithmetic is exact or an error. f64 arithmetic follows IEEE 754, and `/` is always f64.
+//! - Arithmetic and comparisons with a missing value are missing. `and`, `or` and `not` use three-valued logic.
+//! - Integer division and remainder by zero are missing.
 //!
-//! **Invariant.** Operands have the same kind: the translation put casts where they differed. [`Expr::value`] is the
-//! specification that every faster evaluation is held to.
+//! **Invariant.** Both operands of an operator have the same type, because translation inserts casts. [`Expr::value`]
+//! is the reference for all faster evaluators.
 
 use super::{QueryError, SourceLocation, StringPredicate, computed::Input};
 use crate::{
@@ -27,13 +25,13 @@ pub enum Arithmetic {
     Multiply,
     /// `/`, on f64.
     Divide,
-    /// `//`, on i64: towards zero.
+    /// `//`, on i64: rounds towards zero.
     DivideWhole,
     /// `%`: the sign is the dividend's.
     Remainder,
 }
 
-/// An operator that compares.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
     /// `=`
@@ -51,7 +49,7 @@ pub enum Comparison {
 }
 
 impl Comparison {
-    /// Whether it holds for operands in this order.
+    /// Whether the comparison is true for operands that compare as `order`.
     #[must_use]
     #[inline(always)]
     pub fn holds(self, order: Ordering) -> bool {
@@ -113,37 +111,37 @@ impl DatePart {
 pub enum Expr {
     /// The value of a column.
     Column {
-        /// Which.
+        /// The column's index in the schema.
         index: usize,
-        /// What it holds.
+        /// The column's type.
         kind: ValueType,
     },
     /// The same value in every row.
     Constant(Value),
     /// `left ∘ right`, both i64 or both f64.
     Arithmetic {
-        /// Which operator.
+        /// The operator.
         operator: Arithmetic,
         /// Left operand.
         left: Box<Expr>,
         /// Right operand.
         right: Box<Expr>,
-        /// For an overflow.
+        /// The location to report on overflow.
         place: SourceLocation,
     },
-    /// The distance from zero.
+    /// The absolute value.
     Absolute(Box<Expr>, SourceLocation),
     /// An i64 or a timestamp as f64, rounded to nearest.
     ToFloat(Box<Expr>),
-    /// An f64 as i64, rounded half to even; what does not fit is an overflow, NaN too.
+    /// An f64 as i64, rounded half to even. NaN and out-of-range values overflow.
     ToWhole(Box<Expr>, SourceLocation),
     /// A timestamp as its microseconds.
     Micros(Box<Expr>),
     /// A part of a timestamp.
     Part(DatePart, Box<Expr>),
-    /// Both i64, both f64, or both timestamps.
+    /// A comparison of two i64, two f64 or two timestamps.
     Compare {
-        /// Which operator.
+        /// The operator.
         operator: Comparison,
         /// Left operand.
         left: Box<Expr>,
@@ -152,32 +150,32 @@ pub enum Expr {
     },
     /// A test of a text column against constants.
     Text {
-        /// Which column.
+        /// The column's index in the schema.
         column: usize,
-        /// Which test.
+        /// The predicate.
         test: StringPredicate,
     },
-    /// Two text columns.
+    /// A comparison of two text columns.
     TextCompare {
-        /// Which operator.
+        /// The operator.
         operator: Comparison,
         /// Left column.
         left: usize,
         /// Right column.
         right: usize,
     },
-    /// Both.
+    /// Logical AND.
     And(Box<Expr>, Box<Expr>),
-    /// Either.
+    /// Logical OR.
     Or(Box<Expr>, Box<Expr>),
-    /// The opposite.
+    /// Logical NOT.
     Not(Box<Expr>),
     /// Whether a value is missing; never missing itself.
     IsMissing(Box<Expr>),
 }
 
 impl Expr {
-    /// What it yields.
+    /// The result type.
     #[must_use]
     pub fn kind(&self) -> ValueType {
         match self {
@@ -203,7 +201,7 @@ impl Expr {
         }
     }
 
-    /// The expressions directly within.
+    /// The direct subexpressions.
     #[must_use]
     pub fn operands(&self) -> Vec<&Expr> {
         match self {
@@ -216,7 +214,7 @@ impl Expr {
         }
     }
 
-    /// Adds the columns it reads.
+    /// Appends the columns that the expression reads to `columns`.
     pub fn collect_columns(&self, columns: &mut Vec<usize>) {
         match self {
             Expr::Column { index, .. } => columns.push(*index),
@@ -226,21 +224,21 @@ impl Expr {
         }
     }
 
-    /// The constant it is, if it is one.
+    /// The value, if the expression is a constant.
     #[must_use]
     pub fn constant(&self) -> Option<&Value> {
         if let Expr::Constant(value) = self { Some(value) } else { None }
     }
 
-    /// Its value in one row.
+    /// Evaluates the expression for one row.
     ///
     /// # Errors
-    /// If a whole number exceeds 64 bits.
+    /// If an integer overflows 64 bits.
     pub fn value(&self, chunk: &Chunk, row: usize) -> Result<Value, QueryError> {
         self.evaluate(&|column| Ok(chunk.columns()[column].get(row)))
     }
 
-    /// Its value in the row whose columns `input` reads.
+    /// Evaluates the expression for the row whose columns `input` reads.
     pub(crate) fn evaluate(&self, input: Input<'_>) -> Result<Value, QueryError> {
         Ok(match self {
             Expr::Column { index, .. } => input(*index)?,
@@ -289,7 +287,7 @@ fn overflow(place: &SourceLocation) -> QueryError {
     QueryError::Overflow { place: place.clone() }
 }
 
-/// An f64 as i64, half to even, if it fits.
+/// Rounds an f64 half to even; `None` if the result does not fit in an i64.
 #[must_use]
 pub fn whole(number: f64) -> Option<i64> {
     let rounded = number.round_ties_even();
@@ -307,7 +305,7 @@ fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &SourceL
                 Arithmetic::Multiply => left.checked_mul(right),
                 Arithmetic::DivideWhole | Arithmetic::Remainder if right == 0 => return Ok(Value::Missing),
                 Arithmetic::DivideWhole | Arithmetic::Divide => left.checked_div(right),
-                // The one overflow of a remainder is that of the division it goes with: the remainder itself is 0.
+                // `i64::MIN % -1` overflows only in the implied division; the remainder is 0.
                 Arithmetic::Remainder => Some(left.wrapping_rem(right)),
             };
             Value::I64(exact.ok_or_else(|| overflow(place))?)

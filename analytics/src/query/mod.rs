@@ -1,4 +1,4 @@
-//! # Query: what is asked, typed and checked before a row is read
+//! SQL queries: parsed and type-checked before any row is read.
 //!
 //! ```text
 //!   SQL text or clauses ─parse─▶ Statement ─compile─▶ Program { computed columns, Query, result expressions }
@@ -8,10 +8,10 @@
 //! A [`Query`] is what the kernels compute: a filter, group columns and aggregates. A [`Program`] adds the rest of
 //! SQL around it. Errors name part, line and column.
 //!
-//! **Invariant.** A `Query` fits its schema: every column exists, every operator has operands of kinds it knows, every
-//! argument is within its limit. What can still go wrong while rows are read is an overflow, or too many groups.
+//! **Invariant.** A `Query` matches its schema: every column exists, every operator supports its operand types, and
+//! every argument is within its limit. At run time only an overflow or too many groups can fail it.
 //!
-//! **Deliberately absent.** Joins, subqueries and windows.
+//! Joins, subqueries and window functions are not supported.
 
 mod aggregates;
 mod builtins;
@@ -40,7 +40,7 @@ use crate::value::ValueType;
 use std::fmt;
 use thiserror::Error;
 
-/// Where in the text of a query.
+/// A position in the text of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceLocation {
     /// Which part: `aggregates`, `where`, `group by`, `having`, `order by`, or `query` for a whole statement.
@@ -57,15 +57,15 @@ impl fmt::Display for SourceLocation {
     }
 }
 
-/// Why a query has no answer.
+/// A query is invalid or failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum QueryError {
-    /// It is not in the syntax.
+    /// A syntax error.
     #[error("{place}: {message}")]
     Syntax {
         /// What was expected.
         message: String,
-        /// Where.
+        /// The position of the error.
         place: SourceLocation,
     },
     /// No such column.
@@ -73,17 +73,17 @@ pub enum QueryError {
     UnknownColumn {
         /// The name.
         name: String,
-        /// The columns there are, or the nearest one.
+        /// The available columns, or the closest name.
         hint: String,
-        /// Where.
+        /// The position of the name.
         place: SourceLocation,
     },
-    /// An operator or function does not take operands of these kinds.
+    /// An operator or function does not accept these operand types.
     #[error("{place}: {message}")]
     Mismatch {
-        /// Which, and what it takes.
+        /// The operator or function, and what it accepts.
         message: String,
-        /// Where.
+        /// The position of the expression.
         place: SourceLocation,
     },
     /// A result does not fit into 64 bits.
@@ -107,56 +107,56 @@ pub enum QueryError {
 /// What is computed over the rows of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Function {
-    /// Rows, or values that are there.
+    /// The number of rows, or of non-missing values.
     Count,
     /// Distinct values, from a sketch.
     CountDistinct,
-    /// Exact for integers.
+    /// The sum; exact for integers.
     Sum,
     /// The smallest value.
     Min,
     /// The largest value; NaN is larger than every number.
     Max,
-    /// Sum by count.
+    /// The arithmetic mean.
     Average,
-    /// Sample variance, or its root.
+    /// Sample variance or standard deviation.
     Variance {
-        /// Whether the root is asked for.
+        /// Whether to return the standard deviation.
         is_root: bool,
     },
     /// The value at a rank, from a sketch.
     Quantile(f64),
     /// The most frequent values, each with its count.
     Top(usize),
-    /// Counts in equal bins, with what lies below and above.
+    /// Counts in equal-width bins, plus underflow and overflow.
     Histogram {
         /// Lower end of the first bin.
         low: f64,
         /// Upper end of the last bin, exclusive.
         high: f64,
-        /// How many bins.
+        /// The number of bins.
         bins: usize,
     },
     /// Pearson's coefficients of every pair.
     Correlation {
-        /// Whether a whole matrix is asked for, or one coefficient.
+        /// Whether to return the whole matrix instead of one coefficient.
         is_matrix: bool,
     },
 }
 
-/// One column of the answer.
+/// One aggregate column of the result.
 #[derive(Clone, Debug)]
 pub struct Aggregate {
-    /// What is computed.
+    /// The aggregate function.
     pub function: Function,
-    /// Over which values; none for `count()`.
+    /// Its arguments; empty for `count()`.
     pub arguments: Vec<Expr>,
-    /// The name of the answer's column.
+    /// The name of the result column.
     pub name: String,
 }
 
 impl Aggregate {
-    /// The kind of its first argument.
+    /// The type of the first argument.
     #[must_use]
     pub fn argument_kind(&self) -> Option<ValueType> {
         self.arguments.first().map(Expr::kind)
@@ -166,11 +166,11 @@ impl Aggregate {
 /// A checked query.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// Which rows count; `None` = all.
+    /// The `where` condition; `None` selects all rows.
     pub filter: Option<Expr>,
-    /// The columns whose values make a group.
+    /// The `group by` columns.
     pub groups: Vec<usize>,
-    /// What is computed.
+    /// The aggregates to compute.
     pub aggregates: Vec<Aggregate>,
 }
 

@@ -1,6 +1,6 @@
-//! Parse: SQL text into syntax trees, with `sqlparser` in DuckDB's dialect; and text into a plain kernel [`Query`].
+//! SQL parsing with `sqlparser` in DuckDB's dialect, and parsing of a plain kernel [`Query`].
 //!
-//! **Invariant.** No text makes it panic: its length and its depth are bounded before the parser sees them.
+//! **Invariant.** No input causes a panic: its length and nesting depth are bounded.
 
 use super::{
     Aggregate, Expr, Query, QueryError, SourceLocation,
@@ -15,7 +15,7 @@ use sqlparser::{
     tokenizer::{Location, Token, TokenWithSpan, Tokenizer},
 };
 
-/// Ends the refusal of SQL that needs more than the kernels.
+/// Suffix of the error for SQL that the kernels cannot compute alone.
 const NEEDS_STATEMENT: &str = "is not computed by the kernels alone: compile a `Statement`";
 
 /// The text of a query, in its parts.
@@ -30,11 +30,11 @@ pub struct Text<'a> {
 }
 
 impl Query {
-    /// Reads and checks a query that the kernels compute by themselves; quantiles and distinct counts come from
-    /// sketches. [`super::Statement`] takes the rest of SQL.
+    /// Parses and type-checks a query that the kernels can compute alone; quantiles and distinct counts come from
+    /// sketches. [`super::Statement`] supports the rest of SQL.
     ///
     /// # Errors
-    /// Names part, line and column of what is wrong.
+    /// If the query is invalid. The error names the clause, line and column.
     pub fn parse(text: Text<'_>, schema: &Schema, limits: &Limits) -> Result<Query, QueryError> {
         let scope = Scope::new(schema.len());
         let translator = |part| Translator { schema, part, scope: &scope, resolve: None };
@@ -80,7 +80,7 @@ pub(super) fn source_location(part: &'static str, location: Location) -> SourceL
     SourceLocation { part, line: location.line.max(1), column: location.column.max(1) }
 }
 
-/// A location in `text`; the end of the text has none of its own.
+/// Converts a parser location. The parser has none for the end of `text`, so that one is computed.
 fn location_in(part: &'static str, text: &str, location: Location) -> SourceLocation {
     if location.line > 0 {
         return source_location(part, location);
@@ -99,7 +99,7 @@ pub(super) fn tokens(part: &'static str, text: &str, limits: &Limits) -> Result<
         .map_err(|error| QueryError::Syntax { message: error.message, place: location_in(part, text, error.location) })
 }
 
-/// Lets the parser read all of `text`.
+/// Runs `read` on `text` and requires it to consume all of it.
 pub(super) fn parsed<T>(
     part: &'static str,
     text: &str,
@@ -127,7 +127,7 @@ pub(super) fn parsed_tokens<T>(
     }
 }
 
-/// The parser writes the place into its message; it is taken out again.
+/// Converts a parser error, extracting the location that the parser embeds in its message.
 fn syntax_error(error: ParserError, fallback: SourceLocation, part: &'static str, limits: &Limits) -> QueryError {
     let message = match error {
         ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
@@ -152,7 +152,7 @@ fn aggregate(item: &SelectItem, translator: &Translator<'_>, limits: &Limits) ->
         SelectItem::ExprWithAlias { expr, alias } => (expr, Some(alias.value.clone())),
         other => {
             let place = translator.place(other.span().start);
-            return Err(QueryError::Syntax { message: format!("`{other}` is no aggregate"), place });
+            return Err(QueryError::Syntax { message: format!("`{other}` is not an aggregate"), place });
         }
     };
     let call = aggregates::translate(translator, syntax, limits, false)?;

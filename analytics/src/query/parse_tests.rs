@@ -1,4 +1,4 @@
-//! What a query may say, and what is said about one that may not.
+//! Tests of query parsing: expression semantics and error messages.
 
 use super::*;
 use crate::{chunk::Builder, query::Function, store::cell_of, value::Value};
@@ -16,7 +16,7 @@ fn filter_of(filter: &str) -> Expr {
     parse("count()", Some(filter), None).unwrap_or_else(|error| panic!("{filter}: {error}")).filter.unwrap()
 }
 
-/// The value of an expression in one row: JFK, BOS, 6, 10, 2.5, true, 2013-07-04T10:00:00Z; `None` = a row of gaps.
+/// Evaluates `filter` on the row (JFK, BOS, 6, 10, 2.5, true, 2013-07-04T10:00:00Z), or on a row of missing values.
 fn value_in(filter: &str, is_present: bool) -> Value {
     let row = [
         Value::Text("JFK".into()),
@@ -71,7 +71,7 @@ fn expressions_follow_sql_semantics() {
     ] {
         let as_value = |flag: Option<bool>| flag.map_or(Value::Missing, Value::Bool);
         assert_eq!(value_in(filter, true), as_value(expected), "{filter}");
-        assert_eq!(value_in(filter, false), as_value(if_missing), "{filter}, of gaps");
+        assert_eq!(value_in(filter, false), as_value(if_missing), "{filter}, all values missing");
     }
 }
 
@@ -106,9 +106,9 @@ fn errors_name_the_problem_and_its_location() {
         ("count()", Some("month"), None, "where, line 1, column 1: a filter is true or false, this is i64"),
         ("count()", Some("origin = 5"), None, "`origin` is text and `5` is i64: they do not compare"),
         ("count()", Some("late and\n  month + origin > 5"), None, "where, line 2, column 11: `origin` is text"),
-        ("count()", Some("at > 'yesterday'"), None, "where, line 1, column 6: `yesterday` is no timestamp"),
+        ("count()", Some("at > 'yesterday'"), None, "where, line 1, column 6: `yesterday` is not a timestamp"),
         ("count()", Some("origin = 'JFK"), None, "where, line 1, column 10"),
-        ("count()", Some("delay = 99999999999999999999"), None, "is no number of 64 bits"),
+        ("count()", Some("delay = 99999999999999999999"), None, "does not fit in 64 bits"),
         ("count()", None, Some("month + 1"), "group by, line 1, column 1: groups are made by columns"),
         ("count()", None, Some("month, month"), "group by, line 1, column 8: this column is named twice"),
         ("count()", Some(&"(".repeat(500)), None, "the levels of an expression exceed the limit depth_max (50)"),

@@ -1,29 +1,29 @@
-//! Prune: what zones alone say about a filter in a chunk.
+//! Zone map pruning: decides from column statistics whether a chunk can match a filter.
 //!
-//! **Invariant.** `Never` means that the filter is true in no row, `Always` that it is true in every one; a zone that
-//! does not decide says `Perhaps`. Skipping what is `Never` changes no answer, and hides no overflow: an expression
-//! that could overflow is always `Perhaps`.
+//! **Invariant.** `Never` means that the filter is true in no row, `Always` that it is true in every row, and `Perhaps`
+//! that the zone maps do not decide. Pruning changes no result and hides no overflow: an expression that could overflow
+//! is always `Perhaps`.
 
 use super::{Comparison, Expr};
 use crate::{chunk::Chunk, value::Value};
 
-/// What is known about a filter in a whole chunk.
+/// What zone maps show about a filter over a whole chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PruneResult {
     /// No row passes.
     Never,
-    /// It must be asked row by row.
+    /// The filter must be evaluated row by row.
     Perhaps,
     /// Every row passes.
     Always,
 }
 
-/// What the zones of `chunk` say about `filter`.
+/// Evaluates `filter` against the zone maps of `chunk`.
 #[must_use]
 pub fn verdict(filter: &Expr, chunk: &Chunk) -> PruneResult {
     match filter {
         Expr::And(left, right) => match (verdict(left, chunk), verdict(right, chunk)) {
-            // The other side is still asked for its overflows if it has any.
+            // If the other side can overflow, it must still be evaluated.
             (PruneResult::Never, _) if cannot_overflow(right) => PruneResult::Never,
             (_, PruneResult::Never) if cannot_overflow(left) => PruneResult::Never,
             (PruneResult::Always, PruneResult::Always) => PruneResult::Always,
@@ -96,7 +96,7 @@ fn cannot_overflow(expr: &Expr) -> bool {
 
 fn against_zone(operator: Comparison, chunk: &Chunk, column: usize, value: &Value) -> PruneResult {
     let zone = chunk.columns()[column].zone();
-    // NaN stands above every number, outside of the zone: leave it to the rows.
+    // NaN sorts above every number and is not covered by the bounds, so evaluate row by row.
     let is_nan = |value: &Value| matches!(value, Value::F64(number) if number.is_nan());
     if value.is_missing() || zone.missing as usize == chunk.rows() {
         return PruneResult::Never;

@@ -1,22 +1,22 @@
-//! TextTest: tests of a text against constants.
+//! String predicates: comparisons, `in` and `like` against constants.
 //!
-//! **Invariant.** A test sees one text and nothing else, so that it can be asked once a dictionary entry instead of
-//! once a row.
+//! **Invariant.** A predicate depends on one string only, so it can be evaluated once per dictionary entry instead of
+//! once per row.
 
 use super::Comparison;
 
-/// A test of a text.
+/// A predicate on a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StringPredicate {
     /// Compares byte by byte.
     Compare(Comparison, String),
-    /// Is one of these.
+    /// Equals one of these strings.
     In(Vec<String>),
     /// Matches a pattern: `%` any text, `_` any one character.
     Like {
         /// The pattern.
         pattern: String,
-        /// Whether upper and lower case are the same.
+        /// Whether matching is case-insensitive.
         ignores_case: bool,
     },
 }
@@ -36,7 +36,7 @@ impl StringPredicate {
     }
 }
 
-/// Greedy matching that goes back to the last `%` only: linear in text times pattern, whatever the pattern.
+/// Greedy matching that backtracks only to the last `%`, so it takes O(text × pattern) for any pattern.
 fn matches(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
     let (mut at, mut in_text) = (0, 0);

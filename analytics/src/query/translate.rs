@@ -1,11 +1,11 @@
-//! Translate: from the parser's tree to a typed one, with casts where kinds differ.
+//! Translates the parser's syntax tree to a typed expression, inserting casts where types differ.
 //!
 //! ```text
 //!   i64 ∘ f64 → f64 ∘ f64          timestamp ∘ 'text' → timestamp ∘ timestamp       a / b → f64 / f64
-//!   text ∘ 'text' → one test a dictionary entry     what no kernel implements → a computed column
+//!   text ∘ 'text' → one test per dictionary entry     what no kernel implements → a computed column
 //! ```
 //!
-//! **Invariant.** What it does not translate, it refuses by name and place.
+//! **Invariant.** Unsupported syntax is rejected with an error that names it and its location.
 
 use super::{
     Arithmetic, Comparison, Expr, QueryError, SourceLocation, StringPredicate,
@@ -26,7 +26,8 @@ use sqlparser::{
 };
 use std::cell::{Cell, RefCell};
 
-/// Steps that translation may take: `between`, `in` and aliases repeat an operand, and they nest.
+/// Limit on translation steps. `between`, `in` and aliases duplicate an operand and can nest, so the work can grow
+/// exponentially.
 const STEPS_MAX: usize = 200_000;
 
 /// What the translations of one query share.
@@ -60,7 +61,7 @@ impl Scope {
     }
 }
 
-/// Gives a node its meaning before the translator does; `None` leaves it to the translator.
+/// A hook that may translate a node first; `None` leaves it to the translator.
 pub type Resolve<'a> = &'a dyn Fn(&Translator<'_>, &Syntax) -> Result<Option<Expr>, QueryError>;
 
 /// Translates one part of a query.
@@ -202,7 +203,7 @@ impl Translator<'_> {
     }
 
     pub fn unknown(&self, syntax: &Syntax) -> QueryError {
-        self.mismatch(format!("`{syntax}` is not understood here"), syntax)
+        self.mismatch(format!("`{syntax}` is not supported here"), syntax)
     }
 
     fn column(&self, name: &Ident) -> Result<Expr, QueryError> {
@@ -216,7 +217,7 @@ impl Translator<'_> {
     fn literal(&self, literal: &Literal, syntax: &Syntax) -> Result<Expr, QueryError> {
         let value = match literal {
             Literal::Number(text, _) => {
-                number(text).ok_or_else(|| self.mismatch(format!("`{text}` is no number of 64 bits"), syntax))?
+                number(text).ok_or_else(|| self.mismatch(format!("`{text}` does not fit in 64 bits"), syntax))?
             }
             Literal::SingleQuotedString(text) => Value::Text(text.as_str().into()),
             Literal::Boolean(flag) => Value::Bool(*flag),
@@ -228,7 +229,7 @@ impl Translator<'_> {
 
     pub fn timestamp_literal(&self, text: &str, syntax: &Syntax) -> Result<Expr, QueryError> {
         let micros = timestamp::parse(text)
-            .ok_or_else(|| self.mismatch(format!("`{text}` is no timestamp like 2013-07-04T10:00:00Z"), syntax))?;
+            .ok_or_else(|| self.mismatch(format!("`{text}` is not a timestamp like 2013-07-04T10:00:00Z"), syntax))?;
         Ok(Expr::Constant(Value::Timestamp(micros)))
     }
 
@@ -236,7 +237,7 @@ impl Translator<'_> {
         // The smallest i64 has no positive counterpart, so the sign is read together with the digits.
         if let (UnaryOperator::Minus, Some(text)) = (operator, digits_of(inner)) {
             let negative = number(&format!("-{text}"));
-            let out_of_range = || self.mismatch(format!("`-{text}` is no number of 64 bits"), syntax);
+            let out_of_range = || self.mismatch(format!("`-{text}` does not fit in 64 bits"), syntax);
             return negative.map(Expr::Constant).ok_or_else(out_of_range);
         }
         let operand = self.expr(inner)?;
@@ -301,7 +302,7 @@ impl Translator<'_> {
                 let is_and = *operator == BinaryOperator::And;
                 return Ok(if is_and { Expr::And(one, other) } else { Expr::Or(one, other) });
             }
-            _ => return Err(self.mismatch(format!("the operator `{operator}` is not understood here"), syntax)),
+            _ => return Err(self.mismatch(format!("the operator `{operator}` is not supported here"), syntax)),
         };
         if matches!(arithmetic, Arithmetic::Add | Arithmetic::Subtract)
             && let Some(moved) = functions::date_arithmetic(self, arithmetic == Arithmetic::Add, (left, right), syntax)?
@@ -471,7 +472,7 @@ fn number(text: &str) -> Option<Value> {
     text.parse().ok().map(Value::I64)
 }
 
-/// The known name that differs least, if it differs little.
+/// The known name with the smallest edit distance to `name`, if it is close enough to suggest.
 pub fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
     let distance = |other: &str| {
         let mut row: Vec<usize> = (0..=other.len()).collect();

@@ -1,11 +1,11 @@
-//! Questions about the flights, as a user would ask them: every answer equals DuckDB's.
+//! Differential test against DuckDB, with typical queries on the flights data set.
 //!
-//! `expected.json` holds what DuckDB 2.0.0 said about the project's own sample, made with
-//! `python3 ask.py ../../../data/flights-sample.csv.gz > expected.json` in this directory. Where Python has DuckDB,
-//! it is asked anew, about all flights if `KVORUM_FLIGHTS` names the file (336,776 rows), else about the sample.
+//! `expected.json` holds the results of DuckDB 2.0.0 on the project's sample. Regenerate it in this directory with
+//! `python3 ask.py ../../../data/flights-sample.csv.gz > expected.json`. If Python has DuckDB, it is also run live: on
+//! all flights if `KVORUM_FLIGHTS` names the file (336,776 rows), otherwise on the sample.
 //!
-//! Numbers are compared to twelve digits, coefficients to nine (both sides round there), quantiles to their bound of
-//! 2^-9.
+//! Numbers are compared to twelve digits, coefficients to nine (both sides round there), and quantiles to their bound
+//! of 2^-9.
 
 use kvorum_analytics::{
     executor::{Executor, KernelChoice},
@@ -32,7 +32,7 @@ fn sample() -> PathBuf {
 }
 
 fn json(path: &Path) -> Json {
-    serde_json::from_str(&std::fs::read_to_string(path).expect("it lies beside this file")).expect("it is JSON")
+    serde_json::from_str(&std::fs::read_to_string(path).expect("the fixture file is readable")).expect("it is JSON")
 }
 
 fn is_same(value: &Value, expected: &Json, relative: f64) -> bool {
@@ -60,7 +60,7 @@ fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
     for (spec, expected) in list(&queries).iter().zip(list(expected)) {
         let part = |name: &str| spec[name].as_str();
         let text = Text {
-            aggregates: part("aggregates").expect("every question has some"),
+            aggregates: part("aggregates").expect("every query has aggregates"),
             filter: part("where"),
             groups: part("group_by"),
         };
@@ -76,7 +76,7 @@ fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
                 .execute((store.schema(), &chunks), &query, *choice, &Limits::default(), &clock)
                 .unwrap_or_else(|error| panic!("{text:?}: {error}"));
             let rows = list(expected);
-            assert_eq!(answer.rows().len(), rows.len(), "{choice:?}, {text:?}: other groups");
+            assert_eq!(answer.rows().len(), rows.len(), "{choice:?}, {text:?}: group counts differ");
             for (row, expected) in answer.rows().iter().zip(rows) {
                 for (value, expected) in row.iter().zip(list(expected)) {
                     let is_same = is_same(value, expected, relative);

@@ -1,7 +1,7 @@
-//! How a cluster begins: its first nodes, its first keyspaces, the file with its key.
+//! Bootstrap configuration: the cluster's initial members and keyspaces.
 //!
-//! **Invariant.** Ids and names are unique, and a founding node is one of the founding nodes. What the cluster became
-//! since is in its map, not here.
+//! **Invariant.** Ids and names are unique, and this node is among the listed members. Later changes are recorded in
+//! the cluster map, not here.
 
 use super::{ConfigError, Node, units};
 use bytes::Bytes;
@@ -16,54 +16,50 @@ use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
 
-/// Bytes of a keyspace's name.
+/// Maximum length of a keyspace name.
 pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
 
-/// The keyspace of a node that was told none.
+/// The keyspace created when none is configured.
 const DEFAULT_KEYSPACE: &str = "default";
 
-/// The number of a founding node that was told none.
+/// The id of an initial member without `node.id`.
 pub const FIRST_NODE: NodeId = NodeId(1);
 
-/// One founding node.
+/// An initial member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
     pub id: NodeId,
-    /// Where clients reach it.
+    /// Advertised client address.
     pub client: String,
-    /// Where nodes reach it.
+    /// Advertised peer address.
     pub peer: String,
-    /// Where it stands.
     pub zone: String,
 }
 
-/// One founding keyspace.
+/// A keyspace created at bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyspace {
-    /// Its number, if it is founded with the cluster: its place in the list.
+    /// The id it gets at bootstrap: its 1-based position in the list.
     pub id: KeyspaceId,
-    /// Its name.
     pub name: String,
-    /// What its requests are checked against.
     pub limits: limits::Limits,
-    /// All of it, as the metadata is asked for it.
+    /// The full spec, as submitted to the metadata service.
     pub spec: KeyspaceSpec,
 }
 
-/// The cluster's id and its founding nodes; none listed = none.
+/// Parses the cluster id and the initial members (empty if none are listed).
 pub(super) fn initial_members(table: &Table, node: &Node) -> Result<(Option<ClusterId>, Vec<Member>), ConfigError> {
     let cluster = table.get("cluster").and_then(Value::as_table);
     let id = match cluster.and_then(|cluster| cluster.get("id")).and_then(Value::as_str) {
         None => None,
         Some(text) => Some(ClusterId::parse(text).ok_or_else(|| {
-            ConfigError::invalid("cluster.id", format!("{text:?} is no cluster id: write 32 hexadecimal digits"))
+            ConfigError::invalid("cluster.id", format!("{text:?} is not a cluster id: write 32 hexadecimal digits"))
         })?),
     };
     let nodes = cluster.and_then(|cluster| cluster.get("nodes")).and_then(Value::as_array);
     let Some(nodes) = nodes.filter(|nodes| !nodes.is_empty()) else { return Ok((id, Vec::new())) };
     if id.is_none() {
-        let problem = "is missing: every founding node is given the same 32 hexadecimal digits";
+        let problem = "is missing: all initial members need the same 32 hexadecimal digits";
         return Err(ConfigError::invalid("cluster.id", problem));
     }
     let mut members = nodes.iter().map(member).collect::<Result<Vec<_>, _>>()?;
@@ -83,7 +79,7 @@ pub(super) fn initial_members(table: &Table, node: &Node) -> Result<(Option<Clus
         && !local.zone.is_empty()
         && local.zone != node.zone
     {
-        let problem = format!("is {:?}, and {:?} in [[cluster.nodes]]: write the same", node.zone, local.zone);
+        let problem = format!("is {:?}, but {:?} in [[cluster.nodes]]: make them equal", node.zone, local.zone);
         return Err(ConfigError::invalid("node.zone", problem));
     }
     let local_id = node.id.unwrap_or(FIRST_NODE);
@@ -101,7 +97,7 @@ fn member(entry: &Value) -> Result<Member, ConfigError> {
         let text = text.ok_or_else(|| ConfigError::invalid(&path, "is missing: every entry needs it"))?;
         match super::is_host_and_port(text) {
             true => Ok(text.to_owned()),
-            false => Err(ConfigError::invalid(path, format!("{text:?} is no host:port"))),
+            false => Err(ConfigError::invalid(path, format!("{text:?} is not host:port"))),
         }
     };
     let id = entry.get("id").and_then(Value::as_integer).and_then(|id| u64::try_from(id).ok());
@@ -114,7 +110,7 @@ fn member(entry: &Value) -> Result<Member, ConfigError> {
     Ok(Member { id: NodeId(id), client: text("client")?, peer: text("peer")?, zone })
 }
 
-/// The founding keyspaces, one called `default` when none are listed.
+/// Parses the initial keyspaces; returns one named `default` if none are listed.
 pub(super) fn keyspaces(table: &Table) -> Result<Vec<Keyspace>, ConfigError> {
     let entries = table.get("keyspaces").and_then(Value::as_array).filter(|entries| !entries.is_empty());
     let Some(entries) = entries else {
@@ -140,10 +136,10 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
         text("name").ok_or_else(|| ConfigError::invalid("keyspaces.name", "is missing: every entry needs it"))?;
     let invalid = |field: &str, problem: String| ConfigError::invalid(format!("keyspaces.{field}"), problem);
     if !is_keyspace_name(name) {
-        let problem = format!("{name:?} is no name: write 1 to {KEYSPACE_NAME_BYTES_MAX} of a-z 0-9 -");
+        let problem = format!("{name:?} is not a valid name: write 1 to {KEYSPACE_NAME_BYTES_MAX} of a-z 0-9 -");
         return Err(invalid("name", problem));
     }
-    let mode = text("mode").and_then(Mode::parse).expect("has a default, and is one of its words");
+    let mode = text("mode").and_then(Mode::parse).expect("has a default and was validated");
     let value_bytes_max = units::size(text("value_bytes_max").expect("has a default")).expect("checked: size");
     if value_bytes_max == 0 || value_bytes_max > limits::VALUE_BYTES_CEILING as u64 {
         let problem = format!("of {name:?} is {value_bytes_max} bytes: write a size from 1B to 16MiB");
@@ -151,14 +147,15 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
     }
     let replicas = entry.get("replicas").and_then(Value::as_integer).map(|count| count as u32);
     if let Some(even) = replicas.filter(|count| count % 2 == 0) {
-        let problem = format!("of {name:?} is {even}: write an odd number, an even one survives no more failures");
+        let problem =
+            format!("of {name:?} is {even}: write an odd number, an even one tolerates no additional failure");
         return Err(invalid("replicas", problem));
     }
     let (sharding, shards) = shard_by(text("shard_by").expect("has a default"))
         .map_err(|problem| invalid("shard_by", format!("of {name:?} {problem}")))?;
     let split_at = split_at(entry);
     if sharding == Sharding::Hash && !split_at.is_empty() {
-        let problem = format!("of {name:?} cuts keys, and its shard_by is a hash: give one of the two");
+        let problem = format!("of {name:?} cannot be combined with hash sharding: remove it or change shard_by");
         return Err(invalid("split_at", problem));
     }
     if split_at.iter().any(Bytes::is_empty) || !split_at.is_sorted_by(|left, right| left < right) {
@@ -201,13 +198,12 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
     })
 }
 
-/// Whether a keyspace may be called so.
 fn is_keyspace_name(name: &str) -> bool {
     let is_letter = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
     (1..=KEYSPACE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter)
 }
 
-/// `range`, or `hash:8`: how keys are placed, and in how many shards.
+/// Parses `range` or `hash:N` into the sharding scheme and shard count.
 fn shard_by(text: &str) -> Result<(Sharding, Option<u32>), String> {
     let how = "write \"range\" or \"hash:8\"";
     match text.split_once(':') {
@@ -220,7 +216,7 @@ fn shard_by(text: &str) -> Result<(Sharding, Option<u32>), String> {
     }
 }
 
-/// `synced`, or `interval:10ms`: for how many milliseconds an acknowledged write may be in memory alone.
+/// Parses `synced` (0) or `interval:10ms` into the time an acknowledged write may stay unsynced.
 fn interval_ms(text: &str) -> Result<u32, String> {
     let problem =
         || format!("is {text:?}: write \"synced\" or \"interval:10ms\", up to {} ms", limits::INTERVAL_MS_MAX);

@@ -1,13 +1,14 @@
-//! What the configuration lists and the map contradicts: nothing is silently ignored.
+//! Configuration drift: reports where the configured keyspaces disagree with the cluster map, so that no setting is
+//! silently ignored.
 //!
-//! **Invariant.** Pure. A field that was not written is not compared.
+//! Optional fields that are not set are not compared.
 
 use super::{Config, Keyspace};
 use kvorum_api::{PlacementRange, Sharding};
 use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::command::ChangeImages;
 
-/// One sentence for each founding keyspace that is listed and is otherwise by the map.
+/// Returns one message for each configured keyspace that is missing from the map or differs from it.
 #[must_use]
 pub fn differences(config: &Config, map: &ClusterMap) -> Vec<String> {
     let listed = config.keyspaces.iter().filter(|_| config.lists_keyspaces);
@@ -18,11 +19,11 @@ fn difference(keyspace: &Keyspace, map: &ClusterMap) -> Option<String> {
     let name = &keyspace.name;
     let Some(row) = map.keyspace(name) else {
         return Some(format!(
-            "keyspace {name:?} is listed and not there: it was dropped, or listed after the founding"
+            "keyspace {name:?} is configured but does not exist: it was dropped, or added after bootstrap"
         ));
     };
     let fields = fields(keyspace, row, map);
-    (!fields.is_empty()).then(|| format!("keyspace {name:?} is otherwise in force: {}", fields.join(", ")))
+    (!fields.is_empty()).then(|| format!("keyspace {name:?} differs from the configuration: {}", fields.join(", ")))
 }
 
 fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<String> {
@@ -60,7 +61,7 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
     fields
 }
 
-/// As it is written in the configuration.
+/// Formats the value as in the configuration file.
 fn changes(images: ChangeImages) -> String {
     let word = match images {
         ChangeImages::Keys => "keys",
@@ -70,7 +71,7 @@ fn changes(images: ChangeImages) -> String {
     word.to_owned()
 }
 
-/// As it is written in the configuration.
+/// Formats the value as in the configuration file.
 fn durability(interval_ms: u32) -> String {
     if interval_ms == 0 { "synced".to_owned() } else { format!("interval:{interval_ms}ms") }
 }
@@ -95,7 +96,7 @@ shard_by = "hash:4"
         Config::parse(Some(text), []).unwrap()
     }
 
-    /// The map as the founding made it.
+    /// Returns the map that bootstrap creates from `config`.
     fn bootstrap_map(config: &Config) -> ClusterMap {
         let (client, peer) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
         let node = NodeRow::of_this_build(NodeId(1), client, peer, String::new(), 0);
@@ -124,7 +125,7 @@ shard_by = "hash:4"
         assert!(messages[0].contains("changes is keys, listed new"), "{messages:?}");
         let other = LISTED.replace("hash:4", "hash:8").replace("orders", "others");
         let messages = differences(&config(&other), &map);
-        assert!(messages[0].contains("\"others\" is listed and not there"), "{messages:?}");
+        assert!(messages[0].contains("\"others\" is configured but does not exist"), "{messages:?}");
         assert!(messages[1].contains("shards is 4, listed 8"), "{messages:?}");
     }
 

@@ -1,47 +1,43 @@
-//! Every field of the configuration: name, kind, default, meaning. The one list that defaults, environment overrides,
-//! unknown-field messages and the reference in `docs/operations.md` come from.
+//! The configuration schema: name, type, default and description of every field. Defaults, environment overrides,
+//! unknown-field errors and `docs/reference/configuration.md` all derive from it.
 //!
-//! **Invariant.** A field that is not in this list does not exist; a field in this list has exactly one default.
+//! **Invariant.** Only the fields listed here are accepted, and their defaults are defined only here.
 
 use super::units;
 
-/// What a field holds.
+/// The type of a field's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Any text.
     Text,
-    /// `true` or `false`.
     Flag,
-    /// A whole number from the first to the second, both included.
+    /// An integer in this inclusive range.
     Number(u64, u64),
-    /// A whole number with a unit of time.
+    /// An integer with a time unit.
     Duration,
-    /// The same, negative if wanted.
+    /// A duration that may be negative.
     SignedDuration,
-    /// A whole number with a unit of size.
+    /// An integer with a size unit.
     Size,
-    /// A list of texts.
+    /// A list of strings.
     Texts,
     /// One of these words.
     Word(&'static [&'static str]),
 }
 
-/// One field.
+/// One configuration key.
 #[derive(Clone, Copy, Debug)]
 pub struct Field {
-    /// Its section; `cluster.nodes` and `keyspaces` are lists of tables.
+    /// `cluster.nodes` and `keyspaces` are arrays of tables.
     pub section: &'static str,
-    /// Its name within the section.
     pub name: &'static str,
-    /// What it holds.
     pub kind: Kind,
-    /// What it is unless written, as written; `None` = it may be absent.
+    /// The default, in configuration syntax; `None` if the field may be absent.
     pub default: Option<&'static str>,
-    /// What it means, for the reference.
+    /// Text for the reference page.
     pub description: &'static str,
 }
 
-/// Sections that are lists of tables: their fields cannot be set from the environment.
+/// Sections that are arrays of tables. Their fields cannot be set from the environment.
 pub const LISTS: &[&str] = &["cluster.nodes", "keyspaces"];
 
 const fn field(
@@ -54,189 +50,190 @@ const fn field(
     Field { section, name, kind, default, description }
 }
 
-/// The largest number a founding node may be given; those that join get numbers above the founders'.
+/// The highest id of an initial member. Joining nodes get ids above those of the initial members.
 pub const NODE_ID_MAX: u64 = 999;
 
-/// Copies of a shard.
+/// Maximum replicas per shard.
 const REPLICAS_MAX: u64 = 7;
 
-/// Every field, in the order of the reference. A table: two lines a field.
+/// All fields, in the order of the reference page.
 #[rustfmt::skip]
 pub const FIELDS: &[Field] = &[
     field("cluster", "id", Kind::Text, None,
-        "32 hexadecimal digits that name the cluster; required with `[[cluster.nodes]]`, otherwise made at the \
-         first start and kept in the data directory"),
+        "cluster id, 32 hexadecimal digits; required with `[[cluster.nodes]]`, otherwise generated at the first start \
+         and stored in the data directory"),
     field("cluster", "key_file", Kind::Text, Some(""),
-        "file with the cluster's key, 64 hexadecimal digits; required with more than one of `[[cluster.nodes]]`, the \
-         same for all; a node by itself makes one, `cluster.key` in its data directory"),
+        "file with the cluster key, 64 hexadecimal digits, the same on all nodes; required if `[[cluster.nodes]]` \
+         lists more than one node; a single node generates `cluster.key` in its data directory"),
     field("cluster.nodes", "id", Kind::Number(1, NODE_ID_MAX), None,
-        "the node's number, never given to another node"),
+        "node id; never reused"),
     field("cluster.nodes", "client", Kind::Text, None,
-        "`host:port` under which clients reach the node"),
+        "`host:port` at which clients reach the node"),
     field("cluster.nodes", "peer", Kind::Text, None,
-        "`host:port` under which the other nodes reach it"),
+        "`host:port` at which other nodes reach the node"),
     field("cluster.nodes", "zone", Kind::Text, None,
-        "where the node stands, if zones count for the first keyspaces; the same as its `node.zone`"),
+        "the node's zone, used to place the initial keyspaces; must equal its `node.zone`"),
     field("keyspaces", "name", Kind::Text, None,
-        "1 to 64 of `a-z 0-9 -`"),
+        "keyspace name, 1 to 64 characters of `a-z 0-9 -`"),
     field("keyspaces", "mode", Kind::Word(&["cp", "ap"]), Some("cp"),
-        "`cp` agrees first and then acts; `ap` acts first and then reconciles"),
+        "`cp`: a Raft group per shard; `ap`: leaderless quorum replication"),
     field("keyspaces", "shard_by", Kind::Text, Some("range"),
-        "`range`: keys in their order, cut at `split_at`; `hash:8`: spread over that many shards, at most 4096"),
+        "`range`: ordered key ranges, split at `split_at`; `hash:8`: hashed over that many shards, at most 4096"),
     field("keyspaces", "split_at", Kind::Texts, Some("[]"),
-        "keys at which a `range` keyspace is cut, in ascending order: one shard more than there are keys"),
+        "split keys of a `range` keyspace, in ascending order; N keys make N + 1 shards"),
     field("keyspaces", "replicas", Kind::Number(1, REPLICAS_MAX), None,
-        "copies of each shard, an odd number; 3 unless given, 1 on a cluster of fewer than three nodes"),
+        "replicas per shard, an odd number; default 3, or 1 on a cluster of fewer than three nodes"),
     field("keyspaces", "read_level", Kind::Text, None,
-        "level of a read that names none. cp: `linearizable` (unless given), `session`, `local` or `bounded:200ms`; ap: \
-         `session` (unless given), `one`, `quorum`, `all` or `bounded:200ms`"),
+        "default read level. cp: `linearizable` (default), `session`, `local` or `bounded:200ms`; ap: `session` \
+         (default), `one`, `quorum`, `all` or `bounded:200ms`"),
     field("keyspaces", "write_ack", Kind::Word(&["one", "local_quorum", "quorum", "all"]), None,
-        "ap: how many replicas have a write durably before it is acknowledged, if it does not say so itself; `quorum` \
-         unless given. cp: a majority, always"),
+        "ap: how many replicas must store a write before it is acknowledged, unless the request overrides it; default \
+         `quorum`. cp: always a majority"),
     field("keyspaces", "durability", Kind::Text, None,
-        "ap, for ever: `synced` (unless given): a write is durable before it is acknowledged; `interval:10ms`: it is in the \
-         memory of enough replicas, and durable so much later"),
+        "ap only, fixed at creation. `synced` (default): writes are synced to disk before they are acknowledged; \
+         `interval:10ms`: writes are acknowledged from memory and synced within that interval"),
     field("keyspaces", "merge", Kind::Word(&["lww", "siblings", "counter", "set"]), None,
-        "ap, for ever: what becomes of writes that did not know of each other. `lww` (unless given): the last writer wins; \
-         `siblings`: all values are kept until somebody who has read them writes one; `counter`: every increment \
-         counts; \
-         `set`: every element that was added stays until somebody who has seen it removes it"),
+        "ap only, fixed at creation: how concurrent writes are resolved. `lww` (default): last writer wins; \
+         `siblings`: all values are kept until a client that has read them writes a new one; `counter`: all increments \
+         are summed; `set`: an element stays until a client that has seen it removes it"),
     field("keyspaces", "value_bytes_max", Kind::Size, Some("1MiB"),
-        "largest value, at most 16MiB"),
+        "maximum value size, at most 16MiB"),
     field("keyspaces", "changes", Kind::Word(&["keys", "new", "new_and_old"]), None,
-        "images a change record carries; cp: `keys` unless given; ap: no changelog unless given"),
+        "what a change record contains; cp: default `keys`; ap: no changelog unless set"),
     field("keyspaces", "columnar", Kind::Flag, None,
-        "each replica keeps a columnar mirror for queries; off unless given"),
+        "keep a columnar mirror on each replica for queries; default off"),
     field("keyspaces", "row_cache", Kind::Word(&["write-through", "write-around", "off"]), None,
-        "policy of the row cache; `write-through` unless given"),
+        "row cache policy; default `write-through`"),
     field("keyspaces", "leases", Kind::Flag, None,
-        "cp: whether linearizable reads may be answered by the leader's lease: no round of messages, and it trusts that \
-         clocks run at the same pace"),
+        "cp: serve linearizable reads under the leader lease, which saves a round trip but assumes that clocks run at \
+         the same rate"),
     field("node", "id", Kind::Number(1, NODE_ID_MAX), None,
-        "this founding node's number: one of `[[cluster.nodes]]`, 1 if there are none; a node that joins is given its \
-         number and writes none"),
+        "id of this initial member: one of `[[cluster.nodes]]`, or 1 if none are listed; omit it on a joining node, \
+         which is assigned an id"),
     field("node", "data", Kind::Text, Some("./kvorum-data"),
-        "data directory, made if missing"),
+        "data directory, created if missing"),
     field("node", "listen_client", Kind::Text, Some("127.0.0.1:7101"),
-        "`ip:port` the client door listens on"),
+        "`ip:port` of the client listener"),
     field("node", "listen_peer", Kind::Text, Some("127.0.0.1:7201"),
-        "`ip:port` the peer door listens on; gossip uses the same port over UDP"),
+        "`ip:port` of the peer listener; gossip uses the same port over UDP"),
     field("node", "listen_admin", Kind::Text, Some("127.0.0.1:7301"),
-        "`ip:port` of `/metrics`, `/healthz`, `/readyz`"),
+        "`ip:port` of the admin listener: `/metrics`, `/healthz`, `/readyz`"),
     field("node", "insecure", Kind::Flag, Some("false"),
-        "allows addresses other than loopback without encryption; warned about at each start"),
+        "allow unencrypted listeners on non-loopback addresses; logs a warning at each start"),
     field("node", "advertise_client", Kind::Text, Some(""),
-        "`host:port` under which clients reach this node; its entry of `[[cluster.nodes]]`, or `listen_client`, unless \
-         given"),
+        "`host:port` at which clients reach this node; defaults to its entry in `[[cluster.nodes]]`, else \
+         `listen_client`"),
     field("node", "advertise_peer", Kind::Text, Some(""),
-        "`host:port` under which the other nodes reach it; its entry of `[[cluster.nodes]]`, or `listen_peer`, unless \
-         given"),
+        "`host:port` at which other nodes reach this node; defaults to its entry in `[[cluster.nodes]]`, else \
+         `listen_peer`"),
     field("node", "zone", Kind::Text, Some(""),
-        "where the node stands, at most 64 bytes: replicas of a shard are spread over zones"),
+        "availability zone, at most 64 bytes; the replicas of a shard are spread over zones"),
     field("limits", "request_bytes_in_flight_max", Kind::Size, Some("128MiB"),
-        "bytes of requests being worked on at once; beyond it they are refused"),
+        "total size of requests in flight; further requests are rejected"),
     field("limits", "requests_in_flight_max", Kind::Number(1, 1_000_000), Some("16384"),
-        "requests being worked on at once"),
+        "maximum requests in flight"),
     field("limits", "scans_max", Kind::Number(1, 100_000), Some("64"),
-        "scans running at once"),
+        "maximum concurrent scans"),
     field("limits", "watches_max", Kind::Number(1, 10_000_000), Some("200000"),
-        "watches at once, counted once for each shard they cover on this node"),
+        "maximum concurrent watches, counted once for each shard they cover on this node"),
     field("limits", "watch_buffer", Kind::Size, Some("64MiB"),
         "recent changes kept in memory for watches and mirrors that have not read them yet"),
     field("limits", "streams_per_connection_max", Kind::Number(1, 1_000_000), Some("1024"),
-        "requests in flight on one connection"),
+        "maximum requests in flight on one connection"),
     field("limits", "request_timeout_default", Kind::Duration, Some("5s"),
-        "deadline of a request without `grpc-timeout`"),
+        "timeout of a request without `grpc-timeout`"),
     field("limits", "request_timeout_max", Kind::Duration, Some("60s"),
-        "longest deadline a unary request is given"),
+        "maximum timeout of a unary request"),
     field("limits", "scan_timeout_max", Kind::Duration, Some("30m"),
-        "longest time a scan may hold its view"),
+        "maximum time a scan may hold its snapshot"),
     field("limits", "drain_timeout", Kind::Duration, Some("10s"),
-        "how long requests in flight may take at an orderly stop"),
+        "how long a graceful shutdown waits for requests in flight"),
     field("storage", "low_water", Kind::Size, Some("256MiB"),
         "free disk space below which new data is refused (`disk_full`)"),
     field("storage", "ballast", Kind::Size, Some("64MiB"),
-        "file given up when the disk is nearly full, so that deletes and votes go on; 0B = none"),
+        "size of a reserve file that is deleted when the disk is nearly full, so that deletes and votes still \
+         succeed; 0B disables it"),
     field("storage", "engine_memory", Kind::Size, Some("256MiB"),
-        "the engine's cache and write buffers and the rows kept in front of them, together; taken as it is used"),
+        "total memory for the block cache, write buffers and row cache; allocated on demand"),
     field("storage", "row_cache", Kind::Size, None,
-        "size of the row cache; an eighth of `engine_memory` unless given"),
+        "size of the row cache; default one eighth of `engine_memory`"),
     field("storage", "journal_cache", Kind::Size, Some("16MiB"),
-        "journal entries kept in memory for followers, besides those not yet synced"),
+        "journal entries cached in memory for followers, in addition to those not yet synced"),
     field("storage", "journal_segment", Kind::Size, Some("64MiB"),
         "size of one journal segment"),
     field("storage", "journal_bytes_max", Kind::Size, Some("512MiB"),
         "journal size beyond which the engine is flushed and logs are purged"),
     field("storage", "change_bytes_max", Kind::Size, Some("1GiB"),
-        "bytes of change records kept per shard"),
+        "maximum changelog size per shard"),
     field("storage", "change_age_max", Kind::Duration, Some("24h"),
-        "age of change records kept"),
+        "maximum age of changelog records"),
     field("storage", "blocking_threads", Kind::Number(1, 256), Some("4"),
-        "threads for reads and applies that may wait for the disk; as many more work on snapshots"),
+        "threads for reads and applies that may block on disk I/O; the same number again is used for snapshots"),
     field("raft", "heartbeat", Kind::Duration, Some("250ms"),
-        "between two heartbeats of a leader"),
+        "interval between leader heartbeats"),
     field("raft", "election_min", Kind::Duration, Some("1000ms"),
         "shortest election timeout"),
     field("raft", "election_max", Kind::Duration, Some("1500ms"),
         "longest election timeout, also the leader's lease"),
     field("raft", "follower_rest_max", Kind::Duration, Some("40ms"),
-        "how long entries of a busy shard gather for a follower that its majority does not need; 0s = not at all"),
+        "how long a busy shard may batch entries for a follower that is not needed for the quorum; 0s disables the \
+         delay"),
     field("raft", "convoy_wait_max", Kind::Duration, Some("25ms"),
-        "how long an entry may wait for those of other shards where the processor is scarce; 0s = not at all"),
+        "how long an entry may wait to be batched with those of other shards when the node is CPU-bound; 0s disables \
+         the delay"),
     field("raft", "idle_close_after", Kind::Duration, Some("10s"),
-        "a shard without requests for this long is closed until somebody needs it; 0s = never"),
+        "idle time after which a shard's Raft group hibernates (role `closed`) until it is needed; 0s disables \
+         hibernation"),
     field("raft", "follower_log_bytes_max", Kind::Size, Some("64MiB"),
-        "log kept for a follower that is behind; beyond it, it gets a snapshot"),
+        "log retained for a lagging follower; one that lags further is sent a snapshot"),
     field("raft", "snapshot_chunk", Kind::Size, Some("128KiB"),
-        "size of one piece of a snapshot: requests wait behind a piece, and one is under way at a time, so distant nodes \
-         want larger ones"),
+        "size of one snapshot chunk; larger chunks delay other requests but suit high-latency links, because one \
+         chunk is in flight at a time"),
     field("raft", "clock_offset_max", Kind::Duration, Some("500ms"),
-        "a node whose clock is further off neither leads nor takes writes (`clock_suspect`)"),
+        "maximum clock skew; a node beyond it neither leads nor accepts writes (`clock_suspect`)"),
     field("leaderless", "forget_after", Kind::Duration, Some("10m"),
-        "deletes and expired entries of `ap` keyspaces are remembered for at least that long, and until every replica has \
-         them"),
+        "minimum retention of tombstones and expired entries in `ap` keyspaces; they are also kept until every \
+         replica has them"),
     field("balance", "enabled", Kind::Flag, Some("true"),
-        "whether replicas of lost nodes are made again elsewhere and load is evened out by itself; nodes that are drained \
-         are emptied in any case"),
+        "automatically re-replicate the shards of failed nodes and balance load; draining works regardless"),
     field("balance", "replace_after", Kind::Duration, Some("10m"),
-        "a node that has not answered for longer is replaced: its replicas are made again elsewhere"),
+        "how long a node may be unreachable before its replicas are rebuilt on other nodes"),
     field("balance", "recover_after", Kind::Duration, Some("60s"),
-        "a node must have been silent for that long before `kvctl recover` may call it lost for good"),
+        "how long a node must be unreachable before `kvctl recover` may declare it permanently lost"),
     field("balance", "moves_per_node", Kind::Number(1, 64), Some("2"),
-        "replicas that one node takes in at a time"),
+        "maximum concurrent replica moves to one node"),
     field("balance", "move_bytes_per_second", Kind::Size, Some("64MiB"),
-        "bytes of snapshots that this node sends in a second, all shards together; 0B = as fast as it can"),
+        "rate limit for snapshots sent by this node, over all shards; 0B means unlimited"),
     field("query", "threads", Kind::Number(0, 1_024), Some("0"),
-        "low-priority threads that compute queries; 0 = one for each core"),
+        "low-priority query threads; 0 means one per core"),
     field("query", "concurrent_max", Kind::Number(1, 100_000), Some("64"),
-        "queries that this node coordinates at once; beyond it they are refused"),
+        "maximum concurrent queries coordinated by this node; further queries are rejected"),
     field("query", "memory_max", Kind::Size, Some("1GiB"),
-        "partial aggregates and results of all running queries on this node"),
+        "memory for the partial aggregates and results of all running queries on this node"),
     field("query", "groups_max", Kind::Number(1, 100_000_000), Some("1048576"),
-        "groups of one result"),
+        "maximum groups in one result"),
     field("query", "mirror_bytes_max", Kind::Size, Some("1GiB"),
-        "all columnar mirrors of this node; a shard whose mirror does not fit is scanned instead"),
+        "memory for all columnar mirrors on this node; a shard whose mirror does not fit is scanned instead"),
     field("query", "replica_timeout", Kind::Duration, Some("5s"),
         "how long a query looks for a replica of a shard before it fails"),
     field("query", "gpu", Kind::Flag, Some("true"),
         "whether queries may use an NVIDIA GPU, if there is one"),
     field("log", "filter", Kind::Text, Some("info,openraft=error"),
-        "levels by module, e.g. `info,kvorum_consensus=debug`"),
+        "log levels by module, e.g. `info,kvorum_consensus=debug`"),
     field("log", "format", Kind::Word(&["auto", "text", "json"]), Some("auto"),
         "`auto`: text on a terminal, JSON otherwise"),
     field("fault", "clock_offset", Kind::SignedDuration, Some("0ms"),
         "for tests: added to this node's wall clock"),
     field("fault", "disk_free_from", Kind::Text, Some(""),
-        "for tests: a file that holds the number of free bytes, asked instead of the file system"),
+        "for tests: a file from which the number of free bytes is read instead of from the file system"),
 ];
 
-/// The field of that section and name.
 #[must_use]
 pub fn find(section: &str, name: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| field.section == section && field.name == name)
 }
 
-/// Every section, each once.
+/// Returns the distinct section names, in order.
 #[must_use]
 pub fn sections() -> Vec<&'static str> {
     let mut sections: Vec<&'static str> = Vec::new();
@@ -248,13 +245,13 @@ pub fn sections() -> Vec<&'static str> {
     sections
 }
 
-/// The known name nearest to an unknown one: fewest edits, ties to the earlier.
+/// Returns the known name with the smallest edit distance; the first one wins a tie.
 #[must_use]
 pub fn nearest<'a>(unknown: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known.into_iter().min_by_key(|name| edit_distance(unknown, name))
 }
 
-/// Levenshtein's distance, ignoring case.
+/// Case-insensitive Levenshtein distance.
 fn edit_distance(left: &str, right: &str) -> usize {
     let left: Vec<char> = left.to_lowercase().chars().collect();
     let right: Vec<char> = right.to_lowercase().chars().collect();
@@ -272,18 +269,18 @@ fn edit_distance(left: &str, right: &str) -> usize {
 }
 
 impl Field {
-    /// `section.name`, as messages call it.
+    /// Returns `section.name`, as used in error messages.
     #[must_use]
     pub fn path(&self) -> String {
         format!("{}.{}", self.section, self.name)
     }
 
-    /// Reads a value written in TOML and says what is wrong with it.
+    /// Validates a TOML value against the field's type.
     ///
     /// # Errors
     /// What is wrong and how to fix it.
     pub fn check(&self, value: &toml::Value) -> Result<(), String> {
-        let text = || value.as_str().ok_or_else(|| format!("is {value}, which is no text in quotes"));
+        let text = || value.as_str().ok_or_else(|| format!("is {value}: write a quoted string"));
         match self.kind {
             Kind::Text => text().map(drop),
             Kind::Flag => value.as_bool().map(drop).ok_or_else(|| format!("is {value}: write true or false")),
@@ -296,7 +293,7 @@ impl Field {
             Kind::Size => quoted(value, units::size),
             Kind::Texts => match value.as_array().is_some_and(|list| list.iter().all(toml::Value::is_str)) {
                 true => Ok(()),
-                false => Err(format!("is {value}: write a list of texts, e.g. [\"g\", \"p\"]")),
+                false => Err(format!("is {value}: write a list of strings, e.g. [\"g\", \"p\"]")),
             },
             Kind::Word(words) => match words.contains(&text()?) {
                 true => Ok(()),
@@ -305,7 +302,7 @@ impl Field {
         }
     }
 
-    /// Reads a value from bare text (an environment variable, a default).
+    /// Parses a value from unquoted text (an environment variable or a default).
     ///
     /// # Errors
     /// What is wrong and how to fix it.
@@ -313,7 +310,7 @@ impl Field {
         let value = match self.kind {
             Kind::Flag => text.parse().map(toml::Value::Boolean).unwrap_or(toml::Value::String(text.into())),
             Kind::Number(..) => text.parse().map(toml::Value::Integer).unwrap_or(toml::Value::String(text.into())),
-            // The list of tables is the only place where lists are fields, and its one default is the empty list.
+            // List fields cannot be set from the environment, so `text` is always the default: the empty list.
             Kind::Texts => toml::Value::Array(Vec::new()),
             Kind::Text | Kind::Duration | Kind::SignedDuration | Kind::Size | Kind::Word(_) => {
                 toml::Value::String(text.into())
@@ -324,7 +321,7 @@ impl Field {
     }
 }
 
-/// A quantity must be in quotes: a bare number has no unit.
+/// Validates a quantity. A bare number is passed to the parser as text, which reports the missing unit.
 fn quoted<T>(value: &toml::Value, read: impl Fn(&str) -> Result<T, String>) -> Result<(), String> {
     let text = match value {
         toml::Value::String(text) => text.clone(),

@@ -1,11 +1,11 @@
-//! Layers: defaults, then the file, then the environment; each checked against the list of fields.
+//! Configuration layering: merges defaults, the file and the environment, and validates each against the schema.
 //!
 //! ```text
 //!   fields.rs defaults ◀── node.toml ◀── KV__SECTION__FIELD      the rightmost wins
 //! ```
 //!
-//! **Invariant.** Nothing is silently ignored: a section, field or variable that is not in the list is refused with the
-//! nearest name that is.
+//! **Invariant.** Nothing is silently ignored: an unknown section, field or variable is rejected, with the nearest
+//! known name as a suggestion.
 
 use super::fields::{self, FIELDS, LISTS};
 use thiserror::Error;
@@ -14,50 +14,21 @@ use toml::{Table, Value};
 /// Prefix of the environment variables that override fields.
 pub const ENVIRONMENT_PREFIX: &str = "KV__";
 
-/// Why a configuration is refused. Each is one sentence that names the place and the fix.
+/// A configuration error. Each message names the location and the fix.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("cannot read the configuration file {path}: {why}")]
-    Unreadable {
-        /// Which.
-        path: String,
-        /// What the system said.
-        why: String,
-    },
-    /// The file is no TOML.
+    Unreadable { path: String, why: String },
+    /// The file is not valid TOML.
     #[error("configuration file, line {line}: {why}")]
-    Syntax {
-        /// Where.
-        line: usize,
-        /// What the parser said.
-        why: String,
-    },
-    /// No such section.
+    Syntax { line: usize, why: String },
     #[error("unknown section [{section}]: did you mean [{nearest}]?")]
-    UnknownSection {
-        /// As written.
-        section: String,
-        /// The known one nearest to it.
-        nearest: String,
-    },
-    /// No such field.
+    UnknownSection { section: String, nearest: String },
     #[error("unknown field {field}: did you mean {nearest}?")]
-    UnknownField {
-        /// As written.
-        field: String,
-        /// The known one nearest to it.
-        nearest: String,
-    },
-    /// No such environment variable.
+    UnknownField { field: String, nearest: String },
     #[error("environment variable {name} names no field: did you mean {nearest}?")]
-    UnknownVariable {
-        /// As written.
-        name: String,
-        /// The known one nearest to it.
-        nearest: String,
-    },
-    /// A value that cannot be meant.
+    UnknownVariable { name: String, nearest: String },
+    /// An invalid value.
     #[error("{field} {problem}")]
     Invalid {
         /// The field, or the variable that set it.
@@ -68,16 +39,15 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// A field whose value cannot be meant.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
         ConfigError::Invalid { field: field.into(), problem: problem.into() }
     }
 }
 
-/// The effective configuration as one table, every default filled in.
+/// Returns the effective configuration as one table, with defaults filled in.
 ///
 /// # Errors
-/// Text that is no TOML, names that are unknown, values of the wrong kind.
+/// Invalid TOML, unknown names, or values of the wrong type.
 pub fn effective(
     file: Option<&str>,
     environment: impl IntoIterator<Item = (String, String)>,
@@ -99,7 +69,7 @@ pub fn effective(
     Ok(table)
 }
 
-/// Every name known, every value of its kind.
+/// Checks that every name is known and every value has the right type.
 fn check(table: &Table) -> Result<(), ConfigError> {
     for (section, value) in table {
         if !fields::sections().contains(&section.as_str()) {
@@ -122,7 +92,10 @@ fn check_list(section: &str, list: &Value) -> Result<(), ConfigError> {
     };
     for entry in entries {
         let Some(fields) = entry.as_table() else {
-            return Err(ConfigError::invalid(section, format!("has an entry that is no table: write [[{section}]]")));
+            return Err(ConfigError::invalid(
+                section,
+                format!("has an entry that is not a table: write [[{section}]]"),
+            ));
         };
         check_section(section, fields)?;
     }
@@ -162,7 +135,7 @@ fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> 
     Ok(())
 }
 
-/// Writes every default that is not there.
+/// Inserts the default of every missing field.
 fn fill_defaults(table: &mut Table) {
     for field in FIELDS {
         let Some(default) = field.default else { continue };

@@ -1,11 +1,11 @@
-//! # Configuration: one TOML file, checked once
+//! Configuration: parses and validates the TOML file and its environment overrides.
 //!
 //! ```text
 //!   defaults ◀── file ◀── environment ──▶ one table ──▶ Config (typed, consistent) ──▶ everything else
 //!    fields.rs   layers.rs                               mod.rs, cluster.rs
 //! ```
 //!
-//! **Invariant.** A `Config` is consistent: whoever holds one checks nothing again.
+//! **Invariant.** A `Config` is fully validated; its users need not check it again.
 
 mod cluster;
 mod difference;
@@ -31,42 +31,34 @@ use std::{
 };
 use toml::Table;
 
-/// Bytes of a zone's name: it travels in every summary a node gossips.
+/// Maximum length of a zone name, which is sent in every gossip summary.
 pub const ZONE_BYTES_MAX: usize = 64;
 
-/// Shortest time after which a silent node may be replaced.
+/// Lower bound of `balance.replace_after` and `balance.recover_after`.
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(2);
 
-/// What a process was told.
+/// The validated configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The cluster's id; `None` = a node by itself, whose id is made at its first start.
+    /// `None` if not configured: the id is then generated at bootstrap or learned on joining.
     pub cluster: Option<ClusterId>,
-    /// The file with its key; `None` = where the data directory keeps it.
+    /// The cluster key file; `None` uses the key stored in the data directory.
     pub key_file: Option<PathBuf>,
-    /// The nodes that found the cluster, by id; empty = none listed.
+    /// The nodes of `[[cluster.nodes]]`, sorted by id; may be empty.
     pub initial_members: Vec<Member>,
-    /// Whether keyspaces are listed.
+    /// Whether the file has `[[keyspaces]]`.
     pub lists_keyspaces: bool,
-    /// The keyspaces it is founded with; none listed = one called `default`.
+    /// Keyspaces created at bootstrap; one named `default` if none are listed.
     pub keyspaces: Vec<Keyspace>,
-    /// This node.
     pub node: Node,
-    /// Numbers on everything the doors admit.
     pub limits: Limits,
-    /// Disk.
     pub storage: Storage,
-    /// Agreement.
     pub raft: Raft,
-    /// Replicas without a leader.
     pub leaderless: Leaderless,
-    /// Moves of replicas.
     pub balance: Balance,
     /// Queries and columnar mirrors.
     pub query: QueryConfig,
-    /// Logs.
     pub log: Log,
-    /// Faults, for tests.
     pub fault: Fault,
     effective: Table,
 }
@@ -74,48 +66,40 @@ pub struct Config {
 /// `[node]`
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Its number, if it was told one.
     pub id: Option<NodeId>,
     /// Data directory.
     pub data: PathBuf,
-    /// Client door.
     pub listen_client: SocketAddr,
-    /// Peer door.
     pub listen_peer: SocketAddr,
-    /// Admin door.
     pub listen_admin: SocketAddr,
     /// Whether addresses other than loopback are allowed without encryption.
     pub insecure: bool,
-    /// Where clients reach it, if that is not where it listens.
+    /// The address for clients, if it differs from the listen address.
     pub advertise_client: Option<String>,
-    /// Where nodes reach it, if that is not where it listens.
+    /// The address for peers, if it differs from the listen address.
     pub advertise_peer: Option<String>,
-    /// Where it stands.
     pub zone: String,
 }
 
 /// `[limits]`
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes of requests being worked on at once.
     pub request_bytes_in_flight_max: u64,
-    /// Requests being worked on at once.
     pub requests_in_flight_max: u64,
-    /// Scans running at once.
     pub scans_max: u64,
-    /// Watches at once, counted per shard.
+    /// Concurrent watches, counted per shard.
     pub watches_max: u64,
     /// Bytes of recent changes kept in memory for subscribers.
     pub watch_buffer: u64,
     /// Requests in flight on one connection.
     pub streams_per_connection_max: u32,
-    /// Deadline of a request that names none.
+    /// Timeout of a request without `grpc-timeout`.
     pub request_timeout_default: Duration,
-    /// Longest deadline of a unary request.
+    /// Maximum timeout of a unary request.
     pub request_timeout_max: Duration,
-    /// Longest life of a scan.
+    /// Maximum duration of a scan.
     pub scan_timeout_max: Duration,
-    /// Patience of an orderly stop.
+    /// How long a graceful shutdown waits for requests in flight.
     pub drain_timeout: Duration,
 }
 
@@ -124,79 +108,77 @@ pub struct Limits {
 pub struct Storage {
     /// Free space below which new data is refused.
     pub low_water: u64,
-    /// Size of the file given up when the disk is nearly full.
+    /// Size of the reserve file that is deleted when the disk is nearly full.
     pub ballast: u64,
-    /// The engine's cache and write buffers and the rows kept in front of them, together.
+    /// Total bytes of the block cache, write buffers and row cache.
     pub engine_memory: u64,
     /// Bytes of the row cache; `None` = a share of `engine_memory`.
     pub row_cache: Option<u64>,
-    /// Journal entries kept in memory.
+    /// Bytes of journal entries cached in memory.
     pub journal_cache: u64,
     /// Size of a journal segment.
     pub journal_segment: u64,
-    /// Size of the journal beyond which it is emptied.
+    /// Journal size above which the engine is flushed and logs are purged.
     pub journal_bytes_max: u64,
-    /// Bytes of change records kept.
+    /// Maximum changelog size per shard.
     pub change_bytes_max: u64,
-    /// Age of change records kept.
+    /// Maximum age of changelog records.
     pub change_age_max: Duration,
-    /// Threads for work that waits for the disk.
+    /// Threads for blocking disk I/O.
     pub blocking_threads: usize,
 }
 
 /// `[raft]`
 #[derive(Clone, Copy, Debug)]
 pub struct Raft {
-    /// Between heartbeats.
+    /// Heartbeat interval.
     pub heartbeat: Duration,
     /// Shortest election timeout.
     pub election_min: Duration,
     /// Longest election timeout.
     pub election_max: Duration,
-    /// A group without requests for this long is closed; `None` = never.
+    /// Idle time after which a group hibernates; `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
-    /// How long entries gather for a follower that a majority does not need; zero = not at all.
+    /// Maximum delay of appends to a lazy follower (one outside the quorum); zero disables it.
     pub lazy_follower_delay_max: Duration,
-    /// How long an entry may wait for those of other shards; zero = not at all.
+    /// Maximum wait for a cross-shard batch; zero disables it.
     pub cross_shard_batch_delay_max: Duration,
-    /// Log kept for a follower that is behind.
+    /// Log retained for a lagging follower.
     pub follower_log_bytes_max: u64,
-    /// One piece of a snapshot.
+    /// Bytes per snapshot chunk.
     pub snapshot_chunk: u64,
-    /// A clock further off is not trusted.
+    /// Maximum tolerated clock skew.
     pub clock_offset_max: Duration,
 }
 
 /// `[leaderless]`
 #[derive(Clone, Copy, Debug)]
 pub struct Leaderless {
-    /// How long deletes and expired entries are remembered at least.
+    /// Minimum retention of tombstones and expired entries.
     pub forget_after: Duration,
 }
 
 /// `[balance]`
 #[derive(Clone, Copy, Debug)]
 pub struct Balance {
-    /// Whether anything is moved without being asked for.
+    /// Whether replicas are moved automatically.
     pub enabled: bool,
-    /// How long a node may be lost before it is replaced.
+    /// How long a node may be unreachable before it is replaced.
     pub replace_after: Duration,
-    /// How long a node must have been silent before `kvctl recover` may call it lost.
+    /// How long a node must be unreachable before `kvctl recover` may declare it lost.
     pub recover_after: Duration,
-    /// Replicas that one node takes in at a time.
+    /// Maximum concurrent replica moves to one node.
     pub moves_per_node: usize,
-    /// Bytes of snapshots sent in a second; 0 = as fast as it goes.
+    /// Rate limit for sending snapshots; 0 means unlimited.
     pub move_bytes_per_second: u64,
 }
 
-/// How log lines look.
+/// The log output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
     /// Text on a terminal, JSON otherwise.
     Auto,
-    /// For people.
     Text,
-    /// For machines.
     Json,
 }
 
@@ -205,7 +187,6 @@ pub enum LogFormat {
 pub struct Log {
     /// Levels by module.
     pub filter: String,
-    /// How lines look.
     pub format: LogFormat,
 }
 
@@ -214,15 +195,16 @@ pub struct Log {
 pub struct Fault {
     /// Added to the wall clock, milliseconds.
     pub clock_offset_ms: i64,
-    /// File to ask for the free space instead of the file system.
+    /// A file from which free space is read instead of from the file system.
     pub disk_free_from: Option<PathBuf>,
 }
 
 impl Config {
-    /// Reads the file (none = a node by itself, on loopback) and the process's environment.
+    /// Loads the file and applies the process's environment. Without a file, the defaults describe a single node on
+    /// loopback.
     ///
     /// # Errors
-    /// One sentence that names the field and the fix.
+    /// A message that names the field and the fix.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
         let text = match path {
             None => None,
@@ -232,14 +214,14 @@ impl Config {
             })?),
         };
         let environment = std::env::vars_os().filter_map(|(name, text)| {
-            // A variable of ours that is no UTF-8 must not be skipped: its lossy form is refused by name or value.
+            // Do not skip `KV__` variables that are not UTF-8: pass on their lossy form for validation.
             let name = name.to_string_lossy().into_owned();
             name.starts_with(ENVIRONMENT_PREFIX).then(|| (name, text.to_string_lossy().into_owned()))
         });
         Config::parse(text.as_deref(), environment)
     }
 
-    /// The same from text.
+    /// Like `load`, from the file's text and the given environment.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -286,7 +268,7 @@ impl Config {
     /// The effective configuration as TOML, every default written out.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        toml::to_string(&self.effective).expect("a table that was read can be written")
+        toml::to_string(&self.effective).expect("a parsed table can be serialized")
     }
 
     /// The keys whose values differ in another configuration, as `section.field`.
@@ -305,7 +287,7 @@ impl Config {
         changed
     }
 
-    /// Addresses that anybody on the network can reach without encryption.
+    /// Returns the listen addresses that are reachable from the network without encryption.
     #[must_use]
     pub fn non_loopback_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let node = &self.node;
@@ -317,7 +299,7 @@ impl Config {
         all.into_iter().filter(|(_, address)| !address.ip().is_loopback()).collect()
     }
 
-    /// What no field can say by itself.
+    /// Checks ranges and constraints between fields.
     fn check(&self) -> Result<(), ConfigError> {
         let invalid = |field: &str, problem: String| Err(ConfigError::invalid(field, problem));
         if let (false, Some((field, address))) = (self.node.insecure, self.non_loopback_addresses().first()) {
@@ -325,7 +307,7 @@ impl Config {
                 field,
                 format!(
                     "{address} is not a loopback address and this build has no encryption: use 127.0.0.1, or set \
-                     node.insecure = true if everybody on that network may read and write everything"
+                     node.insecure = true if every host on that network may read and write all data"
                 ),
             );
         }
@@ -341,34 +323,40 @@ impl Config {
             return invalid(field, "must be at most half of raft.election_min".into());
         }
         if self.leaderless.forget_after < 4 * raft.clock_offset_max {
-            // A write below what was forgotten would be refused.
+            // Otherwise a write from a slow clock could fall below the GC watermark and be rejected.
             return invalid("leaderless.forget_after", "must be at least four times raft.clock_offset_max".into());
         }
         if raft.election_min >= raft.election_max {
             return invalid("raft.election_max", "must be longer than raft.election_min".into());
         }
-        // A record lies within one segment: the largest command any keyspace may ever allow, with what wraps it.
+        // A record cannot span segments, so one must hold the largest possible command plus framing.
         let segment_min = (2 * VALUE_BYTES_CEILING).max(BATCH_BYTES_MAX) + (2 << 20);
         if !(segment_min as u64..=1 << 30).contains(&self.storage.journal_segment) {
             let problem =
-                format!("must be between {}MiB (the largest command fits into one) and 1GiB", segment_min >> 20);
+                format!("must be between {}MiB (a segment must hold the largest command) and 1GiB", segment_min >> 20);
             return invalid("storage.journal_segment", problem);
         }
         if self.node.zone.len() > ZONE_BYTES_MAX {
             return invalid("node.zone", format!("has {} bytes: write at most {ZONE_BYTES_MAX}", self.node.zone.len()));
         }
         if self.storage.journal_bytes_max < 2 * self.storage.journal_segment {
-            return invalid("storage.journal_bytes_max", "must be at least two of storage.journal_segment".into());
+            return invalid("storage.journal_bytes_max", "must be at least twice storage.journal_segment".into());
         }
         if !(4 << 10..=8 << 20).contains(&self.raft.snapshot_chunk) {
             return invalid("raft.snapshot_chunk", "must be between 4KiB and 8MiB".into());
         }
-        // A node is lost after two seconds of silence: whoever only restarts must not be replaced.
+        // A node counts as down after two seconds without contact; a plain restart must not trigger replacement.
         if self.balance.replace_after < REPLACE_AFTER_MIN {
-            return invalid("balance.replace_after", "must be at least 2s: a node that restarts is not lost".into());
+            return invalid(
+                "balance.replace_after",
+                "must be at least 2s: a restarting node must not count as lost".into(),
+            );
         }
         if self.balance.recover_after < REPLACE_AFTER_MIN {
-            return invalid("balance.recover_after", "must be at least 2s: a node that restarts is not lost".into());
+            return invalid(
+                "balance.recover_after",
+                "must be at least 2s: a restarting node must not count as lost".into(),
+            );
         }
         if self.query.replica_timeout.is_zero() {
             return invalid("query.replica_timeout", "must be above 0".into());
@@ -384,7 +372,7 @@ impl Config {
         if self.limits.request_timeout_default.is_zero() {
             return invalid("limits.request_timeout_default", "must be above 0".into());
         }
-        // One request of the largest kind must fit, or it could never be served.
+        // The largest request must fit, or it could never be admitted.
         if self.limits.request_bytes_in_flight_max < crate::rpc::REQUEST_BYTES_MAX as u64 {
             return invalid(
                 "limits.request_bytes_in_flight_max",
@@ -482,33 +470,33 @@ fn balance(read: &Reader<'_>) -> Balance {
     }
 }
 
-/// Whether a text is an address somebody else could use: a host and a port above 0.
+/// Whether `text` has a non-empty host and a non-zero port.
 #[must_use]
 pub fn is_host_and_port(text: &str) -> bool {
     let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     port.and_then(|(_, port)| port.parse::<u16>().ok()).is_some_and(|port| port > 0)
 }
 
-/// Takes checked fields out of a table in which every default is written.
+/// Reads validated fields from a table with all defaults filled in.
 struct Reader<'a>(&'a Table);
 
 impl<'a> Reader<'a> {
     fn value(&self, section: &str, name: &str) -> &'a toml::Value {
-        self.0.get(section).and_then(|table| table.get(name)).expect("every field with a default is there")
+        self.0.get(section).and_then(|table| table.get(name)).expect("defaults were filled in")
     }
 
-    /// A field without a default, if it was written.
+    /// Reads a field that has no default.
     fn optional(&self, section: &str, name: &str) -> Option<&'a toml::Value> {
         self.0.get(section).and_then(|table| table.get(name))
     }
 
-    /// An address by which others reach this node; nothing written = none.
+    /// Reads an advertised address; an empty string is `None`.
     fn host(&self, section: &str, name: &str) -> Result<Option<String>, ConfigError> {
         match self.text(section, name) {
             "" => Ok(None),
             text if is_host_and_port(text) => Ok(Some(text.to_owned())),
             text => {
-                let problem = format!("{text:?} is no host:port");
+                let problem = format!("{text:?} is not host:port");
                 Err(ConfigError::invalid(format!("{section}.{name}"), problem))
             }
         }
@@ -537,7 +525,7 @@ impl<'a> Reader<'a> {
     fn address(&self, section: &str, name: &str) -> Result<SocketAddr, ConfigError> {
         let text = self.text(section, name);
         text.parse().map_err(|_| {
-            let problem = format!("{text:?} is no address: write ip:port, e.g. \"127.0.0.1:7101\"");
+            let problem = format!("{text:?} is not a valid address: write ip:port, e.g. \"127.0.0.1:7101\"");
             ConfigError::invalid(format!("{section}.{name}"), problem)
         })
     }

@@ -1,4 +1,4 @@
-//! What a configuration must and must not be.
+//! Tests of configuration parsing and validation.
 
 use super::*;
 use kvorum_api::{KeyspaceId, Mode, ReadLevel, Sharding, WriteAck};
@@ -74,8 +74,8 @@ fn keyspace_settings_are_parsed() {
 
 #[test]
 fn invalid_advertised_addresses_are_rejected() {
-    assert!(error_of("[node]\nadvertise_client = \"here\"\n").contains("is no host:port"));
-    assert!(error_of("[node]\nadvertise_peer = \"here:0\"\n").contains("is no host:port"));
+    assert!(error_of("[node]\nadvertise_client = \"here\"\n").contains("is not host:port"));
+    assert!(error_of("[node]\nadvertise_peer = \"here:0\"\n").contains("is not host:port"));
     let config = parse("[node]\nadvertise_peer = \"node-1.example:7201\"\n").unwrap();
     assert_eq!(config.node.advertise_peer.as_deref(), Some("node-1.example:7201"));
 }
@@ -116,7 +116,7 @@ fn invalid_cluster_section_is_rejected() {
     assert!(error_of(&CLUSTER.replace("7202", "7201")).contains("twice"));
     assert!(error_of(&CLUSTER.replace("0e0f", "0e")).contains("32 hexadecimal digits"));
     assert!(error_of(&CLUSTER.replace("[cluster]\nid", "[cluster]\n#")).contains("cluster.id is missing"));
-    assert!(error_of(&CLUSTER.replace("127.0.0.1:7102", "localhost")).contains("no host:port"));
+    assert!(error_of(&CLUSTER.replace("127.0.0.1:7102", "localhost")).contains("not host:port"));
     assert!(error_of(&format!("{CLUSTER}\n[node]\nid = 3\n")).contains("not among [[cluster.nodes]]"));
 }
 
@@ -124,7 +124,7 @@ fn invalid_cluster_section_is_rejected() {
 fn invalid_keyspaces_are_rejected() {
     assert!(error_of(&CLUSTER.replace("carts", "orders")).contains("given twice"));
     for name in ["9 lives", "Carts", "c_arts", "c.arts", "", &"c".repeat(65)] {
-        assert!(error_of(&CLUSTER.replace("carts", name)).contains("is no name"), "{name}");
+        assert!(error_of(&CLUSTER.replace("carts", name)).contains("is not a valid name"), "{name}");
     }
     assert_eq!(parse(&CLUSTER.replace("carts", "9-lives")).unwrap().keyspaces[1].name, "9-lives");
     assert!(error_of(&CLUSTER.replace("4MiB", "17MiB")).contains("16MiB"));
@@ -135,10 +135,10 @@ fn invalid_keyspaces_are_rejected() {
     assert!(with("replicas = 9").contains("from 1 to 7"));
     assert!(with("shard_by = \"hash\"").contains("write \"range\" or \"hash:8\""));
     assert!(with("shard_by = \"hash:0\"").contains("from 1 to 4096"));
-    assert!(with("shard_by = \"hash:2\"\nsplit_at = [\"m\"]").contains("give one of the two"));
+    assert!(with("shard_by = \"hash:2\"\nsplit_at = [\"m\"]").contains("cannot be combined with hash sharding"));
     assert!(with("split_at = [\"p\", \"g\"]").contains("ascending order"));
     assert!(with("split_at = [\"\"]").contains("ascending order"));
-    assert!(with("split_at = \"g\"").contains("write a list of texts"));
+    assert!(with("split_at = \"g\"").contains("write a list of strings"));
     assert!(with("read_level = \"bounded\"").contains("bounded:200ms"));
     assert!(with("read_level = \"bounded:200\"").contains("has no unit"));
     assert!(with("read_level = \"quorum\"").contains("cp keyspaces do not have"));
@@ -153,7 +153,7 @@ fn inconsistent_timings_and_sizes_are_rejected() {
     assert!(error_of("[raft]\nelection_max = \"1s\"\n").contains("longer than raft.election_min"));
     assert!(error_of("[limits]\nrequest_timeout_default = \"2m\"\n").contains("limits.request_timeout_max"));
     assert!(error_of("[limits]\nrequest_bytes_in_flight_max = \"1MiB\"\n").contains("the largest request"));
-    assert!(error_of("[storage]\njournal_bytes_max = \"64MiB\"\n").contains("two of storage.journal_segment"));
+    assert!(error_of("[storage]\njournal_bytes_max = \"64MiB\"\n").contains("twice storage.journal_segment"));
     assert!(error_of("[storage]\njournal_segment = \"1MiB\"\n").contains("between 34MiB"));
     assert!(error_of("[node]\nlisten_peer = \"7201\"\n").contains("write ip:port"));
 }

@@ -1,7 +1,6 @@
-//! Durations and sizes as people write them: `250ms`, `64MiB`.
+//! Parses durations and sizes with units, such as `250ms` and `64MiB`.
 //!
-//! **Invariant.** A number without its unit is refused: `30` never silently means seconds to one reader and
-//! milliseconds to another.
+//! **Invariant.** A number without a unit is rejected, because `30` could mean seconds or milliseconds.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use std::time::Duration;
 const DURATION_UNITS: &[(&str, u64)] =
     &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 24 * 3_600_000)];
 
-/// Units of a size, with their length in bytes. Powers of two and powers of ten are told apart by their names.
+/// Binary and decimal size units, with their length in bytes.
 const SIZE_UNITS: &[(&str, u64)] = &[
     ("B", 1),
     ("KiB", 1 << 10),

@@ -1,19 +1,19 @@
-//! # Gossip: who is there, as a hint
+//! Gossip: advisory liveness and status of the cluster's nodes, built on chitchat.
 //!
 //! ```text
-//!   summary of this node ─▶ chitchat ◀─ sealed datagrams ─▶ the nodes of the map
+//!   summary of this node ─▶ chitchat ◀─ encrypted datagrams ─▶ the nodes of the map
 //!                              │
 //!                              ▼
-//!   board: node ─▶ alive? · which life · summary              for people, status and hints
+//!   view: node ─▶ alive? · start count · summary              for status output and routing hints
 //! ```
 //!
-//! A task looks after chitchat's: it tells the summary when it changed, at most once a second, calls on nodes of the
-//! map that are not heard, follows the map's addresses, and starts chitchat again if it ended.
+//! A supervisor task publishes this node's summary when it changes (at most once a second), contacts nodes of the map
+//! that are not seen alive, follows address changes, and restarts chitchat if it exits.
 //!
-//! **Invariant.** Nothing that agrees or acknowledges looks at the board (invariant 7 of ARCHITECTURE.md). A node is
-//! judged by its newest life: what an older one is said to do counts for nothing.
+//! **Invariant.** Consensus and write acknowledgement never depend on gossip. Only a node's latest boot counts; state
+//! from earlier boots is ignored.
 //!
-//! **Deliberately absent.** Anything larger than a summary: maps, positions and digests travel on the lanes.
+//! Only summaries are gossiped; maps, log positions and digests use the peer connections.
 
 pub mod seal;
 mod transport;
@@ -33,50 +33,47 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep},
 };
 
-/// Between two rounds.
+/// Interval between gossip rounds.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// How often a changed summary is told, and nodes that are not heard are called on: each change travels to every node.
+/// Minimum interval for publishing a changed summary (each change is sent to every node) and for contacting silent
+/// nodes.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Silence of this many mean intervals between heartbeats is death.
+/// Phi accrual threshold: a node is dead after this many mean heartbeat intervals without one.
 const PHI_MAX: f64 = 8.0;
 
-/// How long the dead are remembered.
+/// How long the state of a dead node is kept.
 const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(3_600);
 
-/// Before chitchat is started again after it ended by itself.
+/// Delay before chitchat is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// Restarts of chitchat within one life of the process that its number tells apart.
+/// Number of chitchat restarts per boot that the generation id can distinguish.
 const RESTARTS_MAX: u64 = 1 << 16;
 
-/// Who gossips, and with whom.
+/// Gossip settings of one node.
 pub struct GossipConfig {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// This node.
     pub node: NodeId,
-    /// Which of its lives this is.
     pub start: StartCount,
-    /// Where the others reach it.
+    /// The address at which peers reach this node.
     pub advertised: SocketAddr,
-    /// Between two rounds; `None` = as usual.
+    /// Interval between rounds; `None` uses the default.
     pub round: Option<Duration>,
 }
 
-/// Peer addresses of the nodes of the map, by node; asked again and again.
+/// Returns the peer address of each node in the cluster map. Called every round.
 pub type PeerAddressesFn = Box<dyn Fn() -> BTreeMap<NodeId, String> + Send + Sync>;
 
-/// What this node says of itself; asked again and again.
+/// Returns this node's current summary. Called every round.
 pub type SummaryFn = Box<dyn Fn() -> Summary + Send + Sync>;
 
-/// Where the newest view hangs. Cheap to clone.
+/// Shared handle to the latest gossip view. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct GossipState(Arc<ArcSwap<GossipView>>);
 
 impl GossipState {
-    /// What gossip says now.
     #[must_use]
     pub fn view(&self) -> Arc<GossipView> {
         self.0.load_full()
@@ -86,12 +83,11 @@ impl GossipState {
 /// Gossips until dropped.
 pub struct Gossip {
     state: GossipState,
-    // Aborted when dropped, and the chitchat it holds with it.
+    // Dropping it aborts the supervisor, and with it chitchat.
     _task: JoinSet<()>,
 }
 
 impl Gossip {
-    /// Begins.
     #[must_use]
     pub fn start(
         config: GossipConfig,
@@ -108,14 +104,13 @@ impl Gossip {
         Gossip { state, _task: task }
     }
 
-    /// Where its view hangs.
     #[must_use]
     pub fn state(&self) -> GossipState {
         self.state.clone()
     }
 }
 
-/// Looks after chitchat.
+/// Drives chitchat and restarts it when it exits.
 struct Supervisor {
     config: GossipConfig,
     transport: EncryptedTransport,
@@ -124,7 +119,7 @@ struct Supervisor {
     state: GossipState,
 }
 
-/// Stops chitchat's task when it is let go.
+/// Aborts chitchat's task on drop.
 struct ChitchatGuard(ChitchatHandle);
 
 impl Drop for ChitchatGuard {
@@ -139,9 +134,9 @@ impl Supervisor {
             match chitchat::spawn_chitchat(self.settings(restart), Vec::new(), &self.transport).await {
                 Ok(handle) => {
                     let why = self.supervise(ChitchatGuard(handle)).await;
-                    tracing::warn!(%why, "gossip ended by itself and is started again");
+                    tracing::warn!(%why, "gossip stopped unexpectedly; restarting it");
                 }
-                Err(error) => tracing::warn!(%error, "gossip cannot start and tries again"),
+                Err(error) => tracing::warn!(%error, "cannot start gossip; retrying"),
             }
             sleep(RESTART_PAUSE).await;
         }
@@ -150,7 +145,7 @@ impl Supervisor {
     fn settings(&self, restart: u64) -> ChitchatConfig {
         let GossipConfig { cluster, node, start, advertised, .. } = &self.config;
         let round = self.config.round.unwrap_or(ROUND);
-        // A restarted chitchat counts its heartbeats from 0: without a number of its own it would be taken for dead.
+        // A restarted chitchat counts heartbeats from 0, so it needs a new generation or peers would consider it dead.
         let generation = start.0 * RESTARTS_MAX + restart.min(RESTARTS_MAX - 1);
         ChitchatConfig {
             chitchat_id: ChitchatId::new(node.to_string(), generation, *advertised),
@@ -172,7 +167,7 @@ impl Supervisor {
         }
     }
 
-    /// Until chitchat ends, which it does not do in order.
+    /// Runs until chitchat exits, which only happens on failure, and returns the reason.
     async fn supervise(&self, running: ChitchatGuard) -> String {
         let ended = running.0.termination_watcher();
         tokio::pin!(ended);
@@ -182,7 +177,7 @@ impl Supervisor {
         let mut published: Option<(Summary, Instant)> = None;
         let mut last_contact: Option<Instant> = None;
         loop {
-            // The end first: a chitchat that is gone shows nothing new.
+            // Check for termination first: a stopped chitchat has only stale state.
             tokio::select! {
                 biased;
                 end = &mut ended => return end.err().map_or_else(|| "it stopped".to_owned(), |error| error.to_string()),
@@ -219,15 +214,15 @@ impl Supervisor {
         GossipView::of(states, nodes.keys().copied())
     }
 
-    /// Calls on every node of the map that is not heard: that is how the first contact is made, and how a node is found
-    /// again that has another address now.
+    /// Gossips to every node of the map that is not seen alive. This makes first contact, and finds a node whose
+    /// address has changed.
     async fn contact_silent_nodes(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, view: &GossipView) {
         let silent = |node: &NodeId| view.peers.get(node).is_none_or(|peer| !peer.is_alive);
         for (_, address) in nodes.iter().filter(|(node, _)| **node != self.config.node && silent(node)) {
             if let Some(address) = resolve(address, self.config.advertised).await
                 && handle.gossip(address).is_err()
             {
-                // It ended: the watcher says so next.
+                // Chitchat has exited; the termination watcher reports it.
                 return;
             }
         }
@@ -245,12 +240,12 @@ pub async fn resolve(address: &str, local: SocketAddr) -> Option<SocketAddr> {
 /// Binds the port gossip uses.
 ///
 /// # Errors
-/// One sentence that names the port.
+/// A message that names the address.
 pub async fn bind(address: SocketAddr) -> Result<UdpSocket, String> {
     UdpSocket::bind(address).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AddrInUse => format!(
-            "cannot gossip on {address} (UDP): the port is in use, stop who has it or choose another node.listen_peer"
-        ),
+        std::io::ErrorKind::AddrInUse => {
+            format!("cannot gossip on {address} (UDP): the port is in use, free it or choose another node.listen_peer")
+        }
         _ => format!("cannot gossip on {address} (UDP, node.listen_peer): {error}"),
     })
 }

@@ -1,13 +1,13 @@
-//! The seal of gossip: a datagram only those can read or make who know the cluster's key.
+//! Authenticated encryption (AEAD) of gossip datagrams with a key derived from the cluster key.
 //!
 //! ```text
 //!   format 1 · nonce (24, random) · XChaCha20-Poly1305 of the message, bound to the cluster's id
 //! ```
 //!
-//! **Invariant.** What was not sealed with the key, for this cluster, opens to nothing.
+//! **Invariant.** A datagram decrypts only with the same key and cluster id.
 //!
-//! **Deliberately absent.** Refusing repeats: an old datagram that is sent again says nothing that a newer one does not
-//! outdo, and lives are told apart by their number.
+//! There is no replay protection: newer gossip state supersedes a replayed datagram, and boots have distinct generation
+//! ids.
 
 use crate::cluster_key::{ClusterKey, KEY_BYTES};
 use chacha20poly1305::{
@@ -21,20 +21,19 @@ const FORMAT: u8 = 1;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
-/// What the key of the seal is derived for.
+/// Key derivation label.
 const PURPOSE: &str = "kvorum gossip 1";
 
-/// Bytes the seal adds to a message.
+/// Bytes that encryption adds to a message.
 pub const OVERHEAD_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
-/// Seals and opens datagrams of one cluster.
+/// Encrypts and decrypts the gossip datagrams of one cluster.
 pub struct GossipCipher {
     cipher: XChaCha20Poly1305,
     associated_data: Vec<u8>,
 }
 
 impl GossipCipher {
-    /// With the cluster's key, for the cluster.
     #[must_use]
     pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
         let key: [u8; KEY_BYTES] = key.derive(PURPOSE);
@@ -42,7 +41,7 @@ impl GossipCipher {
         GossipCipher { cipher: XChaCha20Poly1305::new(&key.into()), associated_data }
     }
 
-    /// Seals a message; `None` = the system gives no random numbers.
+    /// Returns `None` if the OS random source fails.
     #[must_use]
     pub fn encrypt(&self, message: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = [0; NONCE_BYTES];
@@ -52,7 +51,7 @@ impl GossipCipher {
         Some([&[FORMAT], nonce.as_slice(), &encrypted].concat())
     }
 
-    /// Opens a datagram; `None` = it was not sealed with this key for this cluster.
+    /// Returns `None` unless the datagram was encrypted with this key for this cluster.
     #[must_use]
     pub fn decrypt(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (format, rest) = datagram.split_first()?;

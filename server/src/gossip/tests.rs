@@ -1,4 +1,4 @@
-//! Real sockets on loopback: who hears whom.
+//! Gossip tests over real loopback sockets.
 
 use super::*;
 use parking_lot::Mutex;
@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 
 const ROUND_IN_TESTS: Duration = Duration::from_millis(50);
 
-/// What only a broken gossip needs longer for.
+/// Exceeded only if gossip is broken.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
-/// A cluster's nodes, each told of all.
+/// Gossip nodes that share one address table.
 #[derive(Default)]
 struct TestCluster {
     addresses: Addresses,
@@ -23,7 +23,7 @@ fn key(byte: u8) -> ClusterKey {
 }
 
 impl TestCluster {
-    /// Starts a node; `in_map` = whether the others have it in their map.
+    /// Starts a node, adding it to the address table if `in_map`.
     async fn start(&mut self, node: u64, start: u64, key: &ClusterKey, in_map: bool) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let advertised = socket.local_addr().unwrap();
@@ -55,7 +55,7 @@ impl TestCluster {
 async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -65,7 +65,10 @@ async fn three_nodes() -> TestCluster {
     for node in 1..=3 {
         cluster.start(node, 1, &key(1), true).await;
     }
-    wait_until("all hear all", || (1..=3).all(|node| (1..=3).all(|other| cluster.sees_alive(node, other)))).await;
+    wait_until("all nodes to see each other", || {
+        (1..=3).all(|node| (1..=3).all(|other| cluster.sees_alive(node, other)))
+    })
+    .await;
     cluster
 }
 
@@ -78,12 +81,12 @@ async fn three_nodes_see_each_other() {
 async fn dead_node_is_detected_and_seen_again_after_restart() {
     let mut cluster = three_nodes().await;
     cluster.nodes.remove(&3);
-    wait_until("the death", || {
+    wait_until("node 3 to be detected as dead", || {
         [1, 2].iter().all(|node| cluster.peer_state(*node, 3).is_some_and(|peer| !peer.is_alive))
     })
     .await;
     cluster.start(3, 2, &key(1), true).await;
-    wait_until("the next life", || {
+    wait_until("node 3 after its restart", || {
         [1, 2]
             .iter()
             .all(|node| cluster.sees_alive(*node, 3) && cluster.peer_state(*node, 3).unwrap().start == StartCount(2))
@@ -91,22 +94,20 @@ async fn dead_node_is_detected_and_seen_again_after_restart() {
     .await;
 }
 
-/// A node that knows the cluster's id and its addresses but not its key learns nothing and is not seen.
+/// The node has the right cluster id and addresses.
 #[tokio::test]
 async fn node_with_wrong_key_is_isolated() {
     let mut cluster = three_nodes().await;
     cluster.start(4, 1, &key(2), true).await;
-    // Everybody called on everybody meanwhile: a node that started later, with the key, is heard by all.
+    // Once a node that started later is visible, node 4 has had time to contact all others.
     cluster.start(5, 1, &key(1), true).await;
-    wait_until("the fifth", || {
-        [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5) && cluster.sees_alive(5, *node))
-    })
-    .await;
+    wait_until("node 5", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5) && cluster.sees_alive(5, *node)))
+        .await;
     assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(*node, 4).is_none()));
     assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(4, *node).is_none()));
 }
 
-/// The same with chitchat as it comes: in the clear, with the right cluster id.
+/// Uses chitchat's plaintext transport with the right cluster id.
 #[tokio::test]
 async fn node_without_encryption_is_isolated() {
     let mut cluster = three_nodes().await;
@@ -129,27 +130,25 @@ async fn node_without_encryption_is_isolated() {
     let handle = chitchat::spawn_chitchat(settings, Vec::new(), &chitchat::transport::UdpTransport).await.unwrap();
     let outsider = ChitchatGuard(handle);
     cluster.start(5, 1, &key(1), true).await;
-    wait_until("the fifth", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5))).await;
+    wait_until("node 5", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 5))).await;
     assert!([1, 2, 3, 5].iter().all(|node| cluster.peer_state(*node, 4).is_none()));
     let known = outsider.0.with_chitchat(|chitchat| chitchat.node_states().len()).await;
-    assert_eq!(known, 1, "it knows itself alone");
+    assert_eq!(known, 1, "the outsider knows only itself");
 }
 
-/// A node that joined later is found through the map.
 #[tokio::test]
 async fn node_added_to_the_map_becomes_visible() {
     let mut cluster = three_nodes().await;
     cluster.start(4, 1, &key(1), false).await;
     assert_eq!(cluster.peer_state(1, 4), None);
     let address = cluster.nodes[&1].state();
-    assert!(!address.view().peers.contains_key(&NodeId(4)), "a node that is not of the map is not shown");
+    assert!(!address.view().peers.contains_key(&NodeId(4)), "a node outside the map is not shown");
     let port = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
-    // Under whatever address the map has it: the fourth calls on the others, and gossip carries its own address.
+    // The address in the map may be wrong: node 4 contacts the others, and gossip carries its real address.
     cluster.addresses.lock().insert(NodeId(4), port.to_string());
-    wait_until("the fourth", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4))).await;
+    wait_until("node 4", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4))).await;
 }
 
-/// Chitchat's own task may end: it is noticed, and the node is heard again.
 #[tokio::test]
 async fn node_is_visible_again_after_chitchat_restart() {
     let cluster = three_nodes().await;
@@ -173,13 +172,13 @@ async fn node_is_visible_again_after_chitchat_restart() {
     };
     let spawn = |restart| chitchat::spawn_chitchat(supervisor.settings(restart), Vec::new(), &supervisor.transport);
     let first = ChitchatGuard(spawn(0).await.unwrap());
-    // Aborting its task is the harshest end: nothing says goodbye.
+    // Abort the task, so that there is no graceful shutdown.
     first.0.abort();
     let why = supervisor.supervise(first).await;
     assert!(!why.is_empty());
     let second = ChitchatGuard(spawn(1).await.unwrap());
     let supervised = async { supervisor.supervise(second).await };
-    let visible = wait_until("the fourth again", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4)));
+    let visible = wait_until("node 4 after the restart", || [1, 2, 3].iter().all(|node| cluster.sees_alive(*node, 4)));
     tokio::select! {
         why = supervised => panic!("ended again: {why}"),
         () = visible => {}

@@ -1,19 +1,19 @@
-//! Chitchat's messages over sealed datagrams.
+//! Encrypted UDP transport for chitchat.
 //!
 //! ```text
-//!   envelope ─▶ codec socket ─▶ plain socket ─▶ seal ─▶ the network
-//!   envelope ◀─ codec socket ◀─ plain socket ◀─ seal ◀─ the network
+//!   envelope ─▶ codec socket ─▶ plain socket ─▶ encrypt ─▶ the network
+//!   envelope ◀─ codec socket ◀─ plain socket ◀─ decrypt ◀─ the network
 //!               └───── loopback, this process ─────┘
 //! ```
 //!
-//! Chitchat keeps its codec to itself, and its own UDP socket is the only door to it: an envelope sent through that
-//! socket to another one of this process comes out as bytes, and bytes sent to it come out as an envelope.
+//! Chitchat's codec is private and reachable only through its UDP socket. So envelopes are encoded by sending them
+//! through that socket to a second loopback socket of this process, and decoded by the reverse path.
 //!
-//! **Invariant.** The codec socket is believed only what the plain socket sent to it: whatever another process of this
-//! machine sends there is dropped. Nothing leaves this process unsealed.
+//! **Invariant.** Only datagrams from the plain socket are accepted on the codec socket; those of other local processes
+//! are dropped. Nothing leaves the process unencrypted.
 //!
-//! **Deliberately absent.** Cutting messages up: one that does not fit into a datagram with its seal is dropped and
-//! counted. A node's state is a few hundred bytes, so that hundreds of nodes fit.
+//! Messages are not fragmented: one that does not fit into a datagram is dropped and counted. A node's state is a few
+//! hundred bytes, so hundreds of nodes fit.
 
 use super::seal::{GossipCipher, OVERHEAD_BYTES};
 use crate::metrics;
@@ -30,13 +30,13 @@ use std::{
 };
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Bytes of the largest datagram.
+/// Maximum UDP payload.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// The way over loopback takes microseconds: after this, what was sent is taken as unreadable.
+/// Loopback takes microseconds; a message not decoded within this time is treated as malformed.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Where gossip comes in and goes out: one UDP port, bound once.
+/// Chitchat transport over one UDP socket, which is reused across chitchat restarts.
 #[derive(Clone)]
 pub struct EncryptedTransport {
     network: Arc<tokio::net::UdpSocket>,
@@ -44,7 +44,6 @@ pub struct EncryptedTransport {
 }
 
 impl EncryptedTransport {
-    /// Over this port.
     #[must_use]
     pub fn new(network: Arc<tokio::net::UdpSocket>, cipher: GossipCipher) -> Self {
         EncryptedTransport { network, cipher: Arc::new(cipher) }
@@ -57,7 +56,7 @@ impl Transport for EncryptedTransport {
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let codec = UdpSocket::open(loopback).await?;
         let plain = tokio::net::UdpSocket::bind(loopback).await.context("cannot bind on loopback")?;
-        // From now on the system drops what comes from elsewhere.
+        // Once connected, the kernel drops datagrams from other sources.
         plain.connect(codec.local_addr()?).await.context("cannot reach the codec")?;
         Ok(Box::new(EncryptedSocket {
             network: self.network.clone(),
@@ -77,7 +76,7 @@ struct EncryptedSocket {
     plain: tokio::net::UdpSocket,
     plain_address: SocketAddr,
     codec: UdpSocket,
-    /// Whose message lies in the codec: receiving may be given up at any await and goes on where it was.
+    /// Sender and deadline of the message being decoded. Stored here to make `recv` cancel-safe.
     decoding: Option<(SocketAddr, Instant)>,
     buffer: Vec<u8>,
 }
@@ -94,11 +93,13 @@ impl Socket for EncryptedSocket {
         let received = received.context("a message got lost on loopback")??;
         anyhow::ensure!(received == bytes, "{received} bytes of {bytes} came over loopback");
         let Some(encrypted) = self.cipher.encrypt(&self.buffer[..received]) else {
-            anyhow::bail!("a message cannot be sealed");
+            anyhow::bail!("cannot encrypt a gossip message");
         };
         if encrypted.len() > DATAGRAM_BYTES_MAX {
             metrics::gossip_dropped("too_large");
-            anyhow::bail!("a message of {bytes} bytes and its seal of {OVERHEAD_BYTES} exceed {DATAGRAM_BYTES_MAX}");
+            anyhow::bail!(
+                "a message of {bytes} bytes plus {OVERHEAD_BYTES} of encryption overhead exceeds {DATAGRAM_BYTES_MAX}"
+            );
         }
         Ok(SendOutcome { num_bytes_sent: self.network.send_to(&encrypted, to).await? })
     }
@@ -111,7 +112,7 @@ impl Socket for EncryptedSocket {
                         self.decoding = None;
                         return Ok(RecvOutcome { from_addr, ..outcome });
                     }
-                    // Somebody on this machine tries to get a word in.
+                    // Sent by another local process.
                     Ok(Ok(_)) => metrics::gossip_dropped("unsealed"),
                     Ok(Err(error)) => return Err(error),
                     Err(_) => {
@@ -136,7 +137,7 @@ impl Socket for EncryptedSocket {
     }
 }
 
-/// What the system says about something sent earlier, or about this moment only.
+/// Whether the error concerns an earlier datagram or is temporary.
 fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, OutOfMemory};
     matches!(error.kind(), ConnectionRefused | ConnectionReset | Interrupted | OutOfMemory)

@@ -1,46 +1,41 @@
-//! What gossip says of the nodes: values, and how many lives of a node become one.
+//! The gossip view: liveness and summary of each node.
 //!
-//! **Invariant.** Pure. Of several lives of a node the newest speaks, alive or not.
+//! **Invariant.** A node is represented by its latest generation, whether or not that one is alive.
 
 use kvorum_api::{NodeId, StartCount};
 use std::collections::BTreeMap;
 
-/// Bytes of one text of a summary.
+/// Maximum length of a string in a summary.
 const TEXT_BYTES_MAX: usize = 128;
 
-/// What a node says of itself: at most a few hundred bytes.
+/// The state a node gossips about itself; at most a few hundred bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Revision of its copy of the map.
     pub map_revision: u64,
-    /// What it runs.
     pub build: String,
-    /// Replicas it holds.
     pub replicas: u64,
-    /// Where it stands.
     pub zone: String,
 }
 
-/// One node, as gossip knows it.
+/// One node as seen through gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipPeer {
-    /// Whether its heartbeats come.
+    /// The failure detector's result.
     pub is_alive: bool,
-    /// Which of its lives this is about.
+    /// The boot that this entry describes.
     pub start: StartCount,
-    /// What it says of itself.
     pub summary: Summary,
 }
 
-/// Every node of the map that was heard, this one included.
+/// All nodes of the cluster map that gossip has seen, including this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GossipView {
-    /// By id.
     pub peers: BTreeMap<NodeId, GossipPeer>,
 }
 
 impl Summary {
-    /// Says it, name by name.
+    /// Writes the summary as key-value pairs.
     pub fn write(&self, mut set: impl FnMut(&str, String)) {
         set("map", self.map_revision.to_string());
         set("build", truncate(&self.build));
@@ -48,7 +43,7 @@ impl Summary {
         set("zone", truncate(&self.zone));
     }
 
-    /// Hears it; what was not said, or not so that it can be understood, is empty.
+    /// Reads a summary from key-value pairs. Missing or malformed values become defaults.
     #[must_use]
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Self {
         let number = |name| get(name).and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -62,7 +57,7 @@ fn truncate(text: &str) -> String {
 }
 
 impl GossipView {
-    /// Of what was said of lives (node, life, what), only of nodes of the map.
+    /// Builds the view from `(node, generation, state)` triples, keeping the latest generation of each node in `nodes`.
     #[must_use]
     pub fn of(
         states: impl IntoIterator<Item = (NodeId, u64, GossipPeer)>,

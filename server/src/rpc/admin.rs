@@ -1,15 +1,15 @@
-//! What an operator asks: about this node, about the cluster, and changes of the cluster.
+//! The `Admin` gRPC service: node status, cluster inspection and metadata changes.
 //!
 //! ```text
-//!   node status                      this node's own figures
-//!   list keyspaces, nodes            this node's copy of the map
-//!   create, alter, drop              the study ──▶ whoever leads the metadata; answered when the copy here has it
-//!   operators                        this node's copy of the map
-//!   move, lead, cancel, drain, …     the study, as above; a dry run is foreseen where the metadata is led
-//!   recover                          every node that is left, see `recover`
+//!   node status                      local statistics
+//!   list keyspaces, nodes            local cluster map
+//!   create, alter, drop              metadata leader; returns once the local map has the change
+//!   operators                        local cluster map
+//!   move, lead, cancel, drain, …     metadata leader, as above; dry runs are computed there too
+//!   recover                          all surviving nodes
 //! ```
 //!
-//! **Invariant.** A change is answered with what the map says after it, never with what was wished for.
+//! **Invariant.** The response to a change describes the resulting map, not the request.
 
 use super::{
     deadline, describe,
@@ -31,7 +31,6 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// About this node, and through it.
     #[must_use]
     pub fn new(context: Arc<AdminContext>) -> Self {
         AdminService { context }
@@ -41,7 +40,7 @@ impl AdminService {
         &self.context.frontend
     }
 
-    /// Asks for a change, and waits until the hall here is that of a map that has it.
+    /// Submits a metadata command and waits until the local routing table includes it.
     async fn change(
         &self,
         metadata: &MetadataMap,
@@ -59,7 +58,10 @@ impl AdminService {
         let map = match newer {
             Ok(Ok(map)) => Arc::clone(&map),
             Ok(Err(_)) | Err(_) => {
-                let why = format!("the change was made (revision {}), and is not known here yet", reply.revision);
+                let why = format!(
+                    "the change was committed (revision {}), but this node's map does not have it yet",
+                    reply.revision
+                );
                 return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
             }
         };
@@ -67,7 +69,7 @@ impl AdminService {
         Ok((reply, frontend.router.table()))
     }
 
-    /// Makes a change of shards or nodes, or says what it would lead to.
+    /// Applies a change to shards or nodes, or returns its dry run.
     async fn change_or_dry_run(
         &self,
         metadata: &MetadataMap,
@@ -91,7 +93,7 @@ impl AdminService {
         })
     }
 
-    /// Makes a change to a keyspace and describes what became of it.
+    /// Applies a keyspace change and describes the resulting keyspace.
     pub(crate) async fn change_keyspace(
         &self,
         metadata: &MetadataMap,

@@ -1,8 +1,6 @@
-//! A call on its way to its shard: checked, converted, shown the way. Unary calls and calls within a frame come
-//! together here.
+//! Request dispatch: validates a call, routes it to its shard and runs it. Shared by unary and streamed calls.
 //!
-//! **Invariant.** A call that is refused here has touched nothing, and its refusal says where to go if that is
-//! elsewhere.
+//! **Invariant.** A call rejected here has had no effect, and the error names another node to try if there is one.
 
 use super::{
     convert::{answer, asked::FullRequestId, command},
@@ -21,87 +19,77 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// Why a shard that the map places on this node is not served yet.
-pub const REPLICA_NOT_READY: &str = "its replica on this node is being made";
+pub const REPLICA_NOT_READY: &str = "its replica on this node is still being created";
 
-/// Where a read goes.
+/// A routed read that borrows from the routing table.
 pub struct RoutedGet<'a> {
-    /// Its shard.
     pub route: &'a Arc<ShardRoute>,
-    /// The replica here.
     pub replicator: &'a Arc<dyn Replicator>,
-    /// Its placement key.
+    /// The placement key.
     pub key: Bytes,
-    /// Its level.
     pub level: ReadLevel,
 }
 
-/// A read that knows its shard.
+/// A routed read, ready to run.
 pub struct Get {
-    /// Its shard.
     pub route: Arc<ShardRoute>,
-    /// The replica here.
     pub replicator: Arc<dyn Replicator>,
-    /// Its placement key.
+    /// The placement key.
     pub key: Bytes,
-    /// Its level.
     pub level: ReadLevel,
-    /// The asker's epoch of the shard, 0 = it knows none.
+    /// The client's epoch of the shard; 0 if unknown.
     pub epoch: u64,
 }
 
-/// A write that knows its shard.
+/// A routed write, ready to run.
 pub struct Write {
-    /// Its shard.
     pub route: Arc<ShardRoute>,
-    /// The replica here.
     pub replicator: Arc<dyn Replicator>,
-    /// What it does, in placement keys.
+    /// The command, with placement keys.
     pub command: WriteCommand,
-    /// The asker's epoch of the shard, 0 = it knows none.
+    /// The client's epoch of the shard; 0 if unknown.
     pub epoch: u64,
-    /// On how many replicas it must be before it is answered (AP).
+    /// How many replicas must acknowledge it (AP).
     pub ack: WriteAck,
 }
 
-/// A write as it is asked for.
+/// A write before validation and routing.
 pub struct WriteRequest {
-    /// What makes it safe to repeat.
+    /// The request id, which makes retries idempotent.
     pub id: Option<FullRequestId>,
-    /// What it does.
     pub mutations: Mutations,
-    /// The asker's epoch, and what it wants acknowledged.
+    /// The client's epoch and requested acknowledgement level.
     pub options: CallOptions,
 }
 
-/// When a call is given up.
+/// The timeouts of a call.
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline {
-    /// What the shard is given.
+    /// The timeout passed to the shard.
     pub shard_timeout: Duration,
-    /// When the door answers in its place.
+    /// When the frontend stops waiting for the shard.
     pub expires_at: Instant,
 }
 
-/// Why a shard cannot be asked here.
+/// Why a call cannot run on this node.
 enum RouteError {
     Elsewhere(Option<LeaderHint>),
     NotCreatedYet,
     StaleEpoch { why: String },
 }
 
-/// The one change of a single write, or those of a batch.
+/// The operations of a write.
 pub enum Mutations {
-    /// One.
     Single(Operation),
-    /// Several, atomically.
+    /// Applied atomically.
     Batch(Vec<Operation>),
 }
 
 impl Frontend {
-    /// Shows a read the way to its shard.
+    /// Validates a read and routes it to its shard.
     ///
     /// # Errors
-    /// Why it cannot be answered here.
+    /// The read is invalid or cannot be served on this node.
     pub fn prepare_get<'a>(
         &self,
         resolved: &'a ResolvedRequest,
@@ -119,10 +107,10 @@ impl Frontend {
         }
     }
 
-    /// Shows a write the way to its shard.
+    /// Validates a write and routes it to its shard.
     ///
     /// # Errors
-    /// Why it cannot be decided here.
+    /// The write is invalid or cannot be served on this node.
     pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteRequest) -> Result<Write, WriteError> {
         let row = &resolved.keyspace.row;
         let WriteRequest { id, mutations, options: CallOptions { epoch, ack } } = request;
@@ -140,8 +128,8 @@ impl Frontend {
         }
     }
 
-    /// The replica of a shard here, for an asker of that epoch (rule C3): an older one is told the newer map, a newer
-    /// one is believed, and the replica decides by its own range.
+    /// Returns the local replica of a shard. A client with an older epoch is rejected so that it refreshes its map. A
+    /// newer epoch is accepted, and the replica checks the key against its own range.
     fn local_replica<'a>(
         &self,
         resolved: &ResolvedRequest,
@@ -158,10 +146,10 @@ impl Frontend {
         }
     }
 
-    /// The replica of a shard that a scan opens, or where else to go.
+    /// Returns the local replica for a scan of one shard.
     ///
     /// # Errors
-    /// There is none here, or its leader is elsewhere and the level needs it.
+    /// There is no local replica, or the read level needs the leader and it is on another node.
     pub fn open_for_scan(
         &self,
         resolved: &ResolvedRequest,
@@ -172,7 +160,7 @@ impl Frontend {
         let shard = route.row.shard;
         let replica = self.local_replica(resolved, route, epoch);
         let replicator = replica.map_err(|error| error.for_read(shard, route.row.epoch))?;
-        // Later shards of a long scan would be refused when their turn comes: better now.
+        // Fail now rather than when a long scan reaches this shard.
         if level == ReadLevel::Linearizable
             && let Some(leader) = replicator.status().leader.filter(|leader| *leader != self.id)
         {
@@ -206,7 +194,7 @@ impl RouteError {
 }
 
 impl RoutedGet<'_> {
-    /// What outlives the look at the map; `epoch`: the asker's.
+    /// Detaches the read from the routing table. `epoch` is the client's.
     pub fn into_owned(self, epoch: u64) -> Get {
         let RoutedGet { route, replicator, key, level } = self;
         Get { route: route.clone(), replicator: replicator.clone(), key, level, epoch }
@@ -214,15 +202,15 @@ impl RoutedGet<'_> {
 }
 
 impl Get {
-    /// Asks the shard.
+    /// Runs the read on the shard.
     ///
     /// # Errors
-    /// The shard's, or it did not answer at all.
+    /// The shard's error, or a timeout.
     pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, ReadError> {
         let shard = self.route.row.shard;
         let context = resolved.context(&self.route, self.epoch, deadline.shard_timeout);
         let reading = self.replicator.get(self.key.clone(), self.level, context);
-        // The shard keeps its own deadline; this is for one that does not answer at all.
+        // The shard enforces its own timeout; this one covers a shard that hangs.
         let found = timeout_at(deadline.expires_at, reading)
             .await
             .unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline: deadline.shard_timeout }))?;
@@ -231,16 +219,16 @@ impl Get {
 }
 
 impl Write {
-    /// Asks the shard for a decision.
+    /// Runs the write on the shard.
     ///
     /// # Errors
-    /// The shard's, or it did not answer at all.
+    /// The shard's error, or a timeout.
     pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, WriteError> {
         let shard = self.route.row.shard;
         let context =
             RequestContext { ack: self.ack, ..resolved.context(&self.route, self.epoch, deadline.shard_timeout) };
         let writing = self.replicator.write(self.command, context);
-        // The shard keeps its own deadline and knows the true effect; this is for one that does not answer at all.
+        // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
         let written = timeout_at(deadline.expires_at, writing)
             .await
             .unwrap_or_else(|_| Err(write_timeout_error(shard, deadline)))?;
@@ -248,7 +236,7 @@ impl Write {
     }
 }
 
-/// What is known of a write whose shard says nothing.
+/// The error for a write whose shard did not respond. Its effect is unknown.
 #[must_use]
 pub fn write_timeout_error(shard: ShardId, deadline: Deadline) -> WriteError {
     WriteError::DeadlineExceeded { shard, deadline: deadline.shard_timeout, effect: Effect::Unknown }

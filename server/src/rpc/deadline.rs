@@ -1,28 +1,28 @@
-//! Deadlines: how long a request may take, from `grpc-timeout` and the configuration.
+//! Request timeouts, derived from `grpc-timeout` and the configuration.
 //!
 //! ```text
-//!   grpc-timeout ─┬─ at most request_timeout_max ──▶ budget ──▶ minus the way back ──▶ what the shard is given
+//!   grpc-timeout ─┬─ at most request_timeout_max ──▶ total ──▶ minus response margin ──▶ shard timeout
 //!        absent ──┘  request_timeout_default
 //! ```
 //!
-//! **Invariant.** The shard's answer has time to travel: tonic cuts a request off at the client's own deadline, and an
-//! answer that was cut off could not say whether the write happened.
+//! **Invariant.** The shard times out before the client does. Tonic cancels a request at the client's deadline, and a
+//! cancelled request cannot report whether the write was applied.
 
 use crate::config::Limits;
 use kvorum_api::{Refused, limits::transfer_time};
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
-/// What the way back takes at most of a budget, and at most at all.
+/// Time reserved for the response: a tenth of the timeout, up to a maximum.
 const RESPONSE_MARGIN_DIVISOR: u32 = 10;
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
-/// How long one request may take.
+/// The timeouts of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestTimeout {
-    /// What the shard is given.
+    /// The timeout passed to the shard.
     pub shard: Duration,
-    /// When the door answers in the shard's place.
+    /// How long the frontend waits for the shard.
     pub frontend: Duration,
 }
 
@@ -33,16 +33,16 @@ impl RequestTimeout {
     }
 }
 
-/// The budget of a unary request of `bytes` bytes.
+/// Returns the timeouts of a unary request of `bytes` bytes.
 ///
 /// # Errors
-/// A `grpc-timeout` that cannot be read.
+/// `grpc-timeout` is malformed.
 pub fn unary(metadata: &MetadataMap, limits: &Limits, bytes: usize) -> Result<RequestTimeout, Refused> {
     let requested = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
     Ok(RequestTimeout::new(requested.min(limits.request_timeout_max)))
 }
 
-/// The budget of a call within a frame; 0 = it names none.
+/// Returns the timeouts of a streamed call; a `deadline_ms` of 0 selects the default.
 #[must_use]
 pub fn call(deadline_ms: u32, limits: &Limits) -> RequestTimeout {
     let requested = match deadline_ms {
@@ -52,16 +52,16 @@ pub fn call(deadline_ms: u32, limits: &Limits) -> RequestTimeout {
     RequestTimeout::new(requested.min(limits.request_timeout_max))
 }
 
-/// How long a scan may hold its view.
+/// Returns how long a scan may hold its snapshot.
 ///
 /// # Errors
-/// A `grpc-timeout` that cannot be read.
+/// `grpc-timeout` is malformed.
 pub fn scan(metadata: &MetadataMap, limits: &Limits) -> Result<Duration, Refused> {
     let requested = grpc_timeout(metadata)?.unwrap_or(limits.scan_timeout_max);
     Ok(requested.min(limits.scan_timeout_max))
 }
 
-/// At most eight digits and a unit, as the gRPC protocol has it.
+/// Parses the header as gRPC defines it: at most eight digits and a unit.
 fn grpc_timeout(metadata: &MetadataMap) -> Result<Option<Duration>, Refused> {
     let Some(header) = metadata.get("grpc-timeout") else { return Ok(None) };
     let read = || {
@@ -83,7 +83,7 @@ fn grpc_timeout(metadata: &MetadataMap) -> Result<Option<Duration>, Refused> {
     };
     read().map(Some).ok_or_else(|| Refused::Malformed {
         field: "grpc-timeout",
-        problem: "is no timeout: write at most eight digits and one of H M S m u n, e.g. 500m".into(),
+        problem: "is malformed: write at most eight digits and one of H M S m u n, e.g. 500m".into(),
     })
 }
 

@@ -1,4 +1,4 @@
-//! The map, for the wire: nodes, keyspaces, shards; for clients that look for the way and for operators.
+//! Converts the cluster map to protobuf: routing information for clients and descriptions for the admin API.
 
 use super::neighbours;
 use crate::router::{Keyspace, RoutingTable, ShardRoute};
@@ -10,10 +10,10 @@ use kvorum_consensus::{
 use kvorum_storage::command::ChangeImages;
 use std::sync::Arc;
 
-/// Shards that are named when something is wrong with many.
+/// Maximum under-replicated shards listed individually.
 const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
 
-/// Every node, for clients.
+/// All nodes, for clients.
 #[must_use]
 pub fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
     let node = |row: &kvorum_consensus::metadata::NodeRow| proto::Node {
@@ -24,7 +24,7 @@ pub fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
     table.map.nodes.values().map(node).collect()
 }
 
-/// The keyspaces of these names, or all of them, for clients.
+/// The named keyspaces (all if `names` is empty), for clients.
 #[must_use]
 pub fn keyspaces(table: &RoutingTable, names: &[String]) -> Vec<proto::Keyspace> {
     selected(table, names).map(|keyspace| self::keyspace(table, keyspace)).collect()
@@ -65,7 +65,7 @@ pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
         id: row.shard.0,
         epoch: row.epoch,
         leader: leader(route).map(|node| node.0),
-        // Who is still to come answers nobody.
+        // Joining replicas do not serve requests yet.
         replicas: row.replicas.iter().filter(|replica| replica.is_member()).map(replica).collect(),
         start: row.range.start.clone(),
         end: row.range.end.clone(),
@@ -73,7 +73,7 @@ pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
     }
 }
 
-/// Who leads: what the replica here knows, else whom the map wants.
+/// The leader known to the local replica, or the map's preferred leader if the shard is not local.
 fn leader(route: &ShardRoute) -> Option<NodeId> {
     match route.is_local() {
         true => route.leader(),
@@ -81,13 +81,13 @@ fn leader(route: &ShardRoute) -> Option<NodeId> {
     }
 }
 
-/// The keyspaces of these names, or all of them, for operators.
+/// The named keyspaces (all if `names` is empty), for the admin API.
 #[must_use]
 pub fn descriptions(table: &RoutingTable, names: &[String]) -> Vec<proto::KeyspaceDescription> {
     selected(table, names).map(|keyspace| description(table, keyspace)).collect()
 }
 
-/// A keyspace, for operators.
+/// A keyspace, for the admin API.
 #[must_use]
 pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::KeyspaceDescription {
     proto::KeyspaceDescription {
@@ -133,12 +133,12 @@ fn spec(keyspace: &Keyspace) -> proto::KeyspaceWish {
     }
 }
 
-/// In CP there is nothing to merge.
+/// Empty for CP keyspaces, which have no merge rule.
 fn merge_name(row: &KeyspaceRow) -> String {
     if row.mode == Mode::Cp { String::new() } else { row.merge.to_string() }
 }
 
-/// The word for the images of a change record.
+/// The API name of a changelog image setting.
 #[must_use]
 pub const fn images_name(images: ChangeImages) -> &'static str {
     match images {
@@ -176,7 +176,7 @@ fn shard_replica(row: &ReplicaRow) -> proto::ShardReplica {
     proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: state.to_owned() }
 }
 
-/// Every node, for operators; `start` says which one this is, and in which of its lives.
+/// All nodes, for the admin API. `start` is this node's id and start count.
 #[must_use]
 pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId, u64)) -> Vec<proto::NodeDescription> {
     let status = local_node.status();
@@ -203,7 +203,7 @@ pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId
     table.map.nodes.values().map(describe).collect()
 }
 
-/// What is to become of a node.
+/// The API name of a node state.
 pub fn node_state_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Active => "active",
@@ -217,14 +217,14 @@ fn replicas_on(table: &RoutingTable, node: NodeId) -> u64 {
     table.map.shards.values().filter(holds).count() as u64
 }
 
-/// How many shards have fewer living replicas than they should, as this node sees it.
+/// Counts the shards with fewer live replicas than configured, as seen from this node.
 #[must_use]
 pub fn under_replicated_count(table: &RoutingTable, local_node: &Node) -> usize {
     let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
     shards.filter(|(keyspace, route)| live_replicas(&route.row, local_node) < keyspace.row.replicas as usize).count()
 }
 
-/// The same in words: one sentence each, and at most [`UNDER_REPLICATED_SHOWN_MAX`] of them.
+/// Describes up to [`UNDER_REPLICATED_SHOWN_MAX`] under-replicated shards, one message each.
 #[must_use]
 pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> {
     let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
@@ -239,7 +239,7 @@ pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> 
         let (shard, name, live_replicas) = (row.shard, &keyspace.row.name, live_replicas(row, local_node));
         format!("shard {shard} of {name} has {live_replicas} of {desired} replicas{why}")
     };
-    // One pass: liveness may change between two.
+    // Use a single pass, because liveness may change between two.
     let mut under_replicated = shards.filter(is_under_replicated);
     let mut messages: Vec<String> = under_replicated.by_ref().take(UNDER_REPLICATED_SHOWN_MAX).map(message).collect();
     let more = under_replicated.count();
@@ -249,7 +249,7 @@ pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> 
     messages
 }
 
-/// Replicas of a shard that are in, on nodes that are not lost.
+/// Counts the shard's member replicas on nodes that are not lost.
 fn live_replicas(row: &ShardRow, local_node: &Node) -> usize {
     row.replicas.iter().filter(|replica| replica.is_member() && !local_node.liveness().is_lost(replica.node)).count()
 }

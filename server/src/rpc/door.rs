@@ -1,10 +1,10 @@
-//! The door: what every request passes before it crosses the hall.
+//! The frontend: the protocol-independent checks that every request passes before it reaches a shard.
 //!
 //! ```text
-//!   draining? ─▶ header ─▶ stamp (T1) ─▶ keyspace ─▶ session token ─▶ key ─▶ shard ─▶ epoch (C3) ─▶ permit ─▶ work
+//!   draining? ─▶ header ─▶ HLC stamp ─▶ keyspace ─▶ session token ─▶ key ─▶ shard ─▶ epoch ─▶ permit ─▶ work
 //! ```
 //!
-//! **Invariant.** A request that is refused here has touched nothing: `Effect::None`.
+//! **Invariant.** A request rejected here has had no effect: `Effect::None`.
 
 use super::convert::asked;
 use crate::{
@@ -25,72 +25,64 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::task::TaskTracker;
 
-/// What every handler shares.
+/// State shared by all request handlers.
 pub struct Frontend {
-    /// The node behind the doors.
     pub node: Arc<Node>,
-    /// The hall.
     pub router: Router,
-    /// What is being worked on.
     pub admission: Arc<Admission>,
     /// Reaches shards on other nodes.
     pub forwarder: Forwarder,
-    /// The cluster.
     pub cluster: ClusterId,
     /// This node.
     pub id: NodeId,
-    /// Numbers.
     pub limits: Limits,
-    /// A clock further off is not trusted.
+    /// Maximum tolerated clock skew.
     pub clock_offset_max: Duration,
-    /// Tasks that feed scans and serve streams; waited for at an orderly stop.
+    /// Scan and stream tasks, awaited at graceful shutdown.
     pub tasks: TaskTracker,
     /// Whether new requests are refused.
     pub draining: watch::Sender<bool>,
 }
 
-/// What a header says, whatever it came in.
+/// A request header, independent of the transport.
 #[derive(Clone, Debug, Default)]
 pub struct RequestHeader {
-    /// The keyspace, by name.
     pub keyspace: String,
     /// The highest stamp in the request.
     pub stamp: Stamp,
-    /// W3C trace context, empty = none.
+    /// W3C trace context; empty if none.
     pub trace: String,
-    /// What the session has seen, empty = nothing.
+    /// Empty if there is no session.
     pub session_token: Bytes,
 }
 
-/// What the header of a unary request says about its one call.
+/// The per-call options of a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CallOptions {
-    /// The asker's epoch of the shard, 0 = it knows none.
+    /// The client's epoch of the shard; 0 if unknown.
     pub epoch: u64,
-    /// On how many replicas a write must be.
+    /// How many replicas must acknowledge a write.
     pub ack: Option<WriteAck>,
 }
 
-/// A header that was let in.
+/// A validated header with its keyspace resolved.
 #[derive(Clone)]
 pub struct ResolvedRequest {
-    /// The hall as it is for this request.
+    /// The routing table used throughout this request.
     pub table: Arc<RoutingTable>,
-    /// Its keyspace.
     pub keyspace: Arc<Keyspace>,
-    /// Its stamp.
     pub stamp: Stamp,
-    /// Its trace context.
+    /// W3C trace context; empty if none.
     pub trace: String,
-    /// What its session has seen of this keyspace.
+    /// The session's token for this keyspace.
     pub session: Option<Arc<SessionToken>>,
 }
 
 impl RequestHeader {
-    /// The header of a unary request.
+    /// Converts the header of a unary request.
     ///
     /// # Errors
-    /// It is missing, or names an acknowledgement that is none.
+    /// The header is missing, or its acknowledgement level is unknown.
     pub fn from_proto(header: Option<proto::RequestHeader>) -> Result<(Self, CallOptions), Refused> {
         let header = header.ok_or_else(|| Refused::Malformed {
             field: "header",
@@ -108,10 +100,10 @@ impl RequestHeader {
 }
 
 impl CallOptions {
-    /// The epoch of a read.
+    /// Returns the epoch of a read.
     ///
     /// # Errors
-    /// It asks for an acknowledgement, which reads have none of.
+    /// An acknowledgement level is set, which applies only to writes.
     pub fn read_epoch(self) -> Result<u64, Refused> {
         match self.ack {
             None => Ok(self.epoch),
@@ -124,11 +116,11 @@ impl CallOptions {
 }
 
 impl Frontend {
-    /// The hall, for a request of that many bytes about that keyspace. A node hears of changes a moment after they were
-    /// made: before it denies a keyspace, it asks the metadata whether there is one by now, for at most `timeout`.
+    /// Returns the routing table for a request of `bytes` bytes to `keyspace`. The local map may lag, so if the
+    /// keyspace is unknown this first refreshes the map, for at most `timeout`.
     ///
     /// # Errors
-    /// The keyspace is not known, and the node is draining or at a limit: nothing may wait here.
+    /// A refresh is needed, but the node is draining or overloaded.
     pub async fn table_for(
         &self,
         keyspace: &str,
@@ -143,19 +135,18 @@ impl Frontend {
             return Err(Refused::Draining);
         }
         let _permit = self.admit(bytes)?;
-        // In a box: hardly any request comes here, and every one would carry the room for it.
+        // Boxed so that this rare path does not enlarge every request's future.
         if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
-            tracing::debug!(keyspace, why, "denied by a map that may not be the newest");
+            tracing::debug!(keyspace, why, "cannot refresh the cluster map; the keyspace lookup may be stale");
         }
         self.router.update(&self.node.map());
         Ok(self.router.table())
     }
 
-    /// Lets the header of a request of that many bytes in, which may wait for news of its keyspace: that is taken from
-    /// its `remaining`.
+    /// Like `resolve`, but refreshes the map if the keyspace is unknown. The time spent is subtracted from `remaining`.
     ///
     /// # Errors
-    /// Why not.
+    /// As `table_for` and `resolve`.
     pub async fn resolve_or_refresh(
         &self,
         request: RequestHeader,
@@ -170,10 +161,10 @@ impl Frontend {
         self.resolve(request)
     }
 
-    /// Lets a header in.
+    /// Validates a header and resolves its keyspace and session token.
     ///
     /// # Errors
-    /// Why not.
+    /// The header is invalid, the keyspace is unknown, or the node is draining.
     pub fn resolve(&self, request: RequestHeader) -> Result<ResolvedRequest, Refused> {
         if request.trace.len() > limits::TRACEPARENT_BYTES_MAX {
             return Err(Refused::OverLimit {
@@ -191,7 +182,7 @@ impl Frontend {
         Ok(ResolvedRequest { table, keyspace, stamp: request.stamp, trace: request.trace, session })
     }
 
-    /// Adopts a stamp a client brought (rule T1); 0 = it has none yet.
+    /// Advances the hybrid logical clock to a client's stamp; 0 means the client has none yet.
     ///
     /// # Errors
     /// It is too far ahead, or the node is draining.
@@ -207,7 +198,7 @@ impl Frontend {
             .map_err(|ahead_ms| Refused::StampAhead { ahead_ms, max_ms: self.clock_offset_max.as_millis() as u64 })
     }
 
-    /// Admits a request of that many bytes.
+    /// Acquires an admission permit for a request of `bytes` bytes.
     ///
     /// # Errors
     /// The node is at a limit.
@@ -221,13 +212,13 @@ impl Frontend {
         *self.draining.borrow()
     }
 
-    /// Refuses new requests from now on; streams end when what is in flight is answered.
+    /// Rejects new requests from now on. Streams end once their calls in flight have completed.
     pub fn drain(&self) {
         self.draining.send_replace(true);
     }
 
-    /// Where to go with a request for a shard that has no replica here: to the node that should lead it, or to one that
-    /// lives.
+    /// Picks a node for a shard that has no local replica: the preferred leader, else another member, favouring live
+    /// nodes.
     #[must_use]
     pub fn redirect_hint(&self, table: &RoutingTable, row: &ShardRow) -> Option<LeaderHint> {
         let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
@@ -241,7 +232,7 @@ impl Frontend {
 }
 
 impl ResolvedRequest {
-    /// What a shard is told about a request.
+    /// Builds the context passed to a shard.
     #[must_use]
     pub fn context(&self, route: &ShardRoute, epoch: u64, timeout: Duration) -> RequestContext {
         RequestContext {
@@ -254,14 +245,13 @@ impl ResolvedRequest {
         }
     }
 
-    /// Number of its keyspace.
     #[must_use]
     pub fn keyspace_id(&self) -> KeyspaceId {
         self.keyspace.row.id
     }
 }
 
-/// A token is of this keyspace or of no use.
+/// Decodes a session token and checks that it belongs to this keyspace.
 fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<Option<Arc<SessionToken>>, Refused> {
     if token.is_empty() {
         return Ok(None);
@@ -272,7 +262,7 @@ fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<O
     if token.keyspace == requested.id {
         return Ok(Some(Arc::new(token)));
     }
-    let fix = "begin a new session, or hand over a token that a reply of this keyspace carried";
+    let fix = "begin a new session, or pass a token from a response of this keyspace";
     Err(malformed(match table.map.keyspaces.get(&token.keyspace) {
         Some(other) => format!(
             "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",

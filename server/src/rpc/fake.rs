@@ -1,4 +1,4 @@
-//! A door over shards that are a map in memory, for tests of the doors alone.
+//! Test fixture: a frontend over in-memory fake shards.
 
 use super::door::Frontend;
 use crate::{admission::Admission, config::Config, router::Router, router::tests::LOCAL_NODE};
@@ -33,18 +33,17 @@ use std::{
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::TaskTracker;
 
-/// The wall clock of the fake world.
+/// The fixed wall clock time.
 pub const NOW_MS: u64 = 1_700_000_000_000;
 
-/// One shard: puts and gets, nothing else.
+/// A shard that supports only puts and gets.
 pub struct FakeShard {
     shard: ShardId,
     mode: Mode,
-    /// What it holds.
     pub entries: Mutex<BTreeMap<Bytes, Bytes>>,
-    /// How many commands each call of `write_many` brought, and in which context.
+    /// The number of commands and the context of each `write_many` call.
     pub write_calls: Mutex<Vec<(usize, RequestContext)>>,
-    /// Writes wait for a permit each call.
+    /// Each `write_many` call consumes one permit.
     pub gate: Semaphore,
     index: AtomicU64,
 }
@@ -61,7 +60,7 @@ impl FakeShard {
         })
     }
 
-    /// Lets nothing be decided until permits are added.
+    /// Blocks writes until permits are added to `gate`.
     pub fn block_writes(&self) {
         self.gate.forget_permits(Semaphore::MAX_PERMITS);
     }
@@ -108,7 +107,7 @@ impl Replicator for FakeShard {
         let ack = context.ack;
         self.write_calls.lock().push((commands.len(), context));
         Box::pin(async move {
-            self.gate.acquire().await.expect("the gate stays").forget();
+            self.gate.acquire().await.expect("the gate is never closed").forget();
             commands.into_iter().map(|command| Ok(self.apply(command, ack))).collect()
         })
     }
@@ -128,15 +127,15 @@ impl Replicator for FakeShard {
     }
 
     fn scan(&self, _: ScanRange, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
-        unreachable!("no test of the doors alone scans")
+        unreachable!("frontend tests do not scan")
     }
 
     fn status(&self) -> ReplicaStatus {
-        unreachable!("no test of the doors alone looks at it")
+        unreachable!("frontend tests do not read replica status")
     }
 }
 
-/// Nobody is there.
+/// A transport on which every peer is unreachable.
 struct NoTransport;
 
 impl Transport for NoTransport {
@@ -147,22 +146,21 @@ impl Transport for NoTransport {
         _: Bytes,
         _: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        Box::pin(async move { Err(TransportError::Unreachable { node, why: "no wire".to_owned() }) })
+        Box::pin(async move { Err(TransportError::Unreachable { node, why: "no transport".to_owned() }) })
     }
 
     fn set_peers(&self, _: &BTreeMap<kvorum_api::NodeId, String>) {}
 }
 
-/// A door over the shards of a map.
+/// A frontend with a fake for each local shard of a map.
 pub struct Fixture {
-    /// The door.
     pub frontend: Arc<Frontend>,
-    /// The shards that the map places here.
+    /// The shards that the map places on this node.
     pub shards: BTreeMap<ShardId, Arc<FakeShard>>,
 }
 
 impl Fixture {
-    /// Behind the door lies what the map says; `[limits]` is in its words.
+    /// `limits` is the TOML body of the `[limits]` section.
     pub fn new(map: ClusterMap, limits: &str) -> Fixture {
         let local = map.shards.keys().filter(|shard| map.replica_on(**shard, LOCAL_NODE).is_some());
         let shards: BTreeMap<_, _> = local.map(|shard| (*shard, FakeShard::new(*shard, map.mode_of(*shard)))).collect();
@@ -193,13 +191,12 @@ impl Fixture {
         Fixture { frontend: Arc::new(frontend), shards }
     }
 
-    /// A shard that is here.
     pub fn shard(&self, shard: u64) -> &FakeShard {
         &self.shards[&ShardId(shard)]
     }
 }
 
-/// A node that holds nothing: the doors ask it for the time and for its peers.
+/// A node without replicas; the frontend uses it for the clock and peer liveness.
 fn node(map: ClusterMap) -> Arc<Node> {
     let journal = MemJournal::open(journal::MemDisk::new(), JournalOptions::small()).unwrap();
     let env = Env {

@@ -1,6 +1,6 @@
-//! The door for nodes that have no id yet.
+//! Join handler: authenticates a new node and assigns its id.
 //!
-//! **Invariant.** Whoever cannot prove that it knows the cluster's key learns nothing and changes nothing.
+//! **Invariant.** A request without a valid proof of the cluster key learns nothing and changes nothing.
 
 use super::status;
 use crate::{cluster_key::ClusterKey, config, join::JoinRequest};
@@ -9,10 +9,10 @@ use futures::future::BoxFuture;
 use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
 use tonic::{Request, Response, Status};
 
-/// Has the metadata give an id to a directory, and gives the map that knows it.
+/// Assigns a node id through the metadata service; returns it with an encoded map that includes the node.
 pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
 
-/// Answers nodes that ask to be let in.
+/// Handles join requests.
 pub struct JoinHandler {
     key: ClusterKey,
     cluster: ClusterId,
@@ -20,25 +20,24 @@ pub struct JoinHandler {
 }
 
 impl JoinHandler {
-    /// For this cluster.
     #[must_use]
     pub fn new(key: ClusterKey, cluster: ClusterId, add_node: AddNodeFn) -> Self {
         JoinHandler { key, cluster, add_node }
     }
 
-    /// Answers one request.
+    /// Handles one join request.
     ///
     /// # Errors
-    /// A proof that does not fit, addresses that nobody can use, or metadata that cannot decide.
+    /// The proof or an address is invalid, or the metadata service is unavailable.
     pub async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
         let from = request.remote_addr();
         let Some(joiner) = JoinRequest::verified(request.into_inner(), &self.key) else {
-            tracing::warn!(?from, "a node without the cluster's key asked to be let in");
+            tracing::warn!(?from, "rejected a join request with the wrong cluster key");
             return Err(status::admin_error(&AdminError::WrongKey));
         };
         check(&joiner).map_err(|refused| status::refused(&refused))?;
         let (node, map) = (self.add_node)(joiner).await.map_err(|error| status::admin_error(&error))?;
-        tracing::info!(%node, ?from, "a node was let in");
+        tracing::info!(%node, ?from, "node joined");
         Ok(Response::new(proto::JoinReply { cluster: Bytes::copy_from_slice(&self.cluster.0), node: node.0, map }))
     }
 }
@@ -46,7 +45,7 @@ impl JoinHandler {
 fn check(joiner: &JoinRequest) -> Result<(), Refused> {
     for (field, address) in [("client", &joiner.client), ("peer", &joiner.peer)] {
         if !config::is_host_and_port(address) {
-            return Err(Refused::Malformed { field, problem: format!("{address:?} is no host:port") });
+            return Err(Refused::Malformed { field, problem: format!("{address:?} is not host:port") });
         }
     }
     if joiner.zone.len() > config::ZONE_BYTES_MAX {

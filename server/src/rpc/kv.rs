@@ -1,7 +1,7 @@
-//! The front door: get, put, delete, increment, batch, scan.
+//! The unary `Kv` gRPC service: get, put, delete, increment, batch and scan.
 //!
-//! **Invariant.** Every answer carries a receipt or a status that says its effect; a write whose deadline passes is
-//! answered with what is known of it, never by silence.
+//! **Invariant.** Every response carries a receipt or an error status with the effect. A write that times out still
+//! gets a response with what is known about it.
 
 use super::{
     calls::{Deadline, Mutations, WriteRequest},
@@ -33,7 +33,7 @@ pub struct KvService {
     metrics: RequestMetrics,
 }
 
-/// A write of any shape.
+/// A put, delete, increment or batch request.
 struct Write {
     op: Op,
     metadata: MetadataMap,
@@ -44,7 +44,6 @@ struct Write {
 }
 
 impl KvService {
-    /// Behind this door.
     #[must_use]
     pub fn new(frontend: Arc<Frontend>) -> Self {
         KvService { frontend, metrics: RequestMetrics::new() }
@@ -66,7 +65,8 @@ impl KvService {
         let refused = |error| status::refusal(&error);
         let (mut header, options) = RequestHeader::from_proto(write.header).map_err(refused)?;
         let id = write.request_id.as_ref().map(asked::request_id).transpose().map_err(refused)?;
-        // The first attempt's stamp is a stamp like any other: one from the future would outlive the window of its id.
+        // Check the first attempt's stamp against the clock too: one from the future would outlive the deduplication
+        // window.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
         let mut deadline = self.deadline(&write.metadata, write.bytes).map_err(refused)?;
         let resolved = &self
@@ -112,7 +112,7 @@ impl KvService {
                     repeated_request: repeated,
                 })
             }
-            Reply::Framed(_) => unreachable!("a write is answered as one"),
+            Reply::Framed(_) => unreachable!("a write has a write outcome"),
         }
     }
 
@@ -153,7 +153,7 @@ impl KvService {
                 entry: entry.map(|entry| proto_out::entry(key, entry)),
                 context,
             }),
-            Reply::Framed(_) => unreachable!("a read is answered as one"),
+            Reply::Framed(_) => unreachable!("a read has a read outcome"),
         }
     }
 

@@ -1,14 +1,15 @@
-//! The far end of a lane: calls come in frames, are started in their order, and are answered as they are done.
+//! Server side of a peer connection (lane): starts the calls of incoming frames in order and batches their responses as
+//! they complete.
 //!
 //! ```text
-//!   frames ──▶ calls, started in order ──▶ under way, at most UNDER_WAY_BYTES_MAX ──▶ done ──▶ frames
-//!                (not read while more are under way, or nobody takes the answers)
+//!   frames ──▶ calls, started in order ──▶ in flight, at most IN_FLIGHT_BYTES_MAX ──▶ done ──▶ frames
+//!                (reading pauses at that limit, or while the peer does not read responses)
 //! ```
 //!
-//! **Invariant.** Calls are started in the order in which they came: the appends of one group must reach it so. What
-//! arrived and what is answered is bounded in bytes: a lane whose peer does not read is not read either.
+//! **Invariant.** Calls start in arrival order, which the appends of a Raft group rely on. Buffered requests and
+//! responses are bounded in bytes.
 //!
-//! **Deliberately absent.** Deadlines: the caller gives up on its own, and what was started is finished.
+//! There are no deadlines here: the caller times out on its own, and a started call runs to completion.
 
 use super::{ENVELOPE_BYTES_MAX, status};
 use crate::metrics;
@@ -28,28 +29,28 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-/// Bytes of envelopes gathered into one frame; a larger one travels alone.
+/// Bytes of envelopes batched into one frame; a larger envelope is sent alone.
 pub const ENVELOPES_BYTES_PER_FRAME: usize = 1 << 20;
 
-/// Bytes of the largest frame: one of the largest envelopes, or many small ones and what wraps each.
+/// Maximum frame size: one envelope of the largest size, or many small ones with their framing.
 pub const FRAME_BYTES_MAX: usize = ENVELOPE_BYTES_MAX + (1 << 20);
 
-/// Bytes of calls under way on one lane before it is read no further.
+/// Bytes of calls in flight on one lane above which reading pauses.
 const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 
-/// What a call under way costs besides its envelope.
+/// Accounting overhead of a call in addition to its envelope.
 const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// Whether a frame that holds `bytes` takes an envelope of `more`.
+/// Whether an envelope of `more` bytes fits into a frame that holds `bytes`.
 #[must_use]
 pub fn fits_frame(bytes: usize, more: usize) -> bool {
     bytes == 0 || bytes + more <= ENVELOPES_BYTES_PER_FRAME
 }
 
-/// The answers of one lane, for as long as somebody takes them.
+/// The response frames of one lane.
 pub struct ResponseStream {
     frames: mpsc::Receiver<Result<LaneFrame, Status>>,
-    /// Handles the calls; ends with the lane.
+    /// Handles the calls; aborted when the stream is dropped.
     _task: JoinSet<()>,
 }
 
@@ -61,7 +62,7 @@ impl Stream for ResponseStream {
     }
 }
 
-/// Answers the calls of one lane until it ends or `stop` is told.
+/// Serves the calls of one lane until it ends or `stop` is set.
 pub fn serve<H, F>(
     calls: impl Stream<Item = Result<LaneFrame, Status>> + Send + 'static,
     handle: H,
@@ -71,7 +72,7 @@ where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
     F: Future<Output = Bytes> + Send + 'static,
 {
-    // One frame waits while the one before is on its way: what is done meanwhile rides the next.
+    // One frame is queued while the previous one is sent; calls that complete meanwhile share the next.
     let (out, frames) = mpsc::channel(1);
     let mut task = JoinSet::new();
     task.spawn(run(calls, handle, out, stop));
@@ -89,7 +90,7 @@ async fn run<H, F>(
 {
     let (mut calls, mut stop) = (std::pin::pin!(calls), stop);
     let mut stopped = std::pin::pin!(async move {
-        // A sender that is gone means the process is going too.
+        // A dropped sender also means shutdown.
         let _ = stop.wait_for(|stop| *stop).await;
     });
     let mut in_flight = FuturesUnordered::new();
@@ -99,8 +100,8 @@ async fn run<H, F>(
     while !(has_ended && in_flight.is_empty() && responses.calls.is_empty()) {
         let should_wait = !responses.is_full() && batch_delay.should_yield(responses.calls.len());
         tokio::select! {
-            // The door shuts first of all. Then answers are gathered before they are sent, so that many share a frame,
-            // and both come before new calls, so that a busy lane finishes what it has begun.
+            // Priority: shutdown; collecting responses, so that many share a frame; sending them; and new calls last,
+            // so that a busy lane finishes what it has started.
             biased;
             () = &mut stopped => return,
             Some((id, bytes, envelope)) = in_flight.next(), if !responses.is_full() => {
@@ -118,7 +119,7 @@ async fn run<H, F>(
                 let frame = match frame.transpose() {
                     Ok(frame) => frame,
                     Err(error) => {
-                        // Of a broken connection nobody hears; bytes that are no frame get a sentence.
+                        // Report a malformed frame to the peer. On a broken connection this is lost.
                         let _ = out.send(Err(undecodable(&error))).await;
                         return;
                     }
@@ -130,7 +131,7 @@ async fn run<H, F>(
                     let bytes = call.envelope.len() + CALL_OVERHEAD_BYTES;
                     in_flight_bytes += bytes;
                     let response = handle(call.envelope);
-                    // New ones are polled in the order in which they are added: that starts them.
+                    // `FuturesUnordered` first polls futures in insertion order, which starts the calls in order.
                     in_flight.push(async move { (call.id, bytes, response.await) });
                 }
             }
@@ -138,7 +139,7 @@ async fn run<H, F>(
     }
 }
 
-/// What is said to bytes that are no frame: tonic's codes for them mean something else, as at the other doors.
+/// Maps a frame decoding failure to a status, replacing tonic's misleading codes as the other services do.
 fn undecodable(error: &Status) -> Status {
     if matches!(error.code(), Code::Internal | Code::OutOfRange) {
         metrics::undecodable();
@@ -146,7 +147,7 @@ fn undecodable(error: &Status) -> Status {
     status::undecodable(error)
 }
 
-/// Answers that have not left.
+/// Responses not yet sent.
 #[derive(Default)]
 struct ResponseBuffer {
     calls: VecDeque<LaneCall>,
@@ -164,7 +165,7 @@ impl ResponseBuffer {
         self.calls.push_back(call);
     }
 
-    /// The next frame.
+    /// Removes as many responses as fit into one frame.
     fn take_frame(&mut self) -> LaneFrame {
         let mut frame = LaneFrame { calls: Vec::new() };
         let mut bytes = 0;

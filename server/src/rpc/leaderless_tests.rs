@@ -1,4 +1,4 @@
-//! The doors of AP keyspaces: what they ask of a replica, and what they refuse by name.
+//! Frontend tests for AP keyspaces: what reaches the replica, and what is rejected.
 
 use super::{fake::Fixture, kv::KvService, stream::tests as stream};
 use crate::router::tests::{add, add_leaderless, map};
@@ -56,9 +56,9 @@ async fn write_uses_requested_ack_or_keyspace_default() {
     assert_eq!(reply.receipt.unwrap().ack, "majority");
     let (reason, message) = refused(kv.put(put("cp", "one", proto::Put::default())).await);
     assert_eq!(reason, "MALFORMED");
-    assert!(message.contains("acknowledges by a majority, always: leave it out"), "{message}");
+    assert!(message.contains("always acknowledges by a majority: leave it out"), "{message}");
     let (_, message) = refused(kv.put(put("ap", "two", proto::Put::default())).await);
-    assert!(message.contains("is \"two\", which is none: use one, local_quorum, quorum or all"), "{message}");
+    assert!(message.contains("is \"two\", which is unknown: use one, local_quorum, quorum or all"), "{message}");
     let (_, message) = refused(kv.get(get("ap", "one", Kind::Default)).await);
     assert!(message.contains("this is a read"), "{message}");
 }
@@ -81,10 +81,10 @@ async fn read_levels_depend_on_the_mode() {
         assert!(reason == "LEVEL_NOT_OFFERED" && message.contains(supported), "{message}");
     }
     let (_, message) = refused(kv.get(get("ap", "", Kind::Bounded)).await);
-    assert!(message.contains("ask for all"), "{message}");
+    assert!(message.contains("or use all"), "{message}");
 }
 
-/// Every replica answers; a node without one names one that does, and there is no leader to name.
+/// AP shards have no leader, so the hint names any replica.
 #[tokio::test]
 async fn node_without_replica_redirects_to_one() {
     let fixture = fixture();
@@ -96,7 +96,7 @@ async fn node_without_replica_redirects_to_one() {
     assert_eq!((metadata["leader"].as_str(), metadata["leader_address"].as_str()), ("3", "127.0.0.1:7103"));
 }
 
-/// Nothing in AP can depend on what is there: what would is refused by its name, before a replica hears of it.
+/// Writes that depend on the current value are rejected before they reach a replica.
 #[tokio::test]
 async fn writes_that_need_consensus_are_rejected_by_field() {
     let fixture = fixture();
@@ -130,7 +130,7 @@ async fn writes_that_need_consensus_are_rejected_by_field() {
         assert_eq!((failure.reason.as_str(), failure.metadata["field"].as_str()), ("MALFORMED", *field));
         assert!(failure.message.contains("use a cp keyspace"), "{}", failure.message);
     }
-    assert!(matches!(&responses[&6], Outcome::Written { applied: true, .. }), "a batch of one is no batch");
+    assert!(matches!(&responses[&6], Outcome::Written { applied: true, .. }), "a batch of one operation is accepted");
     assert_eq!(fixture.shard(2).write_calls.lock().len(), 1);
 }
 

@@ -1,14 +1,13 @@
-//! # Doors: gRPC
+//! The gRPC services of the client and peer listeners.
 //!
 //! ```text
-//!   clients ──▶ undecodable ─▶ kv · stream · admin · health · reflection ──▶ door ─▶ calls ─▶ hall
-//!   nodes   ──▶ undecodable ─▶ peer ──▶ lane ──▶ Node::handle
+//!   clients ──▶ decode error layer ─▶ kv · stream · admin · health · reflection ──▶ frontend ─▶ shard
+//!   nodes   ──▶ decode error layer ─▶ peer ──▶ lane ──▶ Node::handle
 //! ```
 //!
-//! `convert` is the only place where proto becomes domain and back, `status` the only one where an error becomes a
-//! status. Unary calls and calls within a frame meet in `calls`: they are checked and answered by the same lines.
+//! Unary and streamed calls share the same validation, dispatch and error mapping.
 //!
-//! **Invariant.** Whatever bytes arrive, the answer is a sentence and the node goes on.
+//! **Invariant.** Malformed input gets an error response and never stops the node.
 
 pub mod admin;
 pub mod calls;
@@ -40,10 +39,9 @@ pub(crate) mod wish;
 
 use kvorum_api::limits;
 
-/// Bytes of the largest request the client door decodes: a value and a condition's value of the largest size, or a
-/// whole batch, and room for what wraps them. A value just over its limit is decoded, so that the refusal can name the
-/// limit.
+/// Maximum size of a decoded client request: a value and a condition value of the largest size, or a whole batch, plus
+/// framing. A value slightly over its limit is still decoded, so that the error can name the limit.
 pub const REQUEST_BYTES_MAX: usize = 2 * limits::VALUE_BYTES_CEILING + (1 << 20);
 
-/// Bytes of the largest envelope between nodes.
+/// Maximum size of an envelope between nodes.
 pub const ENVELOPE_BYTES_MAX: usize = 64 << 20;

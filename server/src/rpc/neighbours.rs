@@ -1,9 +1,9 @@
-//! How other nodes look from here, in words.
+//! Peer liveness as text, for status output.
 
 use kvorum_api::NodeId;
 use kvorum_consensus::{Node, groups::NodeLiveness};
 
-/// The word for how a node is doing.
+/// Returns the liveness of `other` as seen from `node`.
 #[must_use]
 pub fn liveness(node: &Node, other: NodeId) -> &'static str {
     match node.liveness().of(other) {

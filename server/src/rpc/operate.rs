@@ -1,6 +1,7 @@
-//! Operators and what is foreseen, for the wire; and what an operator's requests ask of the metadata.
+//! Admin API for operators (replica and leader moves): converts requests to metadata commands, and operators and dry
+//! runs to protobuf.
 //!
-//! **Invariant.** What an operator is, is the map's to say; what it waits for, only whoever leads its shard knows.
+//! An operator's state comes from the cluster map; what it is waiting for is known only on its shard's leader.
 
 use super::door::Frontend;
 use crate::router::RoutingTable;
@@ -11,19 +12,19 @@ use kvorum_consensus::metadata::{
 };
 use std::collections::BTreeMap;
 
-/// Why a person's change is made, where a sentence is kept.
+/// The recorded cause of an operator requested by a user.
 const USER_CAUSE: &str = "asked for";
 
-/// What the metadata is called where keyspaces are named; no keyspace can have this name.
+/// The keyspace name shown for the metadata shard; not a valid name for a real keyspace.
 pub const METADATA_NAME: &str = "(metadata)";
 
-/// Words of the states of an operator, as requests name them.
+/// Operator state names accepted in requests.
 const STATES: [&str; 5] = ["running", "cancelling", "done", "cancelled", "failed"];
 
-/// Which operators are asked for.
+/// Lists the operators that match the request.
 ///
 /// # Errors
-/// A state that is none, or an operator that there is not.
+/// An unknown state, shard or operator.
 pub fn operators(
     frontend: &Frontend,
     table: &RoutingTable,
@@ -42,7 +43,7 @@ pub fn operators(
         }
     }
     let is_named = |row: &&OperatorRow| request.ids.is_empty() || request.ids.contains(&row.id.0);
-    // Who names an operator or a state wants it, be it over or not.
+    // Filtering by id or state also returns finished operators.
     let includes_finished = request.all || !request.ids.is_empty() || !request.state.is_empty();
     let matches_filter = |row: &&OperatorRow| {
         let is_of_shard = request.shard.is_none_or(|shard| shard == row.shard.0);
@@ -53,7 +54,7 @@ pub fn operators(
     Ok(rows.map(|row| operator(frontend, table, row)).collect())
 }
 
-/// One operator.
+/// Describes one operator.
 #[must_use]
 pub fn operator(frontend: &Frontend, table: &RoutingTable, row: &OperatorRow) -> proto::OperatorDescription {
     let (task, from, to) = task_fields(row.task);
@@ -84,7 +85,7 @@ pub fn operator(frontend: &Frontend, table: &RoutingTable, row: &OperatorRow) ->
     }
 }
 
-/// What is foreseen.
+/// Converts the result of a dry run.
 #[must_use]
 pub fn dry_run_reply(table: &RoutingTable, dry_run: DryRun) -> proto::ChangeReply {
     let to_proto = |planned: &PlannedMove| {
@@ -113,20 +114,20 @@ pub fn dry_run_reply(table: &RoutingTable, dry_run: DryRun) -> proto::ChangeRepl
     }
 }
 
-/// A replica goes from one node to another because a person wants it.
+/// Builds the command for a user-requested replica move.
 ///
 /// # Errors
-/// A shard that there is not.
+/// The shard does not exist.
 pub fn move_replica(table: &RoutingTable, request: &proto::MoveReplicaRequest) -> Result<MetadataCommand, AdminError> {
     let shard = known_shard(table, request.shard)?;
     let spec = OperatorSpec::Move { from: NodeId(request.from_node), to: NodeId(request.to_node) };
     Ok(user_operator(shard, spec))
 }
 
-/// Another replica leads because a person wants it: the named one, or whichever is best.
+/// Builds the command for a user-requested leader transfer, to the given node or else the best candidate.
 ///
 /// # Errors
-/// A shard that there is not, or nobody who could lead instead.
+/// The shard does not exist, or no other replica can lead it.
 pub fn transfer_leader(
     frontend: &Frontend,
     table: &RoutingTable,
@@ -140,10 +141,10 @@ pub fn transfer_leader(
     Ok(user_operator(shard, OperatorSpec::Lead(to)))
 }
 
-/// A node is drained, taken back or forgotten because a person wants it.
+/// Builds the command to drain, recommission or remove a node.
 ///
 /// # Errors
-/// A state that is none.
+/// The state is unknown.
 pub fn change_node(request: &proto::ChangeNodeRequest) -> Result<MetadataCommand, AdminError> {
     let state = match request.state.as_str() {
         "active" => NodeState::Active,
@@ -161,7 +162,7 @@ fn user_operator(shard: ShardId, spec: OperatorSpec) -> MetadataCommand {
     MetadataCommand::Operate { shard, spec, origin: Origin::User, cause: USER_CAUSE.to_owned() }
 }
 
-/// Whoever leads fewest of those that could lead instead of whoever leads now.
+/// Picks the live member, other than the current leader, that is the preferred leader of the fewest shards.
 fn best_transferee(frontend: &Frontend, table: &RoutingTable, shard: ShardId) -> Result<NodeId, AdminError> {
     let preferred = table.map.shards.get(&shard).map(|row| row.preferred_leader);
     let leader = frontend.node.replicator(shard).and_then(|replica| replica.status().leader).or(preferred);
@@ -173,8 +174,8 @@ fn best_transferee(frontend: &Frontend, table: &RoutingTable, shard: ShardId) ->
     candidates.min_by_key(|node| (leader_counts.get(node).copied().unwrap_or(0), *node)).ok_or_else(|| {
         let holders: Vec<String> = table.map.replicas_of(shard).iter().map(|row| row.node.to_string()).collect();
         let problem = format!(
-            "no other replica of shard {shard} is alive that could lead it (it is on nodes {}): start one, or move a \
-             replica to another node",
+            "shard {shard} has no other live replica to lead it (it is on nodes {}): start one, or move a replica to \
+             another node",
             holders.join(", ")
         );
         AdminError::Invalid { field: "to", problem }
@@ -198,7 +199,7 @@ fn unknown_shard(table: &RoutingTable, shard: ShardId) -> AdminError {
 
 fn unknown_operator(table: &RoutingTable, id: u64) -> AdminError {
     let what = match table.map.operators.keys().min_by_key(|known| known.0.abs_diff(id)) {
-        None => format!("operator {id}: there is none at all"),
+        None => format!("operator {id}: there are no operators"),
         Some(nearest) => format!("operator {id}, the nearest is {nearest}: kvctl operator list --all shows them"),
     };
     AdminError::NotFound { what }

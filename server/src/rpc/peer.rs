@@ -1,9 +1,9 @@
-//! The back door: envelopes of other nodes.
+//! The `Peer` gRPC service: envelopes from other nodes, and join requests.
 //!
-//! **Invariant.** Every envelope is answered with an envelope: a refusal is one too, and what is no envelope at all
-//! gets one that says so. Nothing that arrives here can stop the node.
+//! **Invariant.** Every envelope gets an envelope in response, even a rejected or malformed one. No input can stop the
+//! node.
 //!
-//! **Deliberately absent.** Knowledge of what is inside: that is `consensus`'s own codec.
+//! Envelopes are opaque here; their codec is in `consensus`.
 
 use super::{
     join::JoinHandler,
@@ -24,8 +24,7 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// For this node, and the desk where others are let in. Lanes end when `stop` is told, for they would hold the door
-    /// open.
+    /// Lanes end when `stop` is set; otherwise they would block the listener's shutdown.
     #[must_use]
     pub fn new(node: Arc<Node>, join_handler: Arc<JoinHandler>, stop: watch::Receiver<bool>) -> Self {
         PeerService { node, join_handler, stop }

@@ -1,7 +1,7 @@
-//! The porch of the back door: a connection is a plain lane, or goes on to gRPC.
+//! Protocol detection on the peer port: a connection is either a raw TCP lane or gRPC.
 //!
-//! **Invariant.** Nobody waits for a connection that says nothing, and that one is closed after
-//! [`plain::SILENCE_MAX`]. Plain lanes end with the door.
+//! **Invariant.** A silent connection does not delay others and is closed after [`plain::SILENCE_MAX`]. Raw lanes end
+//! when the listener stops.
 
 use super::lane;
 use crate::{acceptor, metrics, open_files::OpenFiles, transport::plain};
@@ -11,7 +11,7 @@ use std::io;
 use tokio::{net::TcpStream, sync::watch, task::JoinSet, time::timeout};
 use tonic::Status;
 
-/// Those of `connections` that want gRPC. The calls of the others are answered by `handle`, until `stop` is told.
+/// Yields the gRPC connections among `connections`. Raw TCP lanes are served with `handle` until `stop` is set.
 pub fn demultiplex<H, F>(
     connections: impl Stream<Item = io::Result<TcpStream>> + Unpin,
     handle: H,
@@ -27,7 +27,7 @@ where
         async move {
             let next = loop {
                 tokio::select! {
-                    // Those that have come already go first.
+                    // Handle accepted connections before accepting new ones.
                     biased;
                     Some(result) = tasks.join_next() => if let Ok(Some(connection)) = result {
                         break Ok(connection);
@@ -44,7 +44,7 @@ where
     })
 }
 
-/// Serves a plain lane to its end, or gives the connection back.
+/// Serves a raw TCP lane until it ends, or returns the connection if it speaks gRPC.
 async fn serve_connection<H, F>(mut connection: TcpStream, handle: H, stop: watch::Receiver<bool>) -> Option<TcpStream>
 where
     H: Fn(Bytes) -> F + Send + Sync + 'static,
@@ -64,7 +64,7 @@ where
     });
     let responses = lane::serve(calls, handle, stop).filter_map(|frame| ready(frame.ok()));
     if let Err(error) = plain::send(responses, writer).await {
-        tracing::debug!(%error, "a lane broke");
+        tracing::debug!(%error, "inbound peer connection failed");
     }
     None
 }

@@ -1,6 +1,6 @@
-//! What is left after a majority was lost for good, for the wire; and bringing it back because a person wants it.
+//! Admin API for unsafe recovery after the permanent loss of a majority.
 //!
-//! **Invariant.** Nothing is brought back unless the request itself says that data may be missing afterwards.
+//! **Invariant.** Recovery runs only if the request explicitly accepts data loss.
 
 use super::{deadline, door::Frontend, operate::keyspace_of};
 use crate::router::RoutingTable;
@@ -13,10 +13,10 @@ use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
 
-/// What a recovery without these nodes would do.
+/// Returns the recovery plan (a dry run) for the loss of these nodes.
 ///
 /// # Errors
-/// Nodes that are none.
+/// A node is unknown.
 pub async fn plan(frontend: &Frontend, lost: &[u64]) -> Result<proto::RecoveryForecast, AdminError> {
     let recovery_plan = frontend.node.plan_recovery(&nodes(lost)).await?;
     let table = frontend.router.table();
@@ -28,10 +28,10 @@ pub async fn plan(frontend: &Frontend, lost: &[u64]) -> Result<proto::RecoveryFo
     })
 }
 
-/// Goes on with what survived the loss of these nodes.
+/// Recovers the cluster from the replicas that survived the loss of these nodes.
 ///
 /// # Errors
-/// That the request does not accept the loss of data; what is in the way; or that the metadata did not answer in time.
+/// The request does not accept data loss, recovery is blocked, or the metadata service timed out.
 pub async fn recover(
     frontend: &Frontend,
     metadata: &MetadataMap,
@@ -39,8 +39,8 @@ pub async fn recover(
 ) -> Result<proto::RecoveryDescription, AdminError> {
     if !request.accept_data_loss {
         let problem =
-            "what only the lost nodes had acknowledged will be missing for ever, and nobody can say what that \
-                       is: look at kvctl recover plan, and say --i-accept-data-loss"
+            "writes stored only on the lost nodes will be missing permanently, and they cannot be identified: review \
+             kvctl recover plan, then pass --i-accept-data-loss"
                 .to_owned();
         return Err(AdminError::Invalid { field: "accept_data_loss", problem });
     }
@@ -50,14 +50,15 @@ pub async fn recover(
     let mut maps = frontend.node.watch_map();
     let updated = timeout_at(expires_at, maps.wait_for(|map| map.recoveries.contains_key(&id))).await;
     let Ok(Ok(map)) = updated.map(|updated| updated.map(|map| Arc::clone(&map))) else {
-        let why = "it was done, and is not known here yet: see kvctl recover report".to_owned();
+        let why =
+            "the recovery was committed, but this node's map does not have it yet: see kvctl recover report".to_owned();
         return Err(AdminError::Unavailable { why, effect: Effect::Unknown });
     };
     frontend.router.update(&map);
     Ok(description(&frontend.router.table(), &map.recoveries[&id]))
 }
 
-/// Every recovery there was, the oldest first.
+/// Lists all past recoveries, oldest first.
 #[must_use]
 pub fn list(table: &RoutingTable) -> proto::ListRecoveriesReply {
     let recoveries = table.map.recoveries.values().map(|row| description(table, row)).collect();

@@ -1,16 +1,16 @@
-//! Repair: what an operator does who does not believe that replicas of an ap keyspace are alike.
+//! Admin API to start a full anti-entropy repair of an AP keyspace.
 //!
-//! **Deliberately absent.** The comparing: that is what the replicas do by themselves whenever they may differ
-//! (`consensus/src/ap/together.rs`). Other nodes: whoever asks one asks them all.
+//! The repair itself is implemented in `consensus`. Only this node's replicas start one; the caller sends the request
+//! to every node.
 
 use super::door::Frontend;
 use kvorum_api::{AdminError, Effect, Mode, ShardId, proto};
 use std::collections::BTreeSet;
 
-/// Has the replicas here compare everything with the others'.
+/// Starts a full repair on the local replicas of the requested shards.
 ///
 /// # Errors
-/// There is no such keyspace, it is none of ap, or a shard is not its own.
+/// The keyspace is unknown or not AP, or a shard does not belong to it.
 pub async fn start(
     frontend: &Frontend,
     request: &proto::StartRepairRequest,
@@ -20,15 +20,15 @@ pub async fn start(
     let keyspace = table.keyspace(name).map_err(unknown)?;
     if keyspace.row.mode == Mode::Cp {
         let problem = format!(
-            "{name} is a cp keyspace, whose replicas apply one log: there is nothing to reconcile. `kvctl cluster \
-             status` says if two of them ever differ"
+            "{name} is a cp keyspace, whose replicas apply the same log: there is nothing to repair. `kvctl cluster \
+             status` reports replicas that differ"
         );
         return Err(AdminError::Invalid { field: "keyspace", problem });
     }
     let all: BTreeSet<ShardId> = keyspace.shards().iter().map(|route| route.row.shard).collect();
     let requested: BTreeSet<ShardId> = request.shards.iter().copied().map(ShardId).collect();
     if let Some(other) = requested.difference(&all).next() {
-        let problem = format!("{other} is no shard of {name}: `kvctl shard list` has their numbers");
+        let problem = format!("{other} is not a shard of {name}: see `kvctl shard list`");
         return Err(AdminError::Invalid { field: "shards", problem });
     }
     let started = frontend.node.repair(if requested.is_empty() { &all } else { &requested }).await;

@@ -1,19 +1,17 @@
-//! Scans: rows in placement order, bounded bytes at a time.
+//! Streaming scans: rows in placement order, in pages of bounded size.
 //!
 //! ```text
-//!   shard rows ──next(bytes)──▶ feeder task ──one message waits──▶ ScanStream ──▶ wire
+//!   shard rows ──next(bytes)──▶ producer task ──one queued message──▶ ScanStream ──▶ wire
 //! ```
 //!
-//! The feeder pulls a portion only when the one before was taken from its channel, so that a slow reader costs one
-//! message and one pinned view, and both end with the deadline. The first portion is small: the first row is there
-//! fast.
+//! The producer is paced by its channel, so a slow reader costs one queued message and one pinned snapshot, both
+//! released at the deadline. The first page is small, to return the first row quickly.
 //!
-//! A keyspace sharded by hash has its rows in the order of their hashes. Bounds on its keys say nothing about where
-//! they lie: they are refused unless the request allows a full scan, which reads every shard and sends what lies
-//! within.
+//! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are rejected unless the
+//! request allows a full scan, which reads every shard and filters the rows.
 //!
-//! **Invariant.** A stream that ends without an error is complete. A feeder that disappears (deadline, stop) makes the
-//! stream end with an error, never short.
+//! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
+//! the stream ends with an error.
 
 use super::{
     convert::{answer, asked, command, proto_out},
@@ -41,19 +39,18 @@ use tokio::{
 use tokio_stream::Stream;
 use tonic::{Request, Status};
 
-/// Bytes of the first portion.
 const FIRST_PAGE_BYTES: usize = 16 << 10;
 
-/// Rows of one portion: many tiny rows are bounded too.
+/// Also bounds pages of many tiny rows.
 const PAGE_ROWS_MAX: usize = 4_096;
 
-/// The longest that a scan says nothing while it walks rows that nobody wants.
+/// Maximum time without a message while all rows are filtered out.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// After so long without a message, the node that serves a forwarded scan counts as failed.
 const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// What the feeder hands over.
+/// What the producer sends to the stream.
 enum ScanMessage {
     Message(Box<proto::ScanReply>),
     Failed(Status),
@@ -80,12 +77,12 @@ struct ScanProducer {
     resolved: ResolvedRequest,
     /// Without its header.
     request: proto::ScanRequest,
-    /// The caller's; 0 allows forwarding.
+    /// The client's epoch; 0 allows forwarding.
     epoch: u64,
     parts: VecDeque<ShardScan>,
     spec: ScanSpec,
     level: ReadLevel,
-    /// What a shard is given to open its part.
+    /// Timeout for opening one shard.
     timeout: Duration,
     deadline: Instant,
     /// `None` = no limit.
@@ -93,10 +90,10 @@ struct ScanProducer {
     page_bytes: usize,
 }
 
-/// Lets a scan in, opens its first shard, and feeds the rest from a task of the door's.
+/// Admits a scan, opens its first shard, and spawns the producer task.
 ///
 /// # Errors
-/// Refused at the door, or the first shard does not answer at that level.
+/// The request is rejected, or the first shard cannot be read at the requested level.
 pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
     let (mut producer, time_limit) = plan(frontend, request).await.map_err(|refused| status::refused(&refused))?;
     if producer.epoch > 0 {
@@ -184,14 +181,14 @@ impl ScanProducer {
     async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _permit: Permit) {
         let last = match self.send_all_shards(first, &sender).await {
             Ok(true) => ScanMessage::End,
-            // Nobody listens any more, or the deadline has passed: the stream notices the missing end.
+            // The client is gone or the deadline has passed; the stream detects the missing `End`.
             Ok(false) => return,
             Err(failure) => ScanMessage::Failed(status::to_status(failure)),
         };
         self.send(&sender, last).await.unwrap_or(());
     }
 
-    /// Sends the rows of all shards; false = the other side is gone or too slow.
+    /// Sends the rows of all shards. Returns false if the client is gone or too slow.
     async fn send_all_shards(
         &mut self,
         mut source: Source,
@@ -228,7 +225,7 @@ impl ScanProducer {
         Ok(true)
     }
 
-    /// Sends all rows of one shard; false = the other side is gone or too slow.
+    /// Sends all rows of one shard. Returns false if the client is gone or too slow.
     async fn send_local_rows(
         &mut self,
         mut rows: Box<dyn Rows>,
@@ -239,7 +236,7 @@ impl ScanProducer {
         let mut receipt = Some(proto_out::receipt(&answer::wire_receipt(rows.receipt(), keyspace)));
         let mut last_sent = Instant::now();
         loop {
-            // Of those that are walked for a few that are wanted, many at a time.
+            // With a filter, read full pages regardless of the limit: most rows may be dropped.
             let rows_max = match self.rows_left {
                 Some(0) => 0,
                 Some(left) if self.spec.is_unfiltered() => left.min(PAGE_ROWS_MAX as u64) as usize,
@@ -258,7 +255,7 @@ impl ScanProducer {
                 *left -= entries.len() as u64;
             }
             metrics::scanned(entries.len());
-            // A client that hears nothing for long takes the node for dead.
+            // Send an empty message now and then, or the client would consider the node dead.
             let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
             let message = proto::ScanReply { receipt: receipt.take(), entries };
             if !skip_message {
@@ -315,7 +312,7 @@ mod tests {
     use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Version, VersionVector};
     use kvorum_storage::{Entry, shard::Row};
 
-    /// Rows that nobody wants, one a portion, each after a while.
+    /// Returns one non-matching row per page, after a delay.
     struct SlowRows {
         receipt: Receipt,
         pages_left: u32,
@@ -362,7 +359,7 @@ mod tests {
         }
     }
 
-    /// A client that hears nothing for long takes the node for dead.
+    /// Without messages the client would consider the node dead.
     #[tokio::test(start_paused = true)]
     async fn filtered_scan_sends_keepalive_messages() {
         let mut map = map();

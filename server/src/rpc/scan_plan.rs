@@ -1,4 +1,4 @@
-//! Which shards a scan walks, which part of each, and which of their rows it wants. Pure.
+//! Scan planning: splits a scan into per-shard ranges and derives its row filter. Pure.
 
 use crate::router::{Keyspace, ShardRoute};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -7,32 +7,31 @@ use kvorum_consensus::metadata::KeyspaceRow;
 use kvorum_storage::shard::ScanRange;
 use std::sync::Arc;
 
-/// What a scan asks for.
+/// The range and filter of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanSpec {
     /// In placement keys, over all shards.
     range: ScanRange,
-    /// Bounds on keys that say nothing about placement: start, and end if there is one.
+    /// Key bounds (start, optional end) applied row by row in a hash-sharded keyspace.
     filter: Option<(Bytes, Option<Bytes>)>,
 }
 
 /// One shard's part of a scan.
 pub struct ShardScan {
-    /// Its shard.
     pub route: Arc<ShardRoute>,
     /// In placement keys.
     pub range: ScanRange,
 }
 
 impl ScanSpec {
-    /// Reads a request.
+    /// Validates a scan request.
     ///
     /// # Errors
-    /// A bound is too long, the range is upside down, or bounds are no range of this keyspace.
+    /// A bound is too long, `end` is below `start`, or a hash-sharded keyspace has bounds without `full_scan`.
     pub fn from_request(request: &proto::ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
         let key_bytes_max = keyspace.limits.key_bytes_max;
         for (field, bound) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
-            // One byte more than a key may have: the first bound after the longest key.
+            // Allow one extra byte, for the successor of the longest key.
             if bound.len() > key_bytes_max + 1 {
                 return Err(Refused::OverLimit {
                     field,
@@ -45,7 +44,7 @@ impl ScanSpec {
         }
         let malformed = |field, problem: &str| Err(Refused::Malformed { field, problem: problem.to_owned() });
         if !request.end.is_empty() && request.start > request.end {
-            return malformed("end", "is below start: swap them, and say reverse to walk downwards");
+            return malformed("end", "is below start: swap them, and set reverse for a descending scan");
         }
         let (start, end) = (request.start.clone(), (!request.end.is_empty()).then(|| request.end.clone()));
         let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
@@ -79,13 +78,12 @@ impl ScanSpec {
         self.range.start = std::mem::take(&mut self.range.start).max(next.freeze());
     }
 
-    /// Whether every row that is walked is wanted.
     #[must_use]
     pub fn is_unfiltered(&self) -> bool {
         self.filter.is_none()
     }
 
-    /// Whether a row under that key is wanted.
+    /// Whether `key` passes the filter.
     #[must_use]
     pub fn matches(&self, key: &Bytes) -> bool {
         let within = |(start, end): &(Bytes, Option<Bytes>)| start <= key && end.as_ref().is_none_or(|end| key < end);
@@ -93,10 +91,10 @@ impl ScanSpec {
     }
 }
 
-/// Which shards a scan touches, in the order in which they are walked; at least one.
+/// Returns the shards that a scan touches, in scan order; at least one.
 ///
 /// # Errors
-/// It names a shard that is not the keyspace's.
+/// `only` is not a shard of the keyspace.
 pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<ShardScan>, Refused> {
     let range = &spec.range;
     let mut parts = Vec::new();
@@ -115,7 +113,7 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<S
             (Some(end), Some(next)) => Some(end.clone().min(next.clone())),
             (end, next) => end.clone().or_else(|| next.clone()),
         };
-        // A shard that is named and lies outside the bounds has nothing to say: its part is empty, not upside down.
+        // A requested shard outside the bounds gets an empty range, not an inverted one.
         let is_empty = end.as_ref().is_some_and(|end| *end <= start);
         let (start, end) =
             if is_empty { (shard_range.start.clone(), Some(shard_range.start.clone())) } else { (start, end) };
@@ -125,7 +123,7 @@ pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<S
         return Err(Refused::Malformed {
             field: "shard",
             problem: format!(
-                "{only} is none of keyspace {}: a handshake names its shards, 0 stands for all of them",
+                "{only} is not a shard of keyspace {}: a handshake lists its shards, and 0 means all",
                 keyspace.row.name
             ),
         });
@@ -173,7 +171,7 @@ mod tests {
         let second = proto::ScanRequest { shard: 2, ..request("h", "z") };
         assert_eq!(parts(&second), [part(2, "h", Some("p"))]);
         let outside = proto::ScanRequest { shard: 1, ..request("h", "z") };
-        assert_eq!(parts(&outside), [part(1, "", Some(""))], "nothing, within its own range");
+        assert_eq!(parts(&outside), [part(1, "", Some(""))], "an empty range within the shard");
         let keyspace = keyspace();
         let spec = ScanSpec::from_request(&request("", ""), &keyspace.row).unwrap();
         let refused = plan(&keyspace, &spec, ShardId(99)).err().unwrap();

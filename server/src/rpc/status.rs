@@ -1,22 +1,22 @@
-//! Errors for the wire: the one place where an error becomes a `frame::Failure`, and that a `tonic::Status`.
+//! Error mapping: converts domain errors to `frame::Failure`, and those to `tonic::Status`.
 //!
 //! ```text
-//!   error ──▶ Failure ─┬─ stream: an answer of its own
+//!   error ──▶ Failure ─┬─ stream: a per-call response
 //!                      └─ unary: Status
 //!   code       what a generic gRPC client understands
-//!   message    one sentence for people
-//!   details    google.rpc.ErrorInfo { domain "kvorum", reason, metadata }, what our client decides by:
+//!   message    human-readable text
+//!   details    google.rpc.ErrorInfo { domain "kvorum", reason, metadata }, which the Kvorum client acts on:
 //!                effect          none | unknown          may the write have happened?
 //!                retry           never | elsewhere | later | same_request_id
 //!                retry_after_ms  with `later`
-//!                limit           the name of the limit that was met
+//!                limit           the name of the limit that was hit
 //!                shard, epoch, leader, leader_address    where they apply
 //!                shard_entry     with stale_epoch: the map's row, a `kv.v1.Shard` in base64
 //! ```
 //!
-//! Every reason is described in `docs/errors.md`.
+//! Every reason is described in `docs/reference/errors.md`.
 //!
-//! **Invariant.** Every status that leaves a handler says its effect; whoever finds a status without one takes it as
+//! **Invariant.** Every status from a handler carries its effect. A client treats a status without one as effect
 //! unknown.
 
 use crate::router::RoutingTable;
@@ -36,7 +36,7 @@ pub const DOMAIN: &str = "kvorum";
 
 const RETRY_SOON: Retry = Retry::Later(std::time::Duration::from_millis(100));
 
-/// What goes into a status besides its sentence.
+/// Builder of a failure's code, reason and metadata.
 struct ErrorDetails {
     code: Code,
     reason: &'static str,
@@ -85,7 +85,7 @@ impl ErrorDetails {
     }
 }
 
-/// A failure as the status of a unary call, or of a whole stream.
+/// Converts a failure to the status of a unary call or a whole stream.
 #[must_use]
 pub fn to_status(failure: Failure) -> Status {
     let metadata = failure.metadata.into_iter().collect();
@@ -94,13 +94,13 @@ pub fn to_status(failure: Failure) -> Status {
     Status::with_error_details_vec(code, failure.message, vec![info.into()])
 }
 
-/// What the map says about a shard, for an asker whose map is older (rule C3).
+/// Encodes a shard's current routing entry, for a client with a stale epoch.
 fn shard_entry(table: &RoutingTable, shard: ShardId) -> Option<String> {
     let route = table.route_to(shard)?;
     Some(BASE64.encode(super::describe::shard(table, route).encode_to_vec()))
 }
 
-/// A write that was not acknowledged, with the map's row where the asker's is older.
+/// Converts a write error, attaching the shard's routing entry if the client's epoch is stale.
 #[must_use]
 pub fn write_failure(error: &WriteError, table: Option<&RoutingTable>) -> Failure {
     let mut failure = from_write_error(error);
@@ -110,7 +110,7 @@ pub fn write_failure(error: &WriteError, table: Option<&RoutingTable>) -> Failur
     failure
 }
 
-/// A read that was not answered, with the map's row where the asker's is older.
+/// Converts a read error, attaching the shard's routing entry if the client's epoch is stale.
 #[must_use]
 pub fn read_failure(error: &ReadError, table: Option<&RoutingTable>) -> Failure {
     let mut failure = from_read_error(error);
@@ -155,25 +155,24 @@ pub fn not_forwarded(error: &kvorum_client::ClientError) -> Failure {
     )
 }
 
-/// Refused before its shard was known.
+/// The failure of a request rejected before it reached a shard.
 #[must_use]
 pub fn refusal(error: &Refused) -> Failure {
     refused_details(error).finish(error.to_string(), Effect::None, error.retry())
 }
 
-/// A write that was not acknowledged.
 #[must_use]
 pub fn write_error(error: &WriteError) -> Status {
     to_status(from_write_error(error))
 }
 
-/// A read that was not answered. Reads have no effect.
+/// Reads always have `Effect::None`.
 #[must_use]
 pub fn read_error(error: &ReadError) -> Status {
     to_status(from_read_error(error))
 }
 
-/// Refused at the door.
+/// The status of a request rejected before it reached a shard.
 #[must_use]
 pub fn refused(error: &Refused) -> Status {
     to_status(refusal(error))
@@ -271,7 +270,6 @@ fn from_read_error(error: &ReadError) -> Failure {
     details.finish(error.to_string(), Effect::None, error.retry())
 }
 
-/// A change of the cluster that was not made.
 #[must_use]
 pub fn admin_error(error: &AdminError) -> Status {
     let details = match error {
@@ -285,7 +283,7 @@ pub fn admin_error(error: &AdminError) -> Status {
     to_status(details.finish(error.to_string(), error.effect(), error.retry()))
 }
 
-/// What tonic refused before a handler saw it: no protobuf, or a message beyond the decode limit.
+/// The status of a request that tonic could not decode: invalid protobuf, or over the size limit.
 #[must_use]
 pub fn undecodable(status: &Status) -> Status {
     let details = match status.code() {
@@ -297,12 +295,12 @@ pub fn undecodable(status: &Status) -> Status {
     };
     let message = match status.code() {
         Code::OutOfRange => format!("request is over the limit request_bytes_max: {}", status.message()),
-        _ => format!("request: no message of this method: {}", status.message()),
+        _ => format!("request: not a valid message for this method: {}", status.message()),
     };
     to_status(details.finish(message, Effect::None, Retry::Never))
 }
 
-/// Bytes within a stream that are no frame: everything before them was answered, nothing from them on was tried.
+/// The status that ends a stream on a malformed frame. All earlier calls were answered, and no later one was attempted.
 #[must_use]
 pub fn unreadable_frame(error: &FrameDecodeError) -> Status {
     let details = ErrorDetails::new(Code::InvalidArgument, "MALFORMED").with("field", "frame");

@@ -1,8 +1,7 @@
-//! How a node is doing, for the wire; and whether it is ready.
+//! Node status and readiness for the admin API.
 //!
-//! **Invariant.** `ready` means: a request sent here now is served, or sent on to a leader this node knows, unless its
-//! shard is held up by other nodes, which are dead. Keeping a node out of service for those would take away the shards
-//! that it could serve.
+//! **Invariant.** A ready node serves a request or forwards it to a known leader, unless the shard is blocked by other
+//! nodes being down. Such shards do not make the node unready, because it can still serve its other shards.
 
 use super::{
     describe::{self, images_name},
@@ -24,32 +23,26 @@ use kvorum_storage::Journal;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
-/// Everything there is to say about a node.
+/// The components shared by the admin and monitoring handlers.
 pub struct AdminContext {
-    /// The door, and the node behind it.
     pub frontend: Arc<Frontend>,
-    /// Its log.
     pub journal: Arc<dyn Journal>,
-    /// Its storage engine.
     pub engine: Arc<dyn kvorum_storage::Engine>,
-    /// Threads that may wait for the disk.
+    /// The pool for blocking disk I/O.
     pub blocking: kvorum_storage::Blocking,
-    /// Its watch subscriptions.
     pub watches: Arc<crate::watch::Watches>,
     /// Queries and columnar mirrors.
     pub queries: Arc<crate::query::Queries>,
-    /// Which life this is.
+    /// The start count of this boot.
     pub start: StartCount,
-    /// When it began.
     pub started: Instant,
-    /// Lets nodes in.
     pub join_handler: Arc<JoinHandler>,
-    /// What gossip says of the nodes: a hint.
+    /// Advisory liveness from gossip.
     pub gossip: GossipState,
 }
 
 impl AdminContext {
-    /// Why the node is not ready; empty = it is.
+    /// Returns the reasons why the node is not ready; empty if it is.
     #[must_use]
     pub fn unready_reasons(&self, status: &NodeStatus) -> Vec<String> {
         let mut reasons = Vec::new();
@@ -60,12 +53,12 @@ impl AdminContext {
         let blocks_readiness = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
         reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
         if !self.frontend.router.table().map.is_bootstrapped() {
-            reasons.push("the cluster is not founded yet: its map is not known".to_owned());
+            reasons.push("the cluster is not bootstrapped yet: its map is not known".to_owned());
         }
         let table = self.frontend.router.table();
         let map = &table.map;
         let is_local = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.frontend.id && row.is_member());
-        // One that is closed and knows of no leader has not been founded yet, unless others hold that up.
+        // A hibernated replica with no known leader is not bootstrapped yet, unless other nodes block the election.
         let is_bootstrapped = |replica: &&ReplicaStatus| {
             replica.role != Role::Closed || replica.leader.is_some() || replica.blocked_reason.is_some()
         };
@@ -74,7 +67,7 @@ impl AdminContext {
         let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
         let missing =
             map.shards.values().filter(is_local).filter(is_new).filter(|row| !bootstrapped.contains(&row.shard));
-        reasons.extend(missing.map(|row| format!("shard {}: the replica here is not founded yet", row.shard)));
+        reasons.extend(missing.map(|row| format!("shard {}: the local replica is not bootstrapped yet", row.shard)));
         for replica in &status.replicas {
             if replica.state.is_installing {
                 reasons.push(format!("shard {}: installing a snapshot", replica.shard));
@@ -89,14 +82,14 @@ impl AdminContext {
         reasons
     }
 
-    /// What gossip says of the nodes now. A hint, for people.
+    /// The current gossip view. Advisory only.
     #[must_use]
     pub fn gossip_view(&self) -> Arc<GossipView> {
         self.gossip.view()
     }
 }
 
-/// The whole status.
+/// Builds the full status of this node.
 pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
     let bytes = context.frontend.node.local_shard_sizes().await;
     let status = context.frontend.node.status();
@@ -122,7 +115,7 @@ pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
         workers: status
             .workers
             .iter()
-            // Failures that have passed, as while a cluster starts, are in the log.
+            // Report only current failures; past ones, such as those during cluster startup, are in the log.
             .map(|worker| (worker, worker.last_failure.as_ref().filter(|_| worker.state == "failed")))
             .map(|(worker, failure)| proto::WorkerStatus {
                 name: worker.name.to_owned(),
@@ -154,7 +147,7 @@ pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
     }
 }
 
-/// What a change of the shard waits for, by its leader's word.
+/// What the shard's operator is waiting for. Reported only by a CP leader or an AP replica.
 fn waits_for(context: &AdminContext, replica: &ReplicaStatus) -> String {
     let is_authoritative = matches!(replica.role, Role::Leader | Role::Replica);
     context.frontend.node.operator_blocked_reason(replica.shard).filter(|_| is_authoritative).unwrap_or_default()
@@ -208,7 +201,7 @@ fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
     }
 }
 
-/// The word for a part.
+/// The API name of a replica role.
 #[must_use]
 pub fn role_name(role_name: Role) -> &'static str {
     match role_name {

@@ -1,4 +1,4 @@
-//! What an error says on the wire.
+//! Tests of the mapping from errors to gRPC statuses.
 
 use super::*;
 use kvorum_api::{LogPosition, Mode, NodeId, ReadLevel, ShardId, Version, WriteAck};
@@ -48,7 +48,8 @@ fn limit_errors_carry_limit_name_and_retry_delay() {
     assert_eq!((metadata["retry"].as_str(), metadata["retry_after_ms"].as_str()), ("later", "50"));
 }
 
-/// One of each, and both effects of those that have two. A new variant does not compile until it is here.
+/// One value of each variant. The exhaustive matches below fail to compile when a variant is added, as a reminder to
+/// list it.
 fn every_refused() -> Vec<Refused> {
     let all = vec![
         Refused::Malformed { field: "f", problem: "p".into() },
@@ -173,7 +174,7 @@ fn every_admin_error() -> Vec<AdminError> {
     all
 }
 
-/// `InvalidArgument` as the gRPC documents spell it.
+/// Spells a code as gRPC does: `InvalidArgument` becomes `INVALID_ARGUMENT`.
 fn code_name(code: Code) -> String {
     let mut name = String::new();
     for letter in format!("{code:?}").chars() {
@@ -203,12 +204,12 @@ fn every_error_is_documented_with_its_code_effect_and_retry() {
     let mut seen = std::collections::BTreeSet::new();
     for status in statuses.chain([to_status(forward_failed(String::new()))]) {
         let (reason, metadata) = info(&status);
-        let row = rows.get(&reason).unwrap_or_else(|| panic!("docs/errors.md does not describe {reason}"));
+        let row = rows.get(&reason).unwrap_or_else(|| panic!("docs/reference/errors.md does not describe {reason}"));
         assert_eq!(row[0], code_name(status.code()), "code of {reason}");
         assert!(row[1].contains(&metadata["effect"]), "effect {} of {reason}", metadata["effect"]);
         assert!(row[2].contains(&metadata["retry"]), "retry {} of {reason}", metadata["retry"]);
         seen.insert(reason);
     }
     let described: std::collections::BTreeSet<String> = rows.into_keys().collect();
-    assert_eq!(described, seen, "the document describes what exists, and nothing else");
+    assert_eq!(described, seen, "the document lists exactly the existing reasons");
 }

@@ -1,10 +1,9 @@
-//! What tonic refuses before a handler sees it: bytes that are no message of the method, messages over the decode
-//! limit.
+//! Middleware for requests that tonic rejects before a handler runs: invalid protobuf, or messages over the size limit.
 //!
-//! tonic answers those with codes that mean something else (`INTERNAL`, `OUT_OF_RANGE`) and without an effect. This
-//! layer gives them the shape every other refusal has.
+//! Tonic reports these with misleading codes (`INTERNAL`, `OUT_OF_RANGE`) and without an effect. This layer converts
+//! them to the standard error format.
 //!
-//! **Invariant.** Only a status that carries no details is changed: what a handler said stays as it is.
+//! **Invariant.** Only a status without details is rewritten, so handler errors pass through unchanged.
 
 use super::status;
 use crate::metrics;
@@ -16,11 +15,11 @@ use std::{
 use tonic::{Code, Status, body::Body, codegen::http};
 use tower::{Layer, Service};
 
-/// Puts [`DecodeErrorService`] around a service.
+/// Wraps a service in [`DecodeErrorService`].
 #[derive(Clone, Copy, Debug)]
 pub struct DecodeErrorLayer;
 
-/// Reshapes bare refusals of the service within.
+/// Rewrites the decode errors of the inner service.
 #[derive(Clone, Debug)]
 pub struct DecodeErrorService<S> {
     inner: S,
@@ -54,13 +53,13 @@ where
     }
 }
 
-/// A refusal without a body has its status in the head of the response.
+/// An error response without a body has its status in the headers.
 fn rewrite_response(response: http::Response<Body>) -> http::Response<Body> {
     let Some(found) = Status::from_header_map(response.headers()) else { return response };
     if is_decode_error(&found) { rewrite_status(found).into_http() } else { response }
 }
 
-/// What tonic says of a message that it cannot read, in the shape of every other refusal; any other status as it is.
+/// Converts a tonic decode error to the standard format; returns any other status unchanged.
 pub(super) fn rewrite_status(status: Status) -> Status {
     if !is_decode_error(&status) {
         return status;

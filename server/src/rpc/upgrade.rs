@@ -1,7 +1,6 @@
-//! What every node can apply and what the cluster applies, for the wire.
+//! Upgrade status for the admin API: the cluster's feature version and those that its nodes support.
 //!
-//! **Invariant.** What is in the way is told here as this node sees it; what is decided is decided where the metadata
-//! is led, by its own view.
+//! Blockers are reported as this node sees them; the metadata leader decides by its own view.
 
 use super::{describe, door::Frontend};
 use crate::router::RoutingTable;
@@ -9,7 +8,7 @@ use kvorum_api::{NodeId, StartCount, proto};
 use kvorum_consensus::metadata::{common_feature_version, upgrade_blockers};
 use std::collections::BTreeSet;
 
-/// By a copy of the map.
+/// Builds the status from the local cluster map.
 #[must_use]
 pub fn reply(frontend: &Frontend, table: &RoutingTable, start: StartCount) -> proto::UpgradeReply {
     let map = &table.map;

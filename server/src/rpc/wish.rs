@@ -1,6 +1,6 @@
-//! Wishes, from their words: what a keyspace is asked to be.
+//! Parses a keyspace spec from its protobuf form.
 //!
-//! **Deliberately absent.** Whether it can be so: the plan decides that, against the map.
+//! Whether the spec is feasible is checked against the cluster map by the metadata service.
 
 use kvorum_api::{AdminError, MergeRule, Mode, ReadLevel, Sharding, WriteAck, proto};
 use kvorum_consensus::metadata::{KeyspaceSpec, OptionsSpec};
@@ -11,7 +11,7 @@ fn invalid(field: &'static str, problem: String) -> AdminError {
     AdminError::Invalid { field, problem }
 }
 
-/// `None` = nothing was said.
+/// Parses an enum field; an empty string is `None`.
 fn parse_name<T>(
     field: &'static str,
     text: &str,
@@ -22,15 +22,15 @@ fn parse_name<T>(
         "" => Ok(None),
         text => read(text).map(Some).ok_or_else(|| {
             let shown: String = text.chars().take(64).collect();
-            invalid(field, format!("{shown:?} is none: use {valid}"))
+            invalid(field, format!("{shown:?} is unknown: use {valid}"))
         }),
     }
 }
 
-/// Reads a wish; empty fields are left to the default, or as they are.
+/// Parses a spec. Empty fields mean the default, or unchanged.
 ///
 /// # Errors
-/// A word that means nothing, or a bound without a bounded level.
+/// An unknown name, or a staleness bound without the `bounded` level or the reverse.
 pub fn parsed(spec: proto::KeyspaceWish) -> Result<KeyspaceSpec, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
     let drop_changelog = spec.changes == "off";
@@ -68,12 +68,12 @@ fn read_level(text: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, Ad
     )?;
     match level {
         Some(ReadLevel::Bounded(_)) if staleness_ms_max == 0 => {
-            let problem = "is missing: read_level bounded says how old an answer may be, in milliseconds";
+            let problem = "is missing: read_level bounded needs a staleness bound, in milliseconds";
             Err(invalid("staleness_ms_max", problem.to_owned()))
         }
         Some(ReadLevel::Bounded(_)) => Ok(Some(ReadLevel::Bounded(Duration::from_millis(staleness_ms_max.into())))),
         _ if staleness_ms_max > 0 => {
-            Err(invalid("staleness_ms_max", "goes with read_level bounded: say that, or leave it out".to_owned()))
+            Err(invalid("staleness_ms_max", "requires read_level bounded: set that, or leave it out".to_owned()))
         }
         level => Ok(level),
     }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn invalid_field_is_rejected_with_valid_choices() {
         let (field_name, problem) = field(proto::KeyspaceWish { mode: "eventual".into(), ..Default::default() });
-        assert_eq!((field_name, problem.as_str()), ("mode", "\"eventual\" is none: use cp or ap"));
+        assert_eq!((field_name, problem.as_str()), ("mode", "\"eventual\" is unknown: use cp or ap"));
         let level = field(proto::KeyspaceWish { read_level: "fresh".into(), ..Default::default() });
         assert_eq!(level.0, "read_level");
         let without_bound = field(proto::KeyspaceWish { read_level: "bounded".into(), ..Default::default() });

@@ -1,16 +1,16 @@
-//! Calls of one lane between the caller and the wire.
+//! Request multiplexing on an outbound peer connection (lane).
 //!
 //! ```text
-//!   call ──▶ queue ──▶ frame after frame, as the connection takes them ──▶ wire
+//!   call ──▶ queue ──▶ frames, pulled by the connection when it is ready ──▶ wire
 //!     ▲                                                                     │
-//!     └──────────── waits by id ◀── answers, in any order ◀─────────────────┘
+//!     └──────────── waits by id ◀── responses, in any order ◀─────────────────┘
 //! ```
 //!
-//! The connection asks for the next frame when it can take one; what has queued since the last rides it, and what
-//! everything else that is ready to run adds. No timer.
+//! The connection pulls the next frame when it can send one. The frame carries everything queued since the last,
+//! including what other runnable tasks add; there is no timer.
 //!
-//! **Invariant.** Whoever waits is told: by an answer, or because the connection broke. A call that is given up leaves
-//! nothing behind, sent or not. The queue is bounded in bytes: while a peer does not read, calls beyond are refused.
+//! **Invariant.** Every waiting caller gets a response or a connection error. A dropped call leaves no state behind,
+//! whether or not it was sent. The queue is bounded in bytes: while a peer does not read, further calls are rejected.
 
 use crate::{
     metrics,
@@ -33,20 +33,20 @@ use tokio::{
     time::Instant,
 };
 
-/// Bytes that may wait to be sent to one peer on one lane. The largest envelope fits.
+/// Maximum bytes queued for one peer on one lane. The largest envelope fits.
 pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// What a waiting call costs besides its envelope.
+/// Accounting overhead of a call in addition to its envelope.
 const CALL_OVERHEAD_BYTES: usize = 128;
 
-/// An answer, or why there is none.
+/// A response envelope or an error message.
 type CallResult = Result<Bytes, String>;
 
-/// The calls of one lane.
+/// The queued and outstanding calls of one lane.
 pub(super) struct CallQueue {
     state: Mutex<State>,
     has_queued: Notify,
-    /// Whether frames wait a few turns for company; heartbeats and votes do not.
+    /// Whether to delay a frame for a few scheduler turns to batch calls. Off for heartbeats and votes.
     is_batching: bool,
 }
 
@@ -55,14 +55,14 @@ struct State {
     last_id: u64,
     queued: BTreeMap<u64, Bytes>,
     queued_bytes: usize,
-    /// Of all calls that are neither answered nor given up, sent or not.
+    /// Bytes of all outstanding calls, sent or not.
     unanswered_bytes: usize,
     waiting: BTreeMap<u64, oneshot::Sender<CallResult>>,
-    /// Which connection calls leave on: frames of a former one end.
+    /// Generation of the current connection. The frame stream of an older one ends.
     connection: u64,
-    /// Of the connection that found nothing queued.
+    /// Wakes the connection, which found the queue empty.
     waker: Option<Waker>,
-    /// Until when nobody tries to connect, and why.
+    /// Reconnect backoff: calls fail with this error until then.
     backoff: Option<(Instant, String)>,
 }
 
@@ -74,7 +74,7 @@ impl CallQueue {
     /// Queues one envelope.
     pub(super) fn add(self: &Arc<Self>, envelope: Bytes) -> Result<Call, String> {
         if envelope.len() > ENVELOPE_BYTES_MAX {
-            return Err(format!("{} bytes are more than an envelope has ({ENVELOPE_BYTES_MAX})", envelope.len()));
+            return Err(format!("an envelope of {} bytes exceeds the limit of {ENVELOPE_BYTES_MAX}", envelope.len()));
         }
         let mut state = self.state.lock();
         if let Some((until, why)) = &state.backoff
@@ -84,7 +84,7 @@ impl CallQueue {
         }
         let bytes = envelope.len() + CALL_OVERHEAD_BYTES;
         if state.queued_bytes > 0 && state.queued_bytes + bytes > QUEUE_BYTES_MAX {
-            return Err(format!("it does not read: {} bytes wait for it", state.queued_bytes));
+            return Err(format!("the peer is not reading: {} bytes are queued for it", state.queued_bytes));
         }
         let (sender, response) = oneshot::channel();
         state.last_id += 1;
@@ -103,21 +103,21 @@ impl CallQueue {
         Ok(Call { calls: Arc::clone(self), id, response, bytes, backlog_bytes })
     }
 
-    /// Waits until a connection is worth making.
+    /// Waits until a call is queued.
     pub(super) async fn wait_for_calls(&self) {
         while self.state.lock().queued.is_empty() {
             self.has_queued.notified().await;
         }
     }
 
-    /// What a new connection sends.
+    /// Returns the frame stream for a new connection, ending the previous one.
     pub(super) fn frames(self: &Arc<Self>) -> FrameStream {
         let mut state = self.state.lock();
         state.connection += 1;
         FrameStream { calls: Arc::clone(self), connection: state.connection, batch_delay: BatchDelay::default() }
     }
 
-    /// Tells whoever waits for these answers.
+    /// Delivers the responses of a frame to their callers.
     pub(super) fn complete(&self, frame: LaneFrame) {
         metrics::peer_frame_received();
         let mut state = self.state.lock();
@@ -126,13 +126,13 @@ impl CallQueue {
         for (response, senders) in frame.calls.into_iter().zip(senders) {
             metrics::peer_received(response.envelope.len());
             if let Some(senders) = senders {
-                // It may be giving up this very moment.
+                // The caller may have just dropped the call.
                 let _ = senders.send(Ok(response.envelope));
             }
         }
     }
 
-    /// Tells everybody that there is no connection any more, and whoever comes before `backoff_until`.
+    /// Fails all outstanding calls, and any new call made before `backoff_until`.
     pub(super) fn fail(&self, why: &str, backoff_until: Option<Instant>) {
         let mut state = self.state.lock();
         state.connection += 1;
@@ -160,19 +160,19 @@ impl CallQueue {
     }
 }
 
-/// One call, until it is answered or dropped.
+/// An outstanding call. Dropping it cancels it.
 pub(super) struct Call {
     calls: Arc<CallQueue>,
     id: u64,
     response: oneshot::Receiver<CallResult>,
     bytes: usize,
-    /// What may have to cross the link before it is answered: its own bytes and those of the calls before it.
+    /// Bytes that may have to be sent before it is answered: its own and those of earlier calls.
     pub(super) backlog_bytes: usize,
 }
 
 impl Call {
     pub(super) async fn response(&mut self) -> CallResult {
-        (&mut self.response).await.unwrap_or_else(|_| Err("the lane is gone".to_owned()))
+        (&mut self.response).await.unwrap_or_else(|_| Err("the connection was dropped".to_owned()))
     }
 }
 
@@ -182,7 +182,7 @@ impl Drop for Call {
     }
 }
 
-/// What one connection sends: whatever is queued when it asks.
+/// The frames that one connection sends, built from the queue on each poll.
 pub(super) struct FrameStream {
     calls: Arc<CallQueue>,
     connection: u64,
@@ -237,13 +237,12 @@ mod tests {
     use std::time::Duration;
     use tokio::time::timeout;
 
-    /// The next frame, woken as often as it asks for it.
+    /// Returns the call ids of the next frame, or `None` if none comes within 50 ms.
     async fn next(frames: &mut FrameStream) -> Option<Vec<u64>> {
         let frame = timeout(Duration::from_millis(50), frames.next()).await.ok()?;
         Some(frame.expect("the connection goes on").calls.iter().map(|call| call.id).collect())
     }
 
-    /// Natural batching: what queues while a frame is on the wire rides the next.
     #[tokio::test]
     async fn calls_queued_between_frames_share_one_frame() {
         let calls = Arc::new(CallQueue::new(true));
@@ -290,7 +289,7 @@ mod tests {
         assert_eq!(next(&mut calls.frames()).await, Some(vec![2]));
     }
 
-    /// A frame from the wire tells those who wait what it says, once, and nobody else.
+    /// Each call gets the first response with its id; others are ignored.
     #[test]
     fn fuzz_frame_is_rejected_or_completes_only_named_calls() {
         let responses = [(1, &b"one"[..]), (3, b"three"), (3, b"again"), (9, b"nobody")];

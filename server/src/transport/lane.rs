@@ -1,10 +1,9 @@
-//! One lane to one peer: its connection, made when it is needed.
+//! Client side of a peer connection (lane), connected on demand.
 //!
-//! **Invariant.** A connection that breaks fails all its calls at once. A peer that is not there costs one attempt a
-//! [`BACKOFF_MAX`] at most, and only while somebody calls; whoever calls a peer that came back finds it after no more than
-//! that.
+//! **Invariant.** A broken connection fails all its calls immediately. An unreachable peer is dialled only while there
+//! are calls, with a backoff of up to [`BACKOFF_MAX`], so a peer that is back is reached within that time.
 //!
-//! **Deliberately absent.** Sending again: a call that failed may have been received.
+//! Calls are never resent here, because a failed call may have been received.
 
 use super::{
     CONNECT_TIMEOUT,
@@ -27,19 +26,19 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-/// How long nobody tries to connect after the first failure, and at most.
+/// Bounds of the reconnect backoff.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
-/// This node's end of a lane.
+/// An outbound connection to one peer on one lane.
 pub(super) struct PeerConnection {
     calls: Arc<CallQueue>,
-    /// Connects and takes in answers; ends with the lane.
+    /// Connects and receives responses; aborted on drop.
     _task: JoinSet<()>,
 }
 
 impl PeerConnection {
-    /// Nothing is connected before the first call, so that nodes may start in any order.
+    /// Connects on the first call, so that nodes may start in any order.
     pub(super) fn new(node: NodeId, address: String, addresses: Arc<AddressBook>, is_batching: bool) -> Self {
         let calls = Arc::new(CallQueue::new(is_batching));
         let mut task = JoinSet::new();
@@ -55,14 +54,14 @@ impl PeerConnection {
 
 impl Drop for PeerConnection {
     fn drop(&mut self) {
-        self.calls.fail("it went, or moved to another address", None);
+        self.calls.fail("the peer was removed or its address changed", None);
     }
 }
 
 /// A connection that the peer has accepted.
 enum Link {
     Plain(TcpStream),
-    /// Its answers; tonic takes the calls by itself.
+    /// The response stream; tonic pulls the calls itself.
     Grpc(Box<Streaming<LaneFrame>>),
 }
 
@@ -91,7 +90,8 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
                         continue;
                     }
                     CloseReason::Misdialled(frame) => {
-                        // Callers judge what answers at the mapped address. The others were only guesses.
+                        // At the mapped address, pass the response on so that callers see the wrong identity. Fallback
+                        // addresses were only guesses.
                         if *address == mapped {
                             calls.complete(frame);
                         }
@@ -118,14 +118,14 @@ async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver)
 
 async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, String> {
     // Twice: for the connection, and for the peer to accept the lane.
-    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| "it takes no connection".to_owned());
+    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| "connection timed out".to_owned());
     match timeout(time_limit, connect_plain(address)).await.map_err(late)?? {
         Some(connection) => Ok(Link::Plain(connection)),
         None => timeout(time_limit, connect_grpc(calls, address)).await.map_err(late)?,
     }
 }
 
-/// `None` = the peer knows no plain lanes.
+/// Returns `None` if the peer does not support raw TCP lanes.
 async fn connect_plain(address: SocketAddr) -> Result<Option<TcpStream>, String> {
     let connection =
         timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
@@ -143,7 +143,7 @@ async fn connect_grpc(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Lin
     Ok(Link::Grpc(Box::new(responses.into_inner())))
 }
 
-/// Carries calls and answers until the connection ends.
+/// Sends calls and receives responses until the connection ends.
 async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce(&Bytes) -> bool) -> CloseReason {
     let mut connection = match link {
         Link::Plain(connection) => connection,
@@ -153,16 +153,16 @@ async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce
     };
     let (reader, writer) = connection.split();
     tokio::select! {
-        // What was answered before it broke is still told.
+        // Deliver the responses received before the connection broke.
         biased;
         end = receive_responses(calls, plain::receive(reader).map_err(|error| error.to_string()), is_misdialled) => end,
         sent = plain::send(calls.frames(), writer) => {
-            CloseReason::Broken(sent.map_or_else(|why| why.to_string(), |()| "it went".to_owned()))
+            CloseReason::Broken(sent.map_or_else(|why| why.to_string(), |()| "the connection was replaced or dropped".to_owned()))
         }
     }
 }
 
-/// Hands answers out until the connection ends. The first one shows which node is at its other end.
+/// Delivers responses until the connection ends. The first response identifies the node at the other end.
 async fn receive_responses(
     calls: &CallQueue,
     responses: impl Stream<Item = Result<LaneFrame, String>>,
@@ -177,7 +177,7 @@ async fn receive_responses(
                 }
                 calls.complete(frame);
             }
-            Ok(None) => return CloseReason::Broken("it closed the lane".to_owned()),
+            Ok(None) => return CloseReason::Broken("the peer closed the connection".to_owned()),
             Err(why) => return CloseReason::Broken(why),
         }
     }
@@ -187,7 +187,7 @@ fn describe_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// A transport error says what happened only in its causes.
+/// Joins an error with its sources, where tonic's transport errors keep their details.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")

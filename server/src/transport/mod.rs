@@ -1,14 +1,14 @@
-//! Transport: bytes to other nodes, over TCP; inside gRPC to a node that knows nothing else.
+//! The peer transport: sends envelopes to other nodes over raw TCP, or over gRPC to peers that support only that.
 //!
 //! ```text
 //!   Lane::Control ──▶ connection 1, one stream ─┐
-//!   Lane::Data    ──▶ connection 2, one stream ─┼──▶ the peer's back door
+//!   Lane::Data    ──▶ connection 2, one stream ─┼──▶ the peer listener
 //!   Lane::Bulk    ──▶ connection 3, one stream ─┘
 //! ```
 //!
-//! **Invariant.** A lane is a connection of its own: a snapshot would hold up the heartbeats behind it.
+//! **Invariant.** Each lane has its own connection, so that a snapshot cannot delay heartbeats.
 //!
-//! **Deliberately absent.** Retrying: the layers above know what may be repeated.
+//! There are no retries here; only the layers above know what is safe to repeat.
 
 mod addresses;
 mod frames;
@@ -29,14 +29,14 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-/// How long a connection may take to be made: well below an election timeout.
+/// Well below an election timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a silent connection is asked whether it is still there, and how long it may think.
+/// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// HTTP/2 windows: a whole log message in flight without waiting for the other side's permission.
+/// HTTP/2 stream window, large enough to send a whole append without waiting for a window update.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The same for a whole connection.
+/// HTTP/2 connection window.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Lanes to every other node.
@@ -46,7 +46,6 @@ pub struct TcpTransport {
     addresses: Arc<AddressBook>,
 }
 
-/// One other node.
 struct Peer {
     address: String,
     lanes: BTreeMap<Lane, PeerConnection>,
@@ -79,15 +78,16 @@ impl Transport for TcpTransport {
         envelope: Bytes,
         time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        // Queued before anybody waits: calls travel in the order in which they were made.
+        // Queue before the future is polled, so that calls are sent in the order they were made.
         let queued = match self.peers.read().get(&to) {
             Some(peer) => peer.lanes[&lane].call(envelope),
-            None => Err("it is no node of this cluster".to_owned()),
+            None => Err("not a node of this cluster".to_owned()),
         };
         Box::pin(async move {
             let result = match queued {
                 Ok(mut call) => {
-                    // On a slow link, a call that timed out would be sent again behind its own bytes.
+                    // Extend the timeout by the backlog: on a slow link, a retry would only queue behind its own first
+                    // attempt.
                     let time_limit = time_limit + kvorum_api::limits::transfer_time(call.backlog_bytes);
                     let waited = timeout(time_limit, call.response()).await;
                     waited.map_err(|_| TransportError::Timeout { node: to, after: time_limit })?

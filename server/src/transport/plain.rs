@@ -1,15 +1,15 @@
-//! Plain lanes: frames on a TCP connection with nothing between (rule N6).
+//! Length-prefixed framing for peer connections over raw TCP.
 //!
 //! ```text
 //!   caller ── "kvlane1\n" ──▶        then, both ways:   length (4 bytes, big endian) │ LaneFrame
-//!          ◀── "kvlane1\n" ──                           an empty frame says "still here"
+//!          ◀── "kvlane1\n" ──                           an empty frame is a keepalive
 //! ```
 //!
-//! A lane is the only stream of its connection, so HTTP/2 has nothing to do for it that TCP does not. The port is that
-//! of `kv.v1.Peer`: the first byte tells who wants which.
+//! A lane is the only stream on its connection, so HTTP/2 would add nothing to TCP. The port is shared with
+//! `kv.v1.Peer`; the first byte selects the protocol.
 //!
-//! **Invariant.** A connection on which nothing arrives for [`SILENCE_MAX`] has ended (twice that, within a frame),
-//! and so has one that is not read. Nothing is sent to a peer before it has returned the greeting.
+//! **Invariant.** A connection is closed if nothing arrives for [`SILENCE_MAX`] (up to twice that within a frame), or
+//! if the peer stops reading. No frame is sent before the handshake completes.
 
 use crate::rpc::lane::FRAME_BYTES_MAX;
 use bytes::BytesMut;
@@ -24,35 +24,35 @@ use tokio::{
 };
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-/// What both ends say first. HTTP/2 begins with a `P`.
+/// The handshake that both ends send first. HTTP/2 starts with `P`.
 const PREAMBLE: [u8; 8] = *b"kvlane1\n";
 
-/// After how long an end that has nothing to say says that.
+/// Idle time after which a keepalive frame is sent.
 const KEEPALIVE: Duration = Duration::from_secs(4);
 
-/// How long the other end may say nothing.
+/// Read timeout.
 pub const SILENCE_MAX: Duration = Duration::from_secs(8);
 
-/// How long the other end may take to read [`WRITE_BYTES`]. It stops reading while it has much to do.
+/// Timeout for writing [`WRITE_BYTES`]. It is long because a busy peer pauses reading.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Bytes that are written at once.
+/// Bytes per write.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// Bytes that are read at once.
+/// Initial size of the read buffer.
 const READ_BYTES: usize = 32 << 10;
 
-/// Whether whoever made this connection wants a plain lane. Takes nothing out of it.
+/// Peeks at the first byte to see whether the peer speaks the raw TCP protocol.
 ///
 /// # Errors
-/// It broke.
+/// An I/O error.
 pub async fn is_raw_tcp(connection: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     connection.peek(&mut first).await?;
     Ok(first[0] == PREAMBLE[0])
 }
 
-/// Greets, and says whether the other end does. One that knows only HTTP/2 answers something else or hangs up.
+/// Exchanges preambles and returns whether they match. A gRPC-only peer sends something else or closes the connection.
 pub async fn handshake(connection: &mut TcpStream) -> bool {
     let mut received = [0; PREAMBLE.len()];
     connection.write_all(&PREAMBLE).await.is_ok()
@@ -60,10 +60,10 @@ pub async fn handshake(connection: &mut TcpStream) -> bool {
         && received == PREAMBLE
 }
 
-/// Sends frames until there are no more.
+/// Sends frames until the stream ends.
 ///
 /// # Errors
-/// The connection broke, or is not read.
+/// An I/O error, or the peer stopped reading.
 pub async fn send(frames: impl Stream<Item = LaneFrame>, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
     let mut frames = pin!(frames);
     while let Some(frame) = timeout(KEEPALIVE, frames.next()).await.unwrap_or_else(|_| Some(LaneFrame::default())) {
@@ -78,7 +78,7 @@ pub async fn send(frames: impl Stream<Item = LaneFrame>, mut socket: impl AsyncW
     Ok(())
 }
 
-/// The frames that arrive, without the empty ones. Bytes that are no frame, or too many, are `InvalidData`.
+/// Yields incoming frames, skipping keepalives. A malformed or oversized frame is `InvalidData`.
 pub fn receive(socket: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<LaneFrame>> {
     let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
     stream::try_unfold(FramedRead::with_capacity(socket, codec, READ_BYTES), |mut socket| async move {
@@ -92,7 +92,7 @@ pub fn receive(socket: impl AsyncRead + Unpin) -> impl Stream<Item = io::Result<
     })
 }
 
-/// The bytes of the next frame, for as long as some of them keep coming.
+/// Reads the next frame, waiting as long as bytes keep arriving.
 async fn next_frame(
     socket: &mut FramedRead<impl AsyncRead + Unpin, LengthDelimitedCodec>,
 ) -> io::Result<Option<BytesMut>> {
@@ -102,7 +102,7 @@ async fn next_frame(
             Ok(bytes) => return bytes.transpose(),
             Err(_) if socket.read_buffer().len() != buffered => {}
             Err(_) => {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("it said nothing for {SILENCE_MAX:?}")));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("nothing received for {SILENCE_MAX:?}")));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Both ends of a lane over loopback.
+//! Tests of peer connections over loopback.
 
 use super::*;
 use crate::rpc::{
@@ -30,11 +30,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a far end does with an envelope.
+/// The remote side's envelope handler.
 type Handle = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 struct TestPeerService {
-    /// Without one the lane is accepted and never read.
+    /// With `None`, the lane is accepted and never read.
     handle: Option<Handle>,
     stop: watch::Receiver<bool>,
 }
@@ -57,11 +57,11 @@ impl PeerDoor for TestPeerService {
     }
 
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        unreachable!("lanes carry no requests to join")
+        unreachable!("these tests send no join requests")
     }
 }
 
-/// A process of its own, as far as connections go: it can be killed with all of them.
+/// A peer on its own runtime, so that it can be killed with all its connections.
 struct RemotePeer {
     runtime: Option<Runtime>,
     address: SocketAddr,
@@ -69,12 +69,12 @@ struct RemotePeer {
 }
 
 impl RemotePeer {
-    /// Answers plain lanes alone, so that nothing passes by falling back.
+    /// Responds only over raw TCP, so that a test cannot pass through the gRPC fallback.
     async fn at(address: SocketAddr, handle: Option<Handle>) -> RemotePeer {
         RemotePeer::with_protocols(address, handle, None).await
     }
 
-    /// Without `plain` it is a build that knows only gRPC.
+    /// Without `plain`, the peer supports only gRPC.
     async fn with_protocols(address: SocketAddr, plain: Option<Handle>, handle: Option<Handle>) -> RemotePeer {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (stop, stopped) = watch::channel(false);
@@ -154,7 +154,6 @@ async fn large_envelope_round_trips_on_every_lane() {
     }
 }
 
-/// Rule N6.
 #[tokio::test]
 async fn falls_back_to_grpc_for_grpc_only_peer() {
     let echo: Handle = Arc::new(|envelope| async { envelope }.boxed());
@@ -188,7 +187,7 @@ async fn oversized_envelope_is_rejected_before_sending() {
     assert_eq!(send_call(&transport, "small").await.unwrap(), "small");
 }
 
-/// The appends of one group reach it in the order in which they were sent.
+/// The appends of a Raft group rely on this.
 #[tokio::test]
 async fn calls_start_in_the_order_they_were_made() {
     let started = Arc::new(Mutex::new(Vec::new()));
@@ -252,13 +251,13 @@ async fn killed_peer_fails_calls_immediately_and_reconnects_after_restart() {
     arrivals.wait_for(|count| *count == 100).await.unwrap();
     remote.kill();
     assert!(join_all(calls).await.iter().all(is_unreachable));
-    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "they did not wait for their patience");
+    assert!(start.elapsed() < WAIT_TIMEOUT / 2, "the calls failed before their timeout");
 
-    assert!(is_unreachable(&send_call(&transport, "nobody there").await));
+    assert!(is_unreachable(&send_call(&transport, "peer is down").await));
     let _back = RemotePeer::at(address, Some(Arc::new(|envelope| async { envelope }.boxed()))).await;
     let returned = Instant::now();
     while send_call(&transport, "hello").await.is_err() {
-        assert!(returned.elapsed() < WAIT_TIMEOUT, "it is not found");
+        assert!(returned.elapsed() < WAIT_TIMEOUT, "no reconnection");
         sleep(Duration::from_millis(10)).await;
     }
 }
@@ -287,7 +286,7 @@ async fn changed_address_is_used_immediately() {
     transport.set_peers(&BTreeMap::from([(NodeId(2), new.address.to_string())]));
     assert!(is_unreachable(&in_flight.await), "its connection is gone");
     assert_eq!(send_call(&transport, "").await.unwrap(), "new");
-    // What does not change is not touched.
+    // The connection to an unchanged address is kept.
     let kept = send_call(&transport, "");
     transport.set_peers(&BTreeMap::from([(NodeId(2), new.address.to_string()), (NodeId(3), old.address.to_string())]));
     assert_eq!(kept.await.unwrap(), "new");
@@ -307,9 +306,9 @@ async fn queue_for_peer_that_does_not_read_is_bounded() {
         sleep(Duration::from_millis(1)).await;
     }
     let refused = calls.into_iter().filter_map(FutureExt::now_or_never).filter(is_unreachable).count();
-    // 64 MiB wait here, and some MiB fit into windows and sockets.
+    // 64 MiB are queued here, and a few more fit into windows and socket buffers.
     assert!((100..=137).contains(&refused), "{refused} of 200 were refused");
-    // Those that were given up left nothing behind.
+    // The dropped calls freed the queue.
     let again = send_call(&transport, envelope).now_or_never();
     assert!(again.is_none(), "{again:?}");
 }
@@ -330,12 +329,12 @@ async fn reading_pauses_at_the_in_flight_limit() {
     let calls: Vec<_> =
         (0..60).map(|_| transport.call(NodeId(2), Lane::Data, envelope.clone(), Duration::from_secs(3))).collect();
     let first = tokio::time::timeout(Duration::from_secs(4), futures::future::select_all(calls)).await;
-    assert!(first.is_err(), "each call has more time for its bytes, and none fails");
+    assert!(first.is_err(), "timeouts are extended by the backlog, so no call fails");
     let started = started.load(Ordering::SeqCst);
-    assert!((16..=34).contains(&started), "{started} MiB are under way");
+    assert!((16..=34).contains(&started), "{started} MiB are in flight");
 }
 
-/// A door that shuts waits for its streams: lanes end by themselves.
+/// Graceful shutdown waits for open streams, so lanes must end themselves.
 #[tokio::test]
 async fn stopping_peer_closes_its_connections() {
     let (arrived, mut arrivals) = watch::channel(false);

@@ -1,4 +1,4 @@
-//! `kvd` and what it is told: every mistake is one sentence and exit code 2, before anything is touched.
+//! Configuration errors of `kvd`: each is one line and exit code 2, before anything is written.
 
 use crate::cluster::kvd;
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Output};
@@ -13,13 +13,13 @@ fn print_config(text: &str, environment: &[(&str, &str)]) -> Output {
     command.output().unwrap()
 }
 
-/// The sentence a refused configuration is answered with.
+/// Returns the error message for a configuration that must be rejected.
 fn config_error(text: &str, environment: &[(&str, &str)]) -> String {
     let output = print_config(text, environment);
     let message = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{message}");
     assert!(output.stdout.is_empty());
-    assert!(message.starts_with("kvd: ") && message.matches('\n').count() == 1, "not one sentence: {message:?}");
+    assert!(message.starts_with("kvd: ") && message.matches('\n').count() == 1, "not one line: {message:?}");
     message
 }
 
@@ -78,7 +78,7 @@ fn print_config_shows_defaults_and_overrides() {
     assert!(print_config(&printed, &[]).status.success(), "what is printed can be read");
 }
 
-/// What is told on the command line and cannot be meant is refused before anything is touched.
+/// Nothing is written to the working directory either.
 #[test]
 fn invalid_flags_are_rejected() {
     for (arguments, message) in [
@@ -96,7 +96,7 @@ fn invalid_flags_are_rejected() {
     }
 }
 
-/// A cluster key is made once, for its owner alone, and never overwritten or shown.
+/// The key is also never printed.
 #[test]
 fn new_cluster_key_is_owner_only_and_never_overwritten() {
     let root = tempfile::tempdir().unwrap();

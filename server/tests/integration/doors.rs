@@ -1,4 +1,4 @@
-//! The doors of one node: what is answered, what is refused and with which words, and what garbage does (nothing).
+//! gRPC API tests on a single node: responses, error details, and handling of malformed input.
 
 use crate::cluster;
 use crate::cluster::{
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use tonic::{Code, Request, Status, codegen::http as http_types};
 use tower::ServiceExt as _;
 
-/// A node by itself, ready.
+/// Starts a single node and waits until it is ready.
 async fn node() -> (TempDir, Kvd) {
     node_with("").await
 }
@@ -152,7 +152,7 @@ async fn invalid_request_error_names_the_field() {
     assert_eq!(refusal(kv.put(request).await).metadata["field"], "grpc-timeout");
 }
 
-/// Rule T1: a stamp from the future is refused, one within the bound is adopted and what follows is ordered after it.
+/// A stamp within the clock offset bound advances the node's clock, so later versions are ordered after it.
 #[tokio::test]
 async fn stamp_too_far_ahead_is_rejected_and_near_one_is_adopted() {
     let (_root, node) = node().await;
@@ -169,7 +169,7 @@ async fn stamp_too_far_ahead_is_rejected_and_near_one_is_adopted() {
     assert!(result(&near).version.unwrap().stamp > stamp + (300 << 16));
     let future = proto::HandshakeRequest { stamp: stamp + (60_000 << 16), ..proto::HandshakeRequest::default() };
     assert_eq!(refusal(kv.handshake(future).await).reason, "STAMP_AHEAD");
-    // An id whose first attempt lies in the future would outlive the window in which it is remembered.
+    // A request id first sent in the future would outlive the deduplication window.
     let id = proto::RequestId {
         client: vec![7; 16].into(),
         sequence: 1,
@@ -219,14 +219,14 @@ async fn unread_scan_times_out_with_error_and_releases_its_permit() {
     for number in 0..200 {
         kv.put(calls::put(format!("k{number:03}"), vec![b'v'; 100 << 10])).await.unwrap();
     }
-    // 20 MB against a window of 2 MiB: what is not taken stays with the server.
+    // 20 MB against a 2 MiB window: the unread rest stays on the server.
     let mut request = Request::new(calls::scan());
     request.set_timeout(Duration::from_secs(3));
     let mut idle = kv.scan(request).await.unwrap().into_inner();
     let error = refusal(kv.scan(calls::scan()).await.map(drop));
     assert_eq!((error.reason.as_str(), error.metadata["limit"].as_str()), ("OVERLOADED", "scans_max"));
     let mut second =
-        cluster::wait_until("the place of the first scan", || async { node.kv().scan(calls::scan()).await.ok() })
+        cluster::wait_until("the first scan's permit", || async { node.kv().scan(calls::scan()).await.ok() })
             .await
             .into_inner();
     let cut = loop {
@@ -244,7 +244,7 @@ async fn unread_scan_times_out_with_error_and_releases_its_permit() {
     assert_eq!(rows, 200);
 }
 
-/// Sends bytes as the body of a call and gives the status of the answer.
+/// Sends raw bytes as the body of a call and returns the response status.
 async fn call(port: u16, method: &str, body: Vec<u8>) -> Status {
     call_encoded(port, method, "identity", body).await
 }
@@ -272,7 +272,7 @@ async fn call_encoded(port: u16, method: &str, encoding: &str, body: Vec<u8>) ->
     }
 }
 
-/// One message: not compressed, its length, its bytes.
+/// Adds gRPC framing: the compression flag and the length.
 fn framed(message: &[u8]) -> Vec<u8> {
     let mut frame = vec![0];
     frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
@@ -295,7 +295,7 @@ async fn malformed_messages_are_rejected_with_no_effect() {
             for body in [framed(&garbage), cut.clone(), vec![0, 0], vec![9; 5]] {
                 let status = call(port, method, body.clone()).await;
                 assert_ne!(status.code(), Code::Ok, "{method} took {body:?}");
-                assert!(!status.message().is_empty(), "{method} says nothing to {body:?}");
+                assert!(!status.message().is_empty(), "{method} has an empty error message for {body:?}");
             }
             let error = ErrorDetails::of(&call(port, method, framed(&garbage)).await);
             assert_eq!(
@@ -316,7 +316,7 @@ async fn malformed_messages_are_rejected_with_no_effect() {
     assert!(counted.is_some_and(|line| !line.ends_with(" 0")), "{counted:?}");
 }
 
-/// An envelope is bytes inside a message: those too may be anything.
+/// The message is valid protobuf, but the envelope inside it is not.
 #[tokio::test]
 async fn malformed_envelope_gets_an_envelope_in_response() {
     let (_root, node) = node().await;
@@ -345,7 +345,7 @@ async fn node_survives_garbage_and_truncated_input_on_every_port() {
             stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
             let _ = stream.read(&mut [0; 64]);
         }
-        // A frame whose head promises more than ever comes.
+        // An HTTP/2 frame that is shorter than its header declares.
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
         stream.write_all(preface).unwrap();
         let _ = stream.write_all(&[0x00, 0x40, 0x00, 0x04, 0, 0, 0, 0, 0, 1, 2]);
@@ -355,7 +355,7 @@ async fn node_survives_garbage_and_truncated_input_on_every_port() {
     assert_eq!(http(node.ports.admin, "/nowhere").unwrap().0, 404);
 }
 
-/// Rule S5: on a full disk new data is refused, deletes and reads are served, and it ends by itself.
+/// Deletes and reads are still served.
 #[tokio::test]
 async fn full_disk_rejects_new_data_and_recovers_automatically() {
     let root = tempfile::tempdir().unwrap();
@@ -445,7 +445,7 @@ async fn health_check_and_reflection_work() {
     assert!(matches!(found, MessageResponse::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty()));
 }
 
-/// Invariant 12: what the table says is refused is refused by name, and what it offers is served.
+/// Features that the capability table lists as supported work, and the others are rejected.
 #[tokio::test]
 async fn capability_table_matches_server_behavior() {
     use kvorum_api::{

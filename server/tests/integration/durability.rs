@@ -1,7 +1,7 @@
-//! What was acknowledged is there, whatever dies: real processes, `kill -9`, one and all at once.
+//! Durability tests: acknowledged writes survive `kill -9` of one node or all of them.
 //!
-//! Every writer keeps its own account: what was acknowledged must be there, what provably did not happen must not, what
-//! was unknown is asked again under its id and counts once.
+//! Each writer records its outcomes. Acknowledged writes must be present, writes that failed with no effect must be
+//! absent, and writes with an unknown outcome are retried with the same request id and must apply once.
 
 use crate::cluster;
 use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
@@ -24,15 +24,15 @@ use tokio::task::JoinSet;
 const WRITERS: usize = 64;
 const KILLS: usize = 20;
 
-/// Short elections: the test is about what survives them, not about how long they take.
+/// Short election timeouts, to keep the tests fast.
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
-/// What one writer knows.
+/// The outcomes that one writer observed.
 #[derive(Default)]
 struct WriterLog {
     number: usize,
     acknowledged: Vec<String>,
-    /// Told `Effect::None`: must not be there.
+    /// Failed with `Effect::None`, so they must be absent.
     not_done: Vec<String>,
     /// Increments acknowledged.
     counted: i64,
@@ -40,7 +40,7 @@ struct WriterLog {
     unknown: u64,
 }
 
-/// Writes until told to stop; every unknown outcome is asked for again under its id until it is known.
+/// Writes until `stop` is set, retrying each unknown outcome with the same request id until it is known.
 async fn writer(number: usize, keyspace: Keyspace<Cp>, stop: Arc<AtomicBool>, progress: Arc<AtomicU64>) -> WriterLog {
     let mut log = WriterLog { number, ..WriterLog::default() };
     let mut round = 0;
@@ -68,10 +68,10 @@ fn keyspace_of(cluster: &Cluster, name: &str, timeout: Duration) -> Keyspace<Cp>
     Client::new(cluster.endpoints(), Options::default()).unwrap().keyspace(name).with_timeout(timeout)
 }
 
-/// How long a writer waits before it asks again.
+/// Timeout of one write attempt.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The outcome once it is known: `None` = it provably did not happen.
+/// Retries until the outcome is known; `None` if the write had no effect.
 async fn resolve_outcome(mut result: Result<Written, ClientError>, log: &mut WriterLog) -> Option<Written> {
     let deadline = tokio::time::Instant::now() + 2 * WAIT_TIMEOUT;
     loop {
@@ -90,15 +90,15 @@ async fn resolve_outcome(mut result: Result<Written, ClientError>, log: &mut Wri
     }
 }
 
-/// Waits until the writers got `more` rounds further.
+/// Waits until the writers have completed `more` further rounds.
 async fn wait_for_progress(progress: &AtomicU64, more: u64) {
     let goal = progress.load(Ordering::Acquire) + more;
     wait_until("writes to go on", || async { (progress.load(Ordering::Acquire) >= goal).then_some(()) }).await;
 }
 
-/// Waits until every node stands at the same index, and checks that they hold the same.
+/// Waits until all nodes have the same applied index, and checks that their hashes match.
 async fn wait_for_convergence(cluster: &Cluster) {
-    let hashes = wait_until("the replicas to stand at one index", || async {
+    let hashes = wait_until("the replicas to reach the same index", || async {
         let mut seen = BTreeMap::new();
         for node in &cluster.nodes {
             let status = node.try_status().await?;
@@ -121,7 +121,7 @@ async fn kill_and_start_all(cluster: &mut Cluster) {
     }
 }
 
-/// The leader dies twenty times under 64 writers, then all three nodes at once.
+/// The leader is killed twenty times under 64 writers, then all three nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_leader_and_cluster_kills() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -148,13 +148,13 @@ async fn acknowledged_writes_survive_leader_and_cluster_kills() {
     check(&keyspace_of(&cluster, "default", WAIT_TIMEOUT), &logs, WRITERS * KILLS / 4).await;
 }
 
-/// Leaders of different shards die under writers that share one client, then all nodes at once.
+/// The writers share one client. Leaders of several shards are killed, then all nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shared_client_writes_survive_shard_leader_kills() {
     kill_leaders_of_shards(8, 24).await;
 }
 
-/// Rule G23: the same with so many shards and writers that their entries leave together.
+/// Enough shards and writers to trigger cross-shard batching.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cross_shard_batched_writes_survive_leader_kills() {
     let cluster = kill_leaders_of_shards(16, WRITERS).await;
@@ -163,7 +163,7 @@ async fn cross_shard_batched_writes_survive_leader_kills() {
         page.lines().find_map(|line| line.strip_prefix("kv_consensus_convoys_total ")?.parse().ok())
     };
     let batches: u64 = pages.filter_map(|(_, page)| count(&page)).sum();
-    assert!(batches > 0, "no convoy has left");
+    assert!(batches > 0, "no cross-shard batch was sent");
 }
 
 async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
@@ -173,7 +173,7 @@ async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
     let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceWish::default() };
     wait_until("the keyspace to be made", || async {
         let created = admin.create_keyspace("spread", spec.clone()).await;
-        // Asked again after a doubtful answer it may be there already.
+        // After an attempt with an unknown outcome, the keyspace may already exist.
         (created.is_ok() || admin.keyspaces(&["spread"]).await.is_ok_and(|found| !found.is_empty())).then_some(())
     })
     .await;
@@ -228,8 +228,8 @@ async fn check(keyspace: &Keyspace<Cp>, logs: &[WriterLog], acknowledged_min: us
     assert!(acknowledged > acknowledged_min, "too little was written to mean anything: {acknowledged}");
 }
 
-/// Two of three nodes are down: what needs a majority is refused truthfully, `local` answers, and it recovers by
-/// itself.
+/// With two of three nodes down, writes and linearizable reads fail with an accurate effect, `local` reads succeed, and
+/// the shard recovers when the nodes return.
 #[tokio::test]
 async fn without_quorum_only_local_reads_succeed() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -259,7 +259,7 @@ async fn without_quorum_only_local_reads_succeed() {
     let local = node.kv().get(calls::get_at("k", Kind::Local)).await.unwrap().into_inner();
     assert_eq!(local.entry.unwrap().value, "v");
     let first = local.receipt.unwrap().staleness_ms;
-    // Rule R2: it grows while nobody confirms anything, or is unknown; it never says fresh.
+    // Without contact to a quorum, the reported staleness grows or is unknown.
     wait_until("the staleness to grow", || async {
         let reply = node.kv().get(calls::get_at("k", Kind::Local)).await.unwrap().into_inner();
         let now = reply.receipt.unwrap().staleness_ms;
@@ -281,8 +281,7 @@ async fn without_quorum_only_local_reads_succeed() {
     wait_for_convergence(&cluster).await;
 }
 
-/// Rule T3: a key with a time to live goes by the log, on every node, without any other traffic, though its leader
-/// died.
+/// Expiry goes through the Raft log, so it happens on every node even without other traffic.
 #[tokio::test]
 async fn key_expires_on_all_nodes_after_leader_is_killed() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -306,7 +305,7 @@ async fn key_expires_on_all_nodes_after_leader_is_killed() {
     assert!(local.entry.is_none());
 }
 
-/// The journal's newest segment, and where in it a text was written last.
+/// Returns a journal segment that contains `text`, and the offset of its last occurrence there.
 fn find_in_journal(node: &cluster::Kvd, text: &str) -> (std::path::PathBuf, usize) {
     let files = fs::read_dir(node.data().join("journal")).unwrap().map(|entry| entry.unwrap().path());
     for file in files.filter(|path| path.is_file()) {
@@ -319,7 +318,7 @@ fn find_in_journal(node: &cluster::Kvd, text: &str) -> (std::path::PathBuf, usiz
     panic!("{text} is nowhere in the journal");
 }
 
-/// One byte flipped in the middle of what was synced: the node refuses to start and names the place.
+/// The error names the file and offset.
 #[tokio::test]
 async fn corruption_in_synced_journal_prevents_startup() {
     let mut cluster = Cluster::start(1).await;
@@ -341,7 +340,7 @@ async fn corruption_in_synced_journal_prevents_startup() {
     assert!(message.contains("corruption in") && message.contains(name) && message.contains("at byte"), "{message}");
 }
 
-/// A torn tail was never acknowledged: it is cut, and the node starts with everything that was.
+/// A torn tail was never acknowledged, so it is truncated and all acknowledged writes remain.
 #[tokio::test]
 async fn torn_journal_tail_is_truncated_at_startup() {
     let mut cluster = Cluster::start(1).await;
@@ -354,7 +353,7 @@ async fn torn_journal_tail_is_truncated_at_startup() {
     let (file, _) = find_in_journal(node, "some value");
     let mut bytes = fs::read(&file).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-    // The next record begins on an 8-byte boundary: half of one, as a loss of power leaves it.
+    // Write a partial record at the next 8-byte boundary, as a power loss would leave it.
     let next = (end + 8) & !7;
     bytes[next..next + 40].fill(0x5a);
     fs::write(&file, bytes).unwrap();
@@ -366,8 +365,8 @@ async fn torn_journal_tail_is_truncated_at_startup() {
     }
 }
 
-/// A node that was away for longer than the log reaches comes back through a snapshot while writes go on. It is killed
-/// while the snapshot arrives, and (rule S4) while it is being installed: the next start finishes that.
+/// A node that lags beyond the retained log catches up by snapshot while writes continue. It is killed during the
+/// transfer and again during the install, which the next start completes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_node_catches_up_by_snapshot_despite_kills() {
     let mut cluster = cluster_with_short_log().await;
@@ -392,7 +391,7 @@ async fn lagging_node_catches_up_by_snapshot_despite_kills() {
         if node.log_count("finishing an interrupted installation") > 0 {
             break;
         }
-        // The installation was faster than the kill: once more, from another snapshot.
+        // The install finished before the kill; retry with another snapshot.
         node.kill();
         purged = write_until_purged(&cluster).await;
     }
@@ -408,14 +407,14 @@ async fn lagging_node_catches_up_by_snapshot_despite_kills() {
     assert_eq!(last.into_inner().entry.map(|entry| entry.value.len()), Some(ROW_BYTES));
 }
 
-/// Rows that exceed what is kept of the log several times over.
+/// Enough data to exceed the retained log several times.
 const ROWS: usize = 1_200;
 const ROW_BYTES: usize = 64 << 10;
 
 /// How often a kill may miss the installation.
 const INSTALL_KILLS_MAX: usize = 5;
 
-/// Three nodes that keep little of the log for one that is away.
+/// Three nodes that retain little log for a lagging follower.
 async fn cluster_with_short_log() -> Cluster {
     let short_log = format!("{FAST_ELECTIONS}follower_log_bytes_max = \"1MiB\"\n");
     let storage = "journal_segment = \"34MiB\"\njournal_bytes_max = \"68MiB\"";
@@ -432,7 +431,7 @@ async fn cluster_with_short_log() -> Cluster {
     cluster
 }
 
-/// Writes every row while node 3 is away, until a log that was kept for it is gone; gives how far it is gone.
+/// Writes all rows while node 3 is down, waits until the log it needs is purged, and returns the purged index.
 async fn write_until_purged(cluster: &Cluster) -> u64 {
     let purged_of = |status: proto::NodeStatusReply| cluster::first_data_replica(&status).unwrap().purged_index;
     let leader = cluster.leader().await;
@@ -452,19 +451,19 @@ async fn write_until_purged(cluster: &Cluster) -> u64 {
     .await
 }
 
-/// Whether something of a snapshot lies on its disk.
+/// Whether part of a snapshot is staged on the node's disk.
 fn has_begun_to_receive(node: &cluster::Kvd) -> bool {
     fs::read_dir(node.data().join("engine/stage")).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// Starts a node, and kills it as soon as its log says that it installs a snapshot.
+/// Starts a node and kills it as soon as it logs a snapshot install.
 async fn kill_while_installing(node: &mut cluster::Kvd) {
     const POLL_INTERVAL: Duration = Duration::from_millis(1);
     const INSTALL_LOG_LINE: &str = "installing a snapshot";
     let before = node.log_count(INSTALL_LOG_LINE);
     let deadline = tokio::time::Instant::now() + 2 * WAIT_TIMEOUT;
     node.start();
-    // The kill before may have hit one already; then this start finishes it, and no other one comes.
+    // If the previous kill already hit an install, this start completes it and no new one follows.
     while node.log_count(INSTALL_LOG_LINE) == before && node.log_count("finishing an interrupted installation") == 0 {
         assert!(tokio::time::Instant::now() < deadline, "no snapshot is installed:\n{}", node.log_tail());
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,5 +1,4 @@
-//! Nodes whose disks are full. A real one is a file system in memory, which only root can make;
-//! where that cannot be had, the test says so.
+//! Full-disk tests. A real full disk is a small tmpfs, which needs root; without it those tests print `SKIPPED`.
 
 use crate::cluster::{
     Cluster, Kvd, calls,
@@ -19,13 +18,13 @@ use tonic::Code;
 
 const MIB: u64 = 1 << 20;
 
-/// A small file system for the data directory alone, so that the log has room; unmounted at the end.
+/// A small tmpfs for the data directory only, so that the log file still has space. Unmounted on drop.
 struct SmallDisk {
     root: tempfile::TempDir,
 }
 
 impl SmallDisk {
-    /// `None` = it cannot be had here.
+    /// Returns `None` if mounting is not possible.
     fn mount(mib: u64) -> Option<Self> {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("data")).unwrap();
@@ -46,12 +45,12 @@ impl SmallDisk {
         }
     }
 
-    /// Where a node lives whose data directory it is.
+    /// The node directory, whose `data` is on this file system.
     fn node_directory(&self) -> &Path {
         self.root.path()
     }
 
-    /// Takes every byte there is.
+    /// Fills all free space with one file.
     fn fill(&self) -> PathBuf {
         let path = self.node_directory().join("data/filler");
         let mut filler = File::create(&path).unwrap();
@@ -64,7 +63,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The mount goes when nobody uses it any more; the directory under it is removed afterwards.
+        // Unmount lazily; the directory underneath is removed afterwards.
         let _ = Command::new("umount").arg("-l").arg(self.node_directory().join("data")).status();
     }
 }
@@ -73,8 +72,8 @@ async fn value(node: &Kvd, key: &str) -> Option<Vec<u8>> {
     calls::value(&mut node.kv(), key).await.unwrap()
 }
 
-/// Rule S5: killed on a full disk, with every spare segment used up, a node starts again: it gives its ballast up
-/// before it opens anything, needs no whole segment for the journal, serves reads and takes deletes.
+/// Killed on a full disk with no preallocated segment left, a node restarts: it deletes the ballast before opening
+/// anything, uses a shorter journal segment, and serves reads and deletes.
 #[tokio::test]
 async fn node_starts_on_full_disk_and_serves_reads_and_deletes() {
     let Some(disk) = SmallDisk::mount(160) else { return };
@@ -106,9 +105,9 @@ async fn node_starts_on_full_disk_and_serves_reads_and_deletes() {
     assert_eq!((refused.code, refused.reason.as_str()), (Code::ResourceExhausted, "DISK_FULL"));
     assert!(node.kv().delete(calls::delete("deleted")).await.unwrap().into_inner().applied);
     assert_eq!(value(&node, "deleted").await, None);
-    assert_eq!(node.log_count("a shorter one is tried"), 3, "34 MiB, 17 MiB and 8.5 MiB are too many");
+    assert_eq!(node.log_count("trying a shorter one"), 3, "34 MiB, 17 MiB and 8.5 MiB are too many");
 
-    // Without the ballast there is nothing to begin with: it says what to do.
+    // With the ballast gone the node cannot start, and the error says why.
     node.kill();
     let filler = disk.fill();
     node.start();
@@ -123,7 +122,6 @@ async fn node_starts_on_full_disk_and_serves_reads_and_deletes() {
     assert_eq!(value(&node, "kept").await.as_deref(), Some(&b"v"[..]));
 }
 
-/// Rule S5: the node's own data fills its disk.
 #[tokio::test]
 async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
     let Some(disk) = SmallDisk::mount(640) else { return };
@@ -134,7 +132,7 @@ async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
     node.start();
     node.ready().await;
     let (mut kv, mut value, mut rng) = (node.kv(), vec![0; 512 << 10], SmallRng::seed_from_u64(1));
-    // Full for good: until then, compaction and the journal give space back.
+    // Write until rejections persist; before that, compaction and journal recycling free space.
     let (mut written, mut refused_since) = (0, None::<Instant>);
     while refused_since.is_none_or(|since| since.elapsed() < Duration::from_secs(3)) {
         rng.fill_bytes(&mut value);
@@ -155,7 +153,7 @@ async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
     }
 }
 
-/// Rule S5: deletes and drops commit although no majority has room.
+/// Deletes and drops commit even when a majority of the disks are full.
 #[tokio::test]
 async fn cluster_with_full_disks_accepts_deletes_and_drops() {
     let root = tempfile::tempdir().unwrap();
@@ -182,7 +180,8 @@ async fn cluster_with_full_disks_accepts_deletes_and_drops() {
         }
         (1..=3).for_each(|id| set_free(id, 1 << 40));
     }
-    // One follower is full and behind. It forwards writes, and is needed for a delete once the other one is dead.
+    // One follower is full and lags. It forwards writes, and is needed for the quorum of a delete once the other
+    // follower is dead.
     let leader = cluster.leader().await;
     let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     set_free(full, 1);

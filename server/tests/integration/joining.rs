@@ -1,4 +1,4 @@
-//! Nodes that join: let in by those that are in, given a number, and the same one whatever happens in between.
+//! Tests of joining a cluster: authentication, id assignment and interrupted joins.
 
 use crate::cluster;
 use crate::cluster::{Cluster, calls, small_config, wait_until};
@@ -10,22 +10,21 @@ use kvorum_server::{
 };
 use std::{fs, time::Duration};
 
-/// Ids of the nodes by one node's copy of the map.
+/// The node ids in one node's cluster map.
 async fn node_ids_seen_by(cluster: &mut Cluster, node: u64) -> Vec<u64> {
     let reply = cluster.node(node).admin().list_nodes(proto::ListNodesRequest {}).await.unwrap().into_inner();
     reply.nodes.iter().map(|node| node.id).collect()
 }
 
-/// A fourth and a fifth node join three; each sees the map, holds replicas of what is made from then on, serves them,
-/// and needs no flag at its next start.
+/// Two nodes join three. Each gets the map, holds and serves replicas of new keyspaces, and restarts without flags.
 #[tokio::test]
 async fn joined_nodes_hold_replicas_and_restart_without_flags() {
     let mut cluster = Cluster::start(3).await;
     assert_eq!(cluster.join().await, 4);
     assert_eq!(cluster.join().await, 5);
-    // A node that was not heard yet is given nothing.
+    // Replicas are placed only on nodes that are known to be alive.
     for node in 1..=5 {
-        wait_until("the map everywhere, and everybody heard", || async {
+        wait_until("every node to see all five alive", || async {
             let reply = cluster.nodes[node - 1].admin().list_nodes(proto::ListNodesRequest {}).await.ok()?.into_inner();
             let alive = reply.nodes.iter().filter(|node| node.liveness == "alive").map(|node| node.id);
             (alive.collect::<Vec<_>>() == [1, 2, 3, 4, 5]).then_some(())
@@ -41,7 +40,7 @@ async fn joined_nodes_hold_replicas_and_restart_without_flags() {
     }
     for number in 0..40 {
         let key = format!("k{number}");
-        wait_until("a write at whoever leads", || put_on_any_node(&cluster, "orders", &key)).await;
+        wait_until("a write on the leader", || put_on_any_node(&cluster, "orders", &key)).await;
     }
 
     for node in [4, 5] {
@@ -57,11 +56,11 @@ async fn joined_nodes_hold_replicas_and_restart_without_flags() {
     }
     for number in 0..40 {
         let key = format!("k{number}");
-        wait_until("a write at whoever leads", || put_on_any_node(&cluster, "orders", &key)).await;
+        wait_until("a write on the leader", || put_on_any_node(&cluster, "orders", &key)).await;
     }
 }
 
-/// Writes at whichever node takes it.
+/// Tries each node until one accepts the write.
 async fn put_on_any_node(cluster: &Cluster, keyspace: &str, key: &str) -> Option<()> {
     for node in &cluster.nodes {
         if node.kv().put(calls::put_in(keyspace, key, "v")).await.is_ok() {
@@ -71,11 +70,11 @@ async fn put_on_any_node(cluster: &Cluster, keyspace: &str, key: &str) -> Option
     None
 }
 
-/// Nodes that joined, hold nothing and never come back do not count where a majority is asked: two of the three that
-/// hold everything are enough to serve, also after a restart.
+/// Joined nodes that hold no replicas do not count towards any quorum: two of the three replica holders can serve, also
+/// after a restart.
 #[tokio::test]
 async fn dead_joined_nodes_without_replicas_do_not_block_service() {
-    // A balancer would let them hold something at once.
+    // The balancer would give them replicas immediately.
     let mut cluster = Cluster::start_with(3, |_| "[balance]\nenabled = false\n".to_owned()).await;
     for node in [cluster.join().await, cluster.join().await] {
         cluster.node(node).kill();
@@ -87,7 +86,7 @@ async fn dead_joined_nodes_without_replicas_do_not_block_service() {
     wait_until("a write at two of three", || put_on_any_node(&cluster, "default", "k")).await;
 }
 
-/// `--join` on a directory that founded a cluster of its own would be ignored: it is refused, unless it names that
+/// `--join` on a directory that bootstrapped its own cluster would be ignored, so it is rejected unless it names that
 /// cluster.
 #[tokio::test]
 async fn initial_member_cannot_join_another_cluster() {
@@ -102,16 +101,16 @@ async fn initial_member_cannot_join_another_cluster() {
     standalone.start();
     assert!(!standalone.is_ready().await, "it serves a cluster of its own");
     let message = standalone.exit_message();
-    assert!(message.contains("founded cluster") && message.contains("leave --join out"), "{message}");
+    assert!(message.contains("bootstrapped cluster") && message.contains("omit --join"), "{message}");
     standalone.kill();
-    // The key of another cluster is not taken either.
+    // The key of another cluster is rejected too.
     standalone.flags = join[2..].to_vec();
     standalone.start();
     assert!(!standalone.is_ready().await);
     let message = standalone.exit_message();
-    assert!(message.contains("is another than"), "{message}");
+    assert!(message.contains("differs from the stored key"), "{message}");
     standalone.kill();
-    // Named as its own, it is as good as absent.
+    // `--join` with a peer of the node's own cluster is accepted and has no effect.
     let peer = format!("127.0.0.1:{}", cluster.node(2).ports.peer);
     assert!(cluster.node(1).stop().await.success());
     cluster.node(1).flags = vec!["--join".to_owned(), peer];
@@ -119,7 +118,7 @@ async fn initial_member_cannot_join_another_cluster() {
     cluster.node(1).ready().await;
 }
 
-/// A node that does not know the cluster's key is refused with that sentence, and leaves no trace in the map.
+/// The rejected node is not added to the map.
 #[tokio::test]
 async fn join_with_wrong_key_is_rejected() {
     let mut cluster = Cluster::start(3).await;
@@ -129,17 +128,17 @@ async fn join_with_wrong_key_is_rejected() {
     outsider.start();
     assert_eq!(outsider.exit().await.code(), Some(1), "{}", outsider.log_tail());
     let message = outsider.exit_message();
-    assert!(message.contains("does not let this node in: the proof does not fit the cluster's key"), "{message}");
+    assert!(message.contains("rejected the join request: cluster key mismatch"), "{message}");
     assert_eq!(node_ids_seen_by(&mut cluster, 1).await, [1, 2, 3]);
 
-    // The same directory with the right key goes on from there.
+    // The same directory can then join with the right key.
     *outsider.flags.last_mut().unwrap() = cluster.key_file().display().to_string();
     outsider.start();
     outsider.ready().await;
     assert_eq!(outsider.status().await.node, 4);
 }
 
-/// What is missing is said before anybody is asked.
+/// The errors are reported before any node is contacted.
 #[tokio::test]
 async fn invalid_join_options_are_rejected_immediately() {
     let cluster = Cluster::start(1).await;
@@ -165,7 +164,7 @@ async fn invalid_join_options_are_rejected_immediately() {
     assert!(node.exit_message().contains("--join and node.id exclude each other"), "{}", node.exit_message());
 }
 
-/// A node that got its id and died before it could write that down asks again, and gets the same.
+/// A node that was assigned an id but crashed before persisting it gets the same id on retry.
 #[tokio::test]
 async fn interrupted_join_gets_the_same_id() {
     let mut cluster = Cluster::start(3).await;
@@ -182,10 +181,13 @@ async fn interrupted_join_gets_the_same_id() {
     let grant = join::request_join(&peers, &joiner, &key, Duration::from_secs(60)).await.unwrap();
     assert_eq!(grant.node.0, 4);
 
-    // Killed at whatever moment, twice: it asks as the same directory.
+    // Kill it twice at an arbitrary point; it keeps its directory number.
     for _ in 0..2 {
         node.start();
-        wait_until("it to ask", || async { (node.log_count("asking to be let in") > 0).then_some(()) }).await;
+        wait_until("the join request", || async {
+            (node.log_count("requesting to join the cluster") > 0).then_some(())
+        })
+        .await;
         node.kill();
     }
     node.start();
@@ -194,7 +196,7 @@ async fn interrupted_join_gets_the_same_id() {
     assert_eq!(node_ids_seen_by(&mut cluster, 1).await, [1, 2, 3, 4]);
 }
 
-/// A node that joined and lost both copies of the map says what to do, and asks for the map as who it is.
+/// With both map files corrupt, startup fails with a hint; `--join` then fetches the map and keeps the node id.
 #[tokio::test]
 async fn joined_node_recovers_lost_map_with_join() {
     let mut cluster = Cluster::start(1).await;

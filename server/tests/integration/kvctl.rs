@@ -1,7 +1,6 @@
-//! The real `kvctl` against real nodes: what a script sees of a cluster, answers and exit codes.
+//! End-to-end tests of `kvctl` against real nodes: output and exit codes as a script sees them.
 //!
-//! `kvctl/tests/kvctl.rs` holds the forms of the output and the rarer failures against a scripted cluster; here the
-//! answers come from `kvd`.
+//! Output formats and rarer failures are tested against a fake cluster in `kvctl/tests`.
 
 use crate::cluster::{
     Cluster,
@@ -16,10 +15,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Short elections: an election is not what these tests wait for.
+/// Short election timeouts, to keep the tests fast.
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
-/// The key of a flight, as `dev up` makes it.
+/// The key template that `dev up` uses for flights.
 const FLIGHT: &str = "{time_hour}/{carrier}{flight}/{origin}";
 
 async fn three_nodes() -> Cluster {
@@ -28,7 +27,7 @@ async fn three_nodes() -> Cluster {
     cluster
 }
 
-/// Every key that a scan gives, in its order.
+/// The keys that a scan returns, in order.
 async fn keys(cluster: &Cluster, arguments: &[&str]) -> Vec<String> {
     let run = kvctl(cluster, &[&["scan", "--keys-only", "-o", "raw"], arguments].concat()).await.ok();
     run.out.lines().map(str::to_owned).collect()
@@ -57,7 +56,7 @@ async fn put_get_delete_and_ttl_work_with_receipts() {
     let gone = kvctl(&cluster, &["get", "greeting", "-o", "json"]).await;
     assert_eq!((gone.code, &gone.json()["found"]), (3, &json!(false)));
     assert_eq!(kvctl(&cluster, &["get", "never there"]).await.code, 3);
-    // Rule T3: it goes by the log, without anybody asking for it to go.
+    // The key expires without any further write.
     kvctl(&cluster, &["put", "fleeting", "v", "--ttl", "500ms"]).await.ok();
     wait_until("the key to be gone", || async {
         let run = kvctl(&cluster, &["get", "fleeting"]).await;
@@ -94,7 +93,7 @@ async fn conditions_increments_batches_and_scans_work() {
     let path = file.to_str().unwrap();
     fs::write(&file, batch("not that")).unwrap();
     assert_eq!(kvctl(&cluster, &["batch", path]).await.code, 4);
-    assert_eq!(keys(&cluster, &[]).await, ["state", "visits"], "of a batch all happen or none");
+    assert_eq!(keys(&cluster, &[]).await, ["state", "visits"], "a batch is atomic");
     assert_eq!(kvctl(&cluster, &["get", "visits"]).await.ok().out, "-8\n");
     fs::write(&file, batch("b")).unwrap();
     let applied = kvctl_json(&cluster, &["batch", path]).await;
@@ -112,7 +111,7 @@ async fn status_shows_every_node_one_leader_and_equal_replicas() {
     kvctl(&cluster, &["put", "k", "v"]).await.ok();
     // One endpoint suffices: the others are found through it.
     let one = &cluster.endpoints()[..1];
-    let nodes = wait_until("the replicas to stand at one index", || async {
+    let nodes = wait_until("the replicas to reach the same index", || async {
         let status = kvctl_at(one, &["cluster", "status", "-o", "json"]).await.ok().json();
         let nodes = status["nodes"].as_array().unwrap().clone();
         let applied: BTreeSet<u64> =
@@ -149,7 +148,7 @@ async fn sample_is_imported_and_read_back() {
         (&flight["dest"], &flight["dep_time"], &flight["tailnum"]),
         (&json!("IAH"), &json!(517), &json!("N14228"))
     );
-    // The same again makes the same keys.
+    // Importing again produces the same keys.
     assert_eq!(kvctl_json(&cluster, &import).await["imported"], json!(rows));
     assert_eq!(keys(&cluster, &[]).await.len() as u64, rows);
 }
@@ -167,7 +166,6 @@ async fn import_reports_bad_rows_by_line_and_imports_the_rest() {
     assert_eq!(keys(&cluster, &[]).await, ["row/1", "row/3", "row/5"]);
 }
 
-/// Invariant 12: what cannot be honoured is refused by a sentence that names it.
 #[tokio::test]
 async fn invalid_request_exits_with_2_and_names_the_problem() {
     let cluster = three_nodes().await;
@@ -191,7 +189,8 @@ async fn invalid_request_exits_with_2_and_names_the_problem() {
     assert_eq!(keys(&cluster, &[]).await, [longest, "large".to_owned()], "what was refused is not there");
 }
 
-/// Two of three nodes are gone: the exit codes are the truth, `local` answers, and it recovers by itself.
+/// With two of three nodes down, exit codes are accurate and `local` reads succeed; service resumes when the nodes
+/// return.
 #[tokio::test]
 async fn exit_codes_are_accurate_without_quorum() {
     let mut cluster = three_nodes().await;
@@ -202,13 +201,13 @@ async fn exit_codes_are_accurate_without_quorum() {
     }
     let put = kvctl(&cluster, &["put", "lonely", "v", "--timeout", "2s"]).await;
     assert!([6, 7].contains(&put.code), "{put:?}");
-    assert_eq!(put.code == 7, put.err.contains("--request-id"), "unknown says how it is settled: {put:?}");
+    assert_eq!(put.code == 7, put.err.contains("--request-id"), "an unknown outcome explains how to retry: {put:?}");
     let get = kvctl(&cluster, &["get", "k", "--timeout", "2s"]).await;
     assert_eq!(get.code, 6, "{get:?}");
     let local = kvctl_json(&cluster, &["get", "k", "--level", "local"]).await;
     assert_eq!(local["value"], json!({ "utf8": "v" }));
     assert_eq!(local["receipt"]["level"], json!("local"), "{local}");
-    assert!(local["receipt"]["staleness_ms"].is_u64(), "a leader of a while ago knows how long ago: {local}");
+    assert!(local["receipt"]["staleness_ms"].is_u64(), "a former leader reports its staleness: {local}");
     let status = kvctl_json(&cluster, &["cluster", "status"]).await;
     let reachable: Vec<bool> =
         status["nodes"].as_array().unwrap().iter().map(|node| node["reachable"] == json!(true)).collect();
@@ -263,8 +262,8 @@ async fn export_import_export_round_trips() {
     kvctl(&cluster, &["-k", "one", "get", "k"]).await.refused(&["unknown keyspace"]);
 }
 
-/// Killed in the middle, an export goes on behind what is certain: its bytes are those of one at once, gzipped or not,
-/// and expiry comes along. What is whole is replaced only by who says so.
+/// A killed export resumes from its checkpoint and produces the same bytes as an uninterrupted one, gzipped or not,
+/// including expiry times. A complete export is replaced only with `--overwrite`.
 #[tokio::test]
 async fn killed_export_resumes() {
     let cluster = three_nodes().await;
@@ -281,9 +280,9 @@ async fn killed_export_resumes() {
         kvctl(&cluster, &["export", &path]).await.refused(&["--resume", "--overwrite"]);
         let resumed = kvctl(&cluster, &["export", &path, "--resume", "-o", "json"]).await.ok();
         let added = resumed.json()["rows"].as_u64().unwrap();
-        assert!(added < 9_001 && resumed.err.contains("going on after"), "{resumed:?}");
-        assert!(fs::read(&once).unwrap() == fs::read(&path).unwrap(), "{name}: the bytes of an export at once");
-        assert!(!Path::new(&format!("{path}.resume")).exists(), "what is whole has no note");
+        assert!(added < 9_001 && resumed.err.contains("resuming after"), "{resumed:?}");
+        assert!(fs::read(&once).unwrap() == fs::read(&path).unwrap(), "{name}: same bytes as an uninterrupted export");
+        assert!(!Path::new(&format!("{path}.resume")).exists(), "a complete export has no checkpoint");
         kvctl(&cluster, &["export", &path]).await.refused(&["--overwrite"]);
         kvctl(&cluster, &["export", &path, "--overwrite", "--prefix", "00000"]).await.ok();
         assert!(fs::read(&path).unwrap().len() < fs::read(&once).unwrap().len());
@@ -300,7 +299,7 @@ async fn killed_export_resumes() {
     assert!(copied.out.contains("\"expires_ms\":"), "{copied:?}");
 }
 
-/// Kills exports into `path` until one dies with some rows certain and others missing.
+/// Kills exports into `path` until one dies after a checkpoint but before finishing.
 async fn interrupt_export(cluster: &Cluster, path: &str) {
     let checkpoint = PathBuf::from(format!("{path}.resume"));
     let checkpointed_rows = || {
@@ -323,7 +322,7 @@ async fn interrupt_export(cluster: &Cluster, path: &str) {
     .await;
 }
 
-/// Killed in the middle, an import goes on where every outcome is known, and nothing is missing.
+/// A killed import resumes from its checkpoint, and no row is missing.
 #[tokio::test]
 async fn killed_import_resumes() {
     let cluster = three_nodes().await;
@@ -335,7 +334,7 @@ async fn killed_import_resumes() {
     command.env_clear().env("KVCTL_ENDPOINTS", cluster.endpoints().join(",")).args(import);
     let mut child = command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let checkpoint = cluster.root().join("rows.csv.default.import");
-    wait_until("the import to note how far it is", || async { checkpoint.exists().then_some(()) }).await;
+    wait_until("the import's checkpoint", || async { checkpoint.exists().then_some(()) }).await;
     child.kill().unwrap();
     assert!(!child.wait().unwrap().success(), "it was in the middle");
 
@@ -347,8 +346,8 @@ async fn killed_import_resumes() {
 
     let resumed = kvctl(&cluster, &["import", &path, "--key", "{id}", "--resume", "-o", "json"]).await.ok();
     let sent = resumed.json()["imported"].as_u64().unwrap();
-    assert!(sent > 0 && sent < 6_000 && resumed.err.contains("going on after"), "{resumed:?}");
-    assert!(!checkpoint.exists(), "what is whole has no note");
+    assert!(sent > 0 && sent < 6_000 && resumed.err.contains("resuming after"), "{resumed:?}");
+    assert!(!checkpoint.exists(), "a complete import has no checkpoint");
     assert_eq!(keys(&cluster, &[]).await.len(), 6_000);
     assert_eq!(kvctl(&cluster, &["get", "5999"]).await.ok().out, "{\"id\":5999,\"n\":41993}\n");
 }
@@ -360,7 +359,7 @@ async fn admin_commands_show_the_cluster_and_transfer_a_leader() {
     let nodes = kvctl_json(&cluster, &["node", "list"]).await;
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 3, "{nodes}");
     let starts = nodes["nodes"].as_array().unwrap().iter().map(|node| &node["start_count"]);
-    assert!(starts.clone().all(|starts| *starts == json!(1)), "a node tells what it has seen of the others: {nodes}");
+    assert!(starts.clone().all(|starts| *starts == json!(1)), "a node reports its peers' start counts: {nodes}");
     let shards = kvctl_json(&cluster, &["shard", "list", "-k", "names"]).await;
     let shards = shards["shards"].as_array().unwrap();
     assert_eq!(shards.len(), 3, "{shards:?}");
@@ -381,13 +380,13 @@ async fn admin_commands_show_the_cluster_and_transfer_a_leader() {
     assert!(capabilities["capabilities"].as_array().unwrap().len() > 5, "{capabilities}");
 
     let refused = |flags: &'static [&str]| [&["keyspace", "create", "odd"], flags].concat();
-    kvctl(&cluster, &refused(&["--mode", "eventual"])).await.refused(&["use cp (agrees first) or ap"]);
+    kvctl(&cluster, &refused(&["--mode", "eventual"])).await.refused(&["use cp (linearizable) or ap"]);
     kvctl(&cluster, &refused(&["--write-ack", "one"])).await.refused(&["--mode ap"]);
     kvctl(&cluster, &refused(&["--replicas", "5"])).await.refused(&["replicas"]);
     kvctl(&cluster, &["keyspace", "create", "No Such Name"]).await.refused(&["name"]);
 }
 
-/// A token from one node is honoured on another, and one of a dropped keyspace is refused.
+/// A token from one node is honoured on another, and rejected for another keyspace.
 #[tokio::test]
 async fn session_continues_across_processes_and_nodes() {
     let cluster = three_nodes().await;

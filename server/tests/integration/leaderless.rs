@@ -1,4 +1,4 @@
-//! AP keyspaces on real nodes: any replica answers, what was missed arrives by itself, and what was deleted stays so.
+//! AP keyspaces on real nodes: acknowledgement and read levels, anti-entropy after downtime, and tombstones.
 
 use crate::cluster::{
     Cluster,
@@ -9,7 +9,7 @@ use kvorum_api::{ReadLevel, WriteAck};
 use kvorum_client::{Client, Options};
 use serde_json::{Value, json};
 
-/// Short elections: an election is not what these tests wait for.
+/// Short election timeouts, to keep the tests fast.
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 /// Three nodes with the ap keyspace `carts`.
@@ -21,7 +21,7 @@ async fn three_nodes() -> Cluster {
     cluster
 }
 
-/// kvctl, about `carts`, asking this node alone.
+/// Runs kvctl on `carts` with this node as the only endpoint.
 async fn carts_on_node(cluster: &mut Cluster, id: u64, arguments: &[&str]) -> Run {
     let endpoint = [cluster.node(id).address()];
     kvctl_at(&endpoint, &[&["-k", "carts"], arguments].concat()).await
@@ -31,13 +31,13 @@ async fn carts(cluster: &Cluster, arguments: &[&str]) -> Run {
     kvctl(cluster, &[&["-k", "carts"], arguments].concat()).await
 }
 
-/// Waits until this node by itself answers so for a key; `None` = it is not there.
+/// Waits until this node's own replica has `value` for `key`; `None` means absent.
 async fn wait_until_stored(cluster: &mut Cluster, id: u64, key: &str, value: Option<&str>) {
     let endpoint = [cluster.node(id).address()];
     wait_until(&format!("node {id} to hold {value:?} under {key}"), || async {
         let run = kvctl_at(&endpoint, &["-k", "carts", "get", key, "--level", "one", "-o", "json"]).await;
         let response: Value = serde_json::from_str(&run.out).ok()?;
-        // Another replica answers for one that does not yet: only its own word counts.
+        // Another replica may answer in its place; count only this node's own response.
         let is_local = response["receipt"]["node"] == json!(id);
         let held = response["value"]["utf8"].as_str();
         (is_local && held == value).then_some(())
@@ -56,7 +56,7 @@ async fn write_reaches_as_many_replicas_as_its_ack_level() {
         assert_eq!((receipt.get("position"), &put["request_id"]), (None, &Value::Null), "{put}");
     }
     let put = kvctl_json(&cluster, &["-k", "carts", "put", "plain", "v"]).await;
-    assert_eq!(put["receipt"]["ack"], "quorum", "what the keyspace says: {put}");
+    assert_eq!(put["receipt"]["ack"], "quorum", "the keyspace's default: {put}");
     for level in ["one", "quorum", "all", "bounded:5s"] {
         let got = kvctl_json(&cluster, &["-k", "carts", "get", "all", "--level", level]).await;
         assert_eq!(got["value"], json!({ "utf8": "v" }), "{got}");
@@ -70,7 +70,7 @@ async fn write_reaches_as_many_replicas_as_its_ack_level() {
     let described = kvctl_json(&cluster, &["keyspace", "describe", "carts"]).await;
     assert_eq!((&described["wish"]["mode"], &described["wish"]["write_ack"]), (&json!("ap"), &json!("quorum")));
     let description = kvctl(&cluster, &["keyspace", "describe", "carts"]).await.ok();
-    assert!(description.out.contains("fact: as wished"), "nobody leads, and nobody should: {description:?}");
+    assert!(description.out.contains("status: matches the spec"), "AP shards need no leader: {description:?}");
     let status = kvctl_json(&cluster, &["cluster", "status"]).await;
     for node in status["nodes"].as_array().unwrap() {
         assert_eq!((&node["ready"], &node["degraded"]), (&json!(true), &json!([])), "{node}");
@@ -86,7 +86,9 @@ async fn unsupported_ap_operations_are_rejected_with_alternatives() {
     carts(&cluster, &["put", "n", "2", "--prev"]).await.refused(&["return_previous", "read the key first"]);
     carts(&cluster, &["incr", "n"]).await.refused(&["increment", "cp keyspace"]);
     carts(&cluster, &["get", "n", "--level", "linearizable"]).await.refused(&["linearizable", "quorum or all"]);
-    kvctl(&cluster, &["put", "n", "2", "--ack", "one"]).await.refused(&["cp keyspace", "majority, always"]);
+    kvctl(&cluster, &["put", "n", "2", "--ack", "one"])
+        .await
+        .refused(&["cp keyspace", "always acknowledges by a majority"]);
     kvctl(&cluster, &["get", "n", "--level", "quorum"]).await.refused(&["quorum", "linearizable, session"]);
     let create = |more: &'static [&'static str]| {
         let line = [&["keyspace", "create", "other", "--mode", "ap"], more].concat();
@@ -102,8 +104,8 @@ async fn unsupported_ap_operations_are_rejected_with_alternatives() {
     kvctl(&cluster, &["node", "drain", "2"]).await.refused(&["without node 2", "add a node first"]);
 }
 
-/// The minority side: `one` goes on, a quorum is refused before anything is written, and what was written meanwhile
-/// reaches the others without anybody asking.
+/// With two of three nodes down, `one` still works and quorum writes are rejected with no effect. The other replicas
+/// catch up automatically.
 #[tokio::test]
 async fn single_replica_keeps_serving_and_others_catch_up() {
     let mut cluster = three_nodes().await;
@@ -122,7 +124,7 @@ async fn single_replica_keeps_serving_and_others_catch_up() {
     assert_eq!(carts(&cluster, &["get", "alone", "--level", "one"]).await.ok().out, "1\n");
     wait_until("a quorum to be known as out of reach", || async {
         let run = carts(&cluster, &["put", "never", "1", "--ack", "quorum", "--timeout", "2s"]).await;
-        // Until the silent are known to be lost, the outcome is unknown and says so.
+        // Until the dead nodes are detected as lost, the outcome is unknown.
         assert!([6, 7].contains(&run.code), "{run:?}");
         (run.code == 6).then_some(())
     })
@@ -155,12 +157,11 @@ async fn delete_during_replica_downtime_is_not_resurrected() {
         wait_until_stored(&mut cluster, id, "changed", Some("2")).await;
         wait_until_stored(&mut cluster, id, "gone", None).await;
     }
-    // Nor does the replica that was away bring it back to the others.
+    // The returning replica must not resurrect the key on the others.
     assert_eq!(carts_on_node(&mut cluster, 3, &["get", "gone", "--level", "all"]).await.code, 3);
     assert_eq!(carts(&cluster, &["get", "gone", "--level", "all"]).await.code, 3);
 }
 
-/// A session reads what it wrote, whichever node it asks next.
 #[tokio::test]
 async fn session_reads_its_own_writes_on_every_node() {
     let mut cluster = three_nodes().await;
@@ -174,7 +175,7 @@ async fn session_reads_its_own_writes_on_every_node() {
     }
 }
 
-/// Gets of one frame share a receipt on their way: none gets the value or the version of its neighbour.
+/// Gets in one frame share a receipt on the wire; each must still get its own value and version.
 #[tokio::test]
 async fn batched_gets_return_their_own_values_and_versions() {
     let cluster = three_nodes().await;

@@ -1,4 +1,4 @@
-//! AP keyspaces where the last writer does not simply win, on real nodes: no increment is lost, no element, no value.
+//! CRDT keyspaces (counters, sets, siblings) on real nodes: no concurrent update is lost.
 
 use crate::cluster::{
     Cluster,
@@ -9,13 +9,13 @@ use kvorum_client::{Client, ClientError, Effect, Options, WriteAck};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-/// Short elections: an election is not what these tests wait for.
+/// Short election timeouts, to keep the tests fast.
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
-/// Flights, a row a line.
+/// The sample of flights, one row per line.
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/flights-sample.csv.gz");
 
-/// Three nodes with an ap keyspace of each rule, called by it.
+/// Three nodes with one AP keyspace per merge rule, named after it.
 async fn three_nodes() -> Cluster {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
@@ -31,8 +31,8 @@ async fn values(cluster: &Cluster, keyspace: &str, key: &str) -> Vec<String> {
     run.out.lines().map(str::to_owned).collect()
 }
 
-/// Callers count through every node while one is killed and comes back. An increment whose outcome is unknown may have
-/// counted or not, and is never sent twice.
+/// Clients increment through every node while one is killed and restarted. An increment with an unknown outcome may or
+/// may not count, and is never retried.
 #[tokio::test]
 async fn acknowledged_increments_survive_a_node_kill() {
     let mut cluster = three_nodes().await;
@@ -66,7 +66,7 @@ async fn acknowledged_increments_survive_a_node_kill() {
     cluster.node(2).ready().await;
     assert!(acknowledged >= 400, "{acknowledged} certain, {unknown} unknown");
     let mut sums = Vec::new();
-    wait_until("all nodes to say the same", || {
+    wait_until("all nodes to agree", || {
         let addresses = addresses.clone();
         async move {
             let mut readings = Vec::new();
@@ -136,7 +136,11 @@ async fn siblings_are_returned_and_replaced_by_context() {
     let foreign = kvctl(&cluster, &["-k", "siblings", "put", "other", "x", "--context", both]).await;
     foreign.refused(&["another key", "read the key again"]);
     kvctl(&cluster, &["-k", "siblings", "del", "cart", "--context", both]).await.ok();
-    assert_eq!(values(&cluster, "siblings", "cart").await, ["eggs, milk"], "it had not read that one");
+    assert_eq!(
+        values(&cluster, "siblings", "cart").await,
+        ["eggs, milk"],
+        "the context does not cover the newer value"
+    );
 }
 
 #[tokio::test]
@@ -162,7 +166,7 @@ async fn each_merge_rule_rejects_operations_of_the_others() {
     assert_eq!(described["wish"]["merge"], "set");
 }
 
-/// The answer, also if nothing was found.
+/// Returns kvctl's JSON output regardless of the exit code.
 async fn kvctl_json_unchecked(cluster: &Cluster, arguments: &[&str]) -> Value {
     let run: Run = kvctl(cluster, &[arguments, &["-o", "json"]].concat()).await;
     serde_json::from_str(&run.out).unwrap()

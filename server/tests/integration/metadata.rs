@@ -1,4 +1,4 @@
-//! The map under real processes: restarts, a lost majority of the metadata, a long absence, a dropped keyspace.
+//! Cluster metadata on real nodes: restarts, loss of the metadata quorum, long downtime, and dropped keyspaces.
 
 use crate::cluster;
 use crate::cluster::{Cluster, calls, calls::ErrorDetails, wait_until};
@@ -23,13 +23,13 @@ use std::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-/// No call may take longer, whatever happened to the nodes.
+/// Upper bound on any call, regardless of node failures.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Rows of a keyspace that has some.
+/// Rows written to a test keyspace.
 const ROWS: usize = 24;
 
-/// Lives in which a node has erased what it must.
+/// Maximum restarts before a node must have erased dropped data.
 const RESTARTS_MAX: usize = 5;
 
 async fn create(
@@ -47,7 +47,7 @@ async fn keyspaces(cluster: &mut Cluster, node: u64) -> Option<proto::ListKeyspa
     cluster.node(node).admin().list_keyspaces(request).await.ok().map(tonic::Response::into_inner)
 }
 
-/// Writes at whichever of these nodes takes it.
+/// Tries these nodes until one accepts the write.
 async fn put_at(cluster: &Cluster, nodes: &[u64], keyspace: &str, key: &str) -> Option<()> {
     for node in nodes {
         let put = cluster.nodes[*node as usize - 1].kv().put(calls::put_in(keyspace, key, "v")).await;
@@ -58,7 +58,7 @@ async fn put_at(cluster: &Cluster, nodes: &[u64], keyspace: &str, key: &str) -> 
     None
 }
 
-/// Reads, linearizable, at whichever of these nodes answers.
+/// Tries a linearizable read on these nodes until one succeeds.
 async fn get_at(cluster: &Cluster, nodes: &[u64], keyspace: &str, key: &str) -> Option<Option<Bytes>> {
     for node in nodes {
         if let Ok(reply) = cluster.nodes[*node as usize - 1].kv().get(calls::get_from(keyspace, key)).await {
@@ -68,7 +68,7 @@ async fn get_at(cluster: &Cluster, nodes: &[u64], keyspace: &str, key: &str) -> 
     None
 }
 
-/// Keys that lie in these shards of a keyspace spread by hash.
+/// Returns `count` keys that hash into these shards.
 fn keys_in(shards: &[&proto::ShardDescription], count: usize) -> Vec<String> {
     let ranges: Vec<PlacementRange> =
         shards.iter().map(|shard| PlacementRange { start: shard.start.clone(), end: shard.end.clone() }).collect();
@@ -79,7 +79,7 @@ fn keys_in(shards: &[&proto::ShardDescription], count: usize) -> Vec<String> {
     (0..).map(|number| format!("k{number}")).filter(is_inside).take(count).collect()
 }
 
-/// All nodes are killed at once; from their copies of the map they find their shards and each other.
+/// All nodes are killed at once, and find their shards and peers from their cached maps.
 #[tokio::test]
 async fn all_nodes_restart_from_their_cached_maps() {
     let mut cluster = Cluster::start(3).await;
@@ -93,7 +93,7 @@ async fn all_nodes_restart_from_their_cached_maps() {
             .await;
     }
     let before = keyspaces(&mut cluster, 1).await.unwrap();
-    // In their next life idle shards are closed at once, and opened by the reads.
+    // After the restart, idle shards hibernate quickly and the reads wake them.
     for node in &mut cluster.nodes {
         node.kill();
         node.idle_close_after = "1s";
@@ -114,11 +114,11 @@ async fn all_nodes_restart_from_their_cached_maps() {
     assert_eq!(names(&before), names(&after));
 }
 
-/// Invariant 8 for CP: with a majority of the metadata down, shards that have a majority elsewhere serve reads and
-/// writes; changes are refused with that reason, and without effect. They are made again once it is back.
+/// With a majority of the metadata replicas down, shards that still have a quorum serve reads and writes. Metadata
+/// changes fail with no effect until the quorum is back.
 #[tokio::test]
 async fn data_is_served_and_changes_fail_without_metadata_quorum() {
-    // A balancer would let the fourth and the fifth node hold the metadata too.
+    // The balancer would move metadata replicas to nodes 4 and 5.
     let mut cluster = Cluster::start_with(3, |_| "[balance]\nenabled = false\n".to_owned()).await;
     cluster.join().await;
     cluster.join().await;
@@ -147,7 +147,7 @@ async fn data_is_served_and_changes_fail_without_metadata_quorum() {
     assert!(
         keyspaces(&mut cluster, 5).await.is_some_and(|reply| reply.keyspaces.iter().any(|one| one.name == "orders"))
     );
-    // One of the two is enough for a majority of the three founders.
+    // One of the two restores a majority of the three metadata voters.
     cluster.node(1).start();
     cluster.node(1).ready().await;
     wait_until("a change", || async {
@@ -160,7 +160,7 @@ async fn data_is_served_and_changes_fail_without_metadata_quorum() {
     .await;
 }
 
-/// Rule G8: a founder that was dead while its shards were made takes part once it is back.
+/// An initial replica that was down while its shards were created takes part once it is back.
 #[tokio::test]
 async fn replica_that_missed_shard_creation_catches_up() {
     let mut cluster = Cluster::start(3).await;
@@ -178,13 +178,13 @@ async fn replica_that_missed_shard_creation_catches_up() {
     }
 }
 
-/// With a majority of the nodes gone, nothing can be agreed on: the one that is left is not ready, and says why.
+/// With a majority of the nodes down, the remaining one is not ready and reports why.
 #[tokio::test]
 async fn node_cut_off_from_majority_is_not_ready() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(1).kill();
     cluster.node(3).kill();
-    wait_until("it says that it is cut off", || async {
+    wait_until("the node to report that it is cut off", || async {
         let (status, why) = cluster::http(cluster.nodes[1].ports.admin, "/readyz")?;
         (status == 503 && why.contains("cut_off: 1 of 3 nodes live")).then_some(())
     })
@@ -193,7 +193,6 @@ async fn node_cut_off_from_majority_is_not_ready() {
     cluster.node(2).ready().await;
 }
 
-/// A node that missed five hundred changes of the map has the same map as the others once it is back.
 #[tokio::test]
 async fn node_catches_up_after_missing_five_hundred_map_changes() {
     let mut cluster = Cluster::start(3).await;
@@ -229,7 +228,7 @@ async fn node_catches_up_after_missing_five_hundred_map_changes() {
     wait_until("a write to a keyspace made meanwhile", || put_at(&cluster, &[1, 2, 3], "one-40", "k")).await;
 }
 
-/// Nodes hear of a keyspace one after the other, and none denies it meanwhile.
+/// Nodes learn of a new keyspace at different times, but none reports it as unknown meanwhile.
 #[tokio::test]
 async fn new_keyspace_is_known_on_every_node_immediately() {
     let mut cluster = Cluster::start(3).await;
@@ -246,7 +245,7 @@ async fn new_keyspace_is_known_on_every_node_immediately() {
                 assert_eq!(another.admin().list_keyspaces(request).await.unwrap().into_inner().keyspaces.len(), 1);
             }
             _ => {
-                // Its shard may be led elsewhere, or by nobody yet.
+                // The read may fail for another reason: the shard's leader may be elsewhere or not elected yet.
                 for node in [other, another] {
                     let response = node.kv().get(calls::get_from(&name, "k")).await;
                     assert!(
@@ -262,7 +261,7 @@ async fn new_keyspace_is_known_on_every_node_immediately() {
     }
 }
 
-/// A keyspace is dropped while many write to it: everybody is answered, with a reason; nothing of it comes back.
+/// Every writer gets a response or an error with its effect, and the replicas do not return after a restart.
 #[tokio::test]
 async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
     let mut cluster = Cluster::start(3).await;
@@ -279,10 +278,13 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
                 match put {
                     Ok(_) => {}
                     Err(status) if ErrorDetails::of(&status).reason == "UNKNOWN_KEYSPACE" => return,
-                    // Led elsewhere, or ended under way: both say so, and the next try tells.
+                    // The leader is elsewhere, or the shard stopped mid-request. Either error has an effect; retry.
                     Err(status) => assert!(!ErrorDetails::of(&status).effect().is_empty()),
                 }
-                assert!(!is_dropped.load(Ordering::Relaxed) || number < 1_000_000, "nobody said that it is gone");
+                assert!(
+                    !is_dropped.load(Ordering::Relaxed) || number < 1_000_000,
+                    "the keyspace was never reported as dropped"
+                );
             }
         });
     }
@@ -315,8 +317,8 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
     assert_eq!(value, None);
 }
 
-/// A node that was down while a keyspace was dropped has nothing of it left once it is back: neither when its own copy
-/// of the map still names the shards, nor when it starts from a copy that has forgotten them.
+/// A node that was down during a drop erases the keyspace's data when it returns, whether or not its cached map still
+/// lists the shards.
 #[tokio::test]
 async fn node_down_during_drop_erases_the_keyspace_afterwards() {
     let mut cluster = Cluster::start(3).await;
@@ -326,33 +328,39 @@ async fn node_down_during_drop_erases_the_keyspace_afterwards() {
         let usage = DiskUsage::of(cluster, node, keyspace);
         usage.rows >= ROWS && usage.groups == keyspace.shards.len()
     };
-    // Stopped in order: what is written lies in the engine, too.
+    // A graceful stop flushes the writes to the engine.
     assert!(cluster.node(2).stop().await.success() && cluster.node(3).stop().await.success());
     assert!(held(&cluster, 2, &dropped) && held(&cluster, 3, &dropped), "there is something to erase");
-    // Two of three are gone: one comes back for the change, and sees it like node 1.
+    // Restart node 2 to restore the quorum for the drop.
     cluster.node(2).start();
     let request = proto::DropKeyspaceRequest { name: "dropped".into() };
     wait_until("the drop", || async { cluster.nodes[1].admin().drop_keyspace(request.clone()).await.ok() }).await;
     for node in 1..=2 {
-        wait_until("it to forget", || async { has_removed(cluster.nodes[node - 1].try_status().await?, &dropped) })
-            .await;
+        wait_until("the replicas to be removed", || async {
+            has_removed(cluster.nodes[node - 1].try_status().await?, &dropped)
+        })
+        .await;
     }
     // Node 3 comes back with its own old copy of the map.
     cluster.node(3).start();
     cluster.node(3).ready().await;
-    wait_until("node 3 to forget", || async { has_removed(cluster.nodes[2].try_status().await?, &dropped) }).await;
-    // Node 2 will come back with a copy of another's.
+    wait_until("node 3 to remove its replicas", || async {
+        has_removed(cluster.nodes[2].try_status().await?, &dropped)
+    })
+    .await;
+    // Node 2 will restart with another node's newer map.
     let orphaned = create_filled(&mut cluster, "orphaned").await;
     assert!(cluster.node(2).stop().await.success());
     let request = proto::DropKeyspaceRequest { name: "orphaned".into() };
     wait_until("the drop", || async { cluster.nodes[0].admin().drop_keyspace(request.clone()).await.ok() }).await;
-    wait_until("it to forget", || async { has_removed(cluster.nodes[0].try_status().await?, &orphaned) }).await;
+    wait_until("the replicas to be removed", || async { has_removed(cluster.nodes[0].try_status().await?, &orphaned) })
+        .await;
     let [theirs, own] = [0, 1].map(|node| cluster.nodes[node].data().join("map"));
-    // A map that is being replaced is not there for a moment.
+    // The map file is briefly absent while it is replaced.
     let mentions_orphaned = |map: &std::path::Path| {
         std::fs::read(map).map_or(true, |bytes| bytes.windows(8).any(|window| window == b"orphaned"))
     };
-    assert!(mentions_orphaned(&own), "it was alive when the node died");
+    assert!(mentions_orphaned(&own), "the keyspace existed when the node stopped");
     wait_until("a map on disk without it", || async { (!mentions_orphaned(&theirs)).then_some(()) }).await;
     std::fs::copy(&theirs, &own).unwrap();
     std::fs::remove_file(cluster.nodes[1].data().join("map.previous")).unwrap();
@@ -361,7 +369,7 @@ async fn node_down_during_drop_erases_the_keyspace_afterwards() {
     cluster.node(2).ready().await;
 
     for node in 2..=3 {
-        // The files are looked at between two lives of the node.
+        // Inspect the files while the node is stopped.
         for restart in 0.. {
             assert!(cluster.node(node).stop().await.success());
             let usage = [&dropped, &orphaned].map(|gone| DiskUsage::of(&cluster, node as usize, gone));
@@ -373,7 +381,7 @@ async fn node_down_during_drop_erases_the_keyspace_afterwards() {
             cluster.node(node).ready().await;
         }
     }
-    assert!(held(&cluster, 2, &kept) && held(&cluster, 3, &kept), "what lives stays");
+    assert!(held(&cluster, 2, &kept) && held(&cluster, 3, &kept), "the other keyspace is kept");
     cluster.node(2).start();
     cluster.node(3).start();
     for number in 0..ROWS {
@@ -393,23 +401,23 @@ async fn create_filled(cluster: &mut Cluster, name: &str) -> proto::KeyspaceDesc
     created
 }
 
-/// Whether a node holds no replica of a keyspace any more.
+/// `Some` once the node has no replica of the keyspace.
 fn has_removed(status: proto::NodeStatusReply, keyspace: &proto::KeyspaceDescription) -> Option<()> {
     let shards: BTreeSet<u64> = keyspace.shards.iter().map(|shard| shard.id).collect();
     status.replicas.iter().all(|replica| !shards.contains(&replica.shard)).then_some(())
 }
 
-/// What lies on a node's disk of a keyspace.
+/// What a node has on disk for a keyspace.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DiskUsage {
-    /// Rows of its data, and of what its shards keep besides.
+    /// Data rows plus the shards' internal rows.
     rows: usize,
     /// Groups in the journal.
     groups: usize,
 }
 
 impl DiskUsage {
-    /// Looks into a copy of the node's files, as they are now.
+    /// Inspects a copy of the node's current files.
     fn of(cluster: &Cluster, node: usize, keyspace: &proto::KeyspaceDescription) -> DiskUsage {
         let copy = tempfile::tempdir_in(cluster.root()).unwrap();
         cluster::copy_directory(&cluster.nodes[node - 1].data(), copy.path());

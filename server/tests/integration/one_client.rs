@@ -1,7 +1,7 @@
-//! The client library against real nodes that change under it: a keyspace made anew, a replica that is stopped.
+//! Client failover on real nodes: a keyspace that is recreated, and a replica that is paused.
 
 #[path = "../../../client/examples/tour.rs"]
-#[allow(dead_code, reason = "its `main` is for people")]
+#[allow(dead_code, reason = "the example's `main` is not called here")]
 mod tour;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
@@ -17,7 +17,7 @@ use std::{
 };
 use tokio::{task::JoinSet, time::Instant};
 
-/// Short elections: an election is not what these tests wait for.
+/// Short election timeouts, to keep the tests fast.
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
 async fn client_of(cluster: &Cluster) -> Client {
@@ -31,8 +31,8 @@ async fn tour_example_runs() {
     tour::tour(cluster.endpoints()).await.unwrap();
 }
 
-/// A live client whose keyspace was dropped and made anew by somebody else: its sessions read what they write, its
-/// scans read the new one, and a session that saw the dropped one is refused.
+/// After another client drops and recreates the keyspace, new sessions and scans use the new one, and a session of the
+/// dropped one is rejected.
 #[tokio::test]
 async fn live_client_follows_a_recreated_keyspace() {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -46,16 +46,17 @@ async fn live_client_follows_a_recreated_keyspace() {
     for round in 0..3 {
         admin.drop_keyspace("orders").await.unwrap();
         let created = admin.create_keyspace("orders", spec.clone()).await.unwrap();
-        // Nodes hear of it one after the other: until then they refuse, or answer for the dropped one.
+        // Nodes learn of it at different times; until then they reject requests or serve the dropped keyspace.
         let session = wait_until("the new keyspace to be written", || async {
             let session = orders.session();
             let written = session.put("k", round.to_string()).await.ok()?;
-            // A leader that has not heard of the drop may still have taken it for the dropped one.
+            // A leader that has not seen the drop may have applied the write to the dropped keyspace.
             created.shards.iter().any(|shard| shard.id == written.receipt.shard.0).then_some(session)
         })
         .await;
         for _ in 0..10 {
-            let read = wait_until("every node to have heard of it", || async { session.get("k").await.ok() }).await;
+            let read =
+                wait_until("every node to know the new keyspace", || async { session.get("k").await.ok() }).await;
             assert_eq!(read.entry.map(|entry| entry.value), Some(round.to_string().into()));
             assert_eq!(read.receipt.level, Some(ReadLevel::Session));
         }
@@ -68,7 +69,7 @@ async fn live_client_follows_a_recreated_keyspace() {
     }
 }
 
-/// What was acknowledged of a growing number, and when.
+/// The acknowledged values of a counter, with their times.
 type Acknowledged = Arc<Mutex<Vec<(Instant, u64)>>>;
 
 const BOUND: Duration = Duration::from_millis(200);
@@ -80,7 +81,8 @@ async fn count_up(keyspace: Keyspace<Cp>, stop: Arc<AtomicBool>, acknowledged: A
     }
 }
 
-/// R1: whatever was acknowledged `BOUND` before the read was sent is in its answer; what nobody has counted yet is 0.
+/// Asserts that a read reflects every increment acknowledged at least `BOUND` before it was sent. A missing key counts
+/// as 0.
 #[track_caller]
 fn check(acknowledged: &Acknowledged, sent: Instant, value: Option<&[u8]>) {
     let value: u64 = value.map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap());
@@ -89,7 +91,7 @@ fn check(acknowledged: &Acknowledged, sent: Instant, value: Option<&[u8]>) {
     assert!(value >= due, "{value} is older than {BOUND:?}: {due} had been acknowledged");
 }
 
-/// Asks one node alone, over and over; gives when it answered.
+/// Reads repeatedly from one node, and returns the times of its successful responses.
 async fn read_from_node(
     mut node: proto::kv_client::KvClient<tonic::transport::Channel>,
     stop: Arc<AtomicBool>,
@@ -110,8 +112,8 @@ async fn read_from_node(
     responses
 }
 
-/// A follower is stopped for a while and goes on: `bounded` reads are answered by others meanwhile, and by it only once
-/// it has proven its state anew.
+/// While a follower is paused, other replicas serve `bounded` reads. After it resumes, it serves them only once it has
+/// confirmed its staleness again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bounded_read_respects_its_bound_while_a_follower_is_paused() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -145,5 +147,5 @@ async fn bounded_read_respects_its_bound_while_a_follower_is_paused() {
     let follower_responses = reader.join_next().await.unwrap().unwrap();
     writer.join_next().await.unwrap().unwrap();
     assert!(responses > 10, "others answered while it was stopped: {responses}");
-    assert!(follower_responses.iter().any(|at| *at >= resumed), "it was asked alone, and answered");
+    assert!(follower_responses.iter().any(|at| *at >= resumed), "the follower served direct reads after it resumed");
 }

@@ -1,4 +1,4 @@
-//! Growing, draining, losing and forgetting nodes, as an operator does it: the real `kvctl` against real nodes.
+//! Adding, draining, replacing and removing nodes, and moving replicas, with the real `kvctl`.
 
 use crate::cluster::{
     Cluster, http,
@@ -9,18 +9,18 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Quick elections, and a balancer that waits no longer than it must.
+/// Fast elections and the shortest allowed replacement delay.
 const FAST_BALANCER: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n\
                      [balance]\nreplace_after = \"2s\"\nmoves_per_node = 4\n";
 
-/// The same, with a balancer that moves nothing by itself.
+/// Fast elections, with the balancer disabled.
 const NO_BALANCER: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n\
                      [balance]\nenabled = false\n";
 
-/// Keys that are there before anything moves.
+/// Keys written before any move.
 const KEYS: usize = 40;
 
-/// A cluster with a keyspace `orders` of so many shards, and rows in it.
+/// A cluster with a populated keyspace `orders` of `shards` shards.
 async fn cluster_with_data(nodes: u64, shards: u32, configuration: &'static str) -> Cluster {
     let cluster = Cluster::start_with(nodes, |_| configuration.to_owned()).await;
     cluster.leader().await;
@@ -32,7 +32,7 @@ async fn cluster_with_data(nodes: u64, shards: u32, configuration: &'static str)
     cluster
 }
 
-/// Every key is there, and what is written is taken.
+/// Asserts that every key is readable and that a write succeeds.
 async fn check_data(cluster: &Cluster) {
     for number in 0..KEYS {
         let got = kvctl(cluster, &["-k", "orders", "get", &format!("k{number}")]).await.ok();
@@ -41,10 +41,10 @@ async fn check_data(cluster: &Cluster) {
     kvctl(cluster, &["-k", "orders", "put", "last", "word"]).await.ok();
 }
 
-/// Whatever was asked for, and whatever the balancer finds, is done: for longer than it takes the balancer to look.
+/// Waits until no operator has been open or created for longer than a balancer round.
 async fn wait_for_idle_balancer(cluster: &Cluster) {
     let idle_since = std::cell::Cell::new(None);
-    wait_until("nothing to be done", || async {
+    wait_until("the balancer to be idle", || async {
         let listed = kvctl(cluster, &["operator", "list", "-o", "json"]).await;
         let listed: Value = serde_json::from_str(&listed.out).ok()?;
         let created = kvctl_json(cluster, &["operator", "list", "--all"]).await["operators"].as_array()?.len();
@@ -73,7 +73,7 @@ fn holders(shard: &Value) -> Vec<u64> {
     shard["nodes"].as_array().unwrap().iter().map(|node| node.as_u64().unwrap()).collect()
 }
 
-/// The map has not moved: what a dry run must leave behind.
+/// Node states, replica placement and the operator count, which a dry run must not change.
 async fn topology(cluster: &Cluster) -> Value {
     let nodes: Vec<Value> = nodes(cluster).await.values().map(|node| node["state"].clone()).collect();
     let shards: Vec<Value> = shards(cluster).await.iter().map(|shard| shard["replicas"].clone()).collect();
@@ -81,15 +81,15 @@ async fn topology(cluster: &Cluster) -> Value {
     json!([nodes, shards, operators])
 }
 
-/// Ended with 3, and the sentence names all of `parts`.
+/// Asserts exit code 3 and a message that contains all of `parts`.
 #[track_caller]
 fn assert_not_found(run: &Run, parts: &[&str]) {
     assert_eq!(run.code, 3, "{run:?}");
     assert!(parts.iter().all(|part| run.err.contains(part)), "{run:?}");
 }
 
-/// A fourth node joins three and fills up; the second is drained, seen to be empty, stopped and forgotten; when it
-/// comes back it is told so, ends, and nobody talks to it.
+/// A fourth node joins and receives replicas. Node 2 is drained, stopped and removed; when it restarts, it is rejected
+/// and exits.
 #[tokio::test]
 async fn node_joins_and_another_is_drained_and_removed() {
     let mut cluster = cluster_with_data(3, 8, FAST_BALANCER).await;
@@ -152,7 +152,7 @@ async fn node_joins_and_another_is_drained_and_removed() {
         assert!(message.contains(part), "{message}");
     }
     check_data(&cluster).await;
-    // A directory of its own makes it a node like any other, under a number of its own.
+    // With an empty directory it can join again, under a new id.
     std::fs::remove_dir_all(cluster.node(2).data()).unwrap();
     let again = cluster.prepare_joiner();
     cluster.node(2).flags = again.flags.clone();
@@ -162,13 +162,13 @@ async fn node_joins_and_another_is_drained_and_removed() {
     assert_eq!(cluster.node(2).status().await.node, 5);
 }
 
-/// A node is killed and does not come back: what it held is made again elsewhere, by itself; it can be given up then.
+/// A dead node's replicas are rebuilt elsewhere automatically, after which it can be removed.
 #[tokio::test]
 async fn dead_node_is_replaced_and_rejected_when_it_returns() {
     let mut cluster = cluster_with_data(4, 4, FAST_BALANCER).await;
     let dead = holders(&shards(&cluster).await[0])[0];
     cluster.node(dead).kill();
-    wait_until("somebody to miss it", || async {
+    wait_until("a shard to be reported as under-replicated", || async {
         let status = kvctl(&cluster, &["cluster", "status"]).await;
         (status.code == 0 && status.err.contains("has 2 of 3 replicas")).then_some(())
     })
@@ -216,13 +216,13 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
     }
 }
 
-/// A replica goes to a node that was stopped in its tracks: the move is listed with what it waits for, keeps others
-/// from moving the shard, and is undone when it is cancelled.
+/// A move to a paused node is listed with what it waits for, blocks other operators on the shard, and is rolled back
+/// when cancelled.
 #[tokio::test]
 async fn blocked_move_is_explained_and_cancelled() {
     let mut cluster = cluster_with_data(3, 1, NO_BALANCER).await;
     assert_eq!(cluster.join().await, 4);
-    wait_until("everybody to know node 4", || async {
+    wait_until("node 4 to be seen alive", || async {
         let seen = nodes(&cluster).await;
         (seen.get(&4)?["liveness"] == "alive").then_some(())
     })
@@ -261,7 +261,7 @@ async fn blocked_move_is_explained_and_cancelled() {
 
     kvctl(&cluster, &["operator", "cancel", &operator, "--dry-run"]).await.ok();
     kvctl(&cluster, &["operator", "cancel", &operator]).await.ok();
-    wait_until("the end of it", || async {
+    wait_until("the operator to be cancelled", || async {
         let shown = kvctl_json(&cluster, &["operator", "show", &operator]).await;
         (shown["state"] == "cancelled").then_some(())
     })
@@ -271,7 +271,7 @@ async fn blocked_move_is_explained_and_cancelled() {
     kvctl(&cluster, &["operator", "cancel", &operator]).await.refused(&["has ended"]);
     check_data(&cluster).await;
 
-    // Awake, it takes the replica in; whoever waits sees the end.
+    // Once the node resumes, the move completes and `--wait` reports it.
     let done = wait_until("a move", || async {
         let run = kvctl(&cluster, &[&move_args[..], &["--wait=60s", "-o", "json"]].concat()).await;
         (run.code == 0).then(|| run.json())
@@ -282,7 +282,7 @@ async fn blocked_move_is_explained_and_cancelled() {
     check_data(&cluster).await;
 }
 
-/// Whatever cannot be is refused with what is in the way and the way out, as a dry run and in earnest.
+/// Each error names the blocker and the remedy, both with and without `--dry-run`.
 #[tokio::test]
 async fn impossible_operations_are_rejected_with_a_remedy() {
     let mut cluster = cluster_with_data(3, 2, NO_BALANCER).await;
@@ -317,12 +317,12 @@ async fn impossible_operations_are_rejected_with_a_remedy() {
         assert_not_found(&run(&["operator", "cancel", "77"]).await, &["operator 77"]);
         assert_eq!(topology(&cluster).await, kept);
     }
-    assert_not_found(&kvctl(&cluster, &["operator", "show", "77"]).await, &["operator 77", "none at all"]);
+    assert_not_found(&kvctl(&cluster, &["operator", "show", "77"]).await, &["operator 77", "there are no operators"]);
     assert_not_found(&kvctl(&cluster, &["operator", "list", "--shard", "999"]).await, &["shard 999"]);
     let member = format!("127.0.0.1:{}", cluster.nodes[1].ports.peer);
     kvctl(&cluster, &["node", "add", &member]).await.refused(&["node 2 is a member", "kvctl node forget 2"]);
 
-    // Somebody who says that he is where a member lives.
+    // A joining node that advertises a member's address.
     let mut duplicate = cluster.prepare_joiner();
     duplicate.configure(&format!("advertise_peer = \"{member}\"\n{}", small_config()));
     duplicate.start();
@@ -330,12 +330,14 @@ async fn impossible_operations_are_rejected_with_a_remedy() {
     let message = duplicate.exit_message();
     assert!(message.contains(&format!("{member} is the address of node 2, which is a member")), "{message}");
 
-    // A node that does not answer neither leads nor takes anything in.
+    // A dead node cannot take over leadership or receive replicas.
     cluster.node(3).kill();
-    wait_until("node 3 to be missed", || async { (nodes(&cluster).await[&3]["liveness"] == "lost").then_some(()) })
-        .await;
+    wait_until("node 3 to be detected as lost", || async {
+        (nodes(&cluster).await[&3]["liveness"] == "lost").then_some(())
+    })
+    .await;
     let leader = ["shard", "transfer-leader", shard.as_str(), "--to", "3"];
-    wait_until("the loss to be known where it counts", || async {
+    wait_until("the metadata leader to see node 3 as lost", || async {
         let run = kvctl(&cluster, &[&leader[..], &["--dry-run"]].concat()).await;
         (run.code == 2 && run.err.contains("node 3 does not answer")).then_some(())
     })
@@ -343,7 +345,7 @@ async fn impossible_operations_are_rejected_with_a_remedy() {
     kvctl(&cluster, &["node", "forget", "3"]).await.refused(&["orders", "add a node first"]);
 }
 
-/// Fewer zones than there are is not what anybody means.
+/// A move must not reduce the number of zones that a shard spans.
 #[tokio::test]
 async fn move_that_reduces_zone_spread_is_rejected() {
     let mut cluster = Cluster::start_with(1, |_| NO_BALANCER.to_owned()).await;
@@ -354,7 +356,7 @@ async fn move_that_reduces_zone_spread_is_rejected() {
         node.ready().await;
         cluster.nodes.push(node);
     }
-    wait_until("everybody to be heard", || async {
+    wait_until("all nodes to be seen alive", || async {
         nodes(&cluster).await.values().all(|node| node["liveness"] == "alive").then_some(())
     })
     .await;
@@ -373,7 +375,6 @@ async fn move_that_reduces_zone_spread_is_rejected() {
     kvctl(&cluster, &["shard", "move", &id, "--from", &from, "--to", &better, "--wait"]).await.ok();
 }
 
-/// A leader is moved by an operator, from any node, awaited or not.
 #[tokio::test]
 async fn leader_transfer_runs_as_an_operator_with_or_without_waiting() {
     let cluster = cluster_with_data(3, 1, NO_BALANCER).await;
@@ -382,7 +383,7 @@ async fn leader_transfer_runs_as_an_operator_with_or_without_waiting() {
     let dry_run = kvctl_json(&cluster, &["shard", "transfer-leader", &id, "--dry-run"]).await;
     assert_eq!((&dry_run["moves"][0]["task"], &dry_run["bytes"]), (&json!("lead"), &json!(0)), "{dry_run}");
     let moved = kvctl_json(&cluster, &["shard", "transfer-leader", &id]).await;
-    assert_ne!(moved["leader"].as_u64(), Some(leader), "whoever is best is somebody else: {moved}");
+    assert_ne!(moved["leader"].as_u64(), Some(leader), "the default target is another node: {moved}");
     let back =
         kvctl_json(&cluster, &["shard", "transfer-leader", &format!("orders/{id}"), "--to", &leader.to_string()]).await;
     assert_eq!(back["leader"].as_u64(), Some(leader), "{back}");

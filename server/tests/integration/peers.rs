@@ -1,4 +1,5 @@
-//! Three nodes and an impostor: who is not who it says it is, is refused with a sentence and ends; the others go on.
+//! Fencing of wiped, restored, duplicated and foreign nodes: such a node exits with an explanation while the others
+//! continue. Also covers clock skew and a full disk on one node.
 
 use crate::cluster;
 use crate::cluster::{
@@ -9,7 +10,7 @@ use crate::cluster::{
 use kvorum_api::proto;
 use std::{fs, time::Duration};
 
-/// A write that some node of the cluster takes.
+/// Retries on all nodes until a write is acknowledged.
 async fn write(cluster: &Cluster, key: &str) {
     wait_until("an acknowledged write", || async {
         for node in &cluster.nodes {
@@ -24,7 +25,7 @@ async fn write(cluster: &Cluster, key: &str) {
     .await;
 }
 
-/// Waits until a node has applied everything its leader committed, so that its journal is known to its peers.
+/// Waits until a node has the highest applied index, so that its peers know its journal position.
 async fn wait_for_catch_up(cluster: &Cluster, id: u64) {
     wait_until("the node to catch up", || async {
         let mut applied = Vec::new();
@@ -37,7 +38,7 @@ async fn wait_for_catch_up(cluster: &Cluster, id: u64) {
     .await;
 }
 
-/// A node that ends with a sentence of its peers' while the other two go on.
+/// Waits for a node to exit after its peers reject it, checks that the others continue, and returns its message.
 async fn expect_fenced(cluster: &mut Cluster, id: u64) -> String {
     let status = cluster.node(id).exit().await;
     assert_eq!(status.code(), Some(1), "{}", cluster.node(id).log_tail());
@@ -49,7 +50,7 @@ async fn expect_fenced(cluster: &mut Cluster, id: u64) -> String {
     message
 }
 
-/// Invariant 9: a node whose directory was emptied has forgotten what it promised.
+/// A wiped node has lost its votes and acknowledged entries.
 #[tokio::test]
 async fn node_with_wiped_directory_is_fenced() {
     let mut cluster = Cluster::start(3).await;
@@ -60,14 +61,14 @@ async fn node_with_wiped_directory_is_fenced() {
     fs::remove_dir_all(node.data()).unwrap();
     node.start();
     let message = expect_fenced(&mut cluster, 3).await;
-    // A first life shows the same start count as the one that was emptied: its peers cannot tell it from a second
+    // The fresh directory has the same start count as the wiped one, so peers cannot distinguish it from a second
     // process.
     let expected = "node 3 was started twice with start count 1: two processes run with one id, or its data directory was \
                     emptied or cloned";
     assert!(message.contains(expected), "{message}");
 }
 
-/// Rule J7: an image taken while the node ran lacks what was synced afterwards.
+/// A copy taken while the node ran lacks the batches synced afterwards.
 #[tokio::test]
 async fn node_restored_from_a_live_copy_is_fenced() {
     let mut cluster = Cluster::start(3).await;
@@ -87,7 +88,7 @@ async fn node_restored_from_a_live_copy_is_fenced() {
     node.start();
     let message = expect_fenced(&mut cluster, 3).await;
     assert!(message.contains("node 3 shows journal batch "), "{message}");
-    assert!(message.contains("of it was seen durable: its data directory is an older copy"), "{message}");
+    assert!(message.contains("was seen durable: its data directory is an older copy"), "{message}");
 }
 
 #[tokio::test]
@@ -109,11 +110,11 @@ async fn node_restored_from_an_offline_copy_is_fenced() {
     fs::rename(&image, node.data()).unwrap();
     node.start();
     let message = expect_fenced(&mut cluster, 3).await;
-    let expected = "node 3 does not remember its life 2 that was seen before: its data directory was emptied, restored";
+    let expected = "node 3 has no record of its boot 2 that was seen before: its data directory was emptied, restored";
     assert!(message.contains(expected), "{message}");
 }
 
-/// The second process with the id of a node that runs ends; the first one stays.
+/// The original process keeps running.
 #[tokio::test]
 async fn second_process_with_the_same_node_id_exits() {
     let mut cluster = Cluster::start(3).await;
@@ -148,12 +149,12 @@ async fn node_of_another_cluster_is_rejected_with_the_cluster_id() {
     assert!(message.contains("cluster") && message.contains(cluster::CLUSTER), "{message}");
 }
 
-/// Rule T4: a node whose clock is 10 s ahead neither leads nor takes writes; its entries are stored all the same.
+/// A node whose clock is 10 s ahead neither leads nor accepts writes, but still replicates.
 #[tokio::test]
 async fn node_with_skewed_clock_is_suspect_and_never_leads() {
     let shifted = |id: u64| if id == 3 { "[fault]\nclock_offset = \"10s\"\n".to_owned() } else { String::new() };
     let mut cluster = Cluster::start_with(3, shifted).await;
-    let status = wait_until("the suspicion", || async {
+    let status = wait_until("the clock to be reported as suspect", || async {
         let status = cluster.nodes[2].try_status().await?;
         status.degraded.iter().any(|why| why.starts_with("clock_suspect")).then_some(status)
     })
@@ -173,7 +174,7 @@ async fn node_with_skewed_clock_is_suspect_and_never_leads() {
     assert!(["CLOCK_SUSPECT", "NOT_LEADER"].contains(&error.reason.as_str()), "{error:?}");
     assert_eq!(error.effect(), "none");
 
-    // One of the two good nodes goes: the other one leads, with the suspect's vote.
+    // Kill one healthy node; the other is elected with the skewed node's vote.
     let leader = cluster.leader().await;
     assert_ne!(leader, 3);
     cluster.node(leader).kill();
@@ -188,7 +189,7 @@ async fn node_with_skewed_clock_is_suspect_and_never_leads() {
 }
 
 async fn wait_for_equal_hashes(cluster: &Cluster, without: u64) {
-    wait_until("the suspect to store what was decided", || async {
+    wait_until("the skewed node to apply the committed entries", || async {
         let mut hashes = Vec::new();
         for node in cluster.nodes.iter().filter(|node| node.id != without) {
             hashes.push(cluster::first_data_replica(&node.try_status().await?)?.rolling_hash.clone());
@@ -198,8 +199,8 @@ async fn wait_for_equal_hashes(cluster: &Cluster, without: u64) {
     .await;
 }
 
-/// Rule S5: a full follower refuses appends and is not poisoned; leader and the other one suffice for a majority. A
-/// full leader hands leadership on.
+/// A leader with a full disk transfers leadership. As a follower it rejects appends without being poisoned, and the
+/// other two form a quorum.
 #[tokio::test]
 async fn node_with_full_disk_does_not_block_the_others_and_recovers() {
     let root = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Rule G9, as an operator lives through it: two of three nodes are gone for good, and the third goes on.
+//! Unsafe recovery with the real `kvctl`: two of three nodes are permanently lost, and the survivor takes over.
 
 use crate::cluster;
 use crate::cluster::{
@@ -8,7 +8,7 @@ use crate::cluster::{
 };
 use serde_json::Value;
 
-/// Quick elections, and nodes that are given up as soon as they may be.
+/// Fast elections and short delays before a node counts as lost.
 const FAST_RECOVERY: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n\
                      [balance]\nreplace_after = \"2s\"\nrecover_after = \"3s\"\nmoves_per_node = 8\n";
 
@@ -20,7 +20,7 @@ async fn put_all(cluster: &Cluster, keyspace: &str) {
     }
 }
 
-/// Every key of a keyspace is there, linearizable.
+/// Waits until a linearizable read returns each key.
 async fn wait_for_all_keys(endpoints: &[String], keyspace: &str) {
     for number in 0..KEYS {
         let key = format!("k{number}");
@@ -50,12 +50,12 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     kvctl(&cluster, &["-k", "orders", "put", "seen", "before", "--session", &session]).await.ok();
     let plan = ["recover", "plan", "--lost", "2,3"];
     let while_alive = kvctl(&cluster, &plan).await.ok();
-    assert!(while_alive.err.contains("stop it for good first"), "{while_alive:?}");
+    assert!(while_alive.err.contains("stop it permanently first"), "{while_alive:?}");
 
     cluster.node(2).kill();
     cluster.node(3).kill();
     let survivor = vec![cluster.nodes[0].address()];
-    let planned = wait_until("a plan with nothing in the way", || async {
+    let planned = wait_until("a plan without blockers", || async {
         let planned = kvctl_at(&survivor, &[&plan[..], &["-o", "json"]].concat()).await.ok().json();
         (planned["in_the_way"] == serde_json::json!([])).then_some(planned)
     })
@@ -70,7 +70,7 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
 
     kvctl_at(&survivor, &["recover", "execute", "--lost", "2,3"])
         .await
-        .refused(&["missing for ever", "--i-accept-data-loss"]);
+        .refused(&["missing permanently", "--i-accept-data-loss"]);
     let unknown = kvctl_at(&survivor, &["recover", "execute", "--lost", "2,9", "--i-accept-data-loss"]).await;
     assert!(unknown.code == 3 && unknown.err.contains("no node 9"), "{unknown:?}");
     kvctl_at(&survivor, &["recover", "execute", "--lost", "2", "--i-accept-data-loss"]).await.refused(&["node 3"]);
@@ -81,18 +81,18 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     wait_for_all_keys(&survivor, "orders").await;
     kvctl_at(&survivor, &["-k", "orders", "put", "after", "recovery"]).await.ok();
     let old = kvctl_at(&survivor, &["-k", "orders", "get", "seen", "--level", "session", "--session", &session]).await;
-    old.refused(&["recovered from what a minority had", "begin a new session"]);
+    old.refused(&["recovered from a minority of replicas", "begin a new session"]);
     let report = kvctl_at(&survivor, &["recover", "report", "-o", "json"]).await.ok().json();
     let recovery = &report["recoveries"][0];
     assert_eq!(recovery["lost"], serde_json::json!([2, 3]), "{report}");
     assert!(recovery["shards"].as_array().unwrap().iter().all(|shard| shard["from_node"] == 1), "{report}");
 
-    // Whoever was given up and comes back is told so, and ends.
+    // A node that was declared lost is rejected when it returns, and exits.
     cluster.node(2).start();
     assert_eq!(cluster.node(2).exit().await.code(), Some(1));
     assert!(cluster.node(2).exit_message().contains("was forgotten"), "{}", cluster.node(2).exit_message());
 
-    // A survivor that is restarted asks nobody who is gone.
+    // The survivor restarts without needing the lost nodes.
     cluster.node(1).kill();
     cluster.node(1).start();
     cluster.node(1).ready().await;

@@ -1,7 +1,7 @@
-//! The RocksDB half of the engine's suite. It runs here, so that the tests of the crates below never build RocksDB.
+//! Runs the engine test suite on RocksDB. It is in this crate so that the tests of the lower crates need not build
+//! RocksDB.
 //!
-//! **Invariant.** Losing power is an image of the directory taken while the engine runs: no code of a closing engine
-//! has touched it.
+//! A power loss is simulated by copying the directory while the engine runs, so no shutdown code has touched it.
 
 use crate::image::image;
 use kvorum_storage::{
@@ -17,7 +17,7 @@ use std::{fs, path::PathBuf, time::Duration};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-/// Small enough that a stage of two megabytes has several files.
+/// Small enough that a staged ingest of two megabytes spans several files.
 fn options() -> RocksOptions {
     RocksOptions { memory_bytes: 16 << 20, stage_file_bytes: 256 << 10, ..RocksOptions::default() }
 }
@@ -25,7 +25,7 @@ fn options() -> RocksOptions {
 struct RocksFixture {
     root: TempDir,
     boot: u32,
-    /// `None` only between two lives.
+    /// `None` only during a restart.
     engine: Option<RocksEngine>,
 }
 
@@ -47,7 +47,7 @@ impl RocksFixture {
 
 impl Fixture for RocksFixture {
     fn engine(&self) -> &dyn Engine {
-        self.engine.as_ref().expect("a lab has an engine")
+        self.engine.as_ref().expect("the engine is open")
     }
 
     fn lose_power(&mut self) {
@@ -94,7 +94,7 @@ fn rocks_passes_the_engine_suite() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// The engine in memory is held to the same scripts and the same ordered maps, so the two engines agree.
+    /// The in-memory engine is checked against the same model, so the two engines agree.
     #[test]
     fn rocks_behaves_like_ordered_maps(script in proptest::collection::vec(any::<u8>(), 0..240)) {
         suite::run_script(&script, &mut RocksFixture::new());
@@ -140,7 +140,7 @@ fn flipped_byte_in_sst_is_reported_as_corruption() {
     assert!(matches!(engine.get(ColumnFamily::Data, &0u32.to_be_bytes()), Err(StorageError::Corrupt { .. })));
 }
 
-/// A read that would have to ask the disk says so instead of waiting, and a warm one does not.
+/// A cache-only read returns `WouldBlock` instead of going to disk, until the block is cached.
 #[test]
 fn cold_read_would_block() {
     let mut fixture = RocksFixture::new();
@@ -152,7 +152,7 @@ fn cold_read_would_block() {
     assert!(matches!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::Known(Some(_)))));
 }
 
-/// A full memtable is flushed by RocksDB itself: still all columns together, and the persisted read knows.
+/// RocksDB flushes a full memtable on its own. That flush covers all column families, and `get_persisted` reflects it.
 #[test]
 fn automatic_flushes_are_atomic_across_column_families() {
     let mut fixture = RocksFixture::new();
@@ -171,10 +171,10 @@ fn automatic_flushes_are_atomic_across_column_families() {
     assert_eq!(fixture.engine().get_persisted(ColumnFamily::Meta, b"position").unwrap().as_ref(), Some(&position));
     let view = fixture.engine().view();
     let mut newest = view.cursor(ColumnFamily::Data, KeyRange::all(), Direction::Reverse);
-    assert_eq!(newest.next().unwrap().map(|(key, _)| key), Some(position), "data stands where the position says");
+    assert_eq!(newest.next().unwrap().map(|(key, _)| key), Some(position), "the data matches the stored position");
 }
 
-/// Nobody called flush: the failure is heard from RocksDB's own thread, and every later write is refused with it.
+/// An error on RocksDB's background thread is recorded, and every later write fails with it.
 #[test]
 fn background_error_is_reported_and_fails_later_writes() {
     let mut fixture = RocksFixture::new();
@@ -184,13 +184,13 @@ fn background_error_is_reported_and_fails_later_writes() {
     let mut batch = Batch::new();
     (0..96u32).for_each(|key| batch.put(ColumnFamily::Data, key.to_be_bytes().to_vec(), vec![7; 64 * 1024]));
     fixture.engine().write(&batch).unwrap();
-    // The next write finds the buffer full. It may still be taken: the failure comes from another thread.
+    // This write triggers the flush. It may still succeed, because the error comes from another thread.
     let _ = fixture.engine().write(&put("b", "1"));
     let deadline = Instant::now() + Duration::from_secs(60);
     let error = loop {
         match fixture.engine().background_error() {
             Some(error) => break error,
-            None => assert!(Instant::now() < deadline, "not heard"),
+            None => assert!(Instant::now() < deadline, "no background error was reported"),
         }
         std::thread::yield_now();
     };
@@ -212,7 +212,7 @@ fn cursor_outlives_its_engine() {
     RocksEngine::open(&fixture.directory(), &options()).unwrap();
 }
 
-/// With a lower priority, compaction gets next to nothing of a busy processor, until writes stall.
+/// At a lower priority, compaction would starve on a busy CPU until writes stall.
 #[cfg(target_os = "linux")]
 #[test]
 fn compaction_threads_run_at_normal_priority() {

@@ -1,4 +1,4 @@
-//! openraft's storage suite over the files of a journal and RocksDB: what `kvd` runs on.
+//! Runs openraft's storage test suite on the file journal and RocksDB, as `kvd` uses them.
 
 use kvorum_consensus::cp::suite::openraft_storage_suite;
 use kvorum_storage::{

@@ -1,8 +1,7 @@
-//! The RocksDB half of the suites of shards, with and without a leader. It runs here, so that the tests of the crates
-//! below never build RocksDB.
+//! Runs the CP and AP shard test suites on RocksDB. It is in this crate so that the tests of the lower crates need not
+//! build RocksDB.
 //!
-//! **Invariant.** Losing power is an image of the directory taken while the engine runs: no code of a closing engine
-//! has touched it.
+//! A power loss is simulated by copying the directory while the engine runs, so no shutdown code has touched it.
 
 use crate::image::image;
 use kvorum_storage::{
@@ -14,7 +13,7 @@ use kvorum_storage::{
 use std::sync::Arc;
 use tempfile::TempDir;
 
-/// A directory in which every life has one of its own.
+/// Gives each boot its own subdirectory.
 struct RocksFixture {
     root: TempDir,
     boot: u32,

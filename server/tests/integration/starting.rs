@@ -1,4 +1,4 @@
-//! Starting and stopping: who may not start says why in one sentence; who is asked to stop finishes what it began.
+//! Startup and shutdown of `kvd`: one-line startup errors, graceful stop and signals.
 
 use crate::cluster;
 use crate::cluster::{CLUSTER, Cluster, Kvd, Ports, calls, kvd, small_config, wait_until};
@@ -11,14 +11,14 @@ use std::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
-/// A node by itself that is not started.
+/// Configures a single node without starting it.
 fn single_node(root: &Path) -> Kvd {
     let node = Kvd::new(1, root);
     node.configure(small_config());
     node
 }
 
-/// What a node that cannot start says, with exit code 1.
+/// Starts a node that must exit with code 1, and returns its message.
 async fn startup_error(node: &mut Kvd) -> String {
     node.start();
     let status = node.exit().await;
@@ -44,13 +44,13 @@ async fn port_in_use_is_named_and_no_start_is_counted() {
 async fn uncreatable_data_directory_is_named() {
     let root = tempfile::tempdir().unwrap();
     let mut node = single_node(root.path());
-    // A file in the way: root may write anywhere else.
+    // Block the path with a file, because permissions do not stop root.
     fs::write(node.data(), b"").unwrap();
     let message = startup_error(&mut node).await;
-    assert!(message.contains(&format!("data directory {}: cannot make it", node.data().display())), "{message}");
+    assert!(message.contains(&format!("data directory {}: cannot create it", node.data().display())), "{message}");
 }
 
-/// Where not even root may write.
+/// Not even root can create a directory in `/proc`.
 #[tokio::test]
 async fn data_directory_on_read_only_path_is_named() {
     let root = tempfile::tempdir().unwrap();
@@ -59,7 +59,7 @@ async fn data_directory_on_read_only_path_is_named() {
     let data = node.data().display().to_string();
     fs::write(root.path().join("node.toml"), text.replace(&data, "/proc/kvorum")).unwrap();
     let message = startup_error(&mut node).await;
-    assert!(message.contains("data directory /proc/kvorum: cannot make it: "), "{message}");
+    assert!(message.contains("data directory /proc/kvorum: cannot create it: "), "{message}");
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn directory_of_another_cluster_or_node_is_rejected() {
     assert!(message.contains("belongs to node 1, and the configuration says 2"), "{message}");
 }
 
-/// Invariant 12: a list of nodes that would be ignored is refused; addresses are not part of what founded the cluster.
+/// A changed list of initial members would be ignored, so it is rejected. Addresses may change.
 #[tokio::test]
 async fn changed_initial_members_are_rejected_but_addresses_may_change() {
     let root = tempfile::tempdir().unwrap();
@@ -110,17 +110,17 @@ async fn changed_initial_members_are_rejected_but_addresses_may_change() {
 
     node.configure(&lists(&format!("{me}{}{}", entry(2, Ports::free()), entry(3, Ports::free()))));
     let message = startup_error(&mut node).await;
-    assert!(message.contains("was founded with the nodes 1, and the configuration lists 1, 2, 3"), "{message}");
-    assert!(message.contains("the list of founding nodes never changes, correct cluster.nodes"), "{message}");
+    assert!(message.contains("was bootstrapped with the nodes 1, but the configuration lists 1, 2, 3"), "{message}");
+    assert!(message.contains("the initial members cannot change, correct cluster.nodes"), "{message}");
 
     node.ports = Ports::free();
     node.configure(&lists(&entry(1, node.ports)));
     node.start();
     node.ready().await;
-    assert_eq!(node.status().await.start_count, 2, "a refusal counts no start");
+    assert_eq!(node.status().await.start_count, 2, "a rejected start is not counted");
 }
 
-/// Invariant 12: the images of a keyspace are those it was founded with; another setting is said to be without effect.
+/// A keyspace keeps the settings it was bootstrapped with; a different configured value only causes a warning.
 #[tokio::test]
 async fn keyspace_config_drift_is_logged_at_each_start() {
     let root = tempfile::tempdir().unwrap();
@@ -130,7 +130,7 @@ async fn keyspace_config_drift_is_logged_at_each_start() {
     let log = root.path().join("kvd.log");
     let warnings = || {
         let log = fs::read_to_string(&log).unwrap();
-        let warnings = log.lines().filter(|line| line.contains("[[keyspaces]] is not in force"));
+        let warnings = log.lines().filter(|line| line.contains("[[keyspaces]] differs from the cluster map"));
         warnings.map(str::to_owned).collect::<Vec<_>>()
     };
     for (changes, expected) in [("keys", 0), ("new", 1), ("new", 2), ("keys", 2)] {
@@ -157,10 +157,10 @@ async fn corrupt_identity_file_is_named() {
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("\nstart 1\n", "\nstart 2\n")).unwrap();
     let message = startup_error(&mut node).await;
-    assert!(message.contains("data/identity cannot be understood (its checksum does not fit)"), "{message}");
+    assert!(message.contains("data/identity cannot be parsed (checksum mismatch)"), "{message}");
 }
 
-/// Rule D1: the start count grows with every start, crashes included; a node keeps the cluster id it made.
+/// The start count also grows after a crash, and the generated cluster id is kept.
 #[tokio::test]
 async fn restart_increments_start_count_and_keeps_data() {
     let root = tempfile::tempdir().unwrap();
@@ -198,14 +198,12 @@ async fn without_arguments_runs_one_node_in_current_directory() {
     assert!(root.path().join("kvorum-data/identity").exists());
     let first: serde_json::Value =
         serde_json::from_str(fs::read_to_string(root.path().join("kvd.log")).unwrap().lines().next().unwrap()).unwrap();
-    assert_eq!(first["message"], "open files", "logs are JSON when nobody watches");
+    assert_eq!(first["message"], "open files", "logs are JSON when stderr is not a terminal");
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(!node.is_running());
 }
 
-/// An orderly stop: readiness goes off, the process ends with 0, nothing is lost, and nothing is left to recover from
-/// peers.
 #[tokio::test]
 async fn graceful_stop_exits_with_zero_and_keeps_data() {
     let root = tempfile::tempdir().unwrap();
@@ -230,7 +228,7 @@ async fn graceful_stop_exits_with_zero_and_keeps_data() {
     assert!(health.check(HealthCheckRequest { service: "kv.v1.Kv".into() }).await.is_ok());
 }
 
-/// The leader of three is asked to stop: it hands leadership on before it goes, so the others answer at once.
+/// The transfer takes a single election, so the others can serve immediately.
 #[tokio::test]
 async fn stopping_leader_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
@@ -240,7 +238,7 @@ async fn stopping_leader_transfers_leadership() {
     let next = cluster.leader().await;
     assert_ne!(next, leader);
     let status = cluster.node(next).status().await;
-    assert_eq!(cluster::first_data_replica(&status).unwrap().term, term + 1, "handed over: one election, not a search");
+    assert_eq!(cluster::first_data_replica(&status).unwrap().term, term + 1, "a transfer takes exactly one election");
     cluster.node(next).kv().put(calls::put("k", "v")).await.unwrap();
 }
 
@@ -249,7 +247,7 @@ async fn second_signal_exits_immediately() {
     let mut cluster = Cluster::start_with(3, |_| "[limits]\ndrain_timeout = \"10m\"\n".into()).await;
     let leader = cluster.leader().await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    // A write that waits for nodes that do not answer keeps the drain waiting.
+    // A write that waits for the paused followers blocks the drain.
     for other in &others {
         cluster.node(*other).signal(Signal::STOP);
     }
@@ -296,7 +294,6 @@ async fn non_loopback_address_is_logged_at_each_start() {
     assert_eq!(log.matches("open to the network without encryption").count(), 2);
 }
 
-/// A client learns the cluster, the node and every keyspace from one answer.
 #[tokio::test]
 async fn handshake_describes_cluster_node_and_keyspaces() {
     let root = tempfile::tempdir().unwrap();

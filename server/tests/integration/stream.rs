@@ -1,4 +1,4 @@
-//! Streams of frames to real nodes, keyspaces of many shards behind them, and what an operator does to those meanwhile.
+//! `KvStream` on real nodes with multi-shard keyspaces, and the admin operations on those keyspaces.
 
 use crate::cluster;
 use crate::cluster::{
@@ -35,7 +35,7 @@ impl Stream {
         self.frames.send(proto::StreamFrame { body: request.encode() }).await.unwrap();
     }
 
-    /// So many answers, by id.
+    /// Receives `count` responses, keyed by call id.
     async fn responses(&mut self, count: usize) -> BTreeMap<u64, Outcome> {
         let mut responses = BTreeMap::new();
         while responses.len() < count {
@@ -55,7 +55,7 @@ impl Stream {
         loop {
             match self.replies.message().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("the stream ended without a word"),
+                Ok(None) => panic!("the stream ended without an error status"),
                 Err(status) => return status,
             }
         }
@@ -134,7 +134,7 @@ async fn each_call_of_a_frame_gets_its_own_response() {
     }
 }
 
-/// Rules I1, I2: a repeated id is answered with its first outcome, on a stream as by itself.
+/// A repeated request id returns the first outcome, as it does for unary calls.
 #[tokio::test]
 async fn request_id_repeated_on_another_stream_is_applied_once() {
     let cluster = Cluster::start(1).await;
@@ -176,7 +176,7 @@ async fn graceful_stop_ends_streams_with_draining() {
         let error = calls::ErrorDetails::of(&stream.final_status().await);
         assert_eq!((error.reason.as_str(), error.effect()), ("DRAINING", "none"));
     });
-    assert!(stopping.0.success(), "an open stream does not hold the node up");
+    assert!(stopping.0.success(), "an open stream does not block shutdown");
 }
 
 async fn admin(node: &Kvd) -> AdminClient<Channel> {
@@ -192,7 +192,7 @@ async fn create(node: &Kvd, name: &str, spec: Option<proto::KeyspaceWish>) -> pr
     admin(node).await.create_keyspace(request).await.unwrap().into_inner()
 }
 
-/// The shards of a keyspace as a node describes them, once every one of them has a leader.
+/// Waits until a node reports a leader for every shard of a keyspace, and returns the shards.
 async fn wait_for_leaders(node: &Kvd, name: &str) -> Vec<proto::ShardDescription> {
     wait_until("a leader of every shard", || async {
         let request = proto::ListKeyspacesRequest { names: vec![name.to_owned()] };
@@ -203,7 +203,8 @@ async fn wait_for_leaders(node: &Kvd, name: &str) -> Vec<proto::ShardDescription
     .await
 }
 
-/// Asks node after node, each for the calls that the others sent on, until every call has a final answer.
+/// Sends the calls to each node in turn, resending those that failed with a retryable error, until all have a final
+/// outcome.
 async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Outcome> {
     let mut streams = Vec::new();
     for node in &cluster.nodes {
@@ -212,12 +213,12 @@ async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Ou
     let (mut responses, mut left) = (BTreeMap::new(), request.calls.clone());
     let deadline = tokio::time::Instant::now() + cluster::WAIT_TIMEOUT;
     while !left.is_empty() {
-        assert!(tokio::time::Instant::now() < deadline, "nobody serves {left:?}");
+        assert!(tokio::time::Instant::now() < deadline, "no node serves {left:?}");
         for stream in &mut streams {
             let outcomes = stream.call(&Request { calls: left.clone(), ..request.clone() }).await;
             for (id, outcome) in outcomes {
                 match &outcome {
-                    // The map that names a new keyspace may still be on its way to this node.
+                    // This node's map may not have the new keyspace yet.
                     Outcome::Failed(failure)
                         if failure.metadata["retry"] != "never" || failure.reason == "UNKNOWN_KEYSPACE" => {}
                     _ => {
@@ -242,7 +243,7 @@ async fn sharded_keyspace_lifecycle_works_through_any_node() {
     let written = call_any_node(&cluster, &request_frame("orders", puts)).await;
     assert!(written.values().all(|outcome| matches!(outcome, Outcome::Written { applied: true, .. })));
 
-    // Shard by shard, each where it is led: hash order within, every key once.
+    // Scan each shard on its leader: keys come in hash order, each once.
     let mut keys = Vec::new();
     for shard in &shards {
         let leader = cluster.nodes.iter().find(|node| Some(node.id) == shard.leader).unwrap();
@@ -308,7 +309,7 @@ async fn invalid_keyspace_spec_is_rejected_with_the_field() {
     assert_eq!(refusal(dropped).reason, "NOT_FOUND");
 }
 
-/// Rule D4 for CP: a token is honoured on another node, and refused for another keyspace or a dropped one.
+/// A CP session token is honoured on any node, and rejected for another or a dropped keyspace.
 #[tokio::test]
 async fn session_token_works_across_nodes_but_not_keyspaces() {
     let cluster = Cluster::start(3).await;
@@ -362,7 +363,7 @@ async fn leader_transfer_succeeds_and_invalid_targets_are_rejected() {
     let node = |id: u64| cluster.nodes.iter().find(|node| node.id == id).unwrap();
     let transfer_to = |to_node: u64| proto::TransferLeaderRequest { shard: shard.id, to_node, dry_run: false };
 
-    wait_until("the metadata to know that it is led", || async {
+    wait_until("the shard to be ready", || async {
         let request = proto::ListKeyspacesRequest { names: vec!["orders".to_owned()] };
         let reply = admin(node(leader)).await.list_keyspaces(request).await.ok()?.into_inner();
         (reply.keyspaces[0].shards[0].state == "ready").then_some(())
@@ -370,7 +371,7 @@ async fn leader_transfer_succeeds_and_invalid_targets_are_rejected() {
     .await;
     let nowhere = refusal(admin(node(leader)).await.transfer_leader(transfer_to(77)).await);
     assert_eq!((nowhere.reason.as_str(), nowhere.metadata["field"].as_str()), ("INVALID", "to"));
-    // Whoever is asked makes an operator of it, which whoever leads carries out.
+    // Any node can create the operator; the shard's leader executes it.
     let created =
         admin(node(third)).await.transfer_leader(transfer_to(transferee)).await.unwrap().into_inner().operator.unwrap();
     assert_eq!((created.task.as_str(), created.to_node, created.origin.as_str()), ("lead", Some(transferee), "user"));
@@ -393,7 +394,7 @@ async fn list_nodes_reports_liveness_and_detects_a_lost_node() {
     let mut cluster = Cluster::start(3).await;
     let nodes =
         async |node: &Kvd| admin(node).await.list_nodes(proto::ListNodesRequest {}).await.unwrap().into_inner().nodes;
-    wait_until("three nodes that live", || async {
+    wait_until("three live nodes", || async {
         nodes(&cluster.nodes[0]).await.iter().all(|node| node.liveness == "alive").then_some(())
     })
     .await;

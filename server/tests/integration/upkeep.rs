@@ -1,4 +1,4 @@
-//! Restarting and upgrading a cluster that serves: the real `kvctl` against real nodes.
+//! Rolling restart and upgrade of a serving cluster, with the real `kvctl`.
 
 use crate::cluster;
 use crate::cluster::{
@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 
 const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"400ms\"\nelection_max = \"800ms\"\n";
 
-/// Writes one key after the other until told to stop; gives what was acknowledged, and how many writes failed.
+/// Writes distinct keys until `stop` is set. Returns the acknowledged keys and the number of failures.
 async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {
     let options = Options { timeout: Duration::from_secs(10), ..Options::default() };
     let client = Client::connect(endpoints, options).await.unwrap();
@@ -43,7 +43,7 @@ async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<At
     (acknowledged, failed)
 }
 
-/// Does what a service manager does: whoever is asked for in a file is stopped in order and started again.
+/// Acts as a service manager: restarts a node gracefully when a file named after its id appears.
 fn serve_restarts(cluster: &mut Cluster, triggers: &Path) -> JoinSet<()> {
     let mut services = JoinSet::new();
     for mut node in std::mem::take(&mut cluster.nodes) {
@@ -62,15 +62,15 @@ fn serve_restarts(cluster: &mut Cluster, triggers: &Path) -> JoinSet<()> {
     services
 }
 
-/// All three nodes are restarted one after the other, whoever leads the metadata last, while clients write: every
-/// acknowledged write is there afterwards, next to none failed, and each node is in a new life.
+/// All three nodes restart in turn, the metadata leader last, while clients write. No acknowledged write is lost, and
+/// almost none fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn rolling_restart_loses_no_writes_and_fails_few() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:4", "--replicas", "3"]).await.ok();
     let restart = |rest: &[&str], triggers: &Path| {
-        // The order is written, and then the command waits until it was carried out.
+        // The command creates the trigger file and waits until the restart has removed it.
         let line = format!(": > {0}/{{node}}; while [ -e {0}/{{node}} ]; do sleep 0.05; done", triggers.display());
         let own = ["cluster", "rolling-restart", "--patience", "60s", "--command"].map(str::to_owned);
         own.into_iter().chain([line]).chain(rest.iter().map(|part| (*part).to_owned())).collect::<Vec<_>>()
@@ -105,7 +105,7 @@ async fn rolling_restart_loses_no_writes_and_fails_few() {
     let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
     assert!(done.status.success(), "{stderr}");
     assert!(String::from_utf8_lossy(&done.stdout).contains("3 node(s) restarted"), "{done:?}");
-    assert_eq!(stderr.matches("back and well").count(), 3, "{stderr}");
+    assert_eq!(stderr.matches("healthy again").count(), 3, "{stderr}");
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.store(true, Ordering::Relaxed);
     let (mut acknowledged, mut failed) = (Vec::new(), 0);
@@ -127,13 +127,13 @@ async fn rolling_restart_loses_no_writes_and_fails_few() {
     drop(services);
 }
 
-/// A command that restarts nobody: the first node is not gone on from, and the sentence says how to go on.
+/// With a command that restarts nothing, kvctl stops at the first node and says how to continue.
 #[tokio::test]
 async fn rolling_restart_stops_at_a_node_that_does_not_restart() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.leader().await;
     let restart = ["cluster", "rolling-restart", "--nodes", "2,3", "--patience", "2s", "--command"];
-    wait_until("the cluster to be well", || async {
+    wait_until("the cluster to be healthy", || async {
         let run = kvctl(&cluster, &[&restart[..], &["true"]].concat()).await;
         assert_eq!(run.code, if run.err.contains("was not touched") { 6 } else { 7 }, "{run:?}");
         let parts = ["node 2", "was not restarted", "--nodes 2,3"];
@@ -150,8 +150,8 @@ async fn rolling_restart_stops_at_a_node_that_does_not_restart() {
     assert!(untouched.err.contains("node 2 was not touched"), "{untouched:?}");
 }
 
-/// Rule C4: what each node can apply and what is in the way is shown; a cluster in which somebody does not answer is
-/// not raised; a node is not started whose build is below its cluster.
+/// The status shows each node's supported feature version and any blockers. A dead node blocks finalization, and a
+/// build older than the cluster's version does not start.
 #[tokio::test]
 async fn upgrade_is_blocked_by_dead_node_and_rejects_older_builds() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
@@ -166,23 +166,23 @@ async fn upgrade_is_blocked_by_dead_node_and_rejects_older_builds() {
     assert_eq!((&status["can_be_raised"], &status["in_the_way"]), (&json!(false), &json!([])), "{status}");
     let nodes = status["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["build"] != ""));
-    // The metadata is there before it says what all shards apply.
+    // Replicas adopt the feature version shortly after bootstrap.
     wait_until("no replica to be behind", || async {
         let status = kvctl_json(&cluster, &upgrade("status")).await;
         status["nodes"].as_array().unwrap().iter().all(|node| node["replicas_behind"] == 0).then_some(())
     })
     .await;
-    let newest = format!("applies behaviour {FEATURE_VERSION}, the newest");
+    let newest = format!("is at feature version {FEATURE_VERSION}, the newest");
     assert!(kvctl(&cluster, &upgrade("finalize")).await.ok().out.contains(&newest));
     cluster.node(3).kill();
-    wait_until("node 3 to be missed", || async {
+    wait_until("node 3 to be detected as lost", || async {
         let run = kvctl(&cluster, &upgrade("finalize")).await;
         (run.code == 2 && run.err.contains("node 3 does not answer")).then_some(())
     })
     .await;
-    assert!(kvctl(&cluster, &upgrade("status")).await.ok().err.contains("in the way: node 3"));
+    assert!(kvctl(&cluster, &upgrade("status")).await.ok().err.contains("blocked: node 3"));
 
-    // What a newer build has left: a map that asks for more than this one can.
+    // Simulate a map left by a newer build, with a feature version that this one does not support.
     let cluster_id = ClusterId(u128::from_str_radix(cluster::CLUSTER, 16).unwrap().to_be_bytes());
     let map_file = MapFile::new(&cluster.node(3).data(), cluster_id);
     let mut map = map_file.load().unwrap();

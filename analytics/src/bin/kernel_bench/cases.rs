@@ -1,11 +1,10 @@
-//! Cases: every question a device is measured by, over columns of a gibibyte, with the answer checked against the
-//! processor's.
+//! Kernel benchmark cases: queries over 1 GiB columns, with each result checked against the CPU kernel.
 //!
 //! ```text
-//!   64 chunks of chance ─copied─▶ as many as fill the columns ─▶ cold: moved and computed │ resident: rounds ─▶ table
+//!   64 random chunks ─copied─▶ as many as fill the columns ─▶ cold: moved and computed │ resident: rounds ─▶ table
 //! ```
 //!
-//! **Invariant.** No two chunks share memory: a column that a device saw twice would come from its cache.
+//! **Invariant.** No two chunks share memory, because a device would serve a repeated column from its cache.
 
 use super::{Failure, timed};
 use kvorum_analytics::{
@@ -23,23 +22,23 @@ use std::{
     time::Duration,
 };
 
-/// Chunks that are made of chance; the others are copies of them.
+/// The number of randomly generated chunks; the rest are copies.
 const DISTINCT_CHUNKS: u64 = 64;
 
-/// Rounds before the ones that count.
+/// Unmeasured warm-up rounds.
 const WARM_UP: usize = 3;
 
-/// Name and kind of a column, and the pattern of a roll.
+/// A column's name, its type, and a function from a random number to the value's bit pattern.
 type ColumnSpec = (&'static str, ValueType, fn(u64) -> u64);
 
-/// One question, and the columns it needs.
+/// One benchmark query and the columns it needs.
 pub struct Case {
     name: &'static str,
     columns: &'static [ColumnSpec],
     query_text: (&'static str, Option<&'static str>, Option<&'static str>),
-    /// Bytes of a row of the widest column, which has the size that was asked for.
+    /// Bytes per row of the widest column, which gets the requested size.
     widest: f64,
-    /// Bytes of a row of all columns.
+    /// Bytes per row over all columns.
     bytes: f64,
 }
 
@@ -47,7 +46,7 @@ fn number(random: u64) -> u64 {
     ((random >> 11) as f64 / (1_u64 << 53) as f64).to_bits()
 }
 
-/// Small numbers far more often than large ones, as names and places are.
+/// A skewed distribution: small numbers are far more frequent than large ones.
 fn skewed(random: u64, groups: u64) -> u64 {
     let share = (random >> 11) as f64 / (1_u64 << 53) as f64;
     ((groups as f64).powf(share) as u64).min(groups) - 1
@@ -90,7 +89,7 @@ pub const CASES: [Case; 14] = [
            query_text: ("sum(v)", None, Some("g")), widest: 8.0, bytes: 12.0 },
 ];
 
-/// Who is measured: how long the last scan took by its own clock, and what part of a multiprocessor it kept busy.
+/// A kernel that reports the duration of its last scan by its own clock, and its multiprocessor occupancy.
 pub trait TimedKernel: Kernel {
     fn kernel_time(&self, wall_time: Duration) -> Result<(Duration, Option<f64>), Failure>;
 }
@@ -101,10 +100,10 @@ impl TimedKernel for Cpu {
     }
 }
 
-/// What the rounds of a case showed.
+/// The measurements of one case.
 pub struct Outcome {
     pub rows: usize,
-    /// The first scan: columns moved, kernel compiled.
+    /// The first scan, including column upload and kernel compilation.
     pub cold: Duration,
     pub rounds: Vec<Duration>,
     pub wall_time: Vec<Duration>,
@@ -116,7 +115,7 @@ impl Case {
         Ok(Schema::of(self.columns.iter().map(|(name, kind, _)| (*name, *kind)))?)
     }
 
-    /// As many chunks as give the widest column `bytes` bytes.
+    /// Generates enough chunks for the widest column to hold `bytes` bytes.
     pub fn chunks(&self, bytes: usize) -> Result<Vec<Arc<Chunk>>, Failure> {
         let count = (bytes as f64 / self.widest / CHUNK_ROWS as f64).ceil().max(1.0) as u64;
         let column = |chunk: u64, index: u64, (_, kind, pattern): &ColumnSpec| {
@@ -133,7 +132,7 @@ impl Case {
         copies.map(|bytes| Ok(Arc::new(decode_chunk(bytes)?))).collect()
     }
 
-    /// Asks `kernel` again and again; the answer must be the processor's.
+    /// Checks the result of `kernel` against the CPU kernel, then times `rounds` scans.
     pub fn run(&self, kernel: &dyn TimedKernel, chunks: &[Arc<Chunk>], rounds: usize) -> Result<Outcome, Failure> {
         let (aggregates, filter, groups) = self.query_text;
         let limits = Limits::default();
@@ -174,7 +173,7 @@ impl Case {
         Ok(outcome)
     }
 
-    /// A row of the table; `peak` is what the memory could give, in bytes a second.
+    /// Prints one table row. `peak` is the peak memory bandwidth in bytes per second.
     pub fn print(&self, outcome: &mut Outcome, peak: Option<f64>) -> Result<(), Failure> {
         outcome.rounds.sort();
         outcome.wall_time.sort();
@@ -191,7 +190,7 @@ impl Case {
     }
 }
 
-/// What every row of the table has.
+/// The fields common to all table rows.
 pub struct Row<'a> {
     pub name: &'a str,
     pub bytes: f64,

@@ -1,4 +1,4 @@
-//! Columns: arrays from files, as chunks, and two plain loops over them that say what the machine can do.
+//! Loads benchmark columns from files into chunks, and provides two plain loops as a hardware baseline.
 
 use super::Failure;
 use kvorum_analytics::{
@@ -9,7 +9,7 @@ use kvorum_analytics::{
 };
 use std::{path::Path, sync::Arc};
 
-/// The columns of the benchmark: name, kind, and how they lie in the file.
+/// Name and type of each benchmark column.
 const NAMES: [(&str, ValueType); 13] = [
     ("k", ValueType::I64),
     ("v", ValueType::F64),
@@ -26,7 +26,7 @@ const NAMES: [(&str, ValueType); 13] = [
     ("sparse", ValueType::I64),
 ];
 
-/// All of them in memory.
+/// The benchmark columns, in memory.
 pub struct Columns {
     schema: Schema,
     chunks: Vec<Arc<Chunk>>,
@@ -70,7 +70,7 @@ impl Columns {
         &self.chunks
     }
 
-    /// Reads every byte of the values, and does as little as possible with them.
+    /// Measures memory bandwidth: reads every value with minimal computation.
     pub fn read_all(&self, threads: usize) -> u64 {
         if threads == 1 {
             return sum_bits(&self.values);
@@ -78,11 +78,11 @@ impl Columns {
         let part = self.values.len().div_ceil(threads);
         std::thread::scope(|scope| {
             let workers: Vec<_> = self.values.chunks(part).map(|part| scope.spawn(|| sum_bits(part))).collect();
-            workers.into_iter().map(|worker| worker.join().expect("it only adds")).fold(0, u64::wrapping_add)
+            workers.into_iter().map(|worker| worker.join().expect("summing does not panic")).fold(0, u64::wrapping_add)
         })
     }
 
-    /// What a plain loop over arrays takes for the filter at 50 %.
+    /// Baseline for the 50 % filter: a plain loop over arrays.
     pub fn plain_loop(&self, below: i32) -> f64 {
         let mut lanes = [0.0_f64; 16];
         for (keys, values) in self.keys.chunks_exact(16).zip(self.values.chunks_exact(16)) {

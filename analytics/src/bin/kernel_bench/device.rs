@@ -1,4 +1,4 @@
-//! Device: the cases on a GPU, and what only one has: its own copies, the way to it, matrices of correlations.
+//! GPU benchmarks: the common cases, plus device copies, uploads and correlation matrices.
 
 use super::{
     Failure,
@@ -24,7 +24,7 @@ impl TimedKernel for Cuda {
     }
 }
 
-/// Every case on the GPU, as a table.
+/// Runs every case on the GPU and prints a table.
 pub fn measure(bytes: usize, rounds: usize) -> Result<(), Failure> {
     let device = open()?;
     let peak = device.measure(Measured::Launches)?.peak;
@@ -59,11 +59,11 @@ pub fn measure(bytes: usize, rounds: usize) -> Result<(), Failure> {
     overlap(&device, bytes)
 }
 
-/// Three times: a scan of columns that are not there yet, beside the transfer alone and the kernel alone.
+/// Compares, three times, a scan of non-resident columns with the transfer alone and the kernel alone.
 fn overlap(device: &Cuda, bytes: usize) -> Result<(), Failure> {
     let case = &CASES[3];
-    writeln!(stdout(), "\nMoved and computed at once: whole scan, transfer alone, kernel alone, by the longer one")?;
-    // What is compiled and how the first transfer goes are left out.
+    writeln!(stdout(), "\nTransfer/compute overlap: whole scan, transfer alone, kernel alone, ratio to the longer")?;
+    // Warm up, to exclude compilation and the first transfer.
     drop(case.run(device, &case.chunks(1 << 20)?, 1)?);
     for _ in 0..3 {
         let chunks = case.chunks(bytes)?;

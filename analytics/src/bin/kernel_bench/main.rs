@@ -1,20 +1,19 @@
-//! # kernel-bench: how fast the kernels are, on a machine one can carry it to
+//! `kernel-bench`: a standalone benchmark of the CPU and GPU scan kernels.
 //!
 //! ```text
 //!   kernel-bench device [--mib N] [--rounds N]   every case on a GPU, as a table: columns of 1,024 MiB, 20 rounds
-//!   kernel-bench cases [--mib N] [--rounds N]    the same cases on the processor
-//!   kernel-bench serve DIR                       columns from DIR/*.bin; a case a line on stdin, an answer and its
-//!                                                time on stdout: `analytics/bench/compare.py` asks others between
-//!   kernel-bench load FILE                       how long a file takes to become chunks, and how large they are
+//!   kernel-bench cases [--mib N] [--rounds N]    the same cases on the CPU
+//!   kernel-bench serve DIR                       columns from DIR/*.bin; reads one case per line, prints result and
+//!                                                time; driven by `analytics/bench/compare.py`
+//!   kernel-bench load FILE                       load time of a file and the size of its chunks
 //!   kernel-bench correlate FILE                  the matrix of FILE's columns, against a plain loop
 //!   kernel-bench ptx                             compiles the embedded kernels: analytics/src/kernel/cuda/embedded.ptx
 //! ```
 //!
-//! `--threads N` says how many the processor uses: one, unless it is named. Links nothing but this crate: no RocksDB,
-//! no network.
+//! `--threads N` sets the number of CPU threads (default 1). The binary links only this crate: no RocksDB, no network.
 //!
-//! **Invariant.** Times are of whole scans through the seam, from chunks in memory to a finished answer; a device's own
-//! clock is told beside them, never instead.
+//! **Invariant.** Times cover a whole scan through the `Kernel` trait, from chunks in memory to the final result.
+//! Device-clock times are reported in addition, never instead.
 
 mod cases;
 mod columns;
@@ -115,7 +114,7 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (result, start.elapsed())
 }
 
-/// The questions, by name: aggregates, filter, groups.
+/// The aggregates, filter and groups of a named query.
 fn query_by_name(name: &str) -> Option<(&'static str, Option<&'static str>, Option<&'static str>)> {
     Some(match name {
         "sum" => ("sum(v)", None, None),
@@ -153,7 +152,7 @@ fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
                 let query = Query::parse(Text { aggregates, filter, groups }, columns.schema(), &limits)?;
                 let (result, took) = timed(|| cpu.scan(&query, columns.chunks(), &limits));
                 let (partial, _) = result?;
-                // One number that every engine can give: the sum over the groups, and how many there are.
+                // A result that every compared engine can produce: the sum over all groups, and the group count.
                 let total: f64 = partial
                     .groups()
                     .iter()
@@ -179,7 +178,7 @@ fn measure_load(path: &Path) -> Result<(), Failure> {
         let (store, _) = loaded?;
         writeln!(stdout(), "{} rows in {took:?}, {} bytes of columns", store.rows(), store.bytes())?;
     }
-    // Where the system tells how much memory the process had at most.
+    // Peak resident memory, where the OS reports it.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.lines().find(|line| line.starts_with("VmHWM")).unwrap_or("VmHWM: not known");
     Ok(writeln!(stdout(), "{peak}")?)
@@ -205,7 +204,7 @@ fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
             plain.push(took);
             let pairs = matrix.coefficients().iter().zip(expected.coefficients());
             if pairs.into_iter().any(|(one, other)| (one - other).abs() > 1e-9) {
-                return Err("the two ways disagree".into());
+                return Err("the optimized matrix differs from the plain loop".into());
             }
         }
         fast.sort();

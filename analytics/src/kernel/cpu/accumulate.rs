@@ -1,14 +1,12 @@
-//! Accumulate: what each group adds up to, an array an aggregate.
+//! Per-group accumulators of the CPU kernel, with one array per aggregate.
 //!
-//! ```text
-//!   slot 0         rows that are not wanted: they are added too, where nobody looks, instead of being branched around
-//!   slot 1, 2, …   groups; few of them are kept four times over, so that rows of one group do not wait for each other
-//! ```
+//! Slot 0 absorbs the rows that the filter rejects, which avoids a branch per row. Slots 1, 2, … are the groups. With
+//! few groups each slot has four copies, so that consecutive rows of one group do not stall on the same accumulator.
 //!
-//! Counts of values are kept as counts of missing ones: most columns have none, and then there is nothing to count.
+//! Missing values are counted instead of present ones, because most columns have none.
 //!
-//! **Invariant.** Rows go to the copies in turn and the copies are added up in order: the same rows give the same bits.
-//! Sums of f64 are added up plainly for as long as [`FloatSum`] allows, then carried over.
+//! **Invariant.** Rows go to the copies round-robin and the copies are summed in order, so results are bit-identical.
+//! f64 values are summed without compensation for as long as the bound of [`FloatSum`] allows, then carried over.
 
 use super::{
     decode,
@@ -24,35 +22,35 @@ use crate::{
     value::{Value, ValueType},
 };
 
-/// So few slots are kept four times.
+/// With fewer groups than this, each slot has four copies.
 const COPIED_SLOTS_MAX: usize = 4_096;
 
-/// Carrying plain sums over costs as much as so many rows a slot, or more: that much must lie between.
+/// Minimum rows per slot between two carries, which amortizes the cost of carrying.
 const CARRIED_ROWS: usize = 32;
 
-/// Sum and count of the rows at one place, side by side: one addition of two numbers takes a row in.
+/// Sum and row count of one accumulator, adjacent so that one vector addition updates both.
 pub type Pair = [f64; 2];
 
-/// Slots of pairs beyond the last group, so that every byte is the place of some.
+/// Extra slots after the last group, so that any byte code is a valid index.
 const PADDING: usize = 256;
 
 #[derive(Debug)]
 enum Accumulator {
     /// `count()`: the rows of the group.
     Rows,
-    /// `count(x)`: how many are missing.
+    /// `count(x)`: the number of missing values.
     Counts(Vec<u64>),
-    /// Whole numbers: how many are missing, and the sum.
+    /// Integer sum: the missing count and the sum.
     Integer(Vec<u64>, Vec<i128>),
-    /// f64: how many are missing, the plain sum, and what was carried over.
+    /// f64 sum: the missing count, the uncompensated sum and the carried compensated sum.
     Float(Vec<u64>, Vec<f64>, Vec<FloatSum>),
-    /// Extremes of numbers, ordered as integers.
+    /// Minimum or maximum, as order-preserving integers.
     Extreme { is_max: bool, missing: Vec<u64>, best: Vec<i64> },
-    /// Everything else: a state a slot.
+    /// Any other aggregate: one state per slot.
     States(Vec<State>),
 }
 
-/// What the groups of one span add up to.
+/// The accumulators of all groups for one span of chunks.
 #[derive(Debug)]
 pub struct GroupAccumulators<'a> {
     query: &'a Query,
@@ -61,14 +59,14 @@ pub struct GroupAccumulators<'a> {
     slots: usize,
     rows: Vec<u64>,
     sums: Vec<Accumulator>,
-    /// Where fused loops add; empty until there is one.
+    /// Accumulators of the fused loops; empty until one runs.
     pairs: Vec<Pair>,
-    /// Rows that plain sums have taken in since they were carried over.
+    /// Rows added to the uncompensated sums since the last carry.
     pending: usize,
 }
 
 impl<'a> GroupAccumulators<'a> {
-    /// Nothing yet. `dense` is how many groups there may be, if that is known.
+    /// Creates empty accumulators. `dense` is the number of possible groups, if known.
     pub fn new(query: &'a Query, limits: &'a Limits, dense: Option<usize>) -> GroupAccumulators<'a> {
         let is_few = dense.is_some_and(|groups| groups < COPIED_SLOTS_MAX);
         let sums = query.aggregates.iter().map(Accumulator::new).collect();
@@ -101,7 +99,7 @@ impl<'a> GroupAccumulators<'a> {
         }
     }
 
-    /// Adds the rows of a piece: `numbers` says to which group each belongs, `mask` which are wanted.
+    /// Adds a batch. `numbers` has each row's group number and `mask` marks the selected rows.
     pub fn add(&mut self, batch: &Batch<'_>, numbers: &mut [u32], mask: &[u8]) -> Result<(), QueryError> {
         let copies = self.copies;
         self.pending += batch.rows;
@@ -114,7 +112,7 @@ impl<'a> GroupAccumulators<'a> {
         Ok(())
     }
 
-    /// Adds the rows of a piece where all belong to one group: no slots, wide sums.
+    /// Adds a batch of a query without `group by`, using vectorized sums instead of slots.
     pub fn add_ungrouped(&mut self, batch: &Batch<'_>, mask: &[u8]) -> Result<(), QueryError> {
         let rows = loops::count(batch.level, mask);
         self.rows[self.copies] += rows;
@@ -124,7 +122,7 @@ impl<'a> GroupAccumulators<'a> {
         Ok(())
     }
 
-    /// Adds what a fused loop found: rows, and the sum of the one aggregate.
+    /// Adds the result of a fused loop: a row count and the sum of the only aggregate.
     pub fn add_fused(&mut self, rows: u64, sum: f64) {
         self.rows[self.copies] += rows;
         if let [Accumulator::Float(_, _, carried)] = &mut self.sums[..] {
@@ -132,7 +130,8 @@ impl<'a> GroupAccumulators<'a> {
         }
     }
 
-    /// The pairs of the one aggregate, for a fused loop over so many rows, and how many copies there are of each slot.
+    /// The accumulators for a fused loop over `rows` rows, and the number of copies per slot. `None` unless the only
+    /// aggregate is an f64 sum.
     pub fn pairs(&mut self, rows: usize) -> Option<(&mut [Pair], usize)> {
         let [Accumulator::Float(..)] = &self.sums[..] else { return None };
         self.pending += rows;
@@ -140,7 +139,7 @@ impl<'a> GroupAccumulators<'a> {
         Some((&mut self.pairs, self.copies))
     }
 
-    /// Carries plain sums over before they become too long; called after every chunk.
+    /// Carries the uncompensated sums over before they exceed their error bound. Call after every chunk.
     pub fn end_chunk(&mut self) {
         if self.pending + CHUNK_ROWS > CHUNK_ROWS.max(self.slots * CARRIED_ROWS) {
             self.carry();
@@ -165,7 +164,7 @@ impl<'a> GroupAccumulators<'a> {
         }
     }
 
-    /// Adds what a later span of the same dense groups adds up to.
+    /// Merges the accumulators of a later span with the same dense groups.
     pub fn merge(&mut self, mut later: GroupAccumulators<'_>) -> Result<(), QueryError> {
         self.carry();
         later.carry();
@@ -183,7 +182,7 @@ impl<'a> GroupAccumulators<'a> {
         for slot in 1..self.slots {
             let indices = slot * self.copies..(slot + 1) * self.copies;
             let rows: u64 = self.rows[indices.clone()].iter().sum();
-            // Without `group by` there is one group, also of no rows.
+            // Without `group by` there is always one group, even for no rows.
             if rows == 0 && !keys.is_ungrouped() {
                 continue;
             }
@@ -195,12 +194,12 @@ impl<'a> GroupAccumulators<'a> {
     }
 }
 
-/// Counts do not reach 2^64: saying so takes a check out of the loop.
+/// Counts cannot reach 2^64, so `wrapping_add` only removes the overflow check from the loop.
 fn count_into(counts: &mut [u64], indices: &[u32]) {
     indices.iter().for_each(|index| counts[*index as usize] = counts[*index as usize].wrapping_add(1));
 }
 
-/// Counts the rows that are wanted and have no value.
+/// Counts the missing values per accumulator.
 fn count_missing(missing: &mut [u64], indices: &[u32], known: Option<&[u8]>) {
     let Some(known) = known else { return };
     for (index, _) in indices.iter().zip(known).filter(|(_, known)| **known == 0) {
@@ -397,7 +396,7 @@ impl Accumulator {
     }
 }
 
-/// The sum of a packed column without gaps, from its codes as they lie.
+/// Sums a bit-packed column without missing values directly from its codes.
 fn packed_sum(argument: &Expr, batch: &Batch<'_>, (mask, rows): (&[u8], u64)) -> Option<i128> {
     let Expr::Column { index, .. } = argument else { return None };
     let column = batch.column(*index);
@@ -416,7 +415,7 @@ fn packed_sum(argument: &Expr, batch: &Batch<'_>, (mask, rows): (&[u8], u64)) ->
     Some(i128::from(*base) * i128::from(rows) + i128::from(sum))
 }
 
-/// Where an argument has a value; `None` = everywhere.
+/// The validity mask of an argument; `None` if no value is missing.
 fn validity_of(argument: &Expr, batch: &Batch<'_>, mask: &[u8]) -> Result<Option<Vec<u8>>, QueryError> {
     match argument {
         Expr::Column { index, .. } => Ok(batch.present(*index)),
@@ -445,7 +444,7 @@ fn masked_rows<'m>(
     }
 }
 
-/// The aggregates that keep more than a number: row by row, from columns decoded once.
+/// Updates aggregates that need a full `State`, row by row, decoding each column once.
 fn add_states(
     states: &mut [State],
     aggregate: &Aggregate,
@@ -486,7 +485,7 @@ fn add_states(
     Ok(())
 }
 
-/// Mean, then distances from it: no division a row.
+/// Two-pass variance, which avoids a division per row.
 fn two_passes(values: &[f64]) -> Moments {
     if values.is_empty() {
         return Moments::default();

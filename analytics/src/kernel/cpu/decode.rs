@@ -1,4 +1,4 @@
-//! Decode: packed numbers and group numbers on their way into the loops, with the instructions of a level.
+//! Vectorized decoding of bit-packed columns and group numbers for the CPU kernel's loops.
 
 use super::{
     dispatch::{Level, Work, run},
@@ -18,7 +18,7 @@ impl Work for Narrow<'_> {
 
     #[inline(always)]
     fn work(self) {
-        // The width is a constant within each arm, so that each loop is one of fixed shifts.
+        // A constant width in each arm gives each loop fixed shifts.
         match self.bits {
             1 => split::<1, 8>(self.bytes, self.out),
             2 => split::<2, 4>(self.bytes, self.out),
@@ -42,7 +42,7 @@ fn split<const BITS: usize, const EACH: usize>(bytes: &[u8], out: &mut [u8]) {
     }
 }
 
-/// Numbers of less than a byte, a byte each; `first` is a multiple of 64.
+/// Unpacks numbers narrower than a byte to one byte each. `first` is a multiple of 64.
 pub fn narrow(level: Level, packed: &Packed, first: usize, rows: usize) -> Vec<u8> {
     let mut out = vec![0; rows];
     if let Lanes::Narrow(bits, words) = packed.lanes() {
@@ -91,13 +91,13 @@ impl Work for AccumulatorIndices<'_> {
     }
 }
 
-/// Turns group numbers into places: slot 0 for rows that are not in, group number plus one for the others; times the
-/// copies of a slot, plus the row's copy.
+/// Turns group numbers into accumulator indices: `slot × copies + copy`. The slot is 0 for unselected rows and the
+/// group number plus one otherwise.
 pub fn accumulator_indices(level: Level, mask: &[u8], copies: usize, out: &mut [u32]) {
     run(level, AccumulatorIndices { mask, copies: copies as u32, out });
 }
 
-/// Adds `(number + offset) × stride` to each place, from packed numbers as they lie.
+/// Adds `(number + offset) × stride` to each element of `out`, reading the packed numbers directly.
 pub fn add_packed(level: Level, (packed, first): (&Packed, usize), (offset, stride): (u32, u32), out: &mut [u32]) {
     let rows = first..first + out.len();
     match packed.lanes() {
@@ -112,7 +112,7 @@ pub fn add_packed(level: Level, (packed, first): (&Packed, usize), (offset, stri
     }
 }
 
-/// Places of known rows, and slot 0 for the others.
+/// Redirects rows with a missing value to slot 0.
 #[must_use]
 pub fn mask_missing<'a>(indices: &'a [u32], known: Option<&[u8]>, copies: usize) -> Cow<'a, [u32]> {
     let Some(known) = known else { return indices.into() };

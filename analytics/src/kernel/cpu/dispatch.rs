@@ -1,11 +1,11 @@
-//! Dispatch: one loop, compiled for several instruction sets, chosen when the program runs.
+//! Runtime SIMD dispatch: each loop is compiled for several instruction sets.
 //!
-//! The loops are plain Rust that the compiler turns into vector code; what differs is which instructions it may use. A
-//! loop is a [`Work`] whose body is inlined into a function for each set.
+//! The loops are plain Rust that the compiler vectorizes. A loop is a [`Work`] whose body is inlined into one function
+//! per instruction set.
 //!
-//! **Invariant.** A set is used only on a processor that has it: [`Level`] cannot be made otherwise.
+//! **Invariant.** A [`Level`] can only be created for an instruction set that the CPU supports.
 
-/// Instructions that may be used.
+/// An instruction set that this CPU supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Level(InstructionSet);
 
@@ -19,7 +19,7 @@ enum InstructionSet {
 }
 
 impl Level {
-    /// The best this processor has.
+    /// The best level that this CPU supports.
     #[must_use]
     pub fn detect() -> Level {
         #[cfg(target_arch = "x86_64")]
@@ -40,13 +40,13 @@ impl Level {
         Level(InstructionSet::Baseline)
     }
 
-    /// What every processor of the architecture has.
+    /// The level that every CPU of the architecture supports.
     #[must_use]
     pub fn baseline() -> Level {
         Level(InstructionSet::Baseline)
     }
 
-    /// This and every lesser one.
+    /// All levels that this CPU supports.
     #[must_use]
     pub fn all() -> Vec<Level> {
         let mut levels = vec![Level::baseline()];
@@ -60,7 +60,7 @@ impl Level {
         levels
     }
 
-    /// Its name.
+    /// The level's name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self.0 {
@@ -73,12 +73,12 @@ impl Level {
     }
 }
 
-/// A loop. Its implementation is `#[inline(always)]`, or it gains nothing here.
+/// A loop to be vectorized. Implementations must be `#[inline(always)]` to be compiled for each instruction set.
 pub trait Work {
-    /// What it yields.
+    /// The loop's result.
     type Output;
 
-    /// Runs it.
+    /// Runs the loop.
     fn work(self) -> Self::Output;
 }
 
@@ -88,10 +88,10 @@ pub fn run<W: Work>(level: Level, work: W) -> W::Output {
     match level.0 {
         InstructionSet::Baseline => work.work(),
         #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "sound: a `Level` of this set is made only after the processor said it has it")]
+        #[expect(unsafe_code, reason = "a `Level` of this set exists only if the CPU supports it")]
         InstructionSet::Avx2 => unsafe { with_avx2(work) },
         #[cfg(target_arch = "x86_64")]
-        #[expect(unsafe_code, reason = "sound: a `Level` of this set is made only after the processor said it has it")]
+        #[expect(unsafe_code, reason = "a `Level` of this set exists only if the CPU supports it")]
         InstructionSet::Avx512 => unsafe { with_avx512(work) },
     }
 }

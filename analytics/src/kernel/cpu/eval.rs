@@ -1,12 +1,10 @@
-//! Eval: an expression over a piece of a chunk, a column at a time.
+//! Vectorized expression evaluation over a batch of rows.
 //!
-//! ```text
-//!   numbers   64-bit patterns, and a mask of those that are known
-//!   truth     a mask of rows where it holds, and of those where it is known
-//! ```
+//! A numeric expression yields 64-bit patterns and a validity mask. A condition yields a mask of the rows where it is
+//! true and a mask of those where it is not null (three-valued logic).
 //!
-//! **Invariant.** The same as [`Expr::value`] row by row. A row that holds is known. An overflow counts only in a row
-//! that is wanted.
+//! **Invariant.** Results equal those of [`Expr::value`] row by row. A row that is true is also valid. An overflow is
+//! an error only in a selected row.
 
 use super::{decode, dispatch::Level, loops};
 use crate::{
@@ -16,10 +14,10 @@ use crate::{
 };
 use std::borrow::Cow;
 
-/// Rows of one piece: what they decode to fits into the nearest cache.
+/// Rows per batch, chosen so that a decoded batch fits in the L1 cache.
 pub const BATCH_ROWS: usize = 2_048;
 
-/// Some rows of a chunk, from a multiple of 64 on.
+/// A range of rows of a chunk. `first` is a multiple of 64.
 #[derive(Clone, Copy)]
 pub struct Batch<'a> {
     pub chunk: &'a Chunk,
@@ -28,7 +26,7 @@ pub struct Batch<'a> {
     pub level: Level,
 }
 
-/// A mask of rows, a byte each; `None` = all.
+/// A validity mask with one byte per row; `None` if no value is missing.
 pub type Validity = Option<Vec<u8>>;
 
 /// The values of an expression.
@@ -37,7 +35,7 @@ pub struct Numbers<'a> {
     pub known: Validity,
 }
 
-/// Where a condition holds.
+/// The three-valued result of a condition.
 pub struct Truth {
     pub holds: Vec<u8>,
     pub known: Validity,
@@ -73,7 +71,7 @@ impl<'a> Batch<'a> {
         Some(known)
     }
 
-    /// Takes the deleted rows out of a mask.
+    /// Clears the deleted rows in `mask`.
     pub fn without_deleted(&self, mask: &mut [u8]) {
         if let Some(deleted) = self.chunk.deleted() {
             let mut deleted_mask = vec![0; self.rows];
@@ -92,7 +90,7 @@ impl<'a> Batch<'a> {
         Cow::Owned(bits)
     }
 
-    /// The values of an expression that yields numbers, flags as 0 and 1.
+    /// Evaluates a numeric expression. Booleans become 0 and 1.
     pub fn numbers(&self, expr: &Expr, selected: &[u8]) -> Result<Numbers<'a>, QueryError> {
         match expr {
             Expr::Column { index, .. } => Ok(Numbers { bits: self.patterns(*index), known: self.present(*index) }),
@@ -155,7 +153,7 @@ impl<'a> Batch<'a> {
         Ok(Numbers { bits: bits.into(), known: numbers.known })
     }
 
-    /// Where a condition holds.
+    /// Evaluates a condition.
     pub fn truth(&self, expr: &Expr, selected: &[u8]) -> Result<Truth, QueryError> {
         match expr {
             Expr::Compare { operator, left, right } => {
@@ -197,7 +195,7 @@ impl<'a> Batch<'a> {
         Truth { holds, known }
     }
 
-    /// Known where both are, and where one is known not to hold.
+    /// Three-valued AND: the result is known if both sides are, or if either is known to be false.
     fn conjunction(&self, left: Truth, right: Truth) -> Truth {
         let known = match (&left.known, &right.known) {
             (None, None) => None,
@@ -230,7 +228,7 @@ impl<'a> Batch<'a> {
         Ok(known.map_or_else(|| vec![0; self.rows], |known| known.iter().map(|mask| !mask).collect()))
     }
 
-    /// Asks each text once, then looks the answer up.
+    /// Tests each dictionary entry once, then looks up the result by code.
     fn text(&self, column: usize, holds: impl Fn(&str) -> bool) -> Truth {
         let (dictionary, codes) = self.column(column).dictionary().expect("the query was checked against the schema");
         let answers: Vec<u8> = dictionary.iter().map(|text| if holds(text) { 0xFF } else { 0 }).collect();
@@ -246,7 +244,7 @@ impl<'a> Batch<'a> {
         let known = and_validity(self.level, self.present(left), self.present(right));
         let holds = (0..self.rows).map(|row| {
             let (one, other) = (codes.get(self.first + row) as usize, other_codes.get(self.first + row) as usize);
-            // A chunk without any text in a column has codes that stand for none.
+            // In an all-missing column the dictionary is empty and the codes are out of range.
             let is_present = one < texts.len() && other < other_texts.len();
             let holds = is_present && operator.holds(texts.get(one).cmp(other_texts.get(other)));
             if holds { 0xFF } else { 0 }
@@ -254,7 +252,7 @@ impl<'a> Batch<'a> {
         self.truth_of(holds.collect(), known)
     }
 
-    /// Compares packed numbers without unpacking them: the constant is packed instead.
+    /// Compares packed numbers without unpacking them, by translating the constant to a range of codes.
     fn against_constant(&self, operator: Comparison, index: usize, value: &Value) -> Option<Truth> {
         let Encoding::Packed { base, numbers } = self.column(index).encoding() else { return None };
         let (low, high, is_inside) = code_range(operator, *base, value)?;
@@ -295,8 +293,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// A comparison with a constant as a range of codes, both ends included, and whether it is the inside that passes.
-/// Empty where the ends are the wrong way round.
+/// Translates a comparison with a constant to an inclusive range of codes, and whether rows inside (or outside) it
+/// pass. The range is empty if `low > high`.
 pub fn code_range(operator: Comparison, base: i64, value: &Value) -> Option<(u32, u32, bool)> {
     let constant = i128::from(value.pattern()?.cast_signed()) - i128::from(base);
     let top = i128::from(u32::MAX);

@@ -1,15 +1,14 @@
-//! Fused: the two shapes that questions most often have, each as one loop over a whole chunk.
+//! Fused loops: the two most common query shapes, each as a single loop over a whole chunk.
 //!
 //! ```text
 //!   sum(x) where k < c       codes ─compare─▶ mask in a register ─▶ sums of x            no mask in memory
-//!   sum(x) by k              code = place of a pair; sum and count are added at once     no places in memory
+//!   sum(x) by k              code = index of a pair; sum and count are added at once     no indices in memory
 //! ```
 //!
-//! Both read two streams side by side, which is what a processor's prefetching is made for; piece by piece it would
-//! start anew each time.
+//! Both read two sequential streams, which suits hardware prefetching; batching would restart it for every batch.
 //!
-//! **Invariant.** Only for columns without gaps in chunks without deleted rows; everything else takes the long way,
-//! with the same answer.
+//! **Invariant.** Used only for columns without missing values in chunks without deleted rows. Everything else takes
+//! the general path, with the same result.
 
 use super::{
     accumulate::{GroupAccumulators, Pair},
@@ -24,10 +23,10 @@ use crate::{
 };
 use std::ops::IndexMut;
 
-/// Places a sum is spread over.
+/// Independent accumulators per sum.
 const LANES: usize = 32;
 
-/// The f64 of a column that can be read as they lie.
+/// The raw f64 words of the summed column, if the query and chunk allow a fused loop.
 fn summed_words<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
     let [aggregate] = &query.aggregates[..] else { return None };
     let Expr::Column { index, kind: ValueType::F64 } = aggregate.arguments.first()? else { return None };
@@ -41,7 +40,7 @@ fn summed_words<'a>(query: &Query, chunk: &'a Chunk) -> Option<&'a [u64]> {
     }
 }
 
-/// Count and sum of `sum(x) where k < c`, if the query is one and the chunk allows it.
+/// The count and sum of `sum(x) where k < c`; `None` if the query has another shape or the chunk does not qualify.
 pub fn filtered_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, f64)> {
     let Some(Expr::Compare { operator, left, right }) = &query.filter else { return None };
     let (Expr::Column { index, .. }, Expr::Constant(value)) = (left.as_ref(), right.as_ref()) else { return None };
@@ -106,8 +105,8 @@ impl<T: Code> Work for Filtered<'_, T> {
     }
 }
 
-/// Adds `sum(x) by k` to its pairs, if the query is one and the chunk allows it; `min` is what the group numbers are
-/// counted from. Whether it did.
+/// Accumulates `sum(x) by k`, where `min` is the key of group number 0. Returns false if the query has another shape or
+/// the chunk does not qualify.
 pub fn grouped_sum(level: Level, query: &Query, chunk: &Chunk, min: i64, totals: &mut GroupAccumulators<'_>) -> bool {
     let ([key], None) = (&query.groups[..], &query.filter) else { return false };
     let (Some(words), column) = (summed_words(query, chunk), &chunk.columns()[*key]) else { return false };
@@ -116,9 +115,9 @@ pub fn grouped_sum(level: Level, query: &Query, chunk: &Chunk, min: i64, totals:
         return false;
     }
     let Some((pairs, copies)) = totals.pairs(words.len()) else { return false };
-    // Slot 0 is for rows that are not wanted, of which there are none. Then a code is the place of its slot.
+    // Skip slot 0, which is for unselected rows, and offset the slice so that a code is the index of its slot.
     let pairs = &mut pairs[(base.wrapping_sub(min) as usize + 1) * copies..];
-    // The number of copies is a constant within each arm, so that a place is a shift and an addition.
+    // A constant number of copies in each arm makes indexing a shift and an addition.
     if copies == 4 {
         run(level, Grouped { numbers, words, slots: pairs.as_chunks_mut::<4>().0 });
     } else {
@@ -142,7 +141,7 @@ impl<const COPIES: usize> Work for Grouped<'_, COPIES> {
         let is_padded = "there are slots for every byte";
         match numbers.lanes() {
             Lanes::Zero => {}
-            // An array of as many slots as there are codes needs no check of its bounds.
+            // An array with a slot for every possible code needs no bounds checks.
             Lanes::U8(codes) => add::<u8, _, COPIES>(codes, words, slots.first_chunk_mut::<256>().expect(is_padded)),
             Lanes::U16(codes) => add(codes, words, slots),
             Lanes::U32(codes) => add(codes, words, slots),
@@ -158,7 +157,7 @@ impl<const COPIES: usize> Work for Grouped<'_, COPIES> {
     }
 }
 
-/// Adds each word to the slot of its code; rows take the copies in turn.
+/// Adds each word to the slot of its code, using the copies round-robin.
 #[inline(always)]
 fn add<T: Code, S: IndexMut<usize, Output = [Pair; COPIES]> + ?Sized, const COPIES: usize>(
     codes: &[T],
@@ -177,7 +176,7 @@ fn add<T: Code, S: IndexMut<usize, Output = [Pair; COPIES]> + ?Sized, const COPI
     }
 }
 
-/// The same from codes of less than a byte, a word of them at a time.
+/// Like `add`, for codes narrower than a byte, one packed word at a time.
 #[inline(always)]
 fn add_narrow<const BITS: usize, const EACH: usize, const COPIES: usize>(
     packed: &[u64],

@@ -1,13 +1,11 @@
-//! Groups: which group a row belongs to, as a small number.
+//! Group-by numbering: maps each row's key to a small group number.
 //!
-//! ```text
-//!   dense    every column has a range of codes that is known beforehand: text by dictionary, whole numbers
-//!            by zone; the number is code + range × (code + range × …)
-//!   chained  else: the number of (number so far, value), given at first sight
-//! ```
+//! - Dense: the code range of every key column is known in advance (from dictionaries for text, from zone maps for
+//!   integers). The number is `code + range × (code + range × …)`.
+//! - Chained: otherwise each column interns the pair (number so far, value).
 //!
-//! **Invariant.** Rows have the same number if and only if their group's columns are equal; a missing value equals a
-//! missing one. Dense numbers mean the same in every span.
+//! **Invariant.** Two rows have the same number if and only if their keys are equal; missing values are equal to each
+//! other. Dense numbers are the same in every span.
 
 use super::{decode, eval::Batch, loops};
 use crate::{
@@ -20,17 +18,17 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// More groups than this are not worth a place each, seen or not.
+/// The most groups for dense numbering, which allocates a slot per possible group.
 const DENSE_MAX: u64 = 1 << 20;
 
-/// What is known of one column of the key.
+/// How one key column is mapped to codes.
 #[derive(Debug)]
 enum Codes {
-    /// Text: a code for every text of every chunk.
+    /// Text: one code per distinct string across all chunks.
     Texts(TextInterner),
-    /// Whole numbers: their distance from the smallest.
+    /// Integers: the offset from the minimum.
     Range { min: i64, values: u32 },
-    /// Anything else: its pattern, numbered at first sight.
+    /// Anything else: the bit pattern, interned on first occurrence.
     Patterns,
 }
 
@@ -38,7 +36,7 @@ enum Codes {
 #[derive(Clone, Copy, Debug)]
 #[cfg(feature = "gpu")]
 pub struct KeyColumn {
-    /// Which column.
+    /// The column's index in the schema.
     pub index: usize,
     /// What its codes are multiplied by.
     pub stride: u64,
@@ -99,12 +97,12 @@ impl GroupKeys {
         self.dense
     }
 
-    /// Whether there is one group, of all rows.
+    /// Whether the query has no `group by`.
     pub fn is_ungrouped(&self) -> bool {
         self.columns.is_empty()
     }
 
-    /// If groups are made by one dense column of whole numbers: what its codes are counted from.
+    /// The minimum key, if the key is a single dense integer column.
     pub fn only_range(&self) -> Option<i64> {
         match (&self.columns[..], self.dense) {
             ([(_, _, Codes::Range { min, .. })], Some(_)) => Some(*min),
@@ -112,7 +110,7 @@ impl GroupKeys {
         }
     }
 
-    /// The columns of a dense key, as a kernel elsewhere needs them.
+    /// The columns of a dense key, for the GPU kernel.
     #[cfg(feature = "gpu")]
     pub fn dense_columns(&self) -> Vec<KeyColumn> {
         let size = |codes: &Codes| codes.size().expect("dense columns have a size");
@@ -125,7 +123,7 @@ impl GroupKeys {
         columns.collect()
     }
 
-    /// For a column of text: the code among all texts of each text of a chunk.
+    /// For a text key column, maps the chunk's dictionary codes to scan-wide codes.
     pub fn translation(&self, position: usize, chunk: &Chunk) -> Vec<u32> {
         let (index, _, codes) = &self.columns[position];
         match (codes, chunk.columns()[*index].dictionary()) {
@@ -136,7 +134,7 @@ impl GroupKeys {
         }
     }
 
-    /// The key of a number.
+    /// The key of a group number.
     pub fn key(&self, number: u32, chains: &[WordInterner]) -> Vec<Value> {
         let mut key = Vec::with_capacity(self.columns.len());
         if self.dense.is_some() {
@@ -160,11 +158,11 @@ impl GroupKeys {
     }
 }
 
-/// Beside the number so far, in the second word of a chained key.
+/// Flag for a missing value, stored below the previous number in the second word of a chained key.
 const MISSING: u64 = 1;
 
 impl Codes {
-    /// How many codes, one of which stands for a missing value; `None` = unknown.
+    /// The number of codes, including one for a missing value; `None` if unknown.
     fn size(&self) -> Option<u64> {
         match self {
             Codes::Texts(texts) => Some(texts.texts().len() as u64 + 1),
@@ -184,12 +182,12 @@ impl Codes {
     }
 }
 
-/// What a span keeps to number its groups.
+/// Per-span state for numbering groups.
 #[derive(Debug)]
 pub struct GroupNumbering<'a> {
     keys: &'a GroupKeys,
     chains: Vec<WordInterner>,
-    /// For each text column of the chunk under way: its codes among all texts.
+    /// Per text key column, the mapping from the current chunk's codes to scan-wide codes.
     translations: Vec<Vec<u32>>,
 }
 
@@ -203,21 +201,21 @@ impl<'a> GroupNumbering<'a> {
         &self.chains
     }
 
-    /// How many numbers have been given, or may be.
+    /// The number of group numbers assigned so far, or of all possible ones if dense.
     pub fn count(&self) -> usize {
         self.keys.dense.unwrap_or_else(|| self.chains.last().map_or(1, WordInterner::len))
     }
 
-    /// Gets ready for the pieces of one chunk.
+    /// Prepares for the batches of `chunk`.
     pub fn start_chunk(&mut self, chunk: &Chunk) {
         self.translations.clear();
         self.translations.extend((0..self.keys.columns.len()).map(|position| self.keys.translation(position, chunk)));
     }
 
-    /// The number of each row's group; what it is for rows that are not `selected` means nothing.
+    /// Computes each row's group number. The number of an unselected row is meaningless.
     ///
     /// # Errors
-    /// If there are more groups than a limit allows.
+    /// If the number of groups exceeds its limit.
     pub fn numbers(
         &mut self,
         batch: &Batch<'_>,
@@ -240,7 +238,7 @@ impl<'a> GroupNumbering<'a> {
             let stride = later.iter().map(|(_, _, codes)| codes.size().expect("dense")).product::<u64>() as u32;
             let missing = codes.size().expect("dense") as u32 - 1;
             let column = batch.column(*index);
-            // Where all values are there, packed numbers are added up as they lie; a loop less.
+            // Without missing values, packed numbers are added directly, which saves a pass.
             if let (None, Encoding::Packed { base, numbers }, Codes::Range { min, .. }) =
                 (column.present(), column.encoding(), codes)
             {
@@ -289,7 +287,7 @@ impl<'a> GroupNumbering<'a> {
                     self.codes(batch, position, missing).iter().map(|code| u64::from(*code)).collect()
                 }
             };
-            // Listed codes have one for a missing value; patterns need a mark beside them.
+            // Text and range codes reserve one for a missing value; bit patterns need a separate flag.
             let known = if matches!(codes, Codes::Patterns) { batch.present(*index) } else { None };
             let chain = &mut self.chains[position];
             for (row, number) in out.iter_mut().enumerate().filter(|(row, _)| selected[*row] != 0) {

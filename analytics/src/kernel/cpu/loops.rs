@@ -1,25 +1,25 @@
-//! Loops: the arithmetic itself, over pieces of columns that stay in the nearest cache.
+//! Vectorizable inner loops over cache-sized batches of columns.
 //!
-//! A mask is a byte a row, 0x00 or 0xFF: it is and-ed, never branched on, so that the time does not depend on how many
-//! rows pass. Sums go to 32 places at once, which hides the latency of an addition and is the same on every
-//! instruction set: the order of additions is written down here, not left to the compiler.
+//! A mask has one byte per row, 0x00 or 0xFF. It is ANDed instead of branched on, so run time does not depend on
+//! selectivity. Sums use 32 accumulators to hide the latency of additions. The order of additions is explicit, so
+//! results are identical on every instruction set.
 //!
-//! **Invariant.** A value whose mask is 0x00 leaves no trace, be it NaN.
+//! **Invariant.** A value whose mask is 0x00 has no effect, even if it is NaN.
 
 use super::dispatch::{Level, Work, run};
 use crate::query::Comparison;
 use std::cmp::Ordering;
 
-/// Places a sum is spread over.
+/// Independent accumulators per sum.
 const LANES: usize = 32;
 
-/// A number of a packed column.
+/// An element of a bit-packed column.
 pub trait Code: Copy + PartialOrd {
-    /// As 64 bits.
+    /// Widens to 64 bits.
     fn wide(self) -> u64;
-    /// This number less another, around the end.
+    /// Wrapping subtraction.
     fn minus(self, other: Self) -> Self;
-    /// As 32 bits.
+    /// Widens to 32 bits.
     fn half(self) -> u32;
 }
 
@@ -103,7 +103,7 @@ fn flag(holds: bool) -> u8 {
     if holds { 0xFF } else { 0 }
 }
 
-/// Two columns of patterns, compared.
+/// Compares two columns of bit patterns.
 struct CompareColumns<'a> {
     operator: Comparison,
     is_float: bool,
@@ -118,7 +118,7 @@ impl Work for CompareColumns<'_> {
     #[inline(always)]
     fn work(self) {
         let CompareColumns { is_float, left, right, out, .. } = self;
-        // The operator is a constant within each arm, so that every loop is one comparison.
+        // A constant operator in each arm makes each loop a single comparison.
         match self.operator {
             Comparison::Equal => compare_all(is_float, left, right, out, Ordering::is_eq),
             Comparison::NotEqual => compare_all(is_float, left, right, out, Ordering::is_ne),
@@ -143,12 +143,12 @@ fn compare_all(is_float: bool, left: &[u64], right: &[u64], out: &mut [u8], hold
     }
 }
 
-/// Compares two columns of patterns, of f64 or of whole numbers.
+/// Compares two columns of f64 or integer bit patterns.
 pub fn compare(level: Level, operator: Comparison, is_float: bool, left: &[u64], right: &[u64], out: &mut [u8]) {
     run(level, CompareColumns { operator, is_float, left, right, out });
 }
 
-/// The bits of an f64 as a number that is ordered as the f64 are: zeros equal, NaN above everything.
+/// Maps the bits of an f64 to an order-preserving integer. Both zeros are equal and NaN is the greatest.
 #[must_use]
 #[inline(always)]
 pub fn ordered(bits: u64) -> i64 {
@@ -157,7 +157,7 @@ pub fn ordered(bits: u64) -> i64 {
     bits ^ ((bits >> 63).cast_unsigned() >> 1).cast_signed()
 }
 
-/// The f64 that [`ordered`] gave this number for.
+/// The inverse of [`ordered`].
 #[must_use]
 pub fn of_ordered(number: i64) -> f64 {
     f64::from_bits((number ^ ((number >> 63).cast_unsigned() >> 1).cast_signed()).cast_unsigned())
@@ -171,8 +171,8 @@ impl Work for CountMask<'_> {
     #[inline(always)]
     fn work(self) -> u64 {
         let mut total = 0_u64;
-        // 128 ones fit into a byte: bytes are added as bytes, and widened once a block. Nothing here can wrap; saying
-        // so takes the checks away that would keep the loop from being one of vectors.
+        // A count of 128 fits in a byte, so bytes are summed and widened once per block. Nothing can wrap;
+        // `wrapping_add` only removes the overflow checks that would prevent vectorization.
         for block in self.0.chunks(128) {
             total += u64::from(block.iter().fold(0_u8, |sum, mark| sum.wrapping_add(mark & 1)));
         }
@@ -180,7 +180,7 @@ impl Work for CountMask<'_> {
     }
 }
 
-/// How many rows of a mask are in.
+/// The number of selected rows in a mask.
 pub fn count(level: Level, mask: &[u8]) -> u64 {
     run(level, CountMask(mask))
 }
@@ -206,7 +206,7 @@ impl Work for FloatTotal<'_> {
         for (lane, (number, mask)) in rest.iter().zip(rest_mask).enumerate() {
             lanes[lane] += f64::from_bits(number & wide(*mask));
         }
-        // Pairs of pairs: always the same tree.
+        // Pairwise reduction in a fixed order.
         let mut width = LANES / 2;
         while width > 0 {
             for lane in 0..width {
@@ -223,7 +223,7 @@ fn wide(mask: u8) -> u64 {
     i64::from(mask.cast_signed()).cast_unsigned()
 }
 
-/// The sum of the f64 whose mask is in.
+/// The sum of the selected f64 values.
 pub fn sum_floats(level: Level, numbers: &[u64], mask: &[u8]) -> f64 {
     run(level, FloatTotal { numbers, mask })
 }
@@ -262,7 +262,7 @@ impl Work for ByteTotal<'_> {
     #[inline(always)]
     fn work(self) -> u64 {
         let mut total = 0_u64;
-        // 256 bytes fit into 16 bits, whatever they are: narrow places mean more of them at once.
+        // The sum of 256 bytes fits in 16 bits, and narrower accumulators give more SIMD lanes.
         for (numbers, masks) in self.numbers.chunks(256 * LANES).zip(self.mask.chunks(256 * LANES)) {
             let mut lanes = [0_u16; LANES];
             let (blocks, rest) = numbers.as_chunks::<LANES>();
@@ -279,12 +279,12 @@ impl Work for ByteTotal<'_> {
     }
 }
 
-/// The sum of the codes whose mask is in; of at most 2^32 of them.
+/// The sum of the selected codes, of which there may be at most 2^32.
 pub fn sum_codes<T: Code>(level: Level, numbers: &[T], mask: &[u8]) -> u64 {
     run(level, CodeTotal { numbers, mask })
 }
 
-/// The same for bytes.
+/// The sum of the selected bytes.
 pub fn sum_bytes(level: Level, numbers: &[u8], mask: &[u8]) -> u64 {
     run(level, ByteTotal { numbers, mask })
 }
@@ -299,7 +299,7 @@ impl Work for IntegerTotal<'_> {
 
     #[inline(always)]
     fn work(self) -> i128 {
-        // Halves of 32 bits, in sums of 64: exact for 2^31 rows.
+        // Sum the 32-bit halves separately in 64 bits, which is exact for 2^31 rows.
         let (mut low, mut high) = (0_u64, 0_i64);
         for (number, mask) in self.numbers.iter().zip(self.mask) {
             let number = number & wide(*mask);
@@ -310,7 +310,7 @@ impl Work for IntegerTotal<'_> {
     }
 }
 
-/// The exact sum of the whole numbers whose mask is in.
+/// The exact sum of the selected integers.
 pub fn sum_whole(level: Level, numbers: &[u64], mask: &[u8]) -> i128 {
     run(level, IntegerTotal { numbers, mask })
 }
@@ -344,7 +344,8 @@ fn min_max_of(numbers: &[u64], mask: &[u8], key: impl Fn(u64) -> i64) -> (i64, i
     (min, max)
 }
 
-/// The smallest and largest number whose mask is in, f64 as [`ordered`]; of none, the ends the wrong way round.
+/// The minimum and maximum of the selected numbers, with f64 mapped by [`ordered`]; `(i64::MAX, i64::MIN)` if none is
+/// selected.
 pub fn ends(level: Level, is_float: bool, numbers: &[u64], mask: &[u8]) -> (i64, i64) {
     run(level, MinMax { is_float, numbers, mask })
 }
@@ -367,7 +368,7 @@ impl Work for Spread<'_> {
     }
 }
 
-/// A byte a row from a bit a row.
+/// Expands a bitmap to a mask with one byte per row.
 pub fn spread(level: Level, words: &[u64], out: &mut [u8]) {
     run(level, Spread { words, out });
 }
@@ -388,7 +389,7 @@ impl Work for And<'_> {
     }
 }
 
-/// Keeps what both have.
+/// ANDs `other` into `into`.
 pub fn and(level: Level, into: &mut [u8], other: &[u8]) {
     run(level, And { into, other });
 }
@@ -406,13 +407,13 @@ impl<T: Code> Work for Indices<'_, T> {
     #[inline(always)]
     fn work(self) {
         for (out, number) in self.out.iter_mut().zip(self.numbers) {
-            // What a missing row's number comes to is masked later; it must not trap.
+            // A missing row's number is masked later, so it must not panic on overflow here.
             *out = out.wrapping_add(number.half().wrapping_add(self.offset).wrapping_mul(self.stride));
         }
     }
 }
 
-/// Adds `(number + offset) × stride` to each place.
+/// Adds `(number + offset) × stride` to each element of `out`.
 pub fn add_indices<T: Code>(level: Level, numbers: &[T], offset: u32, stride: u32, out: &mut [u32]) {
     run(level, Indices { numbers, offset, stride, out });
 }

@@ -1,14 +1,11 @@
-//! # Cpu: decode, filter and aggregate in one pass, on every core
+//! Vectorized, multi-threaded CPU kernel: decodes, filters and aggregates in one pass.
 //!
-//! ```text
-//!   chunks ─▶ spans, cut the same way whatever the number of threads
-//!     span ─▶ pieces of 2,048 rows, which stay in the nearest cache:
-//!               filter ─▶ mask ─▶ group numbers ─▶ sums      (eval ─▶ groups ─▶ accumulate, all over `loops`)
-//!     spans merge in order
-//! ```
+//! The chunks are split into spans, independently of the thread count. A span is processed in cache-sized batches of
+//! 2,048 rows: filter (`eval`), group numbers (`groups`), then aggregation (`accumulate`), all built on `loops`. Spans
+//! are merged in order.
 //!
-//! **Invariant.** Threads decide when a span is computed, never what it holds or where it is merged: the answer has the
-//! same bits on one thread as on sixty.
+//! **Invariant.** The thread count affects only when a span is computed, not its content or merge order, so results are
+//! bit-identical on any number of threads.
 
 mod accumulate;
 mod decode;
@@ -34,27 +31,27 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Spans of one scan: enough for many cores, few enough to merge.
+/// The most spans per scan: enough for many cores, few enough to merge cheaply.
 const SPANS_MAX: usize = 64;
 
-/// Spans of a scan whose groups are many: each holds a place for every group.
+/// The most spans per scan with many groups, since each span allocates a slot per group.
 const SPANS_WIDE_MAX: usize = 4;
 
-/// From so many dense groups on, groups are many.
+/// The number of dense groups from which `SPANS_WIDE_MAX` applies.
 const GROUPS_WIDE: usize = 65_536;
 
-/// A place for every group costs a span about as much as a chunk does for so many groups: a span has more chunks than
+/// Allocating this many group slots costs about as much as scanning one chunk. Spans are made long enough to amortize
 /// that.
 const GROUPS_PER_CHUNK: usize = 512;
 
-/// Chunks of a span, whatever the number of threads.
+/// Chunks per span. Does not depend on the thread count.
 fn span_chunks(chunks: usize, dense: Option<usize>) -> usize {
     let spans_max = if dense.is_none_or(|groups| groups >= GROUPS_WIDE) { SPANS_WIDE_MAX } else { SPANS_MAX };
     let worth_it = dense.map_or(1, |groups| groups / GROUPS_PER_CHUNK);
     chunks.div_ceil(spans_max).max(worth_it.min(chunks.div_ceil(SPANS_WIDE_MAX))).max(1)
 }
 
-/// The kernel for processors.
+/// The vectorized CPU kernel.
 #[derive(Clone, Copy, Debug)]
 pub struct Cpu {
     threads: usize,
@@ -68,19 +65,19 @@ impl Default for Cpu {
 }
 
 impl Cpu {
-    /// On so many threads, with the best instructions there are.
+    /// Creates a kernel with `threads` threads and the best available instruction set.
     #[must_use]
     pub fn new(threads: usize) -> Cpu {
         Cpu { threads: threads.max(1), level: Level::detect() }
     }
 
-    /// The same with other instructions.
+    /// Overrides the instruction set.
     #[must_use]
     pub fn with_level(self, level: Level) -> Cpu {
         Cpu { level, ..self }
     }
 
-    /// On how many threads.
+    /// The number of threads.
     #[must_use]
     pub fn threads(&self) -> usize {
         self.threads
@@ -104,7 +101,7 @@ impl Cpu {
     }
 }
 
-/// A chunk to be read, and whether its zones say that every row passes.
+/// A chunk to scan, and whether its zone maps show that every row passes the filter.
 type ChunkToScan<'a> = (&'a Arc<Chunk>, bool);
 
 impl Kernel for Cpu {
@@ -124,7 +121,7 @@ impl Kernel for Cpu {
 }
 
 impl Cpu {
-    /// Computes every span, each once, on as many threads as there are; the results are in the order of the spans.
+    /// Computes the spans in parallel and returns their results in span order.
     fn on_threads<'a, T: Send>(
         &self,
         spans: &[&[ChunkToScan<'a>]],
@@ -141,17 +138,18 @@ impl Cpu {
                     loop {
                         let mine = next.fetch_add(1, Ordering::Relaxed);
                         let (Some(span), Some(slot)) = (spans.get(mine), done.get(mine)) else { return };
-                        *slot.lock().expect("nobody panics while it is held") = Some(compute(span));
+                        *slot.lock().expect("no panic while the lock is held") = Some(compute(span));
                     }
                 });
             }
         });
-        let taken = |slot: Mutex<Option<T>>| slot.into_inner().expect("nobody panicked").expect("every span was done");
+        let taken =
+            |slot: Mutex<Option<T>>| slot.into_inner().expect("no worker panicked").expect("every span was done");
         done.into_iter().map(taken).collect()
     }
 }
 
-/// One scan, as its spans see it.
+/// The state shared by the spans of one scan.
 #[derive(Clone, Copy)]
 struct Scan<'a> {
     query: &'a Query,
@@ -188,7 +186,7 @@ impl<'a> Scan<'a> {
         Ok((totals, numbering))
     }
 
-    /// Takes the short way through a chunk, if there is one. Whether it did.
+    /// Runs a fused loop over the chunk if one applies, and returns whether it did.
     fn fused(&self, totals: &mut GroupAccumulators<'_>, chunk: &Chunk) -> bool {
         if self.keys.is_ungrouped() {
             let found = fused::filtered_sum(self.level, self.query, chunk);
@@ -198,7 +196,7 @@ impl<'a> Scan<'a> {
         min.is_some_and(|min| fused::grouped_sum(self.level, self.query, chunk, min, totals))
     }
 
-    /// Which rows of a piece are wanted.
+    /// Computes the mask of selected rows of a batch.
     fn filter(&self, batch: &Batch<'_>, all_rows_pass: bool, mask: &mut Vec<u8>) -> Result<(), QueryError> {
         mask.clear();
         mask.resize(batch.rows, 0xFF);
@@ -210,7 +208,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Merges what the spans add up to, in their order. The first span that failed is the error.
+    /// Merges the spans' results in order. Returns the error of the first failed span.
     fn merge(
         &self,
         parts: Vec<Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError>>,

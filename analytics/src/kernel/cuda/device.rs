@@ -1,4 +1,4 @@
-//! Device: the CUDA driver, through `cudarc`, loaded on first use.
+//! CUDA driver backend, through `cudarc`, loaded on first use.
 //!
 //! ```text
 //!   pinned │ buffer 1 │ ─copy stream─▶ device memory ─event─▶ compute stream: launch
@@ -8,7 +8,7 @@
 //! `cudarc` panics on a missing symbol. So the driver's version is checked first, and only functions of CUDA 12.0 are
 //! called. The bindings are those of CUDA 13, which know the newer error codes and the name `libnvrtc.so.13`.
 //!
-//! **Invariant.** One thread creates and uses it. A launch waits for the words written before it.
+//! **Invariant.** A `Driver` is created and used by one thread. A launch waits for all earlier uploads.
 
 use super::{
     Call, Code, Device, DeviceError, Measured, Measurement,
@@ -27,7 +27,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// The kernels of [`super::EMBEDDED`], as `kernel-bench ptx` compiled them.
 pub const PTX: &str = include_str!("embedded.ptx");
 
-/// CUDA 12.0, as `cuDriverGetVersion` spells it.
+/// CUDA 12.0, as reported by `cuDriverGetVersion`.
 const DRIVER_VERSION_MIN: i32 = 12_000;
 
 const CAPABILITY_MIN: (i32, i32) = (7, 5);
@@ -38,16 +38,16 @@ const STAGING_WORDS: usize = 512 << 10;
 /// Words of the largest column of a chunk.
 const COLUMN_WORDS: usize = crate::limits::CHUNK_ROWS;
 
-/// Threads of a block; the sources are written for it.
+/// Threads per block. The kernel sources assume this value.
 const THREADS: u32 = 256;
 
-/// Blocks a multiprocessor.
+/// Blocks per multiprocessor.
 const BLOCKS_PER_MULTIPROCESSOR: u32 = 4;
 
 /// Launches whose times are kept for [`Measured::Launches`].
 const TIMES_MAX: usize = 1_024;
 
-/// Compiled and loaded at opening, to learn whether NVRTC and the driver work together.
+/// Compiled and loaded on open, to check that NVRTC and the driver are compatible.
 const PROBE: &str = "extern \"C\" __global__ void scan() {}";
 
 #[expect(unsafe_code, reason = "sound: words in the order of `kv_call`, without padding")]
@@ -218,7 +218,7 @@ impl Driver {
         Ok(self.embedded.insert(module).clone())
     }
 
-    /// Peak memory bandwidth in bytes a second: both clock edges times the width of the bus.
+    /// Peak memory bandwidth in bytes per second: double data rate times the bus width.
     fn peak(&self) -> Result<f64, DriverError> {
         let kilohertz = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_MEMORY_CLOCK_RATE)?;
         let bits = self.context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GLOBAL_MEMORY_BUS_WIDTH)?;
@@ -252,7 +252,7 @@ impl Driver {
     }
 }
 
-/// A point on a stream, by the device's clock.
+/// Records a timing event on a stream.
 fn timestamp(stream: &CudaStream) -> Result<CudaEvent, DriverError> {
     stream.record_event(Some(sys::CUevent_flags::CU_EVENT_DEFAULT))
 }

@@ -1,4 +1,4 @@
-//! Engine: runs requests on the thread that owns the device.
+//! GPU request loop: runs scans on the thread that owns the device.
 //!
 //! ```text
 //!   plan ─▶ admit and evict ─▶ for each batch: upload what is not resident ─▶ launch ─▶ read the output once
@@ -25,10 +25,10 @@ use std::{
     time::Duration,
 };
 
-/// Chunks of one launch.
+/// The most chunks per launch.
 const BATCH_CHUNKS_MAX: usize = 256;
 
-/// Bytes of one batch, which is assembled in host memory first.
+/// The most bytes per batch, which is assembled in host memory first.
 const BATCH_BYTES_MAX: u64 = 32 << 20;
 
 /// A quarter of the budget, but no more than this, is kept free of resident columns.
@@ -38,10 +38,10 @@ const SCRATCH_RESERVE_BYTES_MAX: u64 = 1 << 30;
 pub(super) struct Engine {
     device: Box<dyn Device>,
     shared: Arc<Shared>,
-    /// The budget at opening. `budget` is lower while other processes hold the memory.
+    /// The initial budget. `budget` is lower while other processes hold device memory.
     budget_max: u64,
     budget: u64,
-    /// Address and bytes of what the current request has allocated.
+    /// Address and size in bytes of each allocation of the current request.
     scratch: Vec<(u64, u64)>,
     /// Bytes that the current request may still allocate as scratch space.
     scratch_free: u64,
@@ -150,7 +150,7 @@ impl Engine {
         Ok(Output { overflow: self.read(error, 1)?[0], words: self.read(out, words)? })
     }
 
-    /// Evicts for the columns that this scan makes resident, and returns them.
+    /// Evicts to make room for the columns that this scan makes resident, and returns those columns.
     fn admit(&mut self, plan: &Plan) -> BTreeSet<ColumnId> {
         let chunks = plan.chunks();
         let mut state = self.shared.lock();
@@ -164,7 +164,7 @@ impl Engine {
         admission.admitted
     }
 
-    /// Launches batch after batch. The next one is uploaded while the previous one runs.
+    /// Launches the batches in order. Each is uploaded while the previous one runs.
     fn run_pass(
         &mut self,
         plan: &Plan,
@@ -189,7 +189,8 @@ impl Engine {
         Ok(())
     }
 
-    /// If scratch space is short, first waits for the earlier batches: all allocations but the first `kept`.
+    /// Uploads and launches a batch. If scratch space is short, first waits for the earlier batches and frees all
+    /// allocations but the first `kept`.
     fn launch_batch(&mut self, batch: Batch, code: &Code, call: Call, kept: usize) -> Result<(), DeviceError> {
         if batch.bytes() > self.scratch_free {
             self.free_scratch(kept);
@@ -200,7 +201,8 @@ impl Engine {
         self.launch(code, &Call { table, chunks, ..call })
     }
 
-    /// The buffer of a column, uploaded now if it was just admitted; `None` if it travels with its batch.
+    /// The resident buffer of a column, uploaded now if it was just admitted; `None` if the column is uploaded with its
+    /// batch.
     fn resident(
         &mut self,
         chunk: &Chunk,

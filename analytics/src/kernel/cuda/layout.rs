@@ -1,22 +1,23 @@
-//! Layout: how columns lie on a device, and where groups are kept there. A kernel is written for one of each.
+//! Device memory layouts of columns and group state. A kernel is generated per combination.
 //!
-//! **Invariant.** Chunks with the same signature are read by the same kernel: what differs between them is in the
+//! **Invariant.** Chunks with the same signature share a kernel; everything that differs between them is in the chunk
 //! table.
 
 use crate::chunk::{Chunk, Encoding};
 
-/// How a column lies on the device.
+/// The layout of a column on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layout {
     /// 64-bit patterns.
     Words,
-    /// Base and numbers of so many bits; text too.
+    /// A base plus numbers of this bit width. Also used for text codes.
     Packed(u8),
-    /// Codes of so many bits into a list of patterns.
+    /// Codes of this bit width into a list of patterns.
     Distinct(u8),
 }
 
-/// The layouts of a query's columns in a chunk, each with whether there are gaps, and whether rows are deleted.
+/// What a kernel is specialized for: each query column's layout and whether it has missing values, and whether the
+/// chunk has deleted rows.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Signature {
     pub columns: Vec<(Layout, bool)>,
@@ -28,7 +29,7 @@ impl Signature {
         let layout = |index: &usize| {
             let column = &chunk.columns()[*index];
             let layout = match column.encoding() {
-                // Runs are spread out on their way: a thread finds its row without searching.
+                // Runs are expanded on upload, so that a thread finds its row without a search.
                 Encoding::Words(_) | Encoding::Runs { .. } => Layout::Words,
                 Encoding::Packed { numbers, .. } => Layout::Packed(numbers.bits()),
                 Encoding::Text { codes, .. } => Layout::Packed(codes.bits()),
@@ -40,7 +41,7 @@ impl Signature {
     }
 }
 
-/// Where groups are kept.
+/// Where group state lives on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupMemory {
     Registers,
@@ -49,14 +50,14 @@ pub enum GroupMemory {
     Global,
 }
 
-/// Bytes of shared memory of a block: five blocks fit into the 227 KiB of a multiprocessor.
+/// Shared memory per block, chosen so that five blocks fit in a multiprocessor's 227 KiB.
 const SHARED_BYTES: usize = 43 << 10;
 
-/// Warps of a block.
+/// Warps per block.
 const WARPS: usize = 8;
 
 impl GroupMemory {
-    /// The rung of the ladder for so many groups.
+    /// The fastest memory that holds `groups` groups of `words` words each.
     pub fn new(groups: Option<usize>, words: usize) -> GroupMemory {
         let Some(groups) = groups else { return GroupMemory::Registers };
         let bytes = groups.saturating_mul(words * 8);
@@ -69,7 +70,8 @@ impl GroupMemory {
         }
     }
 
-    /// Groups to make room for: rounded up within the same home, so that a few more groups need no new kernel.
+    /// The number of groups to allocate. Rounded up within the same kind of memory, so that a few more groups need no
+    /// new kernel.
     pub fn capacity(groups: usize, words: usize) -> usize {
         match GroupMemory::new(Some(groups), words) {
             GroupMemory::WarpCopies => groups.next_power_of_two().min(SHARED_BYTES / WARPS / 8 / words),
@@ -80,7 +82,8 @@ impl GroupMemory {
 }
 
 impl GroupMemory {
-    /// How a word takes the next one in, how a count at a place that is computed does, and copies in shared memory.
+    /// The bodies of `KV_INTO` (combine a value into a word) and `KV_AT` (increment a word at a computed index), and
+    /// the number of copies in shared memory.
     pub fn macros(self) -> (&'static str, &'static str, usize) {
         match self {
             GroupMemory::Registers => ("acc[at] = kv_join(op, acc[at], value)", "(void)(at)", 0),
@@ -102,7 +105,7 @@ impl GroupMemory {
         }
     }
 
-    /// What stands before the loop over rows.
+    /// The CUDA source before the row loop.
     pub fn prologue(self) -> &'static str {
         match self {
             GroupMemory::Registers => {
@@ -120,7 +123,7 @@ impl GroupMemory {
         }
     }
 
-    /// What stands behind it: everything is joined in memory.
+    /// The CUDA source after the row loop, which merges the results into global memory.
     pub fn epilogue(self) -> &'static str {
         match self {
             GroupMemory::Registers => {
@@ -144,7 +147,8 @@ impl GroupMemory {
     }
 }
 
-/// Words of a chunk in the table: rows and deleted, then four a column, one a test, one a key column.
+/// Words per chunk in the chunk table: row count and delete bitmap, then four per column, one per string test and one
+/// per key column.
 pub fn table_words(columns: usize, tests: usize, keys: usize) -> usize {
     2 + columns * 4 + tests + keys
 }

@@ -1,4 +1,4 @@
-//! # Cuda: a query as one kernel over all chunks, on a device
+//! CUDA backend: runs a query as one GPU kernel over all chunks.
 //!
 //! ```text
 //!   caller         Query + chunks ─▶ plan: a generated kernel for each layout, or steps for the embedded one
@@ -8,11 +8,11 @@
 //!   caller         Partial ◀── words ──┘
 //! ```
 //!
-//! **Invariant.** Every failure, from a missing driver to a lost or hung device, is [`ScanError::Unable`], never a
-//! panic: another kernel answers. A lost device is not called again. The device accumulates integers only, so the same
-//! query gives the same bits.
+//! **Invariant.** Every failure, from a missing driver to a lost or hung device, is [`ScanError::Unable`] and never a
+//! panic, so the executor can fall back. A lost device is not called again. The device accumulates only integers, so
+//! results are bit-identical across runs.
 //!
-//! **Deliberately absent.** Sketches, variances, sums of f64 expressions, groups by f64: they are left to the CPU.
+//! Sketches, variances, sums of f64 expressions and f64 group keys are left to the CPU.
 
 mod device;
 #[cfg(any(test, feature = "suite"))]
@@ -59,7 +59,7 @@ use thiserror::Error;
 /// How long the driver may take to open a device.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The bounds of one device.
+/// Limits and timeouts of one device.
 #[derive(Clone, Copy, Debug)]
 struct Settings {
     budget_bytes: u64,
@@ -84,7 +84,7 @@ impl Default for Settings {
     }
 }
 
-/// The kernel for a device, as a handle on the thread that owns it. Any number of threads may use it at once.
+/// The GPU kernel: a handle to the thread that owns the device. Any number of threads may use it at once.
 #[derive(Clone)]
 pub struct Cuda {
     requests: SyncSender<Request>,
@@ -121,7 +121,7 @@ impl Shared {
         self.lock().stats.lost.clone().map_or(Ok(()), |reason| Err(DeviceError::Lost(reason).to_string()))
     }
 
-    /// Marks the device as lost and returns the error for callers. The first reason stays.
+    /// Marks the device as lost and returns the error for callers. The first reason is kept.
     fn mark_lost(&self, reason: &str) -> String {
         let mut state = self.lock();
         let first = state.stats.lost.get_or_insert_with(|| {
@@ -139,29 +139,29 @@ enum Request {
     Measure { what: Measured, reply: SyncSender<Result<Measurement, String>> },
 }
 
-/// What can be measured of a device beside whole scans.
+/// A device operation to be timed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measured {
     /// The kernels launched since the last measurement.
     Launches,
-    /// So many bytes from one place of its memory to another.
+    /// A device-to-device copy of this many bytes.
     Copy(usize),
-    /// So many bytes from here to there.
+    /// A host-to-device upload of this many bytes.
     Upload(usize),
 }
 
-/// What a measurement showed.
+/// The result of a device measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Measurement {
-    /// What it took, by the device's own clock.
+    /// The duration, by the device's clock.
     pub took: Duration,
-    /// The part of a multiprocessor's warps that the last kernel kept going.
+    /// The last kernel's occupancy: the fraction of a multiprocessor's warps that can be active.
     pub occupancy: f64,
-    /// What the memory could give at most, in bytes a second.
+    /// Peak memory bandwidth, in bytes per second.
     pub peak: f64,
 }
 
-/// What a kernel is called with; `kv_call` in `prelude.cu`.
+/// The arguments of a kernel launch. Mirrors `kv_call` in `prelude.cu`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call {
@@ -183,13 +183,13 @@ impl Call {
 /// Which kernel to launch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Code {
-    /// The function `scan` of this source.
+    /// The function `scan` of this generated source.
     Generated(String),
     /// A function of [`EMBEDDED`].
     Embedded(&'static str),
 }
 
-/// The source of the kernels that are compiled beforehand.
+/// The source of the precompiled kernels.
 pub(crate) const EMBEDDED: &str =
     concat!(include_str!("prelude.cu"), include_str!("interpreter.cu"), include_str!("products.cu"));
 
@@ -210,13 +210,13 @@ enum DeviceError {
 /// Memory of 64-bit words, and kernel launches over it. Implemented by the driver and by the emulator.
 trait Device {
     fn name(&self) -> String;
-    /// What compiles [`Code::Generated`], or why nothing does.
+    /// Describes the compiler for `Code::Generated`, or why there is none.
     fn compiler(&self) -> Result<String, String>;
     /// Memory that no process has allocated.
     fn free_bytes(&mut self) -> Result<u64, DeviceError>;
     /// Returns the address of new memory.
     fn allocate(&mut self, words: usize) -> Result<u64, DeviceError>;
-    /// Fills an allocation from its beginning. May return before the words are there; launches wait for them.
+    /// Fills an allocation from its beginning. May return before the transfer completes; launches wait for it.
     fn write(&mut self, address: u64, words: &[u64]) -> Result<(), DeviceError>;
     /// Compiles a kernel and keeps it until it is unloaded.
     fn load(&mut self, code: &Code) -> Result<(), DeviceError>;
@@ -292,24 +292,24 @@ impl fmt::Debug for Cuda {
 }
 
 impl Cuda {
-    /// What the device is called.
+    /// The device's name.
     #[must_use]
     pub fn device_name(&self) -> &str {
         &self.name
     }
 
-    /// The sums of products of every two columns, row by row; the columns are equally long, and finite.
+    /// The dot product of every pair of columns, as a row-major matrix. The columns must be finite and of equal length.
     ///
     /// # Errors
-    /// Says why the device was not able.
+    /// If the device fails; the message gives the reason.
     pub fn products(&self, columns: Vec<Vec<f64>>) -> Result<Vec<f64>, String> {
         self.submit(|reply| Request::Products { columns, reply })
     }
 
-    /// Measures something.
+    /// Times a device operation.
     ///
     /// # Errors
-    /// Says why the device was not able.
+    /// If the device fails; the message gives the reason.
     pub fn measure(&self, what: Measured) -> Result<Measurement, String> {
         self.submit(|reply| Request::Measure { what, reply })
     }

@@ -1,24 +1,22 @@
-//! Products: sums of products of every two columns, for a matrix of correlations.
+//! Pairwise dot products of columns on the GPU, for correlation matrices.
 //!
-//! ```text
-//!   columns ─▶ padded to tiles of 32 by 32 ─▶ multiply: a part a pair of tiles and slice of rows ─▶ slices in order
-//! ```
+//! Columns are padded to tiles of 32 by 32. `multiply` computes one partial result per pair of tiles and slice of rows,
+//! and `gather` sums the slices in order.
 //!
-//! **Invariant.** Rows are cut the same way on every device, and parts are added up in order: the same columns give the
-//! same bits.
+//! **Invariant.** Rows are sliced the same way on every device and summed in order, so results are bit-identical.
 
 use super::{Call, Code, DeviceError, engine::Engine};
 
 /// Columns and rows of a tile; `KV_TILE` in `products.cu`.
 const TILE: usize = 32;
 
-/// About so many parts, so that every multiprocessor of a large device has some.
+/// Target number of partial results, enough to occupy every multiprocessor of a large device.
 const PARTS: usize = 1_024;
 
-/// Fewer rows are not worth a part.
+/// The fewest rows per slice.
 const SLICE_ROWS_MIN: usize = 256;
 
-/// The sums of products of every two columns, row by row.
+/// The dot product of every pair of columns, as a row-major matrix.
 pub(super) fn products(engine: &mut Engine, columns: &[Vec<f64>]) -> Result<Vec<f64>, DeviceError> {
     let rows = columns.first().map_or(0, Vec::len).next_multiple_of(TILE);
     let tiles = columns.len().div_ceil(TILE);
@@ -44,7 +42,7 @@ pub(super) fn products(engine: &mut Engine, columns: &[Vec<f64>]) -> Result<Vec<
     Ok(square(&engine.read(sums, words[2])?, columns.len(), tiles))
 }
 
-/// Tiles of the pairs (one, other) with one ≤ other, as one square of all columns.
+/// Expands the upper-triangle tiles to a full symmetric matrix.
 fn square(sums: &[u64], columns: usize, tiles: usize) -> Vec<f64> {
     let mut out = vec![0.0; columns * columns];
     let pairs = (0..tiles).flat_map(|one| (one..tiles).map(move |other| (one, other)));

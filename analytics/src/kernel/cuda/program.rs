@@ -1,12 +1,11 @@
-//! Program: a query as steps for the kernel that walks them (`interpreter.cu`), where there is no compiler to write one
-//! for it.
+//! Compiles a query to bytecode for the interpreter kernel (`interpreter.cu`), used when NVRTC is unavailable.
 //!
 //! ```text
 //!   sum(x) where k < 5      column k │ constant 5 │ compare < │ filter │ rows │ column x │ sum of f64 into word 1
 //! ```
 //!
-//! **Invariant.** The same arithmetic, the same words of a group and the same places of overflows as
-//! [`super::source::Writer`] has; what one cannot say, the other cannot either.
+//! **Invariant.** The arithmetic, group layout, overflow locations and set of supported queries are the same as those
+//! of [`super::source::Writer`].
 
 use super::{
     layout::{Layout, Signature, table_words},
@@ -18,10 +17,10 @@ use crate::{
     value::{Value, ValueType},
 };
 
-/// Values that may wait on the stack; `KV_DEPTH` there.
+/// Maximum stack depth; `KV_DEPTH` in `interpreter.cu`.
 const DEPTH_MAX: usize = 8;
 
-/// What a step does; the numbers are those of `interpreter.cu`.
+/// Opcodes. The numbers must match `interpreter.cu`.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Column = 0,
@@ -47,16 +46,16 @@ enum Step {
     Bins,
 }
 
-/// Where texts are translated before they number a group.
+/// Flag on a key step: translate the text code before computing the group number.
 const TRANSLATED: u64 = 0x400;
 
-/// A query as steps.
+/// The bytecode of a query.
 pub struct Program<'a> {
     columns: &'a [usize],
     signature: &'a Signature,
-    /// Steps, two words each; at the end how each word of a group takes the next value in.
+    /// Two words per step, followed by the combine operation of each group word.
     pub words: Vec<u64>,
-    /// Places of operators that may overflow.
+    /// Source locations of operators that may overflow.
     pub locations: Vec<SourceLocation>,
     /// Text tests, in the order of their tables.
     pub tests: Vec<Expr>,
@@ -64,7 +63,7 @@ pub struct Program<'a> {
 }
 
 impl<'a> Program<'a> {
-    /// The steps of a query, or what they cannot say.
+    /// Compiles a query. The error names what is unsupported.
     pub fn new(
         query: &Query,
         shape: &GroupLayout,
@@ -81,7 +80,7 @@ impl<'a> Program<'a> {
             let (column, layout) = program.layout(key.index);
             match key.min {
                 Some(min) => program.step(Step::Key, column, layout, min.cast_unsigned()),
-                // Translations are the last words of a chunk's entry: counted from its end.
+                // Translation tables are the last words of a chunk's table entry, so they are indexed from its end.
                 None => program.step(Step::Key, column, layout | TRANSLATED, (keys.len() - place) as u64),
             }
             program.words.extend([key.missing, key.stride]);
@@ -101,7 +100,7 @@ impl<'a> Program<'a> {
         Ok(program)
     }
 
-    /// What the kernel is called with, once the steps are at `address`.
+    /// The kernel's constants, given that the bytecode is at `address`.
     pub fn constants(&self, address: u64, shape: &GroupLayout, groups: usize, keys: usize) -> Vec<u64> {
         let steps = (self.words.len() - shape.words()) / 2;
         let stride = table_words(self.columns.len(), self.tests.len(), keys);
@@ -116,7 +115,7 @@ impl<'a> Program<'a> {
     fn push(&mut self, step: Step, small: u64, other: u64, large: u64) -> Result<(), String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("no kernel for an expression nested so deep".to_owned());
+            return Err("no kernel for such a deeply nested expression".to_owned());
         }
         self.step(step, small, other, large);
         Ok(())
@@ -127,7 +126,7 @@ impl<'a> Program<'a> {
         self.step(step, small, other, large);
     }
 
-    /// The place of a column in the table, and how it lies there.
+    /// A column's index in the chunk table, and its encoded layout.
     fn layout(&self, column: usize) -> (u64, u64) {
         let place =
             self.columns.iter().position(|other| *other == column).expect("every column that is read is listed");
@@ -140,7 +139,7 @@ impl<'a> Program<'a> {
         (place as u64, layout | if *has_gaps { 0x200 } else { 0 })
     }
 
-    /// Notes where an overflow would be; gives its number.
+    /// Records the source location of a possible overflow and returns its index.
     fn add_location(&mut self, place: &SourceLocation) -> u64 {
         self.locations.push(place.clone());
         self.locations.len() as u64 - 1

@@ -1,16 +1,15 @@
-//! Shape: what a scan on a device keeps for each group, as words that add, or take the smaller or larger.
+//! Layout of a group's aggregate state on the GPU, as words combined by add, min or max.
 //!
 //! ```text
 //!   group  │ rows │ count │ sum low │ sum high │ best │ bin 0 │ bin 1 │ …
 //! ```
 //!
-//! Everything a device keeps is a whole number, so that the order in which thousands of threads arrive changes no
-//! bit. A sum of f64 is kept in fixed point: two limbs of 31 bits below the column's largest magnitude, which its
-//! zones know.
+//! All state is integer, so the order in which threads update it does not affect the result. An f64 sum is kept in
+//! fixed point: two 31-bit limbs scaled to the column's largest magnitude, taken from its zone maps.
 //!
-//! **Invariant.** A sum of f64 is within 2^-62 times the largest magnitude of the column for each value. What has no
-//! such words (sketches, variances, sums of f64 expressions, f64 with NaN or infinities) is left to another kernel,
-//! by name.
+//! **Invariant.** The error of an f64 sum is at most 2^-62 of the column's largest magnitude per value. Aggregates
+//! without such a layout (sketches, variances, sums of f64 expressions, f64 with NaN or infinities) are rejected by
+//! name and left to another kernel.
 
 use crate::{
     aggregate::{FloatSum, Histogram, State},
@@ -20,10 +19,10 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Rows of one launch: limbs of 31 bits add up within 64.
+/// The most rows per launch, so that sums of 31-bit limbs fit in 64 bits.
 pub const ROWS_MAX: u64 = 1 << 31;
 
-/// How a word takes the next one in.
+/// How a value is combined into a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     Add,
@@ -31,34 +30,34 @@ pub enum Op {
     Max,
 }
 
-/// What an aggregate keeps.
+/// The state words of one aggregate.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum AggregateLayout {
-    /// Nothing of its own: the rows of the group.
+    /// No words: uses the group's row count.
     Rows,
-    /// How many values.
+    /// The number of values.
     Count,
     /// Count, and the sums of the lower and upper halves.
     Integer,
-    /// Count, and two limbs; the scale of the first one is a power of two.
+    /// Count and two limbs. `scale`, a power of two, applies to the first limb.
     Float { scale: f64 },
-    /// Count, and the best so far, ordered as whole numbers.
+    /// Count, and the extreme as an order-preserving integer.
     Extreme { is_max: bool },
-    /// Count below, in each bin, above.
+    /// Counts for underflow, each bin, and overflow.
     Bins { low: f64, high: f64, bins: usize },
 }
 
-/// What is kept for each group.
+/// The state words of one group.
 #[derive(Clone, Debug)]
 pub struct GroupLayout {
-    /// For each aggregate: what, and its first word.
+    /// Each aggregate's layout and the index of its first word.
     pub parts: Vec<(AggregateLayout, usize)>,
-    /// How each word takes the next one in; the first counts the rows.
+    /// The combine operation of each word. Word 0 is the row count.
     pub ops: Vec<Op>,
 }
 
 impl GroupLayout {
-    /// The shape of a query over chunks, or why there is none.
+    /// The layout for a query over `chunks`. The error names an unsupported aggregate.
     pub fn new(query: &Query, chunks: &[&Arc<Chunk>]) -> Result<GroupLayout, String> {
         let mut shape = GroupLayout { parts: Vec::new(), ops: vec![Op::Add] };
         for aggregate in &query.aggregates {
@@ -77,7 +76,7 @@ impl GroupLayout {
         Ok(shape)
     }
 
-    /// Words of a group.
+    /// Words per group.
     pub fn words(&self) -> usize {
         self.ops.len()
     }
@@ -92,7 +91,7 @@ impl GroupLayout {
         self.ops.iter().map(word).collect()
     }
 
-    /// What the words of a group stand for.
+    /// Decodes a group's words into aggregate states.
     pub fn states(&self, query: &Query, words: &[u64]) -> Vec<State> {
         query
             .aggregates
@@ -120,7 +119,8 @@ fn part(aggregate: &Aggregate, chunks: &[&Arc<Chunk>]) -> Option<AggregateLayout
     })
 }
 
-/// The power of two that turns the largest magnitude of an f64 column into 31 bits; `None` = not known to be finite.
+/// The power of two that scales an f64 column's largest magnitude to 31 bits; `None` unless the column is known to be
+/// finite.
 fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
     let Expr::Column { index, .. } = argument else { return None };
     let mut bounds = Vec::new();
@@ -132,7 +132,7 @@ fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
         let magnitude = |end: &Value| if let Value::F64(number) = end { number.abs() } else { 0.0 };
         bounds.push((magnitude(&zone.min).max(magnitude(&zone.max)), chunk));
     }
-    // Zones include deleted rows, and a deleted outlier would round the live values away.
+    // Zone maps include deleted rows, and a deleted outlier would round the live values away.
     bounds.sort_by(|(one, _), (other, _)| other.total_cmp(one));
     let mut largest = 0.0_f64;
     for (bound, chunk) in bounds {
@@ -145,7 +145,7 @@ fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
         return None;
     }
     let exponent = if largest == 0.0 { 0 } else { largest.log2().floor() as i32 + 1 };
-    // Both scales, and what they undo, must be powers of two that an f64 holds.
+    // Both scales and their inverses must be representable as f64.
     (-900..=900).contains(&exponent).then(|| 2.0_f64.powi(31 - exponent))
 }
 
@@ -168,7 +168,7 @@ fn state(aggregate: &Aggregate, part: AggregateLayout, at: usize, words: &[u64])
         }
         AggregateLayout::Float { scale } => {
             let mut sum = FloatSum::default();
-            // Halves of 32 bits are exact as f64, whatever the limb.
+            // Each 32-bit half of a limb converts to f64 exactly.
             for (limb, scale) in [(words[at + 1], scale), (words[at + 2], scale * 2.0_f64.powi(31))] {
                 let limb = limb.cast_signed();
                 sum.add_sum((limb >> 32) as f64 * 4_294_967_296.0 / scale, 0);

@@ -1,14 +1,11 @@
-//! Source: a kernel written for one query over one layout of its columns.
+//! CUDA code generation: a kernel specialized for one query and one column layout.
 //!
-//! ```text
-//!   for each tile of 8,192 rows, in turn over the blocks
-//!     for one, two or four rows a thread, as registers allow:
-//!       load ─▶ decode ─▶ filter (a flag, no branch) ─▶ group ─▶ words
-//!   one group: registers, joined over the warp │ few: a copy a warp │ more: shared memory │ many: memory
-//! ```
+//! Blocks take tiles of 8,192 rows round-robin. Each thread handles one, two or four rows at a time, as registers
+//! allow: load, decode, filter (branch-free), compute the group, update its words. Group state lives in registers (one
+//! group), a shared-memory copy per warp (few), shared memory (more) or global memory (many).
 //!
-//! **Invariant.** The arithmetic is that of [`Expr::value`]: three-valued, with overflows noted and not wrapped.
-//! Without fused multiply-add: the compiler is told not to.
+//! **Invariant.** The arithmetic matches [`Expr::value`]: three-valued logic, with overflows reported instead of
+//! wrapped. Fused multiply-add is disabled.
 
 use super::{
     layout::{GroupMemory, Layout, Signature, table_words},
@@ -21,10 +18,10 @@ use crate::{
 };
 use std::fmt::Write as _;
 
-/// Constants that a call has room for; `kv_call` in `prelude.cu` says the same.
+/// The most constants per launch. Must match `kv_call` in `prelude.cu`.
 pub const CONSTANTS_MAX: usize = 32;
 
-/// What a kernel is written from.
+/// Generates the source of one kernel.
 pub struct KernelGenerator<'a> {
     pub query: &'a Query,
     pub shape: &'a GroupLayout,
@@ -33,11 +30,11 @@ pub struct KernelGenerator<'a> {
     pub keys: &'a [KeyColumn],
     pub groups: usize,
     pub group_memory: GroupMemory,
-    /// Places of operators that may overflow; an overflow is noted by its number here.
+    /// Source locations of operators that may overflow. The kernel reports an overflow by its index here.
     pub locations: Vec<SourceLocation>,
     /// Text tests, in the order of their tables.
     pub tests: Vec<Expr>,
-    /// What the query and its data put into the call instead of the source.
+    /// Values passed at launch instead of being embedded in the source.
     pub constants: Vec<u64>,
     body: String,
     next: usize,
@@ -69,7 +66,7 @@ impl<'a> KernelGenerator<'a> {
         }
     }
 
-    /// The kernel's source, or what it cannot say.
+    /// Generates the source. The error names what is unsupported.
     pub fn write(&mut self) -> Result<String, String> {
         let filter = match &self.query.filter {
             Some(filter) => {
@@ -93,7 +90,7 @@ impl<'a> KernelGenerator<'a> {
         self.body.push('\n');
     }
 
-    /// A constant of 64 bits: from the call, as long as that has room.
+    /// The expression for a 64-bit constant: a launch argument while there is room, then a literal.
     fn constant(&mut self, bits: u64) -> String {
         if self.constants.len() == CONSTANTS_MAX {
             return format!("{bits}ull");
@@ -117,21 +114,21 @@ impl<'a> KernelGenerator<'a> {
             Some(min) => format!("c{column}[r] - {}", self.constant(min.cast_unsigned())),
             None => format!("__ldg((const u32*)g{place} + c{column}[r])"),
         };
-        // A missing value's pattern, and a row that is not wanted, must not be looked up.
+        // The code of a missing value or an unselected row must not be looked up.
         let missing = self.constant(key.missing);
         let stride = if place + 1 == self.keys.len() { "1ull".to_owned() } else { self.constant(key.stride) };
         self.line(&format!("group += (in && k{column}[r] ? {code} : {missing}) * {stride};"));
     }
 
-    /// Notes an overflow, if the row counts.
+    /// Emits code that records an overflow if the row is selected.
     fn overflow(&mut self, condition: &str, place: &SourceLocation, counts: &str) {
         let number = self.locations.len() as u64;
         self.locations.push(place.clone());
         self.line(&format!("if ({condition} && {counts}) atomicMin((i64*)call.error, {number}ll);"));
     }
 
-    /// Writes an expression; gives the names of its value and of whether it is known. Flags are `bool`, f64 `double`,
-    /// everything else `i64`. `counts` says whether an overflow in this row matters.
+    /// Emits an expression and returns the variable names of its value and its validity. Booleans are `bool`, f64 is
+    /// `double` and everything else `i64`. `counts` is the condition under which an overflow in this row is an error.
     fn expr(&mut self, expr: &Expr, counts: &str) -> Result<(String, String), String> {
         let id = self.name();
         let (value, known) = (format!("v{id}"), format!("n{id}"));
@@ -187,7 +184,7 @@ impl<'a> KernelGenerator<'a> {
         Ok((value, known))
     }
 
-    /// Writes what is true or false: a flag holds only where it is known.
+    /// Emits a boolean expression. Its value is true only if it is also valid.
     fn condition(&mut self, expr: &Expr, counts: &str, (value, known): (&str, &str)) -> Result<(), String> {
         match expr {
             Expr::Compare { operator, left, right } => {
@@ -267,7 +264,8 @@ impl<'a> KernelGenerator<'a> {
             self.overflow(&format!("{known} && {value}o"), place, counts);
             return Ok(());
         }
-        // The smallest number by -1 is the one division that overflows; the device must not meet it, nor a zero.
+        // `i64::MIN / -1` is the only division that overflows. The device must execute neither it nor a division by
+        // zero.
         let sign = if operator == Arithmetic::Remainder { "%" } else { "/" };
         let is_smallest = format!("({b} == -1 && {a} == (i64)(1ull << 63))");
         self.line(&format!("{known} = {known} && {b} != 0;"));
@@ -323,7 +321,7 @@ impl<'a> KernelGenerator<'a> {
                     self.line(&format!("bool i{id} = {value} >= l{id} && {value} < u{id};"));
                     let bin = format!("({value} - l{id}) / (u{id} - l{id}) * {bins}.0");
                     self.line(&format!("u64 b{id} = i{id} ? (u64)({bin}) : 0;"));
-                    // Rounding may carry a number just below the end to it.
+                    // Rounding can push a number just below `high` past the last bin.
                     let inside = format!("(b{id} < {bins} ? b{id} : {bins} - 1) + 1");
                     self.line(&format!(
                         "if (w{id}) KV_AT({at} + (i{id} ? {inside} : {value} < l{id} ? 0 : {bins} + 1));"
@@ -337,7 +335,7 @@ impl<'a> KernelGenerator<'a> {
     fn assemble(&self) -> String {
         let (words, groups, columns) = (self.shape.words(), self.groups, self.columns.len());
         let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
-        // As many rows at once as registers allow without spilling at five blocks a multiprocessor.
+        // As many rows at once as fit in registers without spilling, at five blocks per multiprocessor.
         let is_few = columns <= 2 && self.group_memory == GroupMemory::Registers;
         let rows = match words {
             ..=4 if is_few && self.signature.columns.iter().all(is_narrow) => 4,
@@ -346,7 +344,7 @@ impl<'a> KernelGenerator<'a> {
         };
         let mut out = format!("#define KV_ROWS {rows}u\n{}{}", include_str!("prelude.cu"), include_str!("loads.cu"));
         let has_bins = self.shape.parts.iter().any(|(part, _)| matches!(part, AggregateLayout::Bins { .. }));
-        // Counts in bins are at a place that is not known beforehand, which registers do not have.
+        // Histogram bins are indexed at run time, which registers do not support.
         let group_memory = if self.group_memory == GroupMemory::Registers && has_bins {
             GroupMemory::Shared
         } else {
@@ -357,7 +355,7 @@ impl<'a> KernelGenerator<'a> {
             let _ = writeln!(out, "#define KV_GROUPS {groups}u");
         }
         out.push_str("static __device__ __forceinline__ int kv_op(u32 word) { return ");
-        // A list of operators would lie in memory; most words add.
+        // A lookup table of operations would live in memory. Most words add, so emit only the exceptions.
         for (word, op) in self.shape.ops.iter().enumerate().filter(|(_, op)| **op != Op::Add) {
             let _ = write!(out, "word == {word}u ? {} : ", op_word(*op));
         }

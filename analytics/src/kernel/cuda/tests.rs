@@ -1,11 +1,11 @@
-//! The device's kernels without a device: compiled by a C++ compiler for the processor they pass the suite, compiled by
-//! NVRTC they fit the device.
+//! Tests of the CUDA kernels without a GPU. Built by a C++ compiler for the CPU, they must pass the kernel suite; built
+//! by NVRTC, they must fit the device's resources.
 
 use super::*;
 use crate::{kernel::suite, query::Text, schema::Schema};
 use nvrtc::Nvrtc;
 
-/// Bytes that a kernel may spill, a thread.
+/// Register spill allowed per thread, in bytes.
 const SPILLED_BYTES_MAX: u32 = 32;
 
 /// Opens an emulator, unless there is no C++ compiler.
@@ -44,7 +44,7 @@ fn dot_products_match_plain_loop() {
         let products = cuda.products(columns.clone()).unwrap();
         for (one, left) in columns.iter().enumerate() {
             for (other, right) in columns.iter().enumerate() {
-                // Whole numbers of this size add up exactly.
+                // Integers of this size sum exactly.
                 let expected: f64 = left.iter().zip(right).map(|(left, right)| left * right).sum();
                 assert_eq!(products[one * count + other], expected, "{count} × {rows}: {one}, {other}");
             }
@@ -77,7 +77,7 @@ fn resident_columns_are_not_uploaded_again() {
     };
     let (some, others) = (parse_query("sum(half)"), parse_query("sum(half), sum(y)"));
     let all = cuda.bytes_to_move(&others, &chunks);
-    assert_eq!(cuda.bytes_to_move(&some, &chunks), 2 * 3_000 + 2 * 200, "two bytes a row");
+    assert_eq!(cuda.bytes_to_move(&some, &chunks), 2 * 3_000 + 2 * 200, "two bytes per row");
     cuda.scan(&some, &chunks, &Limits::default()).unwrap();
     assert_eq!(cuda.bytes_to_move(&some, &chunks), 0);
     assert_eq!(cuda.bytes_to_move(&others, &chunks), all - 6_400);
@@ -91,7 +91,7 @@ fn open_without_driver_returns_an_error() {
     }
 }
 
-/// Sources of every rung of the ladder.
+/// Generated sources that cover every kind of group memory.
 fn sources() -> Vec<(&'static str, String)> {
     let (schema, chunks): (Schema, _) = suite::chunks(1, &[3_000]);
     let queries = [
@@ -112,7 +112,7 @@ fn sources() -> Vec<(&'static str, String)> {
     queries.into_iter().map(write).collect()
 }
 
-/// What the assembler reports of one kernel.
+/// The resource usage that the assembler reports for one kernel.
 struct Resources {
     kernel: String,
     registers: u32,
@@ -137,11 +137,11 @@ fn resources(log: &str) -> Vec<Resources> {
     log.split("Compiling entry function '").skip(1).map(of_kernel).collect()
 }
 
-/// Devices the kernels are compiled for, with the KiB of shared memory and the warps of a multiprocessor.
+/// Target architectures, with the shared memory (KiB) and warps per multiprocessor.
 const DEVICES: [(&str, u32, u32); 3] = [("sm_75", 64, 32), ("sm_80", 164, 64), ("sm_90", 228, 64)];
 
-/// The part of its warps that a multiprocessor can use: by registers, given out in steps of 8 a thread, and by shared
-/// memory, 1 KiB of which each block takes itself.
+/// The fraction of a multiprocessor's warps that can be active. It is limited by registers (allocated in multiples of 8
+/// per thread) and by shared memory (each block reserves an extra 1 KiB).
 fn occupancy(registers: u32, shared: u32, (shared_kib, warps): (u32, u32)) -> f64 {
     let by_registers = 65_536 / (registers.next_multiple_of(8).max(8) * 256);
     let by_shared = shared_kib * 1_024 / (shared + 1_024);
@@ -164,15 +164,14 @@ fn kernels_compile_for_every_target_with_enough_occupancy() {
             for Resources { kernel, registers, spilled, shared } in kernels {
                 let occupancy = occupancy(registers, shared, (shared_kib, warps));
                 println!(
-                    "{name}, {kernel}, {arch}: {registers} registers, {shared} bytes shared, {spilled} put aside, \
+                    "{name}, {kernel}, {arch}: {registers} registers, {shared} bytes shared, {spilled} spilled, \
                      occupancy {:.0} %",
                     occupancy * 100.0
                 );
-                // A few bytes of what is needed once a tile may be put aside; more only where arithmetic, not memory,
-                // is what takes the time.
+                // A few bytes used once per tile may spill; more only in compute-bound kernels.
                 let is_arithmetic = name == "arithmetic" || kernel == "interpret";
                 assert!(is_arithmetic || spilled <= SPILLED_BYTES_MAX, "{name}, {kernel} for {arch}: {log}");
-                // Groups in shared memory are laid out for the larger one of compute capability 9.0.
+                // Shared-memory groups are sized for the larger shared memory of compute capability 9.0.
                 let is_laid_out = arch == "sm_90" || shared == 0;
                 let resources = format!("{registers} registers, {shared} bytes shared");
                 assert!(!is_laid_out || occupancy >= 0.6, "{name}, {kernel} for {arch}: {resources}");
@@ -191,16 +190,16 @@ fn kernels_compile_for_every_target_with_enough_occupancy() {
     }
 }
 
-/// Which compiler wrote it, as it says itself.
+/// The compiler version line of a PTX file.
 fn compiler(ptx: &str) -> Option<&str> {
     ptx.lines().find(|line| line.contains("Cuda compilation tools"))
 }
 
-/// How the embedded kernels are compiled anew.
+/// How to regenerate `embedded.ptx`.
 const REGENERATE_HINT: &str =
     "with NVRTC 12.0, cargo run -p kvorum-analytics --bin kernel-bench ptx and replace the file";
 
-/// Holds without NVRTC too: whoever changes a source sees it here.
+/// Detects a stale `embedded.ptx` even without NVRTC.
 #[test]
 fn embedded_ptx_matches_its_sources() {
     let hash = format!("{:016x}", crate::intern::text_hash(EMBEDDED));

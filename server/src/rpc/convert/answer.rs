@@ -1,4 +1,4 @@
-//! What a shard decided, in the words of a frame.
+//! Converts shard results into response frame types.
 
 use super::context;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use kvorum_storage::{
     command::{OperationStatus, Previous, RequestExpiry},
 };
 
-/// What came of a read of that placement key.
+/// Converts the result of a read of the placement key `key`.
 #[must_use]
 pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Outcome {
     let ReadResult { entry: stored, receipt } = found;
@@ -27,10 +27,10 @@ pub fn found(found: ReadResult, key: &[u8], keyspace: &KeyspaceRow) -> frame::Ou
     frame::Outcome::Found { delivered: WireReceipt { keyspace: keyspace.id, receipt }, entry, context }
 }
 
-/// What came of a write.
+/// Converts the result of a write.
 ///
 /// # Errors
-/// It was not tried: its request id is too old, or a key is not the shard's.
+/// The write was not attempted: its request id has expired, or a key is outside the shard.
 pub fn written(written: WriteResult, keyspace: kvorum_api::KeyspaceId) -> Result<frame::Outcome, WriteError> {
     let WriteResult { outcome, receipt } = written;
     match outcome {
@@ -51,7 +51,7 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
         Outcome::Written { .. } | Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
-            unreachable!("apply answers a client's write with its outcome")
+            unreachable!("apply returns a write outcome for a client write")
         }
     }
 }
@@ -59,11 +59,13 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
 fn expiry_reason(why: RequestExpiry) -> &'static str {
     match why {
         RequestExpiry::TooOld => "it was first sent too long ago for its outcome to be remembered",
-        RequestExpiry::BelowWatermark => "it is below what the shard remembers of this client",
+        RequestExpiry::BelowWatermark => {
+            "its sequence number is below the range that the shard retains for this client"
+        }
     }
 }
 
-/// What is stored, as it is shown. A tombstone has no value and is not shown.
+/// Converts a stored entry. The caller filters out tombstones, which have no value.
 #[must_use]
 pub fn entry(entry: Entry) -> frame::Entry {
     let (version, expires_ms) = (entry.version, entry.expires_ms);
@@ -98,7 +100,7 @@ fn result(result: OperationResult) -> frame::OperationResult {
     }
 }
 
-/// A receipt of a keyspace.
+/// Attaches the keyspace id to a receipt.
 #[must_use]
 pub fn wire_receipt(receipt: &Receipt, keyspace: kvorum_api::KeyspaceId) -> WireReceipt {
     WireReceipt { keyspace, receipt: receipt.clone() }

@@ -1,4 +1,4 @@
-//! Protobuf into the words of a frame: shapes only, limits are checked afterwards.
+//! Converts protobuf requests into frame types. Only structure is checked here; limits are checked later.
 
 use super::malformed;
 use kvorum_api::{
@@ -9,21 +9,21 @@ use kvorum_api::{
 };
 use std::time::Duration;
 
-/// A whole request id: the parts a call says itself, and those its frame says.
+/// A complete request id: the per-frame fields plus the per-call suffix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FullRequestId {
-    /// Who asks.
+    /// The client's id.
     pub client: u128,
-    /// Below it nothing is waited for.
+    /// The client no longer waits for sequence numbers below this.
     pub ack_watermark: u64,
-    /// The call's own parts.
+    /// The per-call part.
     pub parts: RequestIdSuffix,
 }
 
-/// A request id.
+/// Converts a request id.
 ///
 /// # Errors
-/// The client part has another length.
+/// The client id has the wrong length.
 pub fn request_id(id: &proto::RequestId) -> Result<FullRequestId, Refused> {
     let client: [u8; limits::REQUEST_CLIENT_BYTES] = id.client.as_ref().try_into().map_err(|_| {
         let problem = format!("has {} bytes: write exactly {}", id.client.len(), limits::REQUEST_CLIENT_BYTES);
@@ -36,14 +36,14 @@ pub fn request_id(id: &proto::RequestId) -> Result<FullRequestId, Refused> {
     })
 }
 
-/// An operation.
+/// Converts an operation.
 ///
 /// # Errors
-/// It, or its condition, has no kind.
+/// The operation or its condition has no kind.
 pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
     match operation.kind {
         None => {
-            Err(malformed("operations", "has an operation without a kind: say put, delete, increment, add or remove"))
+            Err(malformed("operations", "has an operation without a kind: use put, delete, increment, add or remove"))
         }
         Some(operation::Kind::Put(put)) => Ok(Operation::Put {
             key: put.key,
@@ -71,7 +71,7 @@ fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> 
     let Some(condition) = condition else { return Ok(Condition::None) };
     match condition.kind {
         None => {
-            let problem = "has no kind: leave it out, or say absent, present, version, value or context";
+            let problem = "has no kind: leave it out, or use absent, present, version, value or context";
             Err(malformed("condition", problem))
         }
         Some(condition::Kind::Absent(_)) => Ok(Condition::Absent),
@@ -82,32 +82,31 @@ fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> 
     }
 }
 
-/// A version.
 #[must_use]
 pub fn version(version: &proto::Version) -> Version {
     let actor = Actor { node: NodeId(version.node), start: StartCount(version.start) };
     Version { stamp: Stamp(version.stamp), actor }
 }
 
-/// An acknowledgement; `None` = the keyspace's own.
+/// Parses an acknowledgement level; `None` means the keyspace's default.
 ///
 /// # Errors
-/// It is none.
+/// The level is unknown.
 pub fn write_ack(word: &str) -> Result<Option<WriteAck>, Refused> {
     match word {
         "" => Ok(None),
         word => WriteAck::parse(word).map(Some).ok_or_else(|| {
             let shown: String = word.chars().take(32).collect();
-            let problem = format!("is {shown:?}, which is none: use one, local_quorum, quorum or all");
+            let problem = format!("is {shown:?}, which is unknown: use one, local_quorum, quorum or all");
             malformed("header.write_ack", problem)
         }),
     }
 }
 
-/// A level; `None` = the keyspace's own.
+/// Converts a read level; `None` means the keyspace's default.
 ///
 /// # Errors
-/// It is none.
+/// The level is unknown.
 pub fn read_level(level: Option<proto::ReadLevel>) -> Result<Option<ReadLevel>, Refused> {
     let level = level.unwrap_or_default();
     let kind = Kind::try_from(level.kind)

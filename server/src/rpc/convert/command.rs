@@ -1,4 +1,4 @@
-//! What is asked, checked against the keyspace's limits, in placement keys.
+//! Request validation: checks operations against the keyspace's limits and mode, and converts keys to placement keys.
 
 use super::{asked::FullRequestId, malformed, merged};
 use bytes::Bytes;
@@ -6,7 +6,7 @@ use kvorum_api::{Limits, MergeRule, Mode, ReadLevel, Refused, Sharding, WriteAck
 use kvorum_consensus::metadata::KeyspaceRow;
 use kvorum_storage::{Condition, Operation, RequestId, WriteCommand};
 
-/// The placement key of a key.
+/// Validates a key and returns its placement key.
 ///
 /// # Errors
 /// The key is empty or too long.
@@ -39,13 +39,13 @@ fn value(field: &'static str, value: Bytes, limits: &Limits) -> Result<Bytes, Re
 
 fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     match ttl_ms {
-        Some(0) => Err(malformed("ttl_ms", "is 0: leave it out for an entry that stays, or write at least 1")),
+        Some(0) => Err(malformed("ttl_ms", "is 0: leave it out for an entry that never expires, or write at least 1")),
         Some(actual) if actual > limits::TTL_MS_MAX => Err(Refused::OverLimit {
             field: "ttl_ms",
             actual,
             limit: "ttl_ms_max",
             max: limits::TTL_MS_MAX,
-            fix: "leave it out for an entry that stays",
+            fix: "leave it out for an entry that never expires",
         }),
         other => Ok(other),
     }
@@ -110,12 +110,12 @@ fn operation_bytes(operation: &Operation) -> usize {
 fn returns_previous(operation: &Operation) -> bool {
     match operation {
         Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. } => *return_previous,
-        // A number is small.
+        // The previous value of an increment is a small number.
         Operation::Increment { .. } => false,
     }
 }
 
-/// One operation.
+/// Validates a single-operation write.
 ///
 /// # Errors
 /// A field is malformed or over its limit.
@@ -128,7 +128,7 @@ pub fn single(
     Ok(WriteCommand { request, operations: vec![operation(requested, keyspace)?] })
 }
 
-/// Several operations that happen together or not at all.
+/// Validates an atomic batch.
 ///
 /// # Errors
 /// There are none or too many, or a field is malformed or over its limit.
@@ -164,7 +164,7 @@ pub fn batch(
             fix: "send several batches",
         });
     }
-    // What was there before is known only when it is too late to refuse.
+    // Previous values are known only at apply time, too late to reject the batch, so assume the largest size.
     let returning_previous = operations.iter().filter(|operation| returns_previous(operation)).count();
     if !is_single && returning_previous * limits.value_bytes_max > limits::BATCH_PREVIOUS_BYTES_MAX {
         return Err(Refused::OverLimit {
@@ -198,19 +198,19 @@ fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {
     })
 }
 
-/// The acknowledgement of a write: the keyspace's own unless it names one.
+/// Returns the acknowledgement level of a write: the requested one, else the keyspace's default.
 ///
 /// # Errors
-/// There is nothing to choose in CP.
+/// A level is requested in a CP keyspace, or one below quorum with interval durability.
 pub fn write_ack(requested: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<WriteAck, Refused> {
     match (keyspace.mode, requested) {
         (Mode::Cp, Some(ack)) => {
-            let problem = format!("is {ack}, and a cp keyspace acknowledges by a majority, always: leave it out");
+            let problem = format!("is {ack}, but a cp keyspace always acknowledges by a majority: leave it out");
             Err(malformed("write_ack", problem))
         }
         (Mode::Ap, Some(ack)) if keyspace.interval_ms > 0 && ack < WriteAck::Quorum => {
             let problem = format!(
-                "is {ack}, and this keyspace acknowledges from memory (durability interval): that takes a quorum or all"
+                "is {ack}, but this keyspace acknowledges from memory (interval durability): use quorum or all"
             );
             Err(malformed("write_ack", problem))
         }
@@ -218,10 +218,11 @@ pub fn write_ack(requested: Option<WriteAck>, keyspace: &KeyspaceRow) -> Result<
     }
 }
 
-/// Whether a mode has such writes: in AP replicas act before they agree, so nothing can depend on what is there.
+/// Checks that the keyspace's mode supports the write. AP replicas apply writes without consensus, so a write cannot
+/// depend on the current value.
 ///
 /// # Errors
-/// It has not; the refusal says what to do instead.
+/// The write is not supported; the error suggests an alternative.
 pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> Result<(), Refused> {
     if keyspace.mode == Mode::Cp {
         return Ok(());
@@ -230,14 +231,17 @@ pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> 
     if command.request.is_some() {
         return refuse(
             "request_id",
-            "is given, and an ap keyspace remembers no outcome that could be told again: leave it out",
+            "is not supported in an ap keyspace, which does not deduplicate requests: leave it out",
         );
     }
     let [operation] = &command.operations[..] else {
-        return refuse("operations", "is a batch, and an ap keyspace has no atomic ones: send each by itself");
+        return refuse(
+            "operations",
+            "is a batch, which an ap keyspace does not support: send the operations separately",
+        );
     };
     if keyspace.merge != MergeRule::Lww {
-        // Its rule was asked when the operation was read.
+        // Already checked against the merge rule during conversion.
         return Ok(());
     }
     let (condition, return_previous) = match operation {
@@ -245,44 +249,47 @@ pub fn check_write_supported(command: &WriteCommand, keyspace: &KeyspaceRow) -> 
             (condition, *return_previous)
         }
         Operation::Increment { .. } => {
-            let problem = "is not for an ap keyspace that merges by lww, where two may count at once: put a value, use one \
-                           that merges by counter";
+            let problem = "is not supported in an ap keyspace that merges by lww, where concurrent increments would be lost: \
+                 put a value, use one that merges by counter";
             return refuse("increment", problem);
         }
     };
     if *condition != Condition::Always {
-        return refuse("condition", "is not for an ap keyspace, whose replicas write before they agree: leave it out");
+        return refuse(
+            "condition",
+            "is not supported in an ap keyspace, whose replicas write without consensus: leave it out",
+        );
     }
     if return_previous {
         return refuse(
             "return_previous",
-            "is not for an ap keyspace, where nobody knows what is replaced: read the key first",
+            "is not supported in an ap keyspace, where the replaced value is unknown: read the key first",
         );
     }
     Ok(())
 }
 
-/// The level of a read: the keyspace's own unless it names one.
+/// Returns the level of a read: the requested one, else the keyspace's default.
 ///
 /// # Errors
-/// The keyspace's mode does not honour it, or it is a bound of nothing.
+/// The keyspace's mode does not support the level, or the staleness bound is zero.
 pub fn read_level(requested: Option<ReadLevel>, keyspace: &KeyspaceRow) -> Result<ReadLevel, Refused> {
     let Some(level) = requested else { return Ok(keyspace.read_level) };
     check_level_supported(level, keyspace.mode)?;
     match level {
         ReadLevel::Bounded(bound) if bound.is_zero() => {
             let freshest = if keyspace.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
-            let problem = format!("is 0: write how old an answer may be, or ask for {freshest}");
+            let problem = format!("is 0: set a staleness bound above 0, or use {freshest}");
             Err(malformed("level.staleness_ms_max", problem))
         }
         level => Ok(level),
     }
 }
 
-/// Whether a mode serves a level.
+/// Checks that a mode supports a read level.
 ///
 /// # Errors
-/// It does not; the refusal names those it does.
+/// It does not; the error lists the supported levels.
 pub fn check_level_supported(level: ReadLevel, mode: Mode) -> Result<(), Refused> {
     match capabilities::offer_of_level(level, mode).is_served() {
         true => Ok(()),

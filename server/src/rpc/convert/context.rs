@@ -1,11 +1,12 @@
-//! Contexts: what a reader of siblings has read, for the write that is to replace it.
+//! Causal context tokens: the version vector returned by a read of siblings, which a later write passes back to replace
+//! them.
 //!
 //! ```text
-//!   │ 1 │ keyspace (4) │ seal (8) │ which writes of the key were read │
+//!   │ 1 │ keyspace (4) │ checksum (8) │ version vector │
 //! ```
 //!
-//! **Invariant.** A context is of one key. The seal says which, and that nothing was changed on the way: a context that
-//! claims more than was read would take away what nobody has seen.
+//! **Invariant.** A context is valid for one key only. The checksum binds it to that key and detects corruption: a
+//! context that covers more than was read would delete siblings that no client has seen.
 
 use super::malformed;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -20,7 +21,7 @@ fn checksum(keyspace: KeyspaceId, key: &[u8], seen: &[u8]) -> u64 {
     digest.chain_update(seen).finalize().as_slice().get_u64()
 }
 
-/// What was read of a key, by its placement key.
+/// Encodes the context of a read of the placement key `key`.
 #[must_use]
 pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &VersionVector) -> Bytes {
     let mut encoded = BytesMut::with_capacity(seen.encoded_bytes());
@@ -33,25 +34,25 @@ pub fn encode(keyspace: KeyspaceId, key: &[u8], seen: &VersionVector) -> Bytes {
     context.freeze()
 }
 
-/// The reverse of [`encode`], for a write of that key.
+/// The reverse of [`encode`], for a write of `key`.
 ///
 /// # Errors
-/// It is of another key or keyspace, or none.
+/// The context is malformed or belongs to another key or keyspace.
 pub fn decode(mut context: Bytes, keyspace: KeyspaceId, key: &[u8]) -> Result<VersionVector, Refused> {
-    const FIX: &str = "read the key again, and write with the context of that answer";
+    const FIX: &str = "read the key again, and write with the context of that response";
     let refuse = |problem: &str| malformed("context", format!("{problem}: {FIX}"));
     if context.len() < 1 + 4 + 8 || context.get_u8() != FORMAT {
-        return Err(refuse("is none that this build knows"));
+        return Err(refuse("has an unknown format"));
     }
     let context_keyspace = KeyspaceId(context.get_u32());
     if context_keyspace != keyspace {
-        return Err(refuse(&format!("is of keyspace number {context_keyspace}, and this is number {keyspace}")));
+        return Err(refuse(&format!("belongs to keyspace id {context_keyspace}, but this is keyspace id {keyspace}")));
     }
     if context.get_u64() != checksum(keyspace, key, &context) {
-        return Err(refuse("is of another key, or was changed on the way"));
+        return Err(refuse("belongs to another key, or is corrupt"));
     }
     let seen = VersionVector::decode_from(&mut context).filter(|_| context.is_empty());
-    seen.ok_or_else(|| refuse("is none that this build knows"))
+    seen.ok_or_else(|| refuse("has an unknown format"))
 }
 
 #[cfg(test)]
@@ -71,13 +72,13 @@ mod tests {
         );
         let message =
             |context: Bytes, keyspace, key| decode(context, KeyspaceId(keyspace), key).unwrap_err().to_string();
-        assert!(message(context.clone(), 8, b"k").contains("is of keyspace number 7, and this is number 8"));
-        assert!(message(context.clone(), 7, b"j").contains("is of another key"));
+        assert!(message(context.clone(), 8, b"k").contains("belongs to keyspace id 7, but this is keyspace id 8"));
+        assert!(message(context.clone(), 7, b"j").contains("belongs to another key"));
         assert!(message("".into(), 7, b"k").contains("read the key again"));
         for at in 5..context.len() {
             let mut changed = context.to_vec();
             changed[at] ^= 1;
-            assert!(message(changed.into(), 7, b"k").contains("changed on the way"), "byte {at}");
+            assert!(message(changed.into(), 7, b"k").contains("is corrupt"), "byte {at}");
         }
     }
 }

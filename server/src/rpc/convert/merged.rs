@@ -1,29 +1,29 @@
-//! Writes of keyspaces where the last writer does not simply win: each merge rule has verbs of its own.
+//! Validates writes to CRDT keyspaces. Each merge rule supports its own operations:
 //!
 //! | rule | writes | a delete |
 //! |---|---|---|
-//! | `siblings` | put and delete, each with the context of what was read | replaces what was read by nothing |
-//! | `counter` | increment | begins anew: what is seen of it counts no more |
-//! | `set` | add and remove | removes every element that is seen |
+//! | `siblings` | put and delete, each with the context of what was read | removes the siblings that were read |
+//! | `counter` | increment | resets the observed increments |
+//! | `set` | add and remove | removes every observed element |
 //!
-//! **Invariant.** What is not for a rule is refused with what is.
+//! **Invariant.** An unsupported operation is rejected with an error that names the supported ones.
 
 use super::{context, malformed};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, MergeRule, Refused, frame};
 use kvorum_storage::{Condition, Operation};
 
-/// What a write asks for besides its change, and which of it a rule can have.
+/// The options of a write, which not every merge rule supports.
 struct WriteOptions {
     condition: frame::Condition,
     ttl_ms: Option<u64>,
     return_previous: bool,
 }
 
-/// One operation of a keyspace with a merge rule; `key` is its placement key, and the limits were checked.
+/// Converts an operation for a CRDT keyspace. `key` is the placement key; limits are already checked.
 ///
 /// # Errors
-/// The rule has no such write.
+/// The merge rule does not support the operation.
 pub fn operation(
     operation: frame::Operation,
     key: Bytes,
@@ -56,7 +56,7 @@ pub fn operation(
 }
 
 impl WriteOptions {
-    /// The condition of a write, if it asks for nothing that its rule has not.
+    /// Checks the options against the merge rule and returns the write's condition.
     fn condition(self, rule: MergeRule, keyspace: KeyspaceId, key: &[u8]) -> Result<Condition, Refused> {
         if self.ttl_ms.is_some() {
             let problem =
@@ -64,7 +64,7 @@ impl WriteOptions {
             return Err(malformed("ttl_ms", problem));
         }
         if self.return_previous {
-            let problem = "is not for an ap keyspace, where nobody knows what is replaced: read the key first";
+            let problem = "is not supported in an ap keyspace, where the replaced value is unknown: read the key first";
             return Err(malformed("return_previous", problem));
         }
         match (rule, self.condition) {
@@ -72,8 +72,8 @@ impl WriteOptions {
                 context::decode(seen, keyspace, key).map(Condition::Seen)
             }
             (MergeRule::Siblings, frame::Condition::None) => {
-                let problem = "is missing: a write replaces what its writer has read, and leaves the rest beside it. Read \
-                               the key, and write with the context of that answer, also if nothing was found";
+                let problem = "is missing: a write replaces only the siblings that its client has read. Read the key, and write \
+                     with the context of that response, even if nothing was found";
                 Err(malformed("context", problem))
             }
             (_, frame::Condition::None) => Ok(Condition::Always),
@@ -83,15 +83,15 @@ impl WriteOptions {
                 Err(malformed("context", problem))
             }
             (_, _) => {
-                let problem = "is not for an ap keyspace, whose replicas write before they agree: leave it out, or use a \
-                               cp keyspace";
+                let problem = "is not supported in an ap keyspace, whose replicas write without consensus: leave it out, or use \
+                     a cp keyspace";
                 Err(malformed("condition", problem))
             }
         }
     }
 }
 
-/// A write of another rule.
+/// The error for an operation that belongs to another merge rule.
 fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refused {
     let (field, required_rule) = match operation {
         frame::Operation::Put { .. } | frame::Operation::Delete { .. } => ("put", "lww or siblings"),
@@ -101,7 +101,7 @@ fn unsupported_operation(rule: MergeRule, operation: &frame::Operation) -> Refus
     };
     let instead = match rule {
         MergeRule::Lww | MergeRule::Siblings => "put a value here",
-        MergeRule::Counter => "increment the key, or delete it to begin anew",
+        MergeRule::Counter => "increment the key, or delete it to reset it",
         MergeRule::Set => "add and remove elements",
     };
     malformed(

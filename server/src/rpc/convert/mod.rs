@@ -1,4 +1,4 @@
-//! What the doors are asked and what they answer, in three languages: protobuf, the words of a frame, the shard's own.
+//! Pure conversions between the three forms of requests and responses: protobuf, frame and storage types.
 //!
 //! ```text
 //!   unary   proto ──asked──▶ frame::Operation ──command──▶ storage::WriteCommand (checked, placement keys)
@@ -7,10 +7,10 @@
 //!   stream  bytes ◀─────────────
 //! ```
 //!
-//! Pure. A unary call and a call within a frame are checked by the same lines and answered by the same lines.
+//! Unary and streamed calls share the same validation and response code.
 //!
-//! **Invariant.** What leaves here towards the hall is within its limits and means exactly one thing; what does not is
-//! refused with the name of the field.
+//! **Invariant.** A converted request is within its limits and unambiguous; anything else is rejected with the name of
+//! the field.
 
 pub mod answer;
 pub mod asked;

@@ -1,4 +1,4 @@
-//! The words of a frame into protobuf, for unary calls and scans.
+//! Converts frame types to protobuf, for unary calls and scans.
 
 use super::answer;
 use bytes::Bytes;
@@ -9,7 +9,6 @@ use kvorum_api::{
 };
 use kvorum_storage::shard::Row;
 
-/// A version.
 #[must_use]
 pub fn version(version: Version) -> proto::Version {
     proto::Version { stamp: version.stamp.0, node: version.actor.node.0, start: version.actor.start.0 }
@@ -19,7 +18,8 @@ fn position(position: LogPosition) -> proto::Position {
     proto::Position { term: position.term, index: position.index }
 }
 
-/// A receipt, with the token of what was seen by it. A write has no level, a read no acknowledgement, AP no position.
+/// Converts a receipt and adds its session token. Writes have no level, reads no acknowledgement, and AP receipts no
+/// position.
 #[must_use]
 pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
     let receipt = &wire_receipt.receipt;
@@ -35,7 +35,7 @@ pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
         epoch: receipt.epoch,
         version: receipt.version.map(version),
         position: (receipt.mode == Mode::Cp).then(|| position(receipt.position)),
-        // Rounded up: what is answered is no older than this.
+        // Round up, because this is an upper bound.
         staleness_ms: receipt.staleness.map(|staleness| staleness.as_nanos().div_ceil(1_000_000) as u64),
         session_token: wire_receipt.session_token().encode(),
         durable_replicas: receipt.durable_replicas,
@@ -46,20 +46,19 @@ pub fn receipt(wire_receipt: &WireReceipt) -> proto::Receipt {
     }
 }
 
-/// An entry under its key.
 #[must_use]
 pub fn entry(key: Bytes, entry: Entry) -> proto::Entry {
     let Entry { value, values, expires_ms, .. } = entry;
     proto::Entry { key, value, values, version: Some(version(entry.version)), expires_ms }
 }
 
-/// A row of a scan, under its key.
+/// Converts a scanned row, mapping its placement key back to the user's key.
 #[must_use]
 pub fn row(row: Row, sharding: Sharding) -> proto::Entry {
     entry(sharding.key(&row.key), answer::entry(row.entry))
 }
 
-/// What came of the operation on a key.
+/// Converts the result of the operation on `key`.
 #[must_use]
 pub fn result(key: Bytes, result: OperationResult) -> proto::OperationResult {
     use proto::operation_result::Status;

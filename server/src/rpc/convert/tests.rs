@@ -1,4 +1,4 @@
-//! What a message means, and which messages mean nothing.
+//! Tests of request validation and conversion.
 
 use super::{answer, asked, command, proto_out};
 use crate::router::tests::keyspace;
@@ -80,7 +80,7 @@ fn each_exceeded_limit_is_named() {
     assert!(message.contains("value has 33") && message.contains("is 32") && message.contains("raise"), "{message}");
 }
 
-/// What a batch answers is bounded before it is known.
+/// The size of a batch's response is bounded before the batch runs.
 #[test]
 fn previous_values_of_batch_are_bounded_by_max_value_size() {
     let limits = Limits { value_bytes_max: 16 << 20, ..LIMITS };

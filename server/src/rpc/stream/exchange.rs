@@ -1,7 +1,7 @@
-//! One stream, from its first frame to its end.
+//! The event loop of one `KvStream` stream.
 //!
-//! **Invariant.** What is in flight is bounded in calls and bytes: beyond it no frame is read, and the client's own
-//! window fills. One frame more than the bound may be in flight, never two.
+//! **Invariant.** Calls and bytes in flight are bounded. At the bound no frame is read, so the client's flow-control
+//! window fills. The bound is exceeded by at most one frame.
 
 use super::work::{Completion, StartResult, Work};
 use crate::{
@@ -22,53 +22,53 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Calls of one stream that are not answered yet.
+/// Maximum unanswered calls per stream.
 const CALLS_IN_FLIGHT_MAX: usize = 4 * CALLS_MAX;
 
-/// Bytes of calls of one stream that are not answered yet, and of answers that are not sent.
+/// Maximum bytes of unanswered calls plus unsent responses per stream.
 const BYTES_IN_FLIGHT_MAX: usize = 4 * BYTES_MAX;
 
-/// Bytes of answers that are not sent: beyond, nothing in flight is driven on until the client takes some.
+/// Bytes of unsent responses above which calls in flight are not polled until the client reads.
 const UNSENT_BYTES_MAX: usize = 4 * BYTES_MAX;
 
-/// Bytes from which on a frame of answers is full: it is read once more on its way, and should be in the cache then.
+/// Size at which a response frame is closed: small enough to still be in the CPU cache when it is sent.
 const FRAME_BYTES: usize = 64 << 10;
 
-/// Bytes of an answer, about: by so much more than the last one a frame may grow at no cost.
+/// Approximate size of a response; a new frame is allocated this much larger than the previous one.
 const TYPICAL_RESPONSE_BYTES: usize = 512;
 
-/// A client that takes no answer for so long, while so many wait, is gone: what it asked for holds up others.
+/// A client that reads nothing for this long while the response buffer is full is disconnected, because its calls hold
+/// admission permits.
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One stream.
+/// The state of one stream.
 pub struct Exchange {
     frontend: Arc<Frontend>,
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
-    /// What its client reads.
+    /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
-    /// Frames of answers that are full, and their bytes.
+    /// Finished response frames waiting to be sent, and their total size.
     full: VecDeque<Bytes>,
     full_bytes: usize,
-    /// The frame that the next answer goes into.
+    /// The frame being filled.
     open: Option<ReplyWriter>,
-    /// Bytes of the last frame: the next one is mostly like it.
+    /// Size of the previous frame, used to preallocate the next.
     last_bytes: usize,
     calls_in_flight: usize,
     bytes_in_flight: usize,
     request_metrics: metrics::RequestMetrics,
 }
 
-/// What may happen to a stream next.
 enum Event {
-    /// The wire takes another frame of answers.
+    /// Another response frame can be sent.
     Writable,
-    /// Something in flight was answered.
+    /// Calls in flight completed.
     Done(Completion),
-    /// A frame arrived; `None` = the client has sent its last.
+    /// A frame arrived; `None` once the client has closed its side.
     Frame(Option<Result<StreamFrame, Status>>),
-    /// The node is stopping.
+    /// The node is shutting down.
     Draining,
-    /// The client went away.
+    /// The client disconnected or stopped reading.
     Disconnected,
 }
 
@@ -100,28 +100,26 @@ impl Exchange {
         !self.full.is_empty() || self.open.is_some()
     }
 
-    /// Bytes of answers that wait for the wire.
     fn unsent_bytes(&self) -> usize {
         self.full_bytes + self.open.as_ref().map_or(0, ReplyWriter::bytes)
     }
 
-    /// Whether answers may be added to those that wait.
     fn can_buffer_responses(&self) -> bool {
         self.unsent_bytes() < UNSENT_BYTES_MAX
     }
 
-    /// Serves it until the client has sent its last frame, sends what is none, or goes away, or the node drains.
+    /// Serves the stream until the client closes its side, sends a malformed frame or disconnects, or the node drains.
     pub(super) async fn run(mut self, frames: impl Stream<Item = Result<StreamFrame, Status>> + Send) {
         let mut frames = std::pin::pin!(frames);
         let mut draining = self.frontend.draining.subscribe();
         let mut running = FuturesUnordered::new();
-        // `Some` = no frame is read any more, and this is what the stream ends with.
+        // Once `Some`, no more frames are read, and the stream ends with this status (`None` for OK).
         let mut end_status: Option<Option<Status>> = None;
         while end_status.is_none() || !running.is_empty() || self.has_responses() {
             let reads = end_status.is_none() && self.can_read();
             let event = tokio::select! {
                 biased;
-                // Answers first: they free what a new frame needs.
+                // Responses first: they free capacity for new frames.
                 permit = self.sender.reserve(), if self.has_responses() => match permit {
                     Ok(_) => Event::Writable,
                     Err(_) => Event::Disconnected,
@@ -134,7 +132,7 @@ impl Exchange {
             };
             match event {
                 Event::Writable => {
-                    // Whatever else is ready by now rides along.
+                    // Add any other completed calls to the same frame.
                     while self.full.is_empty()
                         && let Some(Some(done)) = running.next().now_or_never()
                     {
@@ -146,7 +144,7 @@ impl Exchange {
                 Event::Draining => end_status = Some(Some(status::refused(&Refused::Draining))),
                 Event::Frame(None) => end_status = Some(None),
                 Event::Disconnected => return,
-                // No frame at all, or too large a one. Of a client that broke off nobody reads this.
+                // A malformed or oversized message, or a broken connection.
                 Event::Frame(Some(Err(why))) => end_status = Some(Some(undecodable::rewrite_status(why))),
                 Event::Frame(Some(Ok(frame))) => match Request::decode(frame.body) {
                     Ok(request) => running.extend(self.start_calls(request).into_iter().map(Work::run)),
@@ -158,13 +156,13 @@ impl Exchange {
             }
         }
         if let Some(Some(status)) = end_status {
-            // A client that went away needs no last words.
+            // The send fails only if the client is gone.
             let _ = self.sender.send(Err(status)).await;
         }
     }
 
-    /// Shows the calls of a frame the way. Those that are refused are answered at once, and so is what is known without
-    /// waiting, as long as it is at hand; the others come back.
+    /// Routes the calls of a frame. Rejected calls and those that complete without waiting are answered immediately;
+    /// the rest are returned.
     fn start_calls(&mut self, request: Request) -> Vec<Work> {
         metrics::stream_frame("in");
         let (frontend, mut waiting) = (self.frontend.clone(), Vec::new());
@@ -185,7 +183,7 @@ impl Exchange {
         waiting
     }
 
-    /// Takes answers in; what is still to be waited for comes back.
+    /// Buffers the responses of completed calls and returns the work that is still pending.
     fn complete(&mut self, done: Completion) -> Option<Work> {
         let now = Instant::now();
         done.respond(|call, response| {
@@ -213,7 +211,7 @@ impl Exchange {
         Some(frame)
     }
 
-    /// Sends one frame of what is ready.
+    /// Sends one response frame.
     fn send(&mut self) {
         let frame = match self.full.pop_front() {
             Some(frame) => {
@@ -224,13 +222,13 @@ impl Exchange {
         };
         let Some(body) = frame else { return };
         metrics::stream_frame("out");
-        // There was room a moment ago, and nobody else sends; a client that went away meanwhile is noticed next.
+        // Capacity was just reserved and this is the only sender. A disconnect is detected in the next iteration.
         let _ = self.sender.try_send(Ok(StreamFrame { body }));
     }
 }
 
 async fn wait_for_drain(draining: &mut watch::Receiver<bool>) {
-    // The sender lives in the door, which this stream holds.
+    // The sender is in the frontend, which this stream keeps alive.
     let _ = draining.wait_for(|is_draining| *is_draining).await;
 }
 

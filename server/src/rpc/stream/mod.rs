@@ -1,23 +1,22 @@
-//! The stream door: frames of many calls, answers in any order.
+//! The `KvStream` service: multiplexes many calls over one gRPC stream, with responses in any order.
 //!
 //! ```text
-//!   frames ──▶ Exchange ─┬─ gets, each by itself ────────────────┐
+//!   frames ──▶ Exchange ─┬─ gets, one by one ────────────────────┐
 //!      ▲                 └─ writes of a frame, shard by shard ───┤
 //!      │ not read while too much is in flight                    ▼
-//!      └───────────────── answers that are ready together ◀── Running
+//!      └───────────────────────── batched ready responses ◀── Running
 //! ```
 //!
-//! One task serves one stream: it reads frames, drives what is in flight and writes answers. What becomes ready while a
-//! frame of answers waits for the wire rides the next one; there is no timer.
+//! One task per stream reads frames, drives the calls in flight and writes responses. Responses that complete while a
+//! frame waits to be sent share the next frame; there is no timer.
 //!
-//! **Invariant.** Every call of a frame that was read is answered exactly once, unless the client goes away. A stream
-//! that the server ends says why, after everything it read is answered: what is not answered then was not tried.
+//! **Invariant.** Every call of a frame that was read gets exactly one response, unless the client disconnects. When
+//! the server ends a stream, it first answers all calls it has read, so an unanswered call was not attempted.
 //!
-//! The frames of answers are large, and tonic would copy each once more. So this door speaks gRPC's own framing
-//! ([`replies`]), and nothing else of it: requests are read by tonic.
+//! Response frames are large and tonic would copy them, so this service writes the gRPC framing itself ([`replies`]).
+//! Requests are decoded by tonic.
 //!
-//! **Deliberately absent.** Order between calls in flight. Writes of one frame to one shard are handed over in their
-//! order; nothing else is promised.
+//! Calls in flight are unordered, except that the writes of one frame to one shard are submitted in order.
 
 mod exchange;
 mod replies;
@@ -50,16 +49,15 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::Service;
 
-/// Frames of answers that wait for the wire: while one is sent, the next fills.
+/// Response frames queued for sending; the next fills while one is sent.
 const FRAMES_WAITING_MAX: usize = 1;
 
-/// The one method.
 const METHOD: &str = "/kv.v1.KvStream/Exchange";
 
-/// Where a client says how it compresses what it sends.
+/// Request header that names the client's compression.
 const ENCODING: &str = "grpc-encoding";
 
-/// Where a client is told what would have been read.
+/// Response header that lists the supported encodings.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// Serves `kv.v1.KvStream`.
@@ -69,13 +67,12 @@ pub struct StreamService {
 }
 
 impl StreamService {
-    /// Behind this door.
     #[must_use]
     pub fn new(frontend: Arc<Frontend>) -> Self {
         StreamService { frontend }
     }
 
-    /// Begins a stream; gives what the client reads.
+    /// Spawns the task of a stream and returns its response body.
     fn start(&self, headers: &HeaderMap, body: Body) -> ReplyBody {
         let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
         let replies = headers.get(REPLIES).and_then(|value| value.to_str().ok());
@@ -105,7 +102,7 @@ impl Service<http::Request<Body>> for StreamService {
         ready(Ok(if head.uri.path() != METHOD {
             Status::unimplemented(format!("{SERVICE_NAME} has one method, Exchange")).into_http()
         } else if encoding.is_some() {
-            let mut refused = Status::unimplemented("compressed frames are not read here: send them as they are");
+            let mut refused = Status::unimplemented("compressed frames are not supported: send them uncompressed");
             refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
             refused.into_http()
         } else {

@@ -1,11 +1,11 @@
-//! Frames of answers as gRPC sends them.
+//! The HTTP/2 response body of a stream: writes response frames in gRPC framing.
 //!
 //! ```text
 //!   compressed (1, no) │ bytes of the message (4) │ StreamFrame: tag 10, bytes of the body (1 to 5) │ the body
 //! ```
 //!
-//! **Invariant.** The body of a large frame is handed to HTTP/2 as it is. After the last frame comes how the stream
-//! ended, once.
+//! **Invariant.** The body of a large frame is passed to HTTP/2 without copying. The trailers follow the last frame,
+//! exactly once.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body::{Body, Frame};
@@ -18,30 +18,30 @@ use std::{
 use tokio::sync::mpsc;
 use tonic::{Code, Status, codegen::http::HeaderMap};
 
-/// What stands before a body, at most.
+/// Maximum size of the prefix before a body.
 const HEAD_BYTES_MAX: usize = 1 + 4 + 1 + 5;
 
-/// The field `body` of a `StreamFrame`, which is of bytes.
+/// Protobuf tag of `StreamFrame.body`: field 1, length-delimited.
 const BODY_TAG: u8 = 1 << 3 | 2;
 
-/// Up to this size a body is copied behind what stands before it: one piece costs HTTP/2 less than two.
+/// Bodies up to this size are copied after their prefix: one buffer is cheaper for HTTP/2 than two.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
-/// What a client of a stream reads.
+/// The response body of a stream.
 pub(super) struct ReplyBody {
     frames: mpsc::Receiver<Result<StreamFrame, Status>>,
-    /// The body whose head was sent.
+    /// A body whose prefix has already been sent.
     body: Option<Bytes>,
     is_finished: bool,
 }
 
 impl ReplyBody {
-    /// These frames, until there are no more or one is an error.
+    /// The body ends when the channel closes or yields an error.
     pub(super) fn new(frames: mpsc::Receiver<Result<StreamFrame, Status>>) -> Self {
         ReplyBody { frames, body: None, is_finished: false }
     }
 
-    /// The first piece of a message.
+    /// Returns the first buffer of a message: its prefix, plus the body if that is small.
     fn encode_head(&mut self, body: Bytes) -> Bytes {
         let is_copied = body.len() <= COPIED_BYTES_MAX;
         let mut head = BytesMut::with_capacity(HEAD_BYTES_MAX + if is_copied { body.len() } else { 0 });
@@ -92,7 +92,7 @@ mod tests {
     use tonic::{Streaming, codec::Codec as _};
     use tonic_prost::ProstCodec;
 
-    /// Reads frames back as every client of gRPC does.
+    /// Decodes the frames with tonic, as a gRPC client would.
     async fn read(frames: Vec<Result<StreamFrame, Status>>) -> Vec<Result<StreamFrame, Code>> {
         let (sender, receiver) = mpsc::channel(frames.len().max(1));
         for frame in frames {

@@ -1,4 +1,4 @@
-//! Streams over shards in memory.
+//! Tests of `KvStream` over fake shards.
 
 use super::*;
 use crate::{
@@ -53,7 +53,7 @@ impl Client {
         ResponseFrame::decode(frame.body).unwrap()
     }
 
-    /// So many answers, by id, and in how many frames they came.
+    /// Receives `count` responses. Returns them by id, with the number of frames they came in.
     pub(crate) async fn responses(&mut self, count: usize) -> (std::collections::BTreeMap<u64, Outcome>, usize) {
         let (mut responses, mut frames) = (std::collections::BTreeMap::new(), 0);
         while responses.len() < count {
@@ -131,7 +131,7 @@ async fn ready_responses_share_a_frame_and_skip_slow_calls() {
     calls.extend((2..=100).map(|id| get(id, "z")));
     client.send(request_frame("here", calls)).await;
     let (fast, frames) = client.responses(99).await;
-    assert!(!fast.contains_key(&1), "the slow write holds nobody up");
+    assert!(!fast.contains_key(&1), "the slow write does not delay the reads");
     assert!(frames <= 2, "{frames} frames for 99 answers");
     fixture.shard(1).gate.add_permits(1);
     assert!(matches!(client.responses(1).await.0[&1], Outcome::Written { .. }));
@@ -186,7 +186,6 @@ async fn invalid_calls_are_rejected_individually_with_effect() {
     assert_eq!(reason(&responses[&8]), ("UNKNOWN_KEYSPACE", "none"));
 }
 
-/// Rule C3: an older asker is told the newer row of the map.
 #[tokio::test]
 async fn stale_epoch_error_carries_current_shard_entry() {
     use base64::Engine as _;
@@ -245,13 +244,13 @@ async fn timed_out_call_has_unknown_effect_and_others_continue() {
     client.send(request_frame("here", vec![short_timeout, Call { deadline_ms: 60_000, ..put(2, "b") }])).await;
     let (responses, _) = client.responses(1).await;
     assert_eq!(reason(&responses[&1]), ("DEADLINE_EXCEEDED", "unknown"));
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 1, "its share is given back");
+    assert_eq!(fixture.frontend.admission.in_flight().requests, 1, "its permit is released");
     fixture.shard(1).gate.add_permits(1);
     assert!(matches!(client.responses(1).await.0[&2], Outcome::Written { .. }));
     assert_eq!(fixture.frontend.admission.in_flight().requests, 0);
     let (count, context) = fixture.shard(1).write_calls.lock()[0].clone();
     assert_eq!(count, 2);
-    assert_eq!(context.timeout, Duration::from_millis(59_950), "the shard is given the longest patience");
+    assert_eq!(context.timeout, Duration::from_millis(59_950), "the shard gets the longest timeout of the batch");
 }
 
 #[tokio::test]
@@ -295,7 +294,6 @@ async fn stream_is_not_read_at_the_in_flight_limit() {
     assert_eq!(responses.len(), frames * CALLS_MAX);
 }
 
-/// A client that asks for much and takes nothing: what waits for it is bounded, and so is how long.
 #[tokio::test(start_paused = true)]
 async fn slow_reader_is_bounded_in_bytes_and_time() {
     let fixture = fixture("");
@@ -307,13 +305,13 @@ async fn slow_reader_is_bounded_in_bytes_and_time() {
         tokio::task::yield_now().await;
     }
     let waiting = fixture.frontend.admission.in_flight().requests;
-    // What waits, one frame that is handed over, and the answer that came last.
+    // The buffered responses, one frame already queued, and the last response.
     let answered_max = ((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) as u64 + 1;
     assert!(100 - waiting <= answered_max, "{} answers of 1 MiB wait for a client that takes none", 100 - waiting);
     let started = tokio::time::Instant::now();
     client.server.await.unwrap();
     assert!(started.elapsed() >= SLOW_READER_TIMEOUT);
-    assert_eq!(fixture.frontend.admission.in_flight().requests, 0, "it holds nobody up any more");
+    assert_eq!(fixture.frontend.admission.in_flight().requests, 0, "its permits are released");
     let mut taken = 0;
     while let Some(Ok(frame)) = client.replies.recv().await {
         taken += ResponseFrame::decode(frame.body).unwrap().answers.len() as u64;

@@ -1,8 +1,8 @@
-//! What is in flight for a stream: gets of a shard with a leader, each by itself; the writes of a frame to one shard
-//! together, and so the gets of one without a leader.
+//! The calls in flight on a stream. CP gets run individually; the writes of a frame, and its AP gets, are batched per
+//! shard.
 //!
-//! **Invariant.** Every call of a frame becomes one answer: refused at once, or answered when its work is done or its
-//! deadline has passed. Its share of the node is given back at that moment.
+//! **Invariant.** Every call gets one response: it is rejected immediately, completes, or times out. Its admission
+//! permit is released at that point.
 
 use crate::{
     admission::Permit,
@@ -27,16 +27,15 @@ use kvorum_storage::{Entry, WriteCommand};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
-/// Gets that are answered together: their values are all in memory at once, which a stream bounds.
+/// Maximum gets per batch, which bounds the values held in memory at once.
 const GETS_MAX: usize = 32;
 
-/// A call that was let in.
+/// A call that holds an admission permit.
 pub struct AdmittedCall {
-    /// What the client calls it.
+    /// The id chosen by the client.
     id: u64,
-    /// What it is.
     pub op: Op,
-    /// Its bytes in its frame.
+    /// Its encoded size in the frame.
     pub bytes: usize,
     /// When its frame was read.
     pub started: Instant,
@@ -44,62 +43,57 @@ pub struct AdmittedCall {
     _permit: Permit,
 }
 
-/// What a shard has answered. Each answer is made when it is told: all at once would not stay in the processor's cache.
+/// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
 enum Outcomes {
     Each(Box<dyn ExactSizeIterator<Item = Outcome> + Send>),
-    /// Plain values, with one receipt but for their versions.
+    /// Plain values that share one receipt, apart from their versions.
     Values(Vec<Option<Entry>>, Box<WireReceipt>),
 }
 
-/// What came of waiting.
+/// Calls that completed or timed out, with their outcomes.
 pub struct Completion {
-    /// `None` = answered already.
+    /// `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
     outcomes: Outcomes,
-    /// What else is waited for.
+    /// The calls that are still pending.
     pending: Option<Work>,
 }
 
-/// Something in flight.
+/// A unit of work in flight.
 pub enum Work {
-    /// One read.
     Get(Box<PendingGet>),
-    /// Calls of one frame that one shard answers together.
     PendingBatch(PendingBatch),
 }
 
-/// One read.
+/// A single read.
 pub struct PendingGet {
     resolved: Arc<ResolvedRequest>,
     call: AdmittedCall,
     get: Get,
 }
 
-/// Calls of one frame that one shard answers together: writes, or gets.
+/// The writes, or the gets, of one frame that were submitted to one shard as a batch.
 pub struct PendingBatch {
     resolved: Arc<ResolvedRequest>,
     shard: ShardId,
-    /// In the order in which they were handed over; `None` = answered already.
+    /// In submission order; `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
     future: BoxFuture<'static, Outcomes>,
 }
 
-/// What became of a call, or of several.
+/// The result of starting a call or a batch.
 pub enum StartResult {
-    /// It was not let in.
     Refused {
-        /// What it is.
         op: Op,
         /// When its frame was read.
         started: Instant,
-        /// Why.
+        /// The error response.
         response: Box<Response>,
     },
-    /// It is in flight now.
     Work(Work),
 }
 
-/// Calls to one shard, before they are handed over.
+/// Calls to one shard, collected before submission.
 struct ShardBatch<T> {
     replicator: Arc<dyn Replicator>,
     route: Arc<ShardRoute>,
@@ -107,28 +101,28 @@ struct ShardBatch<T> {
     requests: Vec<T>,
 }
 
-/// Calls are answered together if they are of one shard, one epoch and one acknowledgement, or level.
+/// Batches keyed by shard, epoch, and acknowledgement or read level.
 #[derive(Default)]
 struct ShardBatches {
     writes: BTreeMap<(ShardId, u64, WriteAck), ShardBatch<WriteCommand>>,
     gets: BTreeMap<(ShardId, u64, ReadLevel), ShardBatch<Bytes>>,
 }
 
-/// What a frame says for all of its calls.
+/// The state shared by all calls of a frame.
 struct Frame<'a> {
     frontend: &'a Frontend,
     resolved: Arc<ResolvedRequest>,
     client: u128,
     lowest_unanswered: u64,
     started: Instant,
-    /// Whether the stamp of every first attempt is fine.
+    /// Whether the first-attempt stamps of all calls passed the clock check.
     stamps_valid: bool,
-    /// How many there are.
+    /// The number of calls in the frame.
     calls: usize,
 }
 
-/// Lets the calls of a frame in, shows them the way and hands them over, one after the other: what became of the first
-/// ones is told before the last ones are looked at.
+/// Admits, routes and submits the calls of a frame in order. Results are emitted as they arise, before later calls are
+/// examined.
 pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(StartResult)) {
     let started = Instant::now();
     let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
@@ -203,7 +197,8 @@ fn op_of(body: &Body) -> Op {
 }
 
 impl Frame<'_> {
-    /// Prepares a call: a get is work by itself, a write joins those of its shard.
+    /// Admits and routes a call. Returns work for a CP get or a full batch of AP gets; otherwise adds the call to its
+    /// shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
         if !self.stamps_valid {
             self.frontend.observe(first_sent(&call)).map_err(|refused| status::refusal(&refused))?;
@@ -279,7 +274,7 @@ impl Frame<'_> {
         let ShardBatch { replicator, requests, route, calls } = gets;
         let resolved = self.resolved.clone();
         let future = async move {
-            // Nobody else needs to know what was asked for.
+            // The keys are needed only to build the causal contexts of siblings.
             let keys = if resolved.keyspace.row.merge == MergeRule::Siblings { requests.clone() } else { Vec::new() };
             let read = match replicator.get_many(requests, level, context).await {
                 MultiGetResult::SharedReceipt { entries, receipt } if resolved.keyspace.row.merge == MergeRule::Lww => {
@@ -300,7 +295,7 @@ impl Frame<'_> {
 }
 
 impl<T> ShardBatch<T> {
-    /// With room for so many calls.
+    /// `calls` is the capacity to reserve.
     fn new(replicator: Arc<dyn Replicator>, route: Arc<ShardRoute>, calls: usize) -> Self {
         let (calls, requests) = (Vec::with_capacity(calls), Vec::with_capacity(calls));
         ShardBatch { replicator, route, calls, requests }
@@ -311,14 +306,14 @@ impl<T> ShardBatch<T> {
         self.requests.push(request);
     }
 
-    /// The shard is given the longest patience of them; shorter ones are answered by the door when theirs ends.
+    /// The shard gets the longest timeout in the batch; calls with shorter ones time out in the frontend.
     fn max_timeout(&self) -> Duration {
         self.calls.iter().flatten().map(|call| call.deadline.shard_timeout).max().unwrap_or_default()
     }
 }
 
 impl Work {
-    /// Calls in it.
+    /// The number of unanswered calls.
     #[must_use]
     pub fn calls(&self) -> usize {
         match self {
@@ -327,7 +322,7 @@ impl Work {
         }
     }
 
-    /// Bytes of its calls.
+    /// The size of the unanswered calls.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -336,11 +331,10 @@ impl Work {
         }
     }
 
-    /// Its answers if they are known without waiting: nearly always those of gets together that one replica answers.
-    /// What is not known yet goes on with [`Work::run`].
+    /// Completes the work if that needs no waiting, as is usual for a batch of gets served by one replica.
     ///
     /// # Errors
-    /// The work, if it is not known.
+    /// Returns the work if it is still pending; continue with [`Work::run`].
     pub fn try_complete_now(self) -> Result<Completion, Work> {
         match self {
             Work::PendingBatch(mut batch) if batch.is_read() => match (&mut batch.future).now_or_never() {
@@ -351,7 +345,7 @@ impl Work {
         }
     }
 
-    /// Waits until something of it is answered.
+    /// Waits until at least one call completes or times out.
     pub async fn run(self) -> Completion {
         match self {
             Work::Get(pending_get) => pending_get.run().await,
@@ -376,7 +370,7 @@ impl PendingBatch {
 
     async fn run(mut self) -> Completion {
         let first = self.calls.iter().flatten().map(|call| call.deadline.expires_at).min();
-        let first = first.expect("what is waited for has a call that is not answered");
+        let first = first.expect("a pending batch has an unanswered call");
         match timeout_at(first, &mut self.future).await {
             Ok(outcomes) => self.into_completion(outcomes),
             Err(_) => self.expire_overdue(),
@@ -387,7 +381,7 @@ impl PendingBatch {
         Completion { calls: self.calls, outcomes, pending: None }
     }
 
-    /// Answers those whose time is up with what is known of them, which is nothing.
+    /// Fails the calls whose deadline has passed; the effect of such a write is unknown.
     fn expire_overdue(mut self) -> Completion {
         let now = Instant::now();
         let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
@@ -410,7 +404,7 @@ impl PendingBatch {
 }
 
 impl Completion {
-    /// Tells each call its answer; gives what is still to be waited for.
+    /// Passes each call its response, and returns the work that is still pending.
     pub fn respond(self, mut respond: impl FnMut(&AdmittedCall, &Response)) -> Option<Work> {
         match self.outcomes {
             Outcomes::Each(outcomes) => {
@@ -418,7 +412,7 @@ impl Completion {
                     respond(call, &Response { id: call.id, outcome });
                 }
             }
-            // One answer serves all: it is as large as most values.
+            // Reuse one response struct, which is as large as most values.
             Outcomes::Values(entries, wire_receipt) => {
                 let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
                 let mut response = Response { id: 0, outcome };
@@ -436,12 +430,12 @@ impl Completion {
     }
 }
 
-/// The calls that are not answered yet, each with what the shard says to it.
+/// Pairs each unanswered call with its result.
 fn unanswered<T>(
     calls: &[Option<AdmittedCall>],
     results: impl ExactSizeIterator<Item = T>,
 ) -> impl Iterator<Item = (&AdmittedCall, T)> {
-    assert_eq!(results.len(), calls.len(), "a shard answers everything that it is asked");
+    assert_eq!(results.len(), calls.len(), "a shard returns one result per request");
     calls.iter().zip(results).filter_map(|(call, results)| Some((call.as_ref()?, results)))
 }
 

@@ -1,4 +1,4 @@
-//! Requests as tests write them, and what an error says.
+//! Request builders and error decoding for the integration tests.
 
 use kvorum_api::proto::{self, kv_client::KvClient};
 use std::collections::BTreeMap;
@@ -14,7 +14,6 @@ pub fn header_of(keyspace: &str) -> Option<proto::RequestHeader> {
     Some(proto::RequestHeader { keyspace: keyspace.to_owned(), ..proto::RequestHeader::default() })
 }
 
-/// A put.
 pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> proto::PutRequest {
     let put = proto::Put {
         key: key.as_ref().to_vec().into(),
@@ -24,19 +23,17 @@ pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> proto::PutRequest 
     proto::PutRequest { header: header(), request_id: None, put: Some(put) }
 }
 
-/// A delete.
 pub fn delete(key: impl AsRef<[u8]>) -> proto::DeleteRequest {
     let delete = proto::Delete { key: key.as_ref().to_vec().into(), ..proto::Delete::default() };
     proto::DeleteRequest { header: header(), request_id: None, delete: Some(delete) }
 }
 
-/// An increment.
 pub fn increment(key: impl AsRef<[u8]>, delta: i64) -> proto::IncrementRequest {
     let increment = proto::Increment { key: key.as_ref().to_vec().into(), delta, ..proto::Increment::default() };
     proto::IncrementRequest { header: header(), request_id: None, increment: Some(increment) }
 }
 
-/// A get at the keyspace's own level.
+/// A get at the keyspace's default level.
 pub fn get(key: impl AsRef<[u8]>) -> proto::GetRequest {
     get_at(key, proto::read_level::Kind::Default)
 }
@@ -46,18 +43,17 @@ pub fn get_at(key: impl AsRef<[u8]>, kind: proto::read_level::Kind) -> proto::Ge
     proto::GetRequest { header: header(), key: key.as_ref().to_vec().into(), level: Some(level) }
 }
 
-/// A scan of everything.
+/// A scan of the whole keyspace.
 pub fn scan() -> proto::ScanRequest {
     proto::ScanRequest { header: header(), ..proto::ScanRequest::default() }
 }
 
-/// The value of a key, linearizable.
+/// Reads a key's value at the default level.
 pub async fn value(kv: &mut KvClient<Channel>, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Status> {
     let reply = kv.get(get(key)).await?.into_inner();
     Ok(reply.entry.map(|entry| entry.value.to_vec()))
 }
 
-/// A put into a keyspace.
 pub fn put_in(keyspace: &str, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> proto::PutRequest {
     proto::PutRequest { header: header_of(keyspace), ..put(key, value) }
 }
@@ -67,12 +63,12 @@ pub fn get_from(keyspace: &str, key: impl AsRef<[u8]>) -> proto::GetRequest {
     proto::GetRequest { header: header_of(keyspace), ..get_at(key, proto::read_level::Kind::Linearizable) }
 }
 
-/// A wish for a keyspace spread by hash.
+/// The spec of a hash-sharded keyspace.
 pub fn hash(shards: u32) -> Option<proto::KeyspaceWish> {
     Some(proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() })
 }
 
-/// What an error says besides its sentence.
+/// A gRPC error with its `ErrorInfo` decoded.
 #[derive(Debug)]
 pub struct ErrorDetails {
     pub code: tonic::Code,
@@ -99,7 +95,7 @@ impl ErrorDetails {
     }
 }
 
-/// What a refused call said.
+/// Decodes the error of a call that must fail.
 pub fn refusal<T: std::fmt::Debug>(result: Result<T, Status>) -> ErrorDetails {
     ErrorDetails::of(&result.expect_err("must be refused"))
 }

@@ -1,4 +1,4 @@
-//! Real `kvd` processes on loopback: started, killed, paused, restarted, looked at.
+//! Test cluster of real `kvd` processes on loopback, which can be started, killed, paused and inspected.
 //!
 //! ```text
 //!   Cluster ── Kvd 1 ─ directory ─ node.toml ─ kvd.log ─ child process
@@ -6,9 +6,8 @@
 //!           └─ Kvd 3 ...
 //! ```
 //!
-//! Ports are chosen free, below the range the system gives to outgoing connections, so that a restarted node finds its
-//! own again; a node that meets a taken one is given others. Waiting is asking until the answer comes, with a deadline
-//! that only a broken node meets.
+//! Ports are chosen below the ephemeral range, so that a restarted node finds its own free again; if one is taken at
+//! the first start, the cluster retries with others. Waits poll, with a timeout that only a broken node exceeds.
 //!
 //! **Invariant.** No child outlives its test.
 
@@ -29,7 +28,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
-/// What only a broken node needs longer for.
+/// Exceeded only if a node is broken.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The cluster every test's nodes belong to.
@@ -58,7 +57,7 @@ fn free_port() -> u16 {
     const COUNT: u16 = 22_000;
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
-        // Test programs run side by side: each begins elsewhere.
+        // Test processes run in parallel, so each starts at a different offset.
         let begin = (std::process::id().wrapping_mul(7_919) % u32::from(COUNT)) as u16;
         let step = NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
         let port = FIRST + (begin + step) % COUNT;
@@ -70,16 +69,16 @@ fn free_port() -> u16 {
     }
 }
 
-/// One node: its place on disk, its ports, its process if it runs.
+/// One node: its directory, its ports, and its process while it runs.
 pub struct Kvd {
     pub id: u64,
     pub ports: Ports,
     pub directory: PathBuf,
-    /// More flags for its process.
+    /// Extra command-line flags.
     pub flags: Vec<String>,
-    /// After which idle shards are closed: never, so that a test that looks for a leader finds one.
+    /// Idle time before a shard hibernates. Disabled by default, so that tests always find a leader.
     pub idle_close_after: &'static str,
-    /// How long it remembers what was deleted in ap keyspaces.
+    /// Tombstone retention in AP keyspaces.
     pub forget_after: &'static str,
     /// Shell commands that run before `kvd` in its process: limits and redirections.
     pub shell_prefix: String,
@@ -87,7 +86,7 @@ pub struct Kvd {
 }
 
 impl Kvd {
-    /// A node that lives under `directory` and does not run yet.
+    /// Creates a node in `directory` without starting it.
     pub fn new(id: u64, directory: &Path) -> Kvd {
         fs::create_dir_all(directory).unwrap();
         Kvd {
@@ -102,15 +101,14 @@ impl Kvd {
         }
     }
 
-    /// Its data directory.
     pub fn data(&self) -> PathBuf {
         self.directory.join("data")
     }
 
-    /// Writes its configuration: `[node]`, then `extra`.
+    /// Writes the configuration file: `[node]`, followed by the given text.
     pub fn configure(&self, extra: &str) {
         let Ports { client, peer, admin } = self.ports;
-        // A node that joins is given its number.
+        // A joining node is assigned its id.
         let joins = self.flags.iter().any(|flag| flag == "--join");
         let id = if joins { String::new() } else { format!("id = {}", self.id) };
         let node = format!(
@@ -121,7 +119,6 @@ impl Kvd {
         fs::write(self.directory.join("node.toml"), node).unwrap();
     }
 
-    /// Starts its process.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let log = File::options().create(true).append(true).open(self.directory.join("kvd.log")).unwrap();
@@ -137,27 +134,26 @@ impl Kvd {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Kills it as a crash would.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         let mut child = self.child.take().expect("runs");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Sends a signal.
     pub fn signal(&self, signal: rustix::process::Signal) {
         let child = self.child.as_ref().expect("runs");
         let pid = rustix::process::Pid::from_child(child);
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// Stops it in order and gives its exit.
+    /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(rustix::process::Signal::TERM);
         self.exit().await
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     pub async fn exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -165,7 +161,7 @@ impl Kvd {
                 self.child = None;
                 return status;
             }
-            assert!(Instant::now() < deadline, "node {} does not end:\n{}", self.id, self.log_tail());
+            assert!(Instant::now() < deadline, "node {} did not exit:\n{}", self.id, self.log_tail());
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -174,18 +170,17 @@ impl Kvd {
         self.child.as_mut().expect("was started").try_wait().unwrap()
     }
 
-    /// Whether its process runs.
     pub fn is_running(&mut self) -> bool {
         self.child.is_some() && self.try_exit_status().is_none()
     }
 
-    /// How many lines of its log, over all its lives, contain a text.
+    /// Counts the log lines that contain `text`, over all runs.
     pub fn log_count(&self, text: &str) -> usize {
         let log = fs::read(self.directory.join("kvd.log")).unwrap_or_default();
         String::from_utf8_lossy(&log).lines().filter(|line| line.contains(text)).count()
     }
 
-    /// The last words of its log.
+    /// The last 20 lines of the log.
     pub fn log_tail(&self) -> String {
         let log = fs::read(self.directory.join("kvd.log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
@@ -193,14 +188,14 @@ impl Kvd {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// The one sentence it ended with.
+    /// The error line that the process exited with.
     pub fn exit_message(&self) -> String {
         let log = fs::read_to_string(self.directory.join("kvd.log")).unwrap_or_default();
         let message = log.lines().rev().find(|line| line.starts_with("kvd: "));
-        message.unwrap_or_else(|| panic!("node {} said nothing:\n{}", self.id, self.log_tail())).to_owned()
+        message.unwrap_or_else(|| panic!("node {} printed no exit message:\n{}", self.id, self.log_tail())).to_owned()
     }
 
-    /// Waits until it says that it is ready; `false` = it ended instead.
+    /// Waits for `/readyz`; returns false if the process exits first.
     pub async fn is_ready(&mut self) -> bool {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -217,7 +212,7 @@ impl Kvd {
         }
     }
 
-    /// Waits until it is ready.
+    /// Waits until the node is ready; panics if it exits.
     pub async fn ready(&mut self) {
         assert!(self.is_ready().await, "node {} ended instead of getting ready:\n{}", self.id, self.log_tail());
     }
@@ -226,22 +221,20 @@ impl Kvd {
         format!("127.0.0.1:{}", self.ports.client)
     }
 
-    /// Its admin door for programs.
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel())
     }
 
-    /// A channel to its client door.
+    /// A channel to the client port.
     pub fn channel(&self) -> Channel {
         channel(self.ports.client)
     }
 
-    /// Its client door.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel()).max_encoding_message_size(64 << 20).max_decoding_message_size(64 << 20)
     }
 
-    /// What it says of itself; `None` = it does not answer.
+    /// The node's status; `None` if it does not respond.
     pub async fn try_status(&self) -> Option<proto::NodeStatusReply> {
         let mut admin = AdminClient::new(self.channel());
         let mut request = tonic::Request::new(proto::NodeStatusRequest {});
@@ -249,7 +242,7 @@ impl Kvd {
         admin.node_status(request).await.ok().map(tonic::Response::into_inner)
     }
 
-    /// What it says of itself.
+    /// Polls until the node returns its status.
     pub async fn status(&self) -> proto::NodeStatusReply {
         wait_until("its status", || self.try_status()).await
     }
@@ -263,12 +256,12 @@ impl Drop for Kvd {
             let _ = child.wait();
         }
         if std::thread::panicking() {
-            println!("--- node {}, last words:\n{}", self.id, self.log_tail());
+            println!("--- node {}, end of log:\n{}", self.id, self.log_tail());
         }
     }
 }
 
-/// Nodes that know each other.
+/// The nodes of one test cluster.
 pub struct Cluster {
     pub nodes: Vec<Kvd>,
     root: TempDir,
@@ -286,7 +279,7 @@ impl Cluster {
         Cluster::start_with(count, |_| String::new()).await
     }
 
-    /// The same with more configuration, by node id.
+    /// Like `start`, with extra configuration for each node id.
     pub async fn start_with(count: u64, extra: impl Fn(u64) -> String) -> Cluster {
         'starts: for _ in 0..STARTS_MAX {
             let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), count);
@@ -306,7 +299,7 @@ impl Cluster {
         panic!("no free ports after {STARTS_MAX} attempts");
     }
 
-    /// A node that is to join this cluster, and is not started.
+    /// Configures a node that will join this cluster, without starting it.
     pub fn prepare_joiner(&self) -> Kvd {
         let number = self.nodes.len() as u64 + 1;
         let mut node = Kvd::new(number, &self.root.path().join(format!("node{number}")));
@@ -317,7 +310,7 @@ impl Cluster {
         node
     }
 
-    /// Lets one more node join, waits until it is ready, and gives its id.
+    /// Joins one more node, waits until it is ready, and returns its id.
     pub async fn join(&mut self) -> u64 {
         let mut node = self.prepare_joiner();
         node.start();
@@ -327,7 +320,7 @@ impl Cluster {
         id
     }
 
-    /// Everything but `[node]`.
+    /// All configuration sections except `[node]`.
     pub fn configuration(&self, extra: &str) -> String {
         let key = self.key_file().display().to_string();
         let mut text = format!("{}\n{extra}\n[cluster]\nid = \"{CLUSTER}\"\nkey_file = \"{key}\"\n", small_config());
@@ -340,17 +333,15 @@ impl Cluster {
         text + "\n[[keyspaces]]\nname = \"default\"\n"
     }
 
-    /// The cluster's key.
     pub fn key_file(&self) -> PathBuf {
         key_file(self.root.path())
     }
 
-    /// Where the nodes live.
+    /// The directory that holds the nodes' directories.
     pub fn root(&self) -> &Path {
         self.root.path()
     }
 
-    /// The node of that id.
     pub fn node(&mut self, id: u64) -> &mut Kvd {
         &mut self.nodes[id as usize - 1]
     }
@@ -360,7 +351,7 @@ impl Cluster {
         self.nodes.iter().map(Kvd::address).collect()
     }
 
-    /// Waits until a node says that it leads the first shard of data, and gives its id.
+    /// Waits until a node leads the first data shard, and returns its id.
     pub async fn leader(&self) -> u64 {
         wait_until("a leader", || async {
             for node in &self.nodes {
@@ -377,17 +368,17 @@ impl Cluster {
     }
 }
 
-/// A node's replica of the first shard of data, if it holds one: shard 0 is the metadata.
+/// A node's replica of the first data shard, if it has one. Shard 0 is the metadata.
 pub fn first_data_replica(status: &proto::NodeStatusReply) -> Option<&proto::ReplicaStatus> {
     status.replicas.iter().find(|replica| replica.shard == 1)
 }
 
-/// Configuration that suits a machine with many test nodes: small segments, quick elections.
+/// Configuration for many test nodes on one machine: small journal segments, no ballast.
 pub fn small_config() -> &'static str {
     "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n[log]\nformat = \"text\"\n"
 }
 
-/// A key file under a directory, made when it is first asked for.
+/// The cluster key file under `root`, generated on first use.
 pub fn key_file(root: &Path) -> PathBuf {
     let file = root.join("cluster.key");
     if !file.exists() {
@@ -396,7 +387,7 @@ pub fn key_file(root: &Path) -> PathBuf {
     file
 }
 
-/// A `kvd` without the environment of whoever runs the tests.
+/// A `kvd` command without inherited `KV__` variables.
 pub fn kvd() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV__")) {
@@ -405,14 +396,14 @@ pub fn kvd() -> Command {
     command
 }
 
-/// Asks until there is an answer.
+/// Polls until the probe returns `Some`; panics after `WAIT_TIMEOUT`.
 pub async fn wait_until<T, F: Future<Output = Option<T>>>(what: &str, mut probe: impl FnMut() -> F) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = probe().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -423,7 +414,7 @@ pub fn channel(port: u16) -> Channel {
     endpoint.connect_timeout(Duration::from_secs(2)).connect_lazy()
 }
 
-/// One HTTP request; `None` = nobody answers.
+/// Sends one HTTP GET; `None` if there is no response.
 pub fn http(port: u16, page: &str) -> Option<(u16, String)> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
@@ -436,7 +427,7 @@ pub fn http(port: u16, page: &str) -> Option<(u16, String)> {
     Some((status, response.split_once("\r\n\r\n")?.1.to_owned()))
 }
 
-/// Copies a directory as it is at this moment, also while somebody writes in it.
+/// Copies a directory recursively, tolerating concurrent writes.
 pub fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {

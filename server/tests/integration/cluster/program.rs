@@ -1,4 +1,4 @@
-//! The real `kvctl`: one run, what it printed, how it ended.
+//! Runs the real `kvctl` binary and captures its output and exit code.
 
 use super::Cluster;
 use serde_json::Value;
@@ -21,21 +21,21 @@ impl Run {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Ended with 0; gives itself back.
+    /// Asserts exit code 0.
     #[track_caller]
     pub fn ok(self) -> Run {
         assert_eq!(self.code, 0, "{self:?}");
         self
     }
 
-    /// Ended with this code, and said why.
+    /// Asserts this exit code, an error message and empty stdout.
     #[track_caller]
     pub fn code_is(self, code: i32) {
         assert_eq!((self.code, self.out.as_str()), (code, ""), "{self:?}");
         assert!(self.err.contains("error: "), "{self:?}");
     }
 
-    /// Wrong in itself (exit code 2), and the sentence names all of `parts`.
+    /// Asserts a usage error (exit code 2) whose message contains all of `parts`.
     #[track_caller]
     pub fn refused(self, parts: &[&str]) {
         assert_eq!(self.code, 2, "{self:?}");
@@ -46,7 +46,7 @@ impl Run {
     }
 }
 
-/// The program beside `kvd`: cargo builds both when it builds the workspace. `./dev compat` names another.
+/// The `kvctl` next to `kvd`, built with the workspace. `./dev compat` overrides it with `KVORUM_TEST_KVCTL`.
 pub fn program() -> PathBuf {
     let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
     let path = std::env::var_os("KVORUM_TEST_KVCTL").map_or_else(beside, PathBuf::from);
@@ -54,7 +54,7 @@ pub fn program() -> PathBuf {
     path
 }
 
-/// Runs kvctl against `endpoints`, without the environment of whoever runs the tests.
+/// Runs kvctl against `endpoints` with an otherwise empty environment.
 pub async fn kvctl_at(endpoints: &[String], arguments: &[&str]) -> Run {
     let mut command = Command::new(program());
     command.env_clear().env("KVCTL_ENDPOINTS", endpoints.join(",")).args(arguments).stdin(Stdio::null());
@@ -71,7 +71,7 @@ pub async fn kvctl(cluster: &Cluster, arguments: &[&str]) -> Run {
     kvctl_at(&cluster.endpoints(), arguments).await
 }
 
-/// The same with an answer for programs, which must come.
+/// Runs kvctl with `-o json`, asserts success and parses the output.
 pub async fn kvctl_json(cluster: &Cluster, arguments: &[&str]) -> Value {
     let run = kvctl(cluster, &[arguments, &["-o", "json"]].concat()).await;
     run.ok().json()

@@ -1,6 +1,6 @@
-//! What a loss of power leaves of a directory in use.
+//! Crash images: point-in-time copies of a directory in use, as a power loss would leave it.
 //!
-//! **Invariant.** An image is of one moment: a file that was named in it is in it.
+//! **Invariant.** An image is consistent: every file it references is in it.
 
 use std::{
     collections::BTreeMap,
@@ -8,8 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What a loss of power leaves of a directory in use: one moment of it. A copy during which a compaction added or
-/// removed files is of no moment at all, and is taken again.
+/// Takes a point-in-time copy, retrying if files changed meanwhile, for example through a compaction.
 pub fn image(from: &Path, to: &Path) {
     loop {
         let before = listing(from);
@@ -21,7 +20,7 @@ pub fn image(from: &Path, to: &Path) {
     }
 }
 
-/// Every file and its size, but for RocksDB's own text log: it grows at any time and nobody reads it.
+/// Lists every file with its size, except RocksDB's info log, which grows constantly.
 fn listing(directory: &Path) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -39,7 +38,7 @@ fn listing(directory: &Path) -> BTreeMap<PathBuf, u64> {
     files
 }
 
-/// Copies a directory. A file that goes away meanwhile is missed by the listing afterwards.
+/// Copies a directory. A file deleted meanwhile is skipped; `image` detects that from the listing.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
