@@ -1,18 +1,17 @@
-//! A tour of the library: what the examples of its pages show, in one program.
+//! A tour of the library: the examples from its documentation, in one program.
 //!
 //! ```sh
 //! ./dev up --detach
 //! cargo run -p kvorum-client --example tour -- 127.0.0.1:7101
 //! ```
 //!
-//! It makes keyspaces of its own and drops them. Tests run it too, against a scripted cluster and against a real node:
-//! what the pages of the library show, works.
-#![allow(clippy::print_stdout, reason = "a program shows what it does")]
+//! It creates its own keyspaces and drops them at the end. Tests run it against a fake cluster and a real node, so the
+//! documented examples are known to work.
+#![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use kvorum_client::{Client, ClientError, Condition, Options, Put, ReadLevel, Session, admin::KeyspaceWish};
 use std::time::Duration;
 
-/// The keyspaces of the tour.
 const KEYSPACES: [&str; 3] = ["tour-orders", "tour-sessions", "tour-accounts"];
 
 #[tokio::main]
@@ -24,7 +23,7 @@ async fn main() -> Result<(), ClientError> {
     tour(endpoints).await
 }
 
-/// All of it, against the cluster behind these endpoints.
+/// Runs the whole tour against the cluster at `endpoints`.
 pub async fn tour(endpoints: Vec<String>) -> Result<(), ClientError> {
     let client = Client::connect(endpoints, Options { timeout: Duration::from_secs(30), ..Options::default() }).await?;
     let admin = client.admin();
@@ -51,15 +50,15 @@ async fn first_steps(client: &Client) -> Result<(), ClientError> {
     assert!(written.receipt.durable_replicas >= 1);
     match orders.compare_and_set("1001", "paid", "shipped").await {
         Ok(written) => println!("now at {}", written.receipt.position),
-        Err(ClientError::NotApplied(answer)) => println!("somebody was faster: {answer}"),
-        // It may have happened. The handle asks again under the same request id: applied at most once.
+        Err(ClientError::NotApplied(answer)) => println!("another writer was first: {answer}"),
+        // The write may have happened. The handle retries with the same request id, so it is applied at most once.
         Err(ClientError::Unknown(unknown)) => drop(unknown.retry().await?),
         Err(error) => return Err(error),
     }
     assert_eq!(orders.get("1001").await?.entry.map(|entry| entry.value), Some("shipped".into()));
     match orders.compare_and_set("1001", "paid", "shipped").await {
-        Err(ClientError::NotApplied(answer)) => println!("as it should be: {answer}"),
-        other => panic!("it holds another value: {other:?}"),
+        Err(ClientError::NotApplied(answer)) => println!("rejected as expected: {answer}"),
+        other => panic!("expected the condition to fail: {other:?}"),
     }
     Ok(())
 }
@@ -110,8 +109,8 @@ async fn sessions(client: &Client) -> Result<(), ClientError> {
     let orders = client.keyspace("tour-orders");
     let session = orders.session();
     session.put("1001", "returned").await?;
-    assert!(session.get("1001").await?.entry.is_some(), "any replica that answers has it");
-    let token = session.token(); // bytes, to go on elsewhere
+    assert!(session.get("1001").await?.entry.is_some(), "a session reads its own writes");
+    let token = session.token(); // bytes that resume the session elsewhere
 
     let elsewhere = Session::from_token(&orders, &token)?;
     assert_eq!(elsewhere.get("1001").await?.entry.map(|entry| entry.value), Some("returned".into()));

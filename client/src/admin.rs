@@ -1,13 +1,12 @@
-//! What an operator asks of the cluster: its keyspaces, its nodes. Where shards are is asked for in `operators`.
+//! Admin client: manages keyspaces and lists nodes. Shard placement is in `operators`.
 //!
 //! ```text
-//!   lookups   any node answers, by its copy of the map                 asked of one after the other until one answers
-//!   changes   decided by the metadata, through any node                repeated only where nothing was done
+//!   lookups   served by any node from its copy of the map              tried on each node until one responds
+//!   changes   decided by the metadata group, through any node          retried only if they had no effect
 //! ```
 //!
-//! **Invariant.** A change that may have been made is not asked for again behind the caller's back: the error says
-//! [`kvorum_api::Effect::Unknown`], and since every change is made at most once by name, a person may look and ask
-//! again.
+//! **Invariant.** A change that may have been applied is never retried automatically: the error reports
+//! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
 
 use crate::{
     client::Client,
@@ -31,15 +30,15 @@ pub use kvorum_api::proto::{
     Capability, KeyspaceDescription, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
 
-/// The operator's handle; cheap to clone. From [`Client::admin`].
+/// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.
 ///
 /// ```no_run
 /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
 /// use kvorum_client::admin::KeyspaceWish;
 ///
 /// let admin = client.admin();
-/// let wish = KeyspaceWish { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceWish::default() };
-/// let orders = admin.create_keyspace("orders", wish).await?;
+/// let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceWish::default() };
+/// let orders = admin.create_keyspace("orders", spec).await?;
 /// println!("{} shards, map revision {}", orders.shards.len(), orders.map_revision);
 /// # Ok(())
 /// # }
@@ -53,7 +52,7 @@ pub struct Admin {
 /// The generated client of the admin service.
 pub(crate) type Stub = AdminClient<Channel>;
 
-/// One request, as the generated client sends it.
+/// Sends one request with the generated admin client.
 pub(crate) trait Request<T>: Fn(AdminClient<Channel>, Duration) -> Self::Reply {
     type Reply: Future<Output = Result<tonic::Response<T>, Status>>;
 }
@@ -87,36 +86,36 @@ impl Admin {
         self.timeout
     }
 
-    /// The same handle, with another total time for each call.
+    /// Sets the total timeout of each call made through this handle.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Creates a keyspace. What the wish leaves out gets its default.
+    /// Creates a keyspace. Unset fields of `spec` get their defaults.
     ///
     /// # Errors
-    /// Of kind [`crate::FailureKind::Conflict`] if there is one of that name, [`crate::FailureKind::Request`] if the
-    /// wish cannot be, [`crate::FailureKind::Unavailable`] if the metadata cannot decide now; the effect says whether
-    /// it may have been created.
+    /// [`crate::FailureKind::Conflict`] if the name is taken, [`crate::FailureKind::Request`] if the spec is invalid,
+    /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
+    /// may have been created.
     pub async fn create_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         self.change(async |mut admin: Stub, budget| admin.create_keyspace(with_timeout(request.clone(), budget)).await)
             .await
     }
 
-    /// Alters a keyspace. What the wish leaves out stays as it is.
+    /// Alters a keyspace. Unset fields of `spec` are left unchanged.
     ///
     /// # Errors
-    /// As [`Admin::create_keyspace`]; of kind [`crate::FailureKind::Request`] also if there is none of that name.
+    /// As [`Admin::create_keyspace`]; also [`crate::FailureKind::Request`] if the keyspace does not exist.
     pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         self.change(async |mut admin: Stub, budget| admin.alter_keyspace(with_timeout(request.clone(), budget)).await)
             .await
     }
 
-    /// Drops a keyspace and everything in it. Answers its number, which never comes back.
+    /// Drops a keyspace and all its data. Returns its id, which is never reused.
     ///
     /// # Errors
     /// As [`Admin::alter_keyspace`].
@@ -129,10 +128,10 @@ impl Admin {
         Ok(reply.id)
     }
 
-    /// The keyspaces of these names, none = all, as the answering node's map has them.
+    /// Describes the named keyspaces (all if `names` is empty), from the responding node's map.
     ///
     /// # Errors
-    /// Nobody answered, or there is none of a name.
+    /// No node responded, or a name is unknown.
     pub async fn keyspaces(&self, names: &[&str]) -> Result<Vec<KeyspaceDescription>, ClientError> {
         let request = proto::ListKeyspacesRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
         let reply: proto::ListKeyspacesReply = self
@@ -141,10 +140,10 @@ impl Admin {
         Ok(reply.keyspaces)
     }
 
-    /// The cluster's nodes, as the answering node's map has them and as it sees them.
+    /// Lists the cluster's nodes, with their liveness as seen by the responding node.
     ///
     /// # Errors
-    /// Nobody answered.
+    /// No node responded.
     pub async fn nodes(&self) -> Result<Vec<NodeDescription>, ClientError> {
         let request = proto::ListNodesRequest {};
         let reply: proto::ListNodesReply =
@@ -152,10 +151,10 @@ impl Admin {
         Ok(reply.nodes)
     }
 
-    /// Which mode offers which feature: one row per feature.
+    /// Lists which features each mode supports, one row per feature.
     ///
     /// # Errors
-    /// Nobody answered.
+    /// No node responded.
     pub async fn capabilities(&self) -> Result<Vec<Capability>, ClientError> {
         let request = proto::CapabilitiesRequest {};
         let reply: proto::CapabilitiesReply = self
@@ -164,7 +163,7 @@ impl Admin {
         Ok(reply.rows)
     }
 
-    /// How every node is, asked all at once. Unreachable ones are in the list, with the reason.
+    /// Requests the status of all nodes concurrently. Unreachable nodes are listed with their error.
     pub async fn node_status(&self) -> Vec<NodeReport> {
         cluster_status(&self.inner, self.timeout).await
     }
@@ -173,7 +172,7 @@ impl Admin {
         self.lookup_with(RetryPolicy::Always, send).await
     }
 
-    /// A look that takes one node long: it gets all the time there is.
+    /// A slow lookup: a single attempt gets the whole timeout.
     pub(crate) async fn lookup_once<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
         self.lookup_with(RetryPolicy::Never, send).await
     }
@@ -187,7 +186,7 @@ impl Admin {
         Ok(self.call(RetryPolicy::Never, |channel, budget| send(stub(channel), budget)).await?)
     }
 
-    /// Asks one node after the other, as [`next_step`] says.
+    /// Tries the nodes in turn, as directed by [`next_step`].
     pub(crate) async fn call<T>(&self, repeat: RetryPolicy, send: impl ChannelRequest<T>) -> Result<T, Failure> {
         let (nodes, deadline) = (&self.inner.pool, Instant::now() + self.timeout);
         let mut state = RetryState::new(&self.inner.options, self.timeout);
@@ -229,7 +228,7 @@ impl Admin {
     ) -> Result<T, Failure> {
         let left = || deadline.saturating_duration_since(Instant::now());
         let node = self.inner.pool.connect(address, None, left()).await?;
-        // A change waits for the metadata's leader and for the map to come back, so it has all the time there is.
+        // A change waits for the metadata leader and for the updated map, so it gets all the remaining time.
         let budget =
             if repeat == RetryPolicy::Always { left().min(self.inner.options.attempt_timeout) } else { left() };
         state.record_send(Instant::now());
@@ -242,7 +241,7 @@ impl Admin {
 }
 
 impl Client {
-    /// What an operator asks of the cluster.
+    /// Returns a handle for administrative requests.
     #[must_use]
     pub fn admin(&self) -> Admin {
         Admin::new(self.inner.clone())

@@ -1,4 +1,4 @@
-//! What benchmarks run of the library's inside, without a connection. No part of its interface.
+//! Entry points into the library's internals for benchmarks. Not part of the public API.
 
 use crate::{
     frames::{Batcher, QueuedCall},
@@ -12,7 +12,7 @@ use kvorum_api::{
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Queues a put of each key and value, for four shards in turn, and gives the bytes of the frames that they leave in.
+/// Queues one put per pair, round-robin over four shards, and returns the encoded frames.
 pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
     let (mut batcher, inflight, now) = (Batcher::default(), InflightWrites::new(), Instant::now());
     let (keyspace, deadline): (Arc<str>, _) = ("orders".into(), now + Duration::from_secs(5));

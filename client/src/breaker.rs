@@ -1,45 +1,44 @@
-//! When a node is left alone: its circuit breaker. Pure: times in, verdicts out.
+//! Per-node circuit breaker. Pure: the caller passes in the time.
 //!
 //! ```text
-//!   closed ──── one silence, or 3 broken connections in a row ────▶ open ──── its rest is over ────▶ half open
+//!   closed ──── one timeout, or 3 broken connections in a row ────▶ open ──── cooldown expires ────▶ half open
 //!     ▲                                                              ▲                                  │ one probe
 //!     └── answered ──────────────────────────────────────────────────┼───────────────── answered ───────┤
-//!                                                                    └─── failed: a longer rest ───────┘
+//!                                                                    └─── failed: longer cooldown ─────┘
 //! ```
 //!
-//! **Invariant.** A dead node costs its callers one timeout; then it is skipped until a probe, which no caller waits
-//! for, was answered. The rest doubles with every opening until an operation is answered, up to a limit; a node that
-//! another names as the leader is probed after a plain one.
+//! **Invariant.** A dead node costs callers one timeout; it is then skipped until a background probe succeeds. The
+//! cooldown doubles with every opening, up to a limit, until an operation succeeds. A node that another node names as
+//! leader is probed after the base cooldown.
 //!
-//! **Deliberately absent.** Opening because of slow answers: only a shard's leader can answer for it, and a slow leader
-//! answers. Slowness moves a node behind the others where there is a choice ([`Health::Slow`]).
+//! Slow responses do not open the breaker, because only the leader can serve a shard. They only move the node to the
+//! end of the candidates ([`Health::Slow`]).
 
 use crate::routing::Health;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Broken connections in a row that open it. They cost little, so a restart is no reason yet.
+/// Consecutive broken connections that open the breaker. They fail fast, so a restart alone need not open it.
 const BROKEN_IN_A_ROW_MAX: u32 = 3;
 
-/// The rest is doubled at most this often.
+/// How many times the cooldown may double.
 const DOUBLINGS_MAX: u32 = 3;
 
-/// An answer weighs this much against the mean latency so far.
+/// A new sample has weight `1 / LATENCY_WEIGHT` in the moving average.
 const LATENCY_WEIGHT: u32 = 8;
 
-/// A latency that was measured longer ago says nothing any more: who was slow once is asked again, or it would stay
-/// slow for ever, since nobody asks the slow.
+/// Older latency samples are discarded. Slow nodes get no requests, so they would otherwise stay marked slow forever.
 const LATENCY_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A node that has failed for this long is not just restarting or being replaced as leader.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// What went wrong with a node.
+/// A failure that counts against a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BreakerFailure {
-    /// The connection was refused or broke, or a deadline ended the wait too early to tell.
+    /// The connection was refused or broke, or the deadline was too short to judge the node.
     Broken,
-    /// It let us wait.
+    /// The node did not respond in time.
     TimedOut,
 }
 
@@ -49,13 +48,13 @@ enum State {
     Open {
         until: Instant,
     },
-    /// Somebody probes; if nothing is heard of it until then, somebody else may.
+    /// A probe is in flight. Another may start if it has no result by `until`.
     HalfOpen {
         until: Instant,
     },
 }
 
-/// What one client thinks of one node.
+/// One client's circuit breaker and latency estimate for one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Breaker {
     state: State,
@@ -65,18 +64,18 @@ pub(crate) struct Breaker {
     broken_in_a_row: u32,
     openings: u32,
     last_failure: Option<Instant>,
-    /// The first failure after its last answer.
+    /// The first failure since the last response.
     failing_since: Option<Instant>,
-    /// Whether it has ever answered.
+    /// Whether the node has ever responded.
     was_reached: bool,
-    /// When something was heard of it last, good or bad.
+    /// Time of the last recorded success or failure.
     last_event: Option<Instant>,
-    /// Mean time to an answer, and when the last one came.
+    /// Mean latency, and the time of the last sample.
     latency: Option<(Duration, Instant)>,
 }
 
 impl Breaker {
-    /// Closed. `cooldown` is the first time out, `probe_timeout` how long a probe may take, and a mean above `slow_threshold` is slow.
+    /// Creates a closed breaker. `cooldown` is the base cooldown; a mean latency of `slow_threshold` or more is slow.
     pub(crate) fn new(cooldown: Duration, probe_timeout: Duration, slow_threshold: Duration) -> Self {
         Breaker {
             state: State::Closed,
@@ -93,7 +92,6 @@ impl Breaker {
         }
     }
 
-    /// How the node stands now.
     pub(crate) fn health(&self, now: Instant) -> Health {
         let failed_recently = self.last_failure.is_some_and(|at| now.saturating_duration_since(at) < self.cooldown);
         match self.state {
@@ -108,19 +106,19 @@ impl Breaker {
         self.was_reached
     }
 
-    /// Whether its address seems to be of no use from here: it has only ever failed, or has failed for long.
+    /// Whether the address looks unreachable from this client: it has never responded, or has failed for a long time.
     pub(crate) fn is_unreachable(&self, now: Instant) -> bool {
         let is_lasting = |since| !self.was_reached || now.saturating_duration_since(since) >= UNREACHABLE_AFTER;
         self.failing_since.is_some_and(is_lasting) && self.health(now) >= Health::Failed
     }
 
-    /// Mean time to an answer; `None` = not measured lately.
+    /// Mean latency, or `None` without a recent sample.
     pub(crate) fn latency(&self, now: Instant) -> Option<Duration> {
         let is_fresh = |at: &Instant| now.saturating_duration_since(*at) <= LATENCY_AGE_MAX;
         self.latency.filter(|(_, at)| is_fresh(at)).map(|(mean, _)| mean)
     }
 
-    /// Whether the asker should probe the node now. True once per rest: the breaker is half open then.
+    /// Whether the caller should probe the node now. True once per cooldown; the breaker becomes half open.
     pub(crate) fn try_start_probe(&mut self, now: Instant) -> bool {
         let (State::Open { until } | State::HalfOpen { until }) = self.state else { return false };
         if now < until {
@@ -130,7 +128,7 @@ impl Breaker {
         true
     }
 
-    /// It answered a greeting: it is there.
+    /// Records a successful handshake, which closes the breaker.
     pub(crate) fn record_handshake(&mut self, now: Instant) {
         self.state = State::Closed;
         self.broken_in_a_row = 0;
@@ -138,14 +136,14 @@ impl Breaker {
         self.last_event = Some(now);
     }
 
-    /// It answered an operation: it does its work.
+    /// Records a response to an operation, which also resets the cooldown.
     pub(crate) fn record_success(&mut self, latency: Duration, now: Instant) {
         self.record_handshake(now);
         self.openings = 0;
         self.record_latency(latency, now);
     }
 
-    /// An answer takes so long, or did: says nothing of whether it comes.
+    /// Records a latency sample without changing the breaker's state.
     pub(crate) fn record_latency(&mut self, latency: Duration, now: Instant) {
         let mean = match self.latency(now) {
             Some(mean) => (mean * (LATENCY_WEIGHT - 1) + latency) / LATENCY_WEIGHT,
@@ -154,8 +152,8 @@ impl Breaker {
         self.latency = Some((mean, now));
     }
 
-    /// Another node says that this one leads: after one plain rest it is worth a probe, however often it has failed.
-    /// Whoever leads nothing is asked nothing, so its earlier openings would count for ever.
+    /// Another node named this one as leader: shortens the wait to the base cooldown. A node that leads nothing gets no
+    /// requests, so its earlier openings would otherwise never be reset.
     pub(crate) fn record_leader_hint(&mut self, now: Instant) {
         let base_expiry = self.last_failure.map_or(now, |failed| failed + self.cooldown);
         if let State::Open { until } = &mut self.state {
@@ -163,8 +161,8 @@ impl Breaker {
         }
     }
 
-    /// It did not answer what it was asked at `sent_at`. Calls that were under way when something else was heard of it
-    /// say nothing new: one broken stream fails many calls.
+    /// Records the failure of a request sent at `sent_at`. Requests sent before the last recorded event are ignored,
+    /// because one broken stream fails many calls.
     pub(crate) fn record_failure(&mut self, failure: BreakerFailure, sent_at: Instant, now: Instant) {
         if self.last_event.is_some_and(|last_event| sent_at < last_event) {
             return;
@@ -202,11 +200,11 @@ mod tests {
         assert_eq!(breaker.health(now), Health::Good);
         breaker.record_failure(BreakerFailure::TimedOut, now, now);
         assert_eq!(breaker.health(now), Health::Unresponsive);
-        assert!(!breaker.try_start_probe(now + COOLDOWN / 2), "it rests");
+        assert!(!breaker.try_start_probe(now + COOLDOWN / 2), "still cooling down");
         assert!(breaker.try_start_probe(now + COOLDOWN));
         assert!(!breaker.try_start_probe(now + COOLDOWN), "one probe at a time");
         assert_eq!(breaker.health(now + COOLDOWN), Health::Unresponsive, "half open is still skipped");
-        assert!(breaker.try_start_probe(now + COOLDOWN + PROBE), "a probe nothing was heard of is repeated");
+        assert!(breaker.try_start_probe(now + COOLDOWN + PROBE), "a probe without a result is repeated");
         breaker.record_handshake(now);
         assert_eq!(breaker.health(now + COOLDOWN), Health::Good);
     }
@@ -226,11 +224,11 @@ mod tests {
         breaker.record_handshake(now);
         breaker.record_success(Duration::from_millis(1), now);
         breaker.record_failure(BreakerFailure::TimedOut, now, now);
-        assert!(breaker.try_start_probe(now + COOLDOWN), "an answered operation ends the doubling");
+        assert!(breaker.try_start_probe(now + COOLDOWN), "a successful operation resets the cooldown");
     }
 
-    /// Found by the inspector: after many losses of power a new leader was left alone for 16 s by those who had not
-    /// needed it meanwhile, although the others named it.
+    /// After many power losses, a client that has not needed a node since must not skip it for long once it is the
+    /// leader.
     #[test]
     fn leader_hint_shortens_cooldown_to_base() {
         let (mut breaker, mut now) = breaker();
@@ -240,13 +238,13 @@ mod tests {
             assert!(breaker.try_start_probe(now));
         }
         breaker.record_failure(BreakerFailure::TimedOut, now, now);
-        assert!(!breaker.try_start_probe(now + COOLDOWN), "it rests for long");
+        assert!(!breaker.try_start_probe(now + COOLDOWN), "the cooldown has grown");
         breaker.record_leader_hint(now + COOLDOWN / 2);
-        assert!(!breaker.try_start_probe(now + COOLDOWN - Duration::from_millis(1)), "one plain rest is kept");
+        assert!(!breaker.try_start_probe(now + COOLDOWN - Duration::from_millis(1)), "the base cooldown still applies");
         assert!(breaker.try_start_probe(now + COOLDOWN));
         breaker.record_handshake(now + COOLDOWN);
         breaker.record_leader_hint(now + COOLDOWN);
-        assert_eq!(breaker.health(now + COOLDOWN), Health::Good, "who rests not is not made to");
+        assert_eq!(breaker.health(now + COOLDOWN), Health::Good, "a hint does not open a closed breaker");
     }
 
     #[test]
@@ -260,7 +258,7 @@ mod tests {
         assert_eq!(breaker.health(now), health);
     }
 
-    /// Nobody asks the slow while others are quick: a node that was slow once would never show that it is not any more.
+    /// Slow nodes get no requests while others are fast, so old samples must expire.
     #[test]
     fn old_latency_sample_expires() {
         let (mut breaker, now) = breaker();
@@ -269,7 +267,7 @@ mod tests {
         let later = now + LATENCY_AGE_MAX + Duration::from_millis(1);
         assert_eq!((breaker.health(later), breaker.latency(later)), (Health::Good, None));
         breaker.record_success(Duration::from_millis(1), later);
-        assert_eq!(breaker.latency(later), Some(Duration::from_millis(1)), "the old mean weighs nothing");
+        assert_eq!(breaker.latency(later), Some(Duration::from_millis(1)), "the old mean is discarded");
     }
 
     #[test]
@@ -293,7 +291,7 @@ mod tests {
         for _ in 0..9 {
             breaker.record_failure(BreakerFailure::TimedOut, now, now);
         }
-        assert!(breaker.try_start_probe(now + COOLDOWN), "the first rest is not doubled");
+        assert!(breaker.try_start_probe(now + COOLDOWN), "the first cooldown is not doubled");
     }
 
     #[test]

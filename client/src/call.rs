@@ -1,11 +1,11 @@
-//! One write on its way: its ticket, its id, and what is sent again under it.
+//! One idempotent write: its sequence ticket, its request id and the body that retries resend.
 //!
 //! ```text
-//!   ticket + id ─▶ retry::run ─▶ outcome                 ticket settled: the floor of its shard may rise
+//!   ticket + id ─▶ retry::run ─▶ outcome                 ticket completed: the shard's watermark may rise
 //!                       └─▶ UnknownWrite { call }        retry() keeps the id
 //! ```
 //!
-//! **Invariant (I2).** The ticket lives as long as the write may be sent again: in the future, then in the handle.
+//! **Invariant.** The ticket lives as long as the write may be retried: first in the future, then in the handle.
 
 use crate::{
     error::{ClientError, NotApplied},
@@ -35,15 +35,15 @@ use std::{
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-/// One write with its identity: what a retry sends again, unchanged but for stamp and floor.
+/// A write and its identity. Retries resend it unchanged, except for the stamp and the ack watermark.
 #[derive(Debug)]
 pub(crate) struct WriteCall {
     context: WriteContext,
     body: Body,
     target: Target,
-    /// Its sequence, drawn when it may be sent for the first time: what waits for that holds nothing back.
+    /// The sequence number. Allocated just before the first send, so a waiting write does not hold back the watermark.
     ticket: OnceLock<Ticket>,
-    /// The id as sent; made when the first stamp is known.
+    /// The id as sent. Created once the first stamp is known.
     id: parking_lot::Mutex<Option<RequestId>>,
 }
 
@@ -57,14 +57,14 @@ impl WriteCall {
         WriteCall { context, body, target, ticket: OnceLock::new(), id: parking_lot::Mutex::new(id) }
     }
 
-    /// A new id, under new stamps.
+    /// Discards the id and all handshakes, so that the next attempt gets a new id and a fresh stamp.
     pub(crate) fn renew(&mut self) {
         self.context.inner.pool.reset_handshakes();
         self.ticket = OnceLock::new();
         *self.id.lock() = None;
     }
 
-    /// A session that has seen another keyspace does not go on here: what it has seen would be forgotten in silence.
+    /// Rejects a session that belongs to another keyspace id, which would silently lose its guarantees.
     fn check_session(&self, inner: &Inner, node: &str) -> Result<(), Failure> {
         let (maps, name) = (&inner.pool.cache, &self.context.keyspace);
         let seen = self.context.session.as_ref().and_then(|session| session.keyspace());
@@ -72,14 +72,14 @@ impl WriteCall {
         let Some((seen, own)) = seen.zip(own).filter(|(seen, own)| seen != own) else { return Ok(()) };
         Err(Failure::foreign_session(
             format!(
-                "session_token is of the keyspace with number {seen}, this request is for {name} (number {own}): begin \
-                 a new session"
+                "session_token is of the keyspace with number {seen}, this request is for {name} (number {own}): \
+                 begin a new session"
             ),
             node,
         ))
     }
 
-    /// Its id. A fresh one is stamped at its first sending, and never again.
+    /// The request id. A fresh id is stamped once, at the first send.
     pub(crate) fn id(&self) -> Option<RequestId> {
         let mut id = self.id.lock();
         if let (None, Some(ticket)) = (*id, self.ticket.get()) {
@@ -89,7 +89,7 @@ impl WriteCall {
         *id
     }
 
-    /// The outer error is the lost call, the inner result what the shard answered.
+    /// The outer error means the call got no response; the inner result is the shard's response.
     pub(crate) async fn send_until(&self, time_limit: Duration) -> Result<Result<Written, ClientError>, CallFailure> {
         let inner = &self.context.inner;
         let response = run(inner, self, time_limit).await?;
@@ -105,7 +105,7 @@ impl WriteCall {
         Ok(if applied { Ok(written) } else { Err(ClientError::NotApplied(Box::new(NotApplied { answer: written }))) })
     }
 
-    /// The error of a lost call. What was sent before under a given id stays in doubt.
+    /// Converts a failed call to an error. A caller-supplied id may have been sent before, so its effect is unknown.
     pub(crate) fn into_error(self, into_error: CallFailure, timeout: Duration) -> ClientError {
         let mut failure = into_error.failure;
         if matches!(self.context.identity, Identity::Given(_)) {
@@ -127,9 +127,10 @@ impl WriteCall {
         self.ticket.get().into_iter().for_each(Ticket::complete);
     }
 
-    /// Its id for a unary call.
+    /// The request id for a unary call.
     pub(crate) fn id_on_wire(&self, inner: &Inner, attempt: &Attempt) -> Option<proto::RequestId> {
-        // An id of another client says nothing about what that client still waits for: the shard forgets nothing.
+        // With another client's id we do not know that client's open writes, so watermark 1 lets the shard evict
+        // nothing.
         let shard = attempt.shard_route.as_ref().map(|route| route.shard);
         let lowest = self.ticket.get().map_or(1, |_ticket| inner.inflight.watermark(shard).lowest);
         self.id().map(|id| id.to_proto(lowest))
@@ -184,7 +185,7 @@ impl Call for WriteCall {
         match self.context.identity {
             Identity::Given(_) => RetryPolicy::WithSameId,
             Identity::Fresh if self.ticket.get().is_some() => RetryPolicy::WithSameId,
-            // It has no id: it was not sent yet, or the keyspace remembers none (I4).
+            // No id: the write has not been sent yet, or the keyspace does not deduplicate (AP).
             Identity::Fresh | Identity::None => RetryPolicy::Never,
         }
     }
@@ -204,7 +205,8 @@ impl Call for WriteCall {
         }
     }
 
-    /// I1: the shard must not forget the outcome of a write that may still be asked for. An AP keyspace remembers none.
+    /// Waits for room in the shard's window, so that the shard keeps the outcome of every write that may be retried. AP
+    /// keyspaces keep no outcomes.
     async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
         self.check_session(inner, node)?;
         let is_leaderless = inner.pool.cache.mode(&self.context.keyspace) == Some(Mode::Ap);
@@ -230,7 +232,7 @@ impl Call for WriteCall {
         }
     }
 
-    /// A frame names one client and one floor, and an id of elsewhere has neither.
+    /// A frame carries one client id and one ack watermark, so a caller-supplied id needs a unary call.
     fn supports_frames(&self) -> bool {
         !matches!(self.context.identity, Identity::Given(_))
     }

@@ -1,4 +1,4 @@
-//! The client itself: endpoints in, keyspaces out.
+//! The client: connects to a cluster and hands out keyspace handles.
 
 use crate::{
     cluster::{NodeReport, cluster_status},
@@ -11,14 +11,14 @@ use crate::{
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// One client of one cluster; cheap to clone, all clones share connections and request sequences.
+/// A client of one cluster. Cheap to clone: clones share connections and request sequence numbers.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
 impl Client {
-    /// Reads the endpoints (`host:port`) and connects when something is asked. Must be called within a tokio runtime.
+    /// Parses the endpoints (`host:port`) and connects lazily. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// An endpoint that is not `host:port`.
@@ -30,7 +30,7 @@ impl Client {
     /// As [`Client::new`], and waits until one endpoint has answered.
     ///
     /// # Errors
-    /// Also when no endpoint answered within [`Options::timeout`]; the text says why for each.
+    /// Also fails if no endpoint responds within [`Options::timeout`]; the message gives the reason for each.
     pub async fn connect<E: Into<String>>(
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
@@ -47,13 +47,13 @@ impl Client {
         self
     }
 
-    /// A keyspace of mode `cp`; of one of mode `ap`, [`Keyspace::leaderless`] is the handle.
+    /// Returns a handle to a `cp` keyspace. For an `ap` keyspace, call [`Keyspace::leaderless`] on it.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace<Cp> {
         Keyspace::new(self.inner.clone(), name)
     }
 
-    /// Asks every node this client knows how it is. Unreachable ones are in the list, with the reason.
+    /// Requests the status of every known node. Unreachable nodes are listed with their error.
     pub async fn cluster_status(&self) -> Vec<NodeReport> {
         cluster_status(&self.inner, self.inner.options.timeout).await
     }

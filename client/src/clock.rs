@@ -1,30 +1,29 @@
-//! The client's only clock: what servers said, plus the time since.
+//! The client's hybrid logical clock, derived only from server stamps.
 //!
 //! ```text
 //!   stamp sent = highest stamp received + monotonic time elapsed since it came
 //! ```
 //!
-//! **Invariant (T1).** The wall clock of this machine never leaves it, and no stamp is below one a server gave, unless
-//! another server refused it as ahead of its clock: then everything is forgotten and the next greeting begins anew.
+//! **Invariant.** The local wall clock is never sent. Stamps never fall below one received from a server, unless
+//! another server rejects them as too far ahead; then the clock is reset and restarts from the next handshake.
 //!
-//! **Deliberately absent.** Any correction: the sum is taken from the newest highest stamp, so the drift of this
-//! machine never adds up for longer than the time between two replies.
+//! Drift needs no correction: it accumulates only until the next higher stamp arrives.
 
 use kvorum_api::Stamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Bits below the milliseconds of a stamp.
+/// Bits of a stamp below the milliseconds.
 const COUNTER_BITS: u32 = 16;
 
-/// Highest stamp received, and when it came.
+/// The highest stamp received, and when it arrived.
 #[derive(Debug, Default)]
 pub(crate) struct ClientClock {
     highest: Mutex<Option<(Stamp, Instant)>>,
 }
 
 impl ClientClock {
-    /// Takes note of a server's stamp that came at `now`. Stamp 0 means "none" and is passed over.
+    /// Records a server stamp received at `now`. Stamp 0 means "none" and is ignored.
     pub(crate) fn observe(&self, stamp: Stamp, now: Instant) {
         let mut highest = self.highest.lock();
         if stamp.0 > 0 && highest.is_none_or(|(known, _)| stamp > known) {
@@ -32,7 +31,7 @@ impl ClientClock {
         }
     }
 
-    /// Begins anew: a server found the stamp ahead of its clock, and only another server's word can be better.
+    /// Clears the clock after a server rejected its stamp as too far ahead.
     pub(crate) fn reset(&self) {
         *self.highest.lock() = None;
     }
@@ -50,13 +49,12 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// T1: the handshake gives the first stamp; before it there is none.
+    /// The first stamp comes from the handshake.
     #[test]
     fn stamp_is_zero_before_first_server_stamp() {
         assert_eq!(ClientClock::default().at(Instant::now()), Stamp(0));
     }
 
-    /// T1: the highest stamp from servers plus elapsed monotonic time.
     #[test]
     fn stamp_is_highest_received_plus_elapsed_time() {
         let clock = ClientClock::default();
@@ -70,7 +68,7 @@ mod tests {
         clock.reset();
         assert_eq!(clock.at(start), Stamp(0));
         clock.observe(Stamp::from_ms(1_010), start);
-        // A server far ahead of the year 2000 or far behind it: only servers decide, never this machine.
+        // The local wall clock has no influence, however far it is from the servers' time.
         assert_eq!(clock.at(start), Stamp::from_ms(1_010));
     }
 }

@@ -1,4 +1,4 @@
-//! What the nodes say of themselves.
+//! Cluster status: sends a request to every known node and collects the responses.
 
 use crate::{
     admin::{ChannelRequest, Request, stub},
@@ -14,18 +14,18 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-/// One node's report, or why there is none.
+/// One node's status, or the error from requesting it.
 #[derive(Debug)]
 pub struct NodeReport {
-    /// The address it was asked at.
+    /// The address the request was sent to.
     pub address: String,
-    /// Whether a node of the cluster names this address as its own or a replica's; an endpoint may be nobody's.
+    /// Whether the cluster lists this address for a node or replica. A configured endpoint may belong to no member.
     pub is_member: bool,
-    /// What it said.
+    /// The node's response.
     pub status: Result<proto::NodeStatusReply, Failure>,
 }
 
-/// Asks every known node how it is. Addresses that turn out to be one node are reported once.
+/// Requests the status of every known node. A node with several addresses is reported once.
 pub(crate) async fn cluster_status(inner: &Arc<Inner>, time_limit: Duration) -> Vec<NodeReport> {
     let send = async |mut admin: AdminClient<Channel>, time_limit| {
         admin.node_status(with_timeout(proto::NodeStatusRequest {}, time_limit)).await
@@ -42,7 +42,7 @@ pub(crate) async fn cluster_status(inner: &Arc<Inner>, time_limit: Duration) -> 
     reports
 }
 
-/// Asks every known node the same, all at once: first the endpoints, then whom they name.
+/// Sends a request to all known nodes concurrently: first the endpoints, then the nodes learned from them.
 pub(crate) async fn broadcast_admin<T>(
     inner: &Arc<Inner>,
     time_limit: Duration,

@@ -1,9 +1,9 @@
-//! Errors of the client. Each answers first: may the write have happened?
+//! Client errors, classified by whether the write may have happened.
 //!
 //! ```text
-//!   Refused      found wrong before anything was sent                Effect::None
+//!   Refused      rejected before anything was sent                Effect::None
 //!   NotApplied   answered: a condition did not hold                  Effect::None, with a receipt
-//!   Failed       no node could do it, within the deadline            Effect::None (proven), or sent without an id
+//!   Failed       no node served it before the deadline            Effect::None (proven), or sent without an id
 //!   Unknown      it may have happened: a handle that keeps the id    Effect::Unknown
 //! ```
 
@@ -17,21 +17,21 @@ use kvorum_api::{Effect, Refused};
 use std::fmt;
 use thiserror::Error;
 
-/// Why a call did not do what was asked.
+/// Why a call failed.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// Refused by this client: nothing was sent.
+    /// Rejected by this client; nothing was sent.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// Answered and refused by the data: a condition did not hold, or a value was not a number. Nothing happened.
+    /// The shard evaluated the write and changed nothing: a condition failed, or a value was not a number.
     #[error(transparent)]
     NotApplied(Box<NotApplied>),
-    /// Not answered. Of a write with a request id it is proven that it did not happen; of one without (all of an AP
-    /// keyspace are) the effect says whether it may have.
+    /// The call failed. A write with a request id certainly did not happen. For a write without one (every AP write),
+    /// the effect shows whether it may have.
     #[error("{0}")]
     Failed(Box<Failure>),
-    /// Not answered, and the write may have happened. The handle repeats it under its id; dropping the handle gives
-    /// that up, and a copy still under way will be refused once this client writes again.
+    /// The write may have happened. The handle retries it with the same id. Dropping the handle abandons the write: a
+    /// copy still in flight is rejected once this client writes again.
     #[error("{0}")]
     Unknown(Box<UnknownWrite>),
 }
@@ -47,7 +47,7 @@ impl ClientError {
         }
     }
 
-    /// What the last node said, if it came to asking one.
+    /// The failure of the last attempt, if there was one.
     #[must_use]
     pub fn failure(&self) -> Option<&Failure> {
         match self {
@@ -66,7 +66,7 @@ impl ClientError {
         }
     }
 
-    /// What the data said, if a condition did not hold.
+    /// The shard's response, if the write was evaluated but not applied.
     #[must_use]
     pub fn not_applied(&self) -> Option<&NotApplied> {
         match self {
@@ -82,15 +82,15 @@ impl From<Failure> for ClientError {
     }
 }
 
-/// The answer to a write that changed nothing, because of what is there. Atomic: not one operation of a batch happened.
+/// The response to a write that the stored data prevented. Batches are atomic: none of the operations was applied.
 #[derive(Clone, Debug, Error)]
 pub struct NotApplied {
-    /// The whole answer: the receipt, and one result per operation.
+    /// The full response: the receipt and one result per operation.
     pub answer: Written,
 }
 
 impl NotApplied {
-    /// The first operation that stood in the way, and its place in the batch.
+    /// The first operation that failed, and its index in the batch.
     #[must_use]
     pub fn first(&self) -> Option<(usize, &OperationResult)> {
         let is_failure = |status| !matches!(status, OperationStatus::Applied | OperationStatus::Skipped);

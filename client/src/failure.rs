@@ -1,12 +1,12 @@
-//! What one attempt came back with, other than an answer.
+//! The failure of one attempt, decoded from a gRPC status or a frame.
 //!
 //! ```text
-//!   tonic::Status ── google.rpc.ErrorInfo, domain "kvorum" ──▶ what the server says: effect, retry, limit, leader
+//!   tonic::Status ── google.rpc.ErrorInfo, domain "kvorum" ──▶ from the server: effect, retry, limit, leader
 //!                └─ none ─▶ never connected: Effect::None · anything else: Effect::Unknown
 //! ```
 //!
-//! **Invariant.** `Effect::None` comes from a server that says so, or from a connection that was never made. A request
-//! that may have left this machine and was not answered is `Effect::Unknown`.
+//! **Invariant.** The effect is `Effect::None` only if the server reports it or no connection was made. A request that
+//! may have been sent and got no response is `Effect::Unknown`.
 
 use crate::breaker::BreakerFailure;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -19,87 +19,87 @@ use tonic_types::StatusExt as _;
 /// The domain of our error details.
 const DOMAIN: &str = "kvorum";
 
-/// The reason of an id that is too old or below what the shard remembers.
+/// The request id is too old, or below the shard's deduplication window.
 pub(crate) const REQUEST_ID_EXPIRED: &str = "REQUEST_ID_EXPIRED";
 
-/// The reason of a stamp that is ahead of the server's clock.
+/// The request's stamp is ahead of the server's clock.
 pub(crate) const STAMP_AHEAD: &str = "STAMP_AHEAD";
 
-/// The reason of an epoch, or a range, that has passed.
+/// The request's shard epoch or range is out of date.
 pub(crate) const STALE_EPOCH: &str = "STALE_EPOCH";
 
-/// The reason of a node that does not lead the shard.
+/// The node does not lead the shard.
 pub(crate) const NOT_LEADER: &str = "NOT_LEADER";
 
-/// The reason of a keyspace the node does not know, or not yet.
+/// The node does not know the keyspace, or not yet.
 pub(crate) const UNKNOWN_KEYSPACE: &str = "UNKNOWN_KEYSPACE";
 
-/// The reason of a request that is wrong in itself.
+/// The request is invalid.
 const MALFORMED: &str = "MALFORMED";
 
-/// The reason of our own when a node already holds as much of this client as it may.
+/// Client-side reason: the in-flight limit for a node is reached.
 pub(crate) const CLIENT_OVERLOADED: &str = "CLIENT_OVERLOADED";
 
-/// The reason of our own when a node let us wait.
+/// Client-side reason: the node did not respond in time.
 const NO_ANSWER: &str = "NO_ANSWER";
 
-/// The reason of a request whose time was over, by the node's clock or by ours.
+/// The deadline passed, by the node's clock or ours.
 pub(crate) const DEADLINE_EXCEEDED: &str = "DEADLINE_EXCEEDED";
 
-/// Pause when a server says "later" and does not say when.
+/// The delay when a server requests a later retry without giving a time.
 const RETRY_DELAY_DEFAULT: Duration = Duration::from_millis(100);
 
-/// What kind of trouble it is, for those who only want to branch.
+/// The category of a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// The request itself is at fault: asking again will not help.
+    /// The request is invalid; retrying will not help.
     Request,
     /// Not allowed.
     Denied,
-    /// A limit on load was met: slow down.
+    /// A load limit was reached: slow down.
     Throttled,
-    /// Something else was done to the same thing meanwhile.
+    /// A concurrent change conflicts with this one.
     Conflict,
-    /// No node could answer for the shard, or none in time.
+    /// No node could serve the shard in time.
     Unavailable,
 }
 
-/// An attempt without an answer, as told by a server or found by this client.
+/// A failed attempt, reported by a server or detected by this client.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
-    /// What kind of trouble it is.
+    /// The category of the failure.
     pub kind: FailureKind,
     /// Whether the write may have happened. For reads always [`Effect::None`].
     pub effect: Effect,
-    /// The machine-readable reason, upper case: what the server named, or the gRPC code.
+    /// The machine-readable reason in upper case: the server's reason, or the gRPC code.
     pub reason: String,
-    /// For people: names the field, the limit and the fix where there is one.
+    /// A human-readable message that names the field, the limit and the fix, where they apply.
     pub message: String,
     /// What to do next.
     pub retry: Retry,
-    /// The limit that was met.
+    /// The name of the limit that was reached.
     pub limit: Option<Box<str>>,
-    /// Who leads, if the node asked knows.
+    /// The shard's leader, if the node knows it.
     pub leader: Option<Box<LeaderHint>>,
-    /// Address of the node that was asked last.
+    /// The address of the last node tried.
     pub node: Option<Box<str>>,
     /// The status code and error metadata, if a server sent them.
     pub(crate) details: Option<Box<(Code, BTreeMap<String, String>)>>,
-    /// What of the request belongs to another keyspace than the node's of that name.
+    /// The part of the request that belongs to a different keyspace with the same name.
     pub(crate) foreign: Option<ForeignPart>,
 }
 
-/// A part of a request that is of another keyspace.
+/// A part of a request that belongs to a different keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForeignPart {
     /// The session token.
     Token,
-    /// The shard it names.
+    /// The shard id.
     Shard,
 }
 
 impl Failure {
-    /// Reads the status one node answered (or the transport made up).
+    /// Decodes a status returned by a node or generated by the transport.
     pub(crate) fn from_status(status: &Status, node: &str) -> Self {
         match status.get_details_error_info() {
             Some(info) if info.domain == DOMAIN => {
@@ -109,7 +109,7 @@ impl Failure {
         }
     }
 
-    /// Reads the failure one node answered within a frame: the same words as in a status.
+    /// Decodes a failure from a response frame, which has the same fields as a status.
     pub(crate) fn from_frame(failure: &frame::Failure, node: &str) -> Self {
         let code = Code::from_i32(i32::from(failure.code));
         Self::from_details(code, &failure.message, &failure.reason, &failure.metadata, node)
@@ -120,7 +120,7 @@ impl Failure {
         Self::unknown_effect(NO_ANSWER, format!("no answer within {waited:?}"), node)
     }
 
-    /// No answer to this request within `waited`, while `node` answered others: the shard is in trouble, not the node.
+    /// This request timed out while `node` served others, so the fault is the shard's, not the node's.
     pub(crate) fn call_timed_out(node: &str, waited: Duration) -> Self {
         Self::unknown_effect(
             DEADLINE_EXCEEDED,
@@ -129,7 +129,7 @@ impl Failure {
         )
     }
 
-    /// The stream broke after the request had left.
+    /// The stream broke after the request was sent.
     pub(crate) fn broken(node: &str, cause: &str) -> Self {
         Self::unknown_effect("UNAVAILABLE", format!("the stream broke: {cause}"), node)
     }
@@ -139,13 +139,13 @@ impl Failure {
         Self::unknown_effect("UNAVAILABLE", "another endpoint answered first".to_owned(), node)
     }
 
-    /// Handed over, and not answered.
+    /// The request was sent and got no response.
     fn unknown_effect(reason: &str, message: String, node: &str) -> Self {
         let failure = Self::not_sent(reason, message, Some(node));
         Failure { effect: Effect::Unknown, retry: Retry::SameRequestId, ..failure }
     }
 
-    /// This client's own limit for one node was met; nothing was sent.
+    /// This client's in-flight limit for the node was reached; nothing was sent.
     pub(crate) fn overloaded(limit: &str, max: usize, node: &str) -> Self {
         let message = format!("this client is at its limit {limit} of {max} for one node: wait for answers first");
         Failure {
@@ -156,16 +156,16 @@ impl Failure {
         }
     }
 
-    /// Too many writes lie between the shard's oldest unanswered one and this one, which was not sent.
+    /// The write is too far ahead of the shard's oldest unanswered write; it was not sent.
     pub(crate) fn window_full(limit: &str, max: usize) -> Self {
         let message = format!(
             "this client has {limit} of {max} writes to the shard since its oldest unanswered one, whose outcome the \
-             shard must not forget: settle that write, or drop its handle"
+             shard must keep: retry that write, or drop its handle"
         );
         Failure { message, node: None, limit: Some(limit.into()), ..Self::overloaded(limit, max, "") }
     }
 
-    /// A session goes on with the keyspace it began with; nothing was sent.
+    /// The session belongs to a different keyspace; nothing was sent.
     pub(crate) fn foreign_session(message: String, node: &str) -> Self {
         Failure {
             kind: FailureKind::Request,
@@ -175,7 +175,7 @@ impl Failure {
         }
     }
 
-    /// Found before anything was sent.
+    /// A failure detected before anything was sent.
     pub(crate) fn not_sent(reason: &str, message: String, node: Option<&str>) -> Self {
         Failure {
             kind: FailureKind::Unavailable,
@@ -202,7 +202,7 @@ impl Failure {
             metadata.into_iter().map(|(name, field_value)| (name.clone(), field_value.clone())).collect();
         let field_value =
             |name: &str| metadata.get(name).map(String::as_str).filter(|field_value| !field_value.is_empty());
-        // A server that does not say "none" has proven nothing.
+        // Only an explicit "none" proves that the write had no effect.
         let effect = if field_value("effect") == Some("none") { Effect::None } else { Effect::Unknown };
         let later = field_value("retry_after_ms")
             .and_then(|ms| ms.parse().ok())
@@ -231,8 +231,7 @@ impl Failure {
     }
 
     fn from_transport(status: &Status, node: &str) -> Self {
-        // The transport's own clock for the same deadline may be the first to notice, at either end. Of the node's
-        // only the words arrive.
+        // The transport's own timer may fire first, at either end. From the server's timer only the message arrives.
         let is_timeout = caused_by::<TimeoutExpired>(status)
             || status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string();
         let (effect, retry) = match status.code() {
@@ -262,13 +261,13 @@ impl Failure {
         self.details.as_deref()
     }
 
-    /// What a shard is now, when the caller's map was out of date.
+    /// The shard's current map entry, sent when the caller's map is stale.
     pub(crate) fn shard_entry(&self) -> Option<proto::Shard> {
         let encoded = STANDARD.decode(self.details()?.1.get("shard_entry")?).ok()?;
         proto::Shard::decode(encoded.as_slice()).ok()
     }
 
-    /// What the failure says of the node: a reason of its own shows that it is there.
+    /// How the failure counts against the node's breaker. A reason from the server shows that the node is up.
     pub(crate) fn breaker_failure(&self) -> Option<BreakerFailure> {
         match self.reason.as_str() {
             NO_ANSWER => Some(BreakerFailure::TimedOut),
@@ -277,7 +276,7 @@ impl Failure {
         }
     }
 
-    /// The same failure of a request that changes nothing.
+    /// The same failure for a read-only request.
     pub(crate) fn without_effect(self) -> Self {
         Failure { effect: Effect::None, ..self }
     }
@@ -286,27 +285,27 @@ impl Failure {
         self.reason.eq_ignore_ascii_case(reason)
     }
 
-    /// Its time was over, and nothing else is known.
+    /// Whether the attempt timed out with no other information.
     pub(crate) fn is_timeout(&self) -> bool {
         self.is(NO_ANSWER) || self.is(DEADLINE_EXCEEDED)
     }
 
-    /// The session token is of another keyspace than the node's of that name. The asker's map may be of a dropped one.
+    /// The session token belongs to a different keyspace with this name. The client's map may be of a dropped keyspace.
     pub(crate) fn is_foreign_token(&self) -> bool {
         self.foreign == Some(ForeignPart::Token)
     }
 
-    /// The shard that was named is none of the keyspace: the asker's map is of a dropped one of that name.
+    /// The shard is not in the keyspace: the client's map is of a dropped keyspace with the same name.
     pub(crate) fn is_foreign_shard(&self) -> bool {
         self.foreign == Some(ForeignPart::Shard)
     }
 
-    /// This replica could not honour the level; another one may, the leader surely.
+    /// This replica could not meet the read level. Another may, and the leader can.
     pub(crate) fn is_level_not_met(&self) -> bool {
         self.is_session_not_met() || self.is("TOO_STALE")
     }
 
-    /// Nobody within reach has all that the session has seen.
+    /// No reachable replica has everything the session has seen.
     pub(crate) fn is_session_not_met(&self) -> bool {
         self.is("SESSION_NOT_MET")
     }
@@ -323,7 +322,7 @@ fn foreign_of(field: &str) -> Option<ForeignPart> {
 fn kind_of(code: Code, reason: &str, effect: Effect, retry: Retry) -> FailureKind {
     match code {
         Code::PermissionDenied | Code::Unauthenticated => FailureKind::Denied,
-        // Slowing down makes no room on a disk.
+        // Slowing down does not free disk space.
         Code::ResourceExhausted if retry != Retry::Never && reason != "DISK_FULL" => FailureKind::Throttled,
         Code::Aborted | Code::AlreadyExists => FailureKind::Conflict,
         _ if retry == Retry::Never && effect == Effect::None => FailureKind::Request,
@@ -342,7 +341,7 @@ fn caused_by<E: Error + 'static>(status: &Status) -> bool {
     false
 }
 
-/// The status' own text and, because transports say little at the surface, the innermost cause.
+/// The status message plus the innermost cause, because a transport's top-level message is vague.
 fn text_of(status: &Status) -> String {
     let mut innermost = None;
     let mut source = status.source();
@@ -466,7 +465,7 @@ mod tests {
         assert_eq!(Failure::from_status(&from_node, "n1"), failure);
         assert_eq!(Failure::no_answer("n1", RETRY_DELAY_DEFAULT).breaker_failure(), Some(BreakerFailure::TimedOut));
         let server_reported = server_failure(Code::DeadlineExceeded, &[("effect", "unknown")]);
-        assert_eq!(server_reported.breaker_failure(), None, "it said so itself");
+        assert_eq!(server_reported.breaker_failure(), None, "the node reported the timeout itself");
         assert_eq!(Failure::call_timed_out("n1", RETRY_DELAY_DEFAULT).breaker_failure(), None, "it answers others");
     }
 

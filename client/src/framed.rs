@@ -1,14 +1,13 @@
-//! Operations and answers, between what a caller holds and what rides in a frame.
+//! Converts operations and results between the client's types and their frame form.
 //!
-//! **Invariant.** A frame carries no keys back: an entry that was there before takes its key from the operation that
-//! asked.
+//! Response frames carry no keys: a previous entry takes its key from the request's operation.
 
 use crate::reply::{Entry, OperationResult, OperationStatus};
 use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, Stamp, StartCount, Version, frame, proto};
 use proto::{condition::Kind as ConditionKind, operation::Kind};
 
-/// An operation as a frame carries it. `None`: one that says nothing.
+/// Returns `None` for an operation without a kind.
 pub(crate) fn operation(operation: &proto::Operation) -> Option<frame::Operation> {
     Some(match operation.kind.as_ref()? {
         Kind::Put(put) => self::put(put),
@@ -59,13 +58,11 @@ fn condition(condition: Option<&proto::Condition>) -> frame::Condition {
     }
 }
 
-/// What is stored under `key`.
 pub(crate) fn entry(key: &Bytes, entry: frame::Entry) -> Entry {
     let frame::Entry { value, values, version, expires_ms } = entry;
     Entry { key: key.clone(), value, values, version, expires_ms }
 }
 
-/// What the operation on `key` did.
 pub(crate) fn result(key: &Bytes, result: frame::OperationResult) -> OperationResult {
     let status = match result.status {
         frame::OperationStatus::Applied => OperationStatus::Applied,

@@ -1,13 +1,11 @@
-//! Which requests travel together. Pure: a queue and floors in, one frame's calls out.
+//! Request batching: groups queued calls into frames. Pure.
 //!
-//! ```text
-//!   queue   a1 b1 A2 a3 c1 …      one keyspace and one session a frame; at most so many calls and bytes
-//!   floor   the lowest of the shards written in the frame
-//! ```
+//! A frame holds calls of one keyspace and one session, up to a limit of calls and bytes. Its ack watermark is the
+//! lowest of the shards it writes to.
 //!
-//! **Invariant (I2).** The floor of a frame is above no write that may still be sent to a shard of it. And where a
-//! write was given up, the next frame to its shard tells a floor above it: if the other shards of the frame would hold
-//! the floor below, the writes to that shard travel in a frame of their own.
+//! **Invariant.** A frame's watermark never passes a write that may still be sent to one of its shards. After a write
+//! is abandoned, the next frame to its shard carries a watermark above it; if other shards would hold the watermark
+//! lower, that shard's writes get a frame of their own.
 
 use crate::{failure::Failure, unanswered::AckWatermark};
 use bytes::Bytes;
@@ -21,20 +19,20 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// Bytes of a frame left for what is not a call.
+/// Bytes of a frame reserved for its header.
 const HEAD_BYTES_MAX: usize = 256 << 10;
 
-/// One request on its way into a frame.
+/// A call waiting to be put into a frame.
 #[derive(Debug)]
 pub(crate) struct QueuedCall {
     pub(crate) keyspace: Arc<str>,
-    /// Where it goes, as far as that is known.
+    /// The target shard, if known.
     pub(crate) shard: Option<ShardId>,
     pub(crate) epoch: u64,
     pub(crate) session_token: Bytes,
     pub(crate) ack: Option<WriteAck>,
     pub(crate) body: Body,
-    /// How long its caller waits.
+    /// When the caller stops waiting.
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Outcome, Failure>>,
 }
@@ -45,13 +43,13 @@ impl QueuedCall {
     }
 }
 
-/// The requests that wait for a frame.
+/// The queue of calls waiting for a frame.
 #[derive(Debug, Default)]
 pub(crate) struct Batcher {
     queue: VecDeque<QueuedCall>,
 }
 
-/// What one frame carries.
+/// The contents of one frame.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) keyspace: Arc<str>,
@@ -81,7 +79,7 @@ impl Batcher {
         self.queue.drain(..)
     }
 
-    /// Takes the next frame out of the queue; `None` if nobody waits any more. Ids count up from `first_id`.
+    /// Takes the next frame's calls off the queue, or `None` if no caller is still waiting. Ids start at `first_id`.
     pub(crate) fn next_batch(
         &mut self,
         now: Instant,
@@ -135,17 +133,17 @@ impl Batcher {
     }
 }
 
-/// The shards whose writes ride with the first request, and their common floor.
+/// The shards whose writes can share a frame with the first request, and their common watermark.
 fn select_shards(
     first: Option<Option<ShardId>>,
     watermarks: &BTreeMap<Option<ShardId>, AckWatermark>,
 ) -> (Shards, u64) {
-    // A frame without writes raises no floor.
+    // A frame without writes raises no watermark.
     let lowest = |watermarks: &mut dyn Iterator<Item = &AckWatermark>| {
         watermarks.map(|watermark| watermark.lowest).min().unwrap_or(1)
     };
     let merged = lowest(&mut watermarks.values());
-    // It must hear a floor above what was given up there, and by itself it would.
+    // The shard needs a watermark above its abandoned write, and would get one in a frame of its own.
     let needs_own_frame =
         |watermark: &AckWatermark| merged <= watermark.abandoned && watermark.abandoned < watermark.lowest;
     if let Some(first) = first
@@ -241,7 +239,7 @@ mod tests {
         assert_eq!(sizes, [1, 2, 1]);
     }
 
-    /// I2: a shard in which a write was given up hears a floor above it, even if another shard's is lower.
+    /// A shard with an abandoned write gets a watermark above it, even if another shard's watermark is lower.
     #[test]
     fn shard_with_abandoned_write_gets_its_own_frame() {
         let watermarks = |shards: &Shards| {
@@ -258,8 +256,7 @@ mod tests {
     }
 
     proptest! {
-        /// I2: whatever the floors, a frame's floor passes none of its shards', and passes what was given up in each
-        /// wherever that shard's own floor does.
+        /// A frame's watermark exceeds none of its shards', and passes each abandoned write that the shard's own does.
         #[test]
         fn frame_watermark_is_valid_for_every_shard(
             watermarks in prop::collection::btree_map(0..6_u64, (1..20_u64, 0..20_u64), 1..6),

@@ -1,7 +1,7 @@
-//! The bulkhead of one node: how much may wait for it at once.
+//! Per-node in-flight limit (bulkhead).
 //!
-//! **Invariant.** What one slow node holds of this client is bounded, in operations and in bytes. One operation larger
-//! than the limit of bytes passes alone.
+//! **Invariant.** The operations and bytes that one slow node can tie up are bounded. An operation larger than the byte
+//! limit is admitted only on its own.
 
 use crate::failure::Failure;
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ pub(crate) struct InflightLimiter {
     bytes_max: usize,
 }
 
-/// Room for one operation; given back when it is dropped.
+/// Capacity for one operation, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     limiter: Arc<InflightLimiter>,
@@ -33,11 +33,11 @@ impl InflightLimiter {
         Arc::new(InflightLimiter { load: Mutex::default(), operations_max, bytes_max })
     }
 
-    /// Room for an operation of `bytes`. Who is refused lets others run first: one that asks again at once, and for
-    /// ever, would keep those inside from ever coming out.
+    /// Acquires capacity for an operation of `bytes`. Yields on rejection, so that a caller retrying in a tight loop
+    /// cannot starve the operations in flight.
     ///
     /// # Errors
-    /// There is none: the failure names the limit.
+    /// A limit is reached; the failure names it.
     pub(crate) async fn acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
         let admitted = self.try_acquire(bytes, node);
         if admitted.is_err() {
@@ -87,11 +87,11 @@ mod tests {
         assert_eq!(refused.limit.as_deref(), Some("in_flight_operations_max"));
         drop((first, second));
         let alone = limiter.try_acquire(1_000, "n1").unwrap();
-        assert!(limiter.try_acquire(1, "n1").is_err(), "what is larger than the limit passes alone");
+        assert!(limiter.try_acquire(1, "n1").is_err(), "an oversized operation is admitted alone");
         drop(alone);
     }
 
-    /// On one thread, a caller that never gives up and the one it waits for.
+    /// The retrying caller and the permit holder share one thread.
     #[tokio::test]
     async fn tight_retry_loop_does_not_starve_permit_holders() {
         let limiter = InflightLimiter::new(1, 100);
@@ -104,7 +104,7 @@ mod tests {
                     return attempt;
                 }
             }
-            panic!("nobody came out");
+            panic!("the permit was never released");
         };
         assert!(retrying.await > 0);
         releaser.join_all().await;

@@ -1,4 +1,4 @@
-//! What all handles of one client share.
+//! State shared by all handles of one client.
 
 use crate::{
     nodes::ConnectionPool, options::Options, request_id::CLIENT_BYTES, speculate::HedgeBudget,
@@ -14,8 +14,7 @@ use std::sync::Arc;
 pub(crate) struct Inner {
     pub(crate) options: Options,
     pub(crate) pool: ConnectionPool,
-    /// Names this client instance in every request id. From the operating system, because nothing else keeps two
-    /// clients apart.
+    /// Identifies this client instance in request ids. Seeded by the OS, since nothing else keeps clients distinct.
     pub(crate) client: [u8; CLIENT_BYTES],
     pub(crate) inflight: Arc<InflightWrites>,
     pub(crate) hedge_budget: HedgeBudget,

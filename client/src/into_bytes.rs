@@ -1,10 +1,10 @@
-//! What may be given as a key or a value.
+//! Conversion of keys and values to bytes.
 
 use bytes::Bytes;
 
-/// Bytes, however the caller holds them. Owned buffers are taken over without a copy, borrowed ones are copied.
+/// A type usable as a key or value. Owned buffers are moved without a copy; borrowed ones are copied.
 pub trait IntoBytes {
-    /// The bytes.
+    /// Converts the value to bytes.
     fn into_bytes(self) -> Bytes;
 }
 

@@ -1,7 +1,7 @@
-//! A keyspace, as its mode allows it to be used.
+//! The keyspace handle, typed by consistency mode.
 //!
-//! **Invariant.** The type says the mode: what only an agreeing keyspace can do (conditions, increments, atomic
-//! batches) exists on [`Keyspace<Cp>`] alone, and the choice of an acknowledgement on [`Keyspace<Ap>`].
+//! Conditions, increments and atomic batches need consensus, so they exist only on [`Keyspace<Cp>`]. The choice of
+//! acknowledgement level exists only on [`Keyspace<Ap>`].
 
 use crate::{
     inner::Inner,
@@ -15,15 +15,15 @@ use crate::{
 use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
-/// Marks a keyspace that agrees first and then acts: linearizable.
+/// Marks a CP keyspace: replicated by Raft, linearizable.
 #[derive(Clone, Copy, Debug)]
 pub enum Cp {}
 
-/// Marks a keyspace that acts first and then reconciles: leaderless, answers as long as one replica does.
+/// Marks an AP keyspace: leaderless, eventually consistent, available while one replica is.
 #[derive(Clone, Copy, Debug)]
 pub enum Ap {}
 
-/// A handle on one keyspace; cheap to clone. Nothing is asked until an operation is awaited.
+/// A handle to one keyspace. Cheap to clone. Nothing is sent until an operation is awaited.
 #[derive(Debug)]
 pub struct Keyspace<M> {
     inner: Arc<Inner>,
@@ -62,29 +62,29 @@ impl<M> Keyspace<M> {
         }
     }
 
-    /// Its name.
+    /// The keyspace's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The same keyspace, with another total time for each call.
+    /// Sets the total timeout of each call made through this handle.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// The same keyspace, read at `level` unless a call says otherwise. Without it the keyspace's own level holds; if
-    /// that is [`ReadLevel::Session`], this handle and its clones are a session of their own. Asked for by name, that
-    /// level is refused outside of a [`Session`].
+    /// Sets this handle's default read level, in place of the keyspace's. If the keyspace's default is
+    /// [`ReadLevel::Session`], the handle and its clones form an implicit session. Requesting that level explicitly is
+    /// rejected outside a [`Session`].
     #[must_use]
     pub fn with_level(mut self, level: ReadLevel) -> Self {
         self.level = Some(level);
         self
     }
 
-    /// The same keyspace, seen by a new session: what it has read or written, it reads again, from whatever replica.
+    /// Starts a session: its reads reflect its earlier reads and writes, whichever replica serves them.
     #[must_use]
     pub fn session(&self) -> Session<M> {
         Session::begin(self, SessionState::default())
@@ -95,7 +95,7 @@ impl<M> Keyspace<M> {
         self
     }
 
-    /// Bytes of a value this keyspace takes, if a handshake has told.
+    /// The keyspace's maximum value size in bytes, once known from a handshake.
     #[must_use]
     pub fn value_bytes_max(&self) -> Option<u64> {
         self.inner.pool.cache.value_bytes_max(&self.name)
@@ -153,7 +153,7 @@ impl<M> Keyspace<M> {
         self.write(Put::new(key, value))
     }
 
-    /// Removes a key; removing what is not there succeeds.
+    /// Removes a key. Succeeds if the key is absent.
     pub fn delete(&self, key: impl IntoBytes) -> Write<Delete, M> {
         self.write(Delete::new(key))
     }
@@ -187,9 +187,9 @@ impl<M> Keyspace<M> {
 }
 
 impl Keyspace<Cp> {
-    /// The same handle for a keyspace of mode `ap`: whoever answers first will do, writes say how many replicas must
-    /// have them, and nothing can depend on what is there. A write whose outcome is unknown is not repeated: its
-    /// error is [`crate::ClientError::Failed`] with [`crate::Effect::Unknown`], and it may be seen from now on.
+    /// Returns the handle for an `ap` keyspace: any replica can serve a request, writes choose how many replicas must
+    /// acknowledge, and there are no conditions. A write with an unknown outcome is not retried: it fails with
+    /// [`crate::ClientError::Failed`] and [`crate::Effect::Unknown`], and may become visible at any time.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -208,8 +208,8 @@ impl Keyspace<Cp> {
         Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData }
     }
 
-    /// Stores `new` only if the key holds exactly `expected`; else [`crate::ClientError::NotApplied`] tells what it
-    /// holds.
+    /// Stores `new` only if the key holds exactly `expected`. Otherwise [`crate::ClientError::NotApplied`] carries the
+    /// current entry.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -217,7 +217,7 @@ impl Keyspace<Cp> {
     ///
     /// match client.keyspace("orders").compare_and_set("1001", "paid", "shipped").await {
     ///     Ok(_) => println!("shipped"),
-    ///     Err(ClientError::NotApplied(answer)) => println!("somebody was faster: {answer}"),
+    ///     Err(ClientError::NotApplied(answer)) => println!("another writer was first: {answer}"),
     ///     Err(error) => return Err(error),
     /// }
     /// # Ok(())
@@ -232,8 +232,8 @@ impl Keyspace<Cp> {
         self.write(Increment::new(key, delta))
     }
 
-    /// Several operations of which all happen or none. They must lie in one shard; [`Keyspace::write_many`] is for many
-    /// keys anywhere, each for itself.
+    /// Starts an atomic batch, whose keys must all be in one shard. For independent writes to any keys, use
+    /// [`Keyspace::write_many`].
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {

@@ -1,17 +1,17 @@
-//! # client: the way in from the garden
+//! # Kvorum client library
 //!
-//! One client for one cluster: it finds the shard of a key and who leads it, gives every write a request id, and says
-//! of every error whether the write may have happened.
+//! The client routes each key to its shard's leader, gives every write a request id, and reports with every error
+//! whether the write may have happened.
 //!
 //! ```text
 //!   Client ── keyspace("orders") ─▶ Keyspace<Cp> ── put · get · delete · compare_and_set · increment · batch · scan
 //!     │                                │ leaderless() ─▶ Keyspace<Ap> ── put · get · delete · scan
 //!     │                                │ counters() · sets() · siblings()
 //!     │                                │ session()         │                get_many · put_many · write_many
-//!     └─ cluster_status · admin()      ▼                retry.rs: the only place that retries
-//!                                   Session<Cp>            │ maps.rs: key → shard → leader, replicas
+//!     └─ cluster_status · admin()      ▼                retry/: the only place that retries
+//!                                   Session<Cp>            │ routing/: key → shard → leader, replicas
 //!                                                          ▼
-//!                                 node.rs: breaker · bulkhead · stream.rs: frames ─▶ kv.v1.KvStream, else kv.v1.Kv
+//!                                 transport/: breaker · in-flight limit · frames ─▶ kv.v1.KvStream, else kv.v1.Kv
 //! ```
 //!
 //! ```no_run
@@ -26,8 +26,8 @@
 //!
 //! match orders.compare_and_set("1001", "paid", "shipped").await {
 //!     Ok(written) => println!("now at {}", written.receipt.position),
-//!     Err(ClientError::NotApplied(answer)) => println!("somebody was faster: {answer}"),
-//!     // It may have happened. The handle asks again under the same request id: applied at most once.
+//!     Err(ClientError::NotApplied(answer)) => println!("another writer was first: {answer}"),
+//!     // The write may have happened. The handle retries with the same id: applied at most once.
 //!     Err(ClientError::Unknown(unknown)) => drop(unknown.retry().await?),
 //!     Err(error) => return Err(error),
 //! }
@@ -40,14 +40,14 @@
 //! # }
 //! ```
 //!
-//! The examples of these pages are compiled and not run, because they need a cluster; `examples/tour.rs` is the same
-//! code as a program, which tests run against a scripted cluster and against a real node.
+//! These examples are compiled but not run, because they need a cluster. `examples/tour.rs` has the same code, and
+//! tests run it against a fake cluster and a real node.
 //!
-//! **Invariant.** Only what is safe is repeated: what provably had no effect, reads, and writes under the same request
-//! id. An acknowledged write is never overtaken by a copy of an earlier one that was given up: every write tells the
-//! shard the lowest sequence still unanswered, and the shard refuses what lies below it.
+//! **Invariant.** Only safe requests are retried: those known to have had no effect, reads, and writes with the same
+//! request id. A delayed copy of an abandoned write never overwrites a later acknowledged one: every write carries the
+//! lowest unanswered sequence number, and the shard rejects anything below it.
 //!
-//! **Deliberately absent.** Everything inside the server; a clock of its own (stamps come from servers).
+//! The client never uses the local wall clock; its stamps come from servers.
 
 pub mod admin;
 #[doc(hidden)]

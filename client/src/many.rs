@@ -1,7 +1,7 @@
-//! Many keys at once, wherever they lie: each is a request of its own, and what goes to one node rides in its frames.
+//! Multi-get and multi-put: one independent request per key, batched into frames per node.
 //!
-//! **Invariant.** One result per key, in the order asked: that one failed says nothing of the others. At most
-//! [`CONCURRENCY_MAX`] are under way.
+//! Results come in request order, and one failure does not affect the others. At most [`CONCURRENCY_MAX`] requests are
+//! in flight.
 
 use crate::{
     error::ClientError,
@@ -17,11 +17,11 @@ use kvorum_api::{Refused, proto};
 use proto::operation::Kind;
 use std::future::IntoFuture as _;
 
-/// Requests of one call under way at once: less than a node's bulkhead, so that it never meets it by itself.
+/// Concurrent requests of one call. Below the default per-node in-flight limit, so one call alone cannot reach it.
 const CONCURRENCY_MAX: usize = 512;
 
 impl<M> Keyspace<M> {
-    /// Reads many keys. One result per key, in their order; each is read by itself, at the keyspace's level.
+    /// Reads many keys independently, at the handle's read level. Returns one result per key, in order.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -39,7 +39,7 @@ impl<M> Keyspace<M> {
         stream::iter(gets).map(|get| get.into_future()).buffered(CONCURRENCY_MAX).collect().await
     }
 
-    /// Stores many values. One result per pair, in their order; they do not happen together.
+    /// Stores many values, not atomically. Returns one result per pair, in order.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -59,8 +59,8 @@ impl<M> Keyspace<M> {
 }
 
 impl Keyspace<Cp> {
-    /// Does many operations, each under an id of its own and with its own conditions. One result per operation, in
-    /// their order; they do not happen together: [`Keyspace::batch`] does that, within one shard.
+    /// Runs many independent operations, each with its own request id and conditions. Returns one result per operation,
+    /// in order. Not atomic; [`Keyspace::batch`] is, within one shard.
     pub async fn write_many(
         &self,
         operations: impl IntoIterator<Item = Operation>,
@@ -80,6 +80,6 @@ fn body_of(operation: Operation) -> Result<Body, Refused> {
         Some(Kind::Delete(delete)) => Ok(Body::Delete(delete)),
         Some(Kind::Increment(increment)) => Ok(Body::Increment(increment)),
         Some(kind @ (Kind::Add(_) | Kind::Remove(_))) => Ok(Body::Batch(vec![proto::Operation { kind: Some(kind) }])),
-        None => Err(Refused::Malformed { field: "operation", problem: "says nothing: put, delete or add".to_owned() }),
+        None => Err(Refused::Malformed { field: "operation", problem: "is empty: use put, delete or add".to_owned() }),
     }
 }

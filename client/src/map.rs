@@ -1,11 +1,11 @@
-//! The map of one keyspace: which shard a key lies in, who holds it, who leads. Pure.
+//! The shard map of one keyspace: each key's shard, replicas and leader. Pure.
 //!
 //! ```text
 //!   key ── sharding ──▶ placement key ── binary search over range starts ──▶ shard ──▶ leader, replicas, epoch
 //! ```
 //!
-//! **Invariant.** Finding a shard costs a binary search, however many there are. A map of an older revision never
-//! replaces a newer one; where an answer names no leader, the last one heard stays the best guess.
+//! **Invariant.** An older revision never replaces a newer one. If a response names no leader, the last known leader is
+//! kept.
 
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, Mode, PlacementRange, ReadLevel, ShardId, Sharding, proto};
@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// An address, `host:port`.
 pub(crate) type Address = Arc<str>;
 
-/// What is known of one keyspace.
+/// Cached routing information for one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyspaceMap {
     pub(crate) id: KeyspaceId,
@@ -23,14 +23,14 @@ pub(crate) struct KeyspaceMap {
     pub(crate) merge: String,
     pub(crate) value_bytes_max: u64,
     pub(crate) sharding: Sharding,
-    /// Of a read that names none.
+    /// The default read level.
     pub(crate) read_level: Option<ReadLevel>,
     revision: u64,
     /// In placement order.
     shards: Vec<ShardEntry>,
 }
 
-/// What is known of one shard.
+/// Cached routing information for one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardEntry {
     pub(crate) id: ShardId,
@@ -42,11 +42,11 @@ pub(crate) struct ShardEntry {
 }
 
 impl KeyspaceMap {
-    /// The map a handshake gave. `known` is what was known before.
+    /// Builds the map from a handshake response. `known` is the previous map, if any.
     pub(crate) fn from_handshake(keyspace: &proto::Keyspace, revision: u64, known: Option<&KeyspaceMap>) -> Self {
         let id = KeyspaceId(keyspace.id);
         let known = known.filter(|known| known.id == id);
-        // A greeting about another keyspace names this one without its shards.
+        // A handshake for another keyspace lists this one without its shards.
         let keeps = known.is_some_and(|known| keyspace.shards.is_empty() || revision < known.revision);
         let shards = match known {
             Some(known) if keeps => known.shards.clone(),
@@ -81,23 +81,23 @@ impl KeyspaceMap {
             && self.shards.iter().zip(&other.shards).all(same)
     }
 
-    /// The shard a placement key lies in.
+    /// The shard that contains a placement key.
     pub(crate) fn shard_of(&self, placement: &[u8]) -> Option<&ShardEntry> {
         self.index_of(placement).map(|index| &self.shards[index])
     }
 
-    /// The shards that hold a part of a range, in placement order.
+    /// The shards that overlap a range, in placement order.
     pub(crate) fn shards_in(&self, range: &PlacementRange) -> impl Iterator<Item = &ShardEntry> {
         let first = self.index_of(&range.start).unwrap_or_default();
         self.shards[first..].iter().take_while(|shard| range.end.as_ref().is_none_or(|end| shard.range.start < *end))
     }
 
-    /// As [`KeyspaceMap::shard_of`], to note who leads it.
+    /// As [`KeyspaceMap::shard_of`], for updating the leader.
     pub(crate) fn shard_of_mut(&mut self, placement: &[u8]) -> Option<&mut ShardEntry> {
         self.index_of(placement).map(|index| &mut self.shards[index])
     }
 
-    /// The shard that holds the last placement keys below `end`; `None` = below the end of all.
+    /// The shard with the last placement keys below `end`; with `None`, the last shard.
     pub(crate) fn shard_below(&self, end: Option<&[u8]>) -> Option<&ShardEntry> {
         match end {
             Some(end) => self.shards.iter().rev().find(|entry| entry.range.start.as_ref() < end),
@@ -105,8 +105,8 @@ impl KeyspaceMap {
         }
     }
 
-    /// Takes over what a server said of one shard. `false`: it does not fit into this map, which is out of date as a
-    /// whole.
+    /// Replaces one shard's entry. Returns `false` if the shard is unknown or its range changed: the whole map is
+    /// stale.
     pub(crate) fn replace(&mut self, shard: &proto::Shard) -> bool {
         let Some(index) = self.shards.iter().position(|entry| entry.id == ShardId(shard.id)) else { return false };
         let entry = ShardEntry::read(shard, self.shards[index].leader.clone());
@@ -117,7 +117,7 @@ impl KeyspaceMap {
         true
     }
 
-    /// Every address that holds a shard.
+    /// The addresses of all replicas.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
         self.shards.iter().flat_map(|entry| entry.replicas.iter())
     }
@@ -151,7 +151,7 @@ impl ShardEntry {
     }
 }
 
-/// What a call is about, and so which shard answers it.
+/// Selects the shard that serves a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Target {
     /// The shard of this key.
@@ -169,7 +169,7 @@ impl Target {
     }
 }
 
-/// The level as it is written in configuration and receipts: the word, for `bounded` also with its bound.
+/// Parses a read level as written in configuration and receipts, such as `local` or `bounded(200ms)`.
 pub(crate) fn parse_level(text: &str) -> Option<ReadLevel> {
     let plain = [ReadLevel::Linearizable, ReadLevel::Session, ReadLevel::Local, ReadLevel::One, ReadLevel::Quorum];
     if let Some(level) = plain.into_iter().chain([ReadLevel::All]).find(|level| level.as_str() == text) {

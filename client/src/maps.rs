@@ -1,16 +1,13 @@
-//! The routing cache: one map per keyspace, refreshed only on mismatch.
+//! The routing cache: one shard map per keyspace, refreshed only on a mismatch.
 //!
-//! ```text
-//!   not_leader, with a hint    the leader of one shard          an answer of the leader: likewise
-//!   … where no replica was     a new greeting
-//!   stale_epoch, with an entry that shard                       without one, or one that does not fit: a new greeting
-//!   unknown keyspace           forgotten, a new greeting
-//!   an answer of a keyspace of a higher number: the name was given anew: likewise
-//! ```
+//! - A leader hint, or a response from the leader, updates that shard's leader.
+//! - A hint that names an address without a replica triggers a new handshake.
+//! - A stale epoch replaces the shard's entry if a matching one is attached, and otherwise triggers a handshake.
+//! - An unknown keyspace, or a response with a higher keyspace id (the name was reused), evicts the map.
 //!
-//! **Invariant.** A write is routed and its ticket placed in one step, and a changed map first unplaces the tickets of
-//! its keyspace: so no shard hears a floor above a write that the new map sends to it (I2). Numbers of keyspaces grow:
-//! a map never gives way to one of a lower number, which a node that lags behind still has.
+//! **Invariant.** Routing a write and assigning its ticket to a shard are one step, and a map change first unassigns
+//! the keyspace's tickets. So no shard receives an ack watermark above a write that the new map sends to it. Keyspace
+//! ids only grow, so a lagging node's map with a lower id is ignored.
 
 use crate::{
     map::{Address, KeyspaceMap, Target},
@@ -20,7 +17,7 @@ use kvorum_api::{KeyspaceId, Mode, ReadLevel, ShardId, Sharding, proto};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Where one call goes.
+/// The shard, leader and replicas that a call goes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ShardRoute {
     pub(crate) keyspace: KeyspaceId,
@@ -30,7 +27,7 @@ pub(crate) struct ShardRoute {
     pub(crate) replicas: Arc<[Address]>,
 }
 
-/// What is known of all keyspaces.
+/// The shard maps of all known keyspaces.
 #[derive(Debug)]
 pub(crate) struct RoutingCache {
     known: Mutex<BTreeMap<String, KeyspaceMap>>,
@@ -42,8 +39,7 @@ impl RoutingCache {
         RoutingCache { known: Mutex::default(), inflight }
     }
 
-    /// Takes in what a handshake said. `requested` are the keyspaces it was asked about, none = all: of those it does not
-    /// list, the maps are dropped.
+    /// Applies a handshake response. If the `requested` keyspace is not in it, its map is dropped.
     pub(crate) fn update(&self, keyspaces: &[proto::Keyspace], revision: u64, requested: Option<&str>) {
         let mut known = self.known.lock();
         for keyspace in keyspaces {
@@ -70,15 +66,14 @@ impl RoutingCache {
         self.known.lock().get(keyspace).is_some_and(KeyspaceMap::has_shards)
     }
 
-    /// Where a call about `target` goes.
     pub(crate) fn route(&self, keyspace: &str, target: &Target) -> Option<ShardRoute> {
         find_route(&self.known.lock(), keyspace, target)
     }
 
-    /// The ticket of a write that is about to be sent for the first time.
+    /// Allocates the ticket of a write that is about to be sent for the first time.
     ///
     /// # Errors
-    /// Too many writes lie between the oldest unanswered one of its shard and this one, or others wait for room there.
+    /// The shard's window of unanswered writes is full, or other writes are already waiting for it.
     pub(crate) fn open_write(&self, keyspace: &Arc<str>, target: &Target) -> Result<Ticket, WindowFull> {
         let known = self.known.lock();
         match find_route(&known, keyspace, target) {
@@ -87,7 +82,7 @@ impl RoutingCache {
         }
     }
 
-    /// As [`RoutingCache::aim`], of a write that is about to be sent there.
+    /// As [`RoutingCache::aim`], and assigns the write's ticket to the shard.
     pub(crate) fn route_write(&self, keyspace: &Arc<str>, target: &Target, ticket: &Ticket) -> Option<ShardRoute> {
         let known = self.known.lock();
         let route = find_route(&known, keyspace, target);
@@ -95,7 +90,7 @@ impl RoutingCache {
         route
     }
 
-    /// An answer came from the keyspace of this number. `false`: the map was of one that was dropped, and is forgotten.
+    /// Checks the keyspace id of a response. Returns `false`, and evicts the map, if it was of a dropped keyspace.
     pub(crate) fn confirm(&self, keyspace: &str, id: KeyspaceId) -> bool {
         let mut known = self.known.lock();
         let is_older = known.get(keyspace).is_some_and(|map| map.id < id);
@@ -106,8 +101,8 @@ impl RoutingCache {
         !is_older
     }
 
-    /// The node at `address` leads the shard, or is said to. `false`: the map places no replica there, so that it is of
-    /// before one came. Nobody leads one of an AP keyspace.
+    /// Records `address` as the shard's leader; does nothing for AP keyspaces. Returns `false` if the map has no
+    /// replica there, which means it is stale.
     pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, address: &str) -> bool {
         let mut known = self.known.lock();
         let Some(map) = known.get_mut(keyspace).filter(|map| map.mode == Mode::Cp) else { return true };
@@ -119,12 +114,12 @@ impl RoutingCache {
         entry.replicas.iter().any(|replica| **replica == *address)
     }
 
-    /// A server sent the entry of one shard. `false`: it does not fit, so the map is out of date.
+    /// Replaces one shard's entry with a server's. Returns `false` if it does not fit, which means the map is stale.
     pub(crate) fn replace(&self, keyspace: &str, shard: &proto::Shard) -> bool {
         self.known.lock().get_mut(keyspace).is_some_and(|map| map.replace(shard))
     }
 
-    /// Forgets a keyspace a node did not know.
+    /// Drops a keyspace's map.
     pub(crate) fn evict(&self, keyspace: &str) {
         let mut known = self.known.lock();
         if known.remove(keyspace).is_some() {
@@ -132,22 +127,18 @@ impl RoutingCache {
         }
     }
 
-    /// Level of a read that names none.
     pub(crate) fn default_level(&self, keyspace: &str) -> Option<ReadLevel> {
         self.known.lock().get(keyspace).and_then(|map| map.read_level)
     }
 
-    /// The promise of the keyspace.
     pub(crate) fn mode(&self, keyspace: &str) -> Option<Mode> {
         self.known.lock().get(keyspace).map(|map| map.mode)
     }
 
-    /// Bytes of a value the keyspace takes.
     pub(crate) fn value_bytes_max(&self, keyspace: &str) -> Option<u64> {
         self.known.lock().get(keyspace).map(|map| map.value_bytes_max).filter(|max| *max > 0)
     }
 
-    /// Number and sharding of a keyspace.
     pub(crate) fn id_and_sharding(&self, keyspace: &str) -> Option<(KeyspaceId, Sharding)> {
         self.known.lock().get(keyspace).map(|map| (map.id, map.sharding))
     }
@@ -157,7 +148,7 @@ impl RoutingCache {
         self.known.lock().get(keyspace).filter(|map| map.has_shards()).map(read)
     }
 
-    /// Every address that holds something.
+    /// The addresses of all known replicas.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         self.known.lock().values().flat_map(KeyspaceMap::addresses).cloned().collect()
     }

@@ -1,4 +1,4 @@
-//! Leaderless keyspaces where the last writer does not simply win: counters, sets, siblings.
+//! Handles for CRDT keyspaces: counters, sets and siblings.
 //!
 //! ```text
 //!   client.keyspace("likes").counters()    increment · reset · get ─▶ GetReply::number
@@ -6,9 +6,8 @@
 //!                           .siblings()    get ─▶ values, context ─▶ put · delete with that context
 //! ```
 //!
-//! **Invariant.** None of these writes is repeated after an unknown outcome: a second increment would count, too.
-//! Adding and removing an element may be repeated by whoever asked for it; it then is as if it had been asked for
-//! again.
+//! **Invariant.** These writes are never retried after an unknown outcome, because a second increment would count too.
+//! The caller may repeat an add or a remove; it then acts as a new operation.
 
 use crate::{
     into_bytes::IntoBytes,
@@ -19,25 +18,25 @@ use crate::{
 };
 use kvorum_api::proto;
 
-/// The counters of a keyspace that merges by `counter`.
+/// Handle to a keyspace with merge rule `counter`.
 #[derive(Clone, Debug)]
 pub struct Counters(Keyspace<Ap>);
 
-/// The sets of a keyspace that merges by `set`.
+/// Handle to a keyspace with merge rule `set`.
 #[derive(Clone, Debug)]
 pub struct Sets(Keyspace<Ap>);
 
-/// The values of a keyspace that merges by `siblings`.
+/// Handle to a keyspace with merge rule `siblings`.
 #[derive(Clone, Debug)]
 pub struct Siblings(Keyspace<Ap>);
 
-/// An element that is added or removed.
+/// An operation that adds or removes a set element.
 #[derive(Clone, Debug)]
 pub struct Element(pub(crate) proto::Operation);
 
 impl Keyspace<Cp> {
-    /// The same keyspace, if it is of mode `ap` and merges by `counter`: a number a key, and every increment counts,
-    /// whichever replica took it.
+    /// Returns the handle for an `ap` keyspace with merge rule `counter`: one number per key, and every increment
+    /// counts, whichever replica accepted it.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -52,8 +51,8 @@ impl Keyspace<Cp> {
         Counters(self.leaderless())
     }
 
-    /// The same keyspace, if it is of mode `ap` and merges by `set`: an element that is added stays until somebody who
-    /// has seen it removes it.
+    /// Returns the handle for an `ap` keyspace with merge rule `set` (an observed-remove set): an element stays until a
+    /// replica that has seen the add removes it.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -69,8 +68,8 @@ impl Keyspace<Cp> {
         Sets(self.leaderless())
     }
 
-    /// The same keyspace, if it is of mode `ap` and merges by `siblings`: values that did not know of each other are
-    /// kept side by side, until somebody who has read them writes one.
+    /// Returns the handle for an `ap` keyspace with merge rule `siblings`: concurrent values are all kept until a write
+    /// with their causal context replaces them.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -94,12 +93,12 @@ impl Counters {
         self.0.get(key)
     }
 
-    /// Adds to a counter; one that is not there counts from 0.
+    /// Adds to a counter. An absent counter starts at 0.
     pub fn increment(&self, key: impl IntoBytes, delta: i64) -> Write<Increment, Ap> {
         self.0.write(Increment::new(key, delta))
     }
 
-    /// Begins anew: what the replica that takes it has seen counts no more. Increments that it has not seen do.
+    /// Resets a counter: cancels the increments that the coordinating replica has seen. Others still count.
     pub fn reset(&self, key: impl IntoBytes) -> Write<Delete, Ap> {
         self.0.delete(key)
     }
@@ -117,31 +116,31 @@ impl Sets {
         self.0.write(Element(proto::Operation { kind: Some(proto::operation::Kind::Add(add)) }))
     }
 
-    /// Removes an element, if the replica that takes it has seen it. Removing what is not there succeeds.
+    /// Removes an element, if the coordinating replica has seen it. Succeeds if the element is absent.
     pub fn remove(&self, key: impl IntoBytes, element: impl IntoBytes) -> Write<Element, Ap> {
         let remove = proto::Remove { key: key.into_bytes(), element: element.into_bytes() };
         self.0.write(Element(proto::Operation { kind: Some(proto::operation::Kind::Remove(remove)) }))
     }
 
-    /// Removes every element that the replica that takes it has seen.
+    /// Removes every element that the coordinating replica has seen.
     pub fn clear(&self, key: impl IntoBytes) -> Write<Delete, Ap> {
         self.0.delete(key)
     }
 }
 
 impl Siblings {
-    /// Reads what lies under a key: [`crate::GetReply::values`], and the context for the write that is to replace it.
+    /// Reads a key's siblings ([`crate::GetReply::values`]) and the causal context for the write that replaces them.
     pub fn get(&self, key: impl IntoBytes) -> Get {
         self.0.get(key)
     }
 
-    /// Replaces what was read by a value; what came since stays beside it. `context` is that of the answer, also if
-    /// nothing was found.
+    /// Replaces the values that were read; later writes stay as siblings. Pass the read's `context`, even if it found
+    /// nothing.
     pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes, context: impl IntoBytes) -> Write<Put, Ap> {
         self.0.write(Put::new(key, value).with_context(context))
     }
 
-    /// Removes what was read; what came since stays.
+    /// Removes the values that were read; later writes stay.
     pub fn delete(&self, key: impl IntoBytes, context: impl IntoBytes) -> Write<Delete, Ap> {
         self.0.write(Delete::new(key).with_context(context))
     }

@@ -1,12 +1,10 @@
-//! One node: its channels, its breaker, its bulkhead, its stream.
+//! The connection to one node: its channels, circuit breaker, in-flight limiter and request stream.
 //!
-//! ```text
-//!   channel ── greetings · single requests · the stream of frames
-//!   scans   ── scans alone, from the first one on: what their readers leave lying there stops nobody else
-//! ```
+//! Handshakes, unary calls and the stream share one channel. Scans use a second, opened on first use, so that slow
+//! readers do not block other requests.
 //!
-//! **Invariant.** No write is handed to a connection that has not been greeted since it last failed: while nobody
-//! answers the greeting, the failure is provably without effect.
+//! **Invariant.** After a failure, no write is sent until a handshake succeeds. A failure during the handshake
+//! therefore has no effect.
 
 use crate::{
     breaker::{Breaker, BreakerFailure},
@@ -31,19 +29,19 @@ use std::{
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
-/// Bytes of one reply: a full batch of previous values, with room for its frame.
+/// Maximum reply size: a full batch of previous values, plus framing.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of one scan that may lie unread on this side.
+/// Flow-control window of one scan: the bytes that may be buffered unread.
 const SCAN_WINDOW_BYTES: u32 = 1 << 20;
 
-/// The same of all scans of a node: more of them than anybody opens, so that none waits for the reader of another.
+/// Flow-control window of all scans of a node. Large enough that no scan waits for another's reader.
 const SCANS_WINDOW_BYTES: u32 = 1 << 30;
 
-/// Bytes of an HTTP/2 frame that a node may send: it makes a system call for each, and the default is 16 KiB.
+/// Maximum HTTP/2 frame size. The server makes one system call per frame, and the default is 16 KiB.
 const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
-/// One node, by the address it is reached at.
+/// The connection to one node, identified by its address.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) address: Address,
@@ -51,11 +49,11 @@ pub(crate) struct Connection {
     endpoint: Endpoint,
     scans: OnceLock<Channel>,
     pub(crate) limiter: Arc<InflightLimiter>,
-    /// One greeting at a time.
+    /// Serializes handshakes.
     pub(crate) handshake_lock: tokio::sync::Mutex<()>,
     handshake_done: AtomicBool,
     breaker: Mutex<Breaker>,
-    /// One opening at a time.
+    /// Serializes opening the stream.
     open_lock: tokio::sync::Mutex<()>,
     stream: Mutex<Option<Arc<Stream>>>,
     is_unary: AtomicBool,
@@ -81,12 +79,10 @@ impl Connection {
         }
     }
 
-    /// A client for its unary calls.
     pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
-    /// A client for its scans.
     pub(crate) fn scans(&self) -> KvClient<Channel> {
         KvClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
@@ -104,28 +100,26 @@ impl Connection {
         self.handshake_done.load(Ordering::Acquire)
     }
 
-    /// It answered a greeting.
     pub(crate) fn record_handshake(&self) {
         self.handshake_done.store(true, Ordering::Release);
         self.breaker.lock().record_handshake(Instant::now());
     }
 
-    /// It is to be greeted before its next use.
+    /// Requires a new handshake before the next use.
     pub(crate) fn reset_handshake(&self) {
         self.handshake_done.store(false, Ordering::Release);
     }
 
-    /// It answered an operation.
     pub(crate) fn record_success(&self, latency: Duration) {
         self.breaker.lock().record_success(latency, Instant::now());
     }
 
-    /// It has not answered for so long, and another one has.
+    /// Another node responded first, while this one had been waiting for `latency`.
     pub(crate) fn record_overtaken(&self, latency: Duration) {
         self.breaker.lock().record_latency(latency, Instant::now());
     }
 
-    /// It failed: it is greeted before it is used again, and others are asked first for a while.
+    /// Requires a new handshake, and makes other nodes preferred for a while.
     pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
         self.reset_handshake();
         self.breaker.lock().record_failure(failure, sent_at, Instant::now());
@@ -145,19 +139,19 @@ impl Connection {
         NodeStats { health: breaker.health(now), latency: breaker.latency(now) }
     }
 
-    /// Another node says that it leads: whether the asker should probe it.
+    /// Another node named this one as leader. Returns whether the caller should probe it.
     pub(crate) fn try_start_leader_probe(&self) -> bool {
         let (mut breaker, now) = (self.breaker.lock(), Instant::now());
         breaker.record_leader_hint(now);
         breaker.try_start_probe(now)
     }
 
-    /// Whether the asker should probe it.
+    /// Whether the caller should probe the node.
     pub(crate) fn try_start_probe(&self) -> bool {
         self.breaker.lock().try_start_probe(Instant::now())
     }
 
-    /// The probe was answered, or not. Others greet it as they need it.
+    /// Records a probe's result in the breaker. Callers still do their own handshake.
     pub(crate) fn record_probe(&self, outcome: Result<(), BreakerFailure>) {
         let (mut breaker, now) = (self.breaker.lock(), Instant::now());
         match outcome {
@@ -166,10 +160,10 @@ impl Connection {
         }
     }
 
-    /// Its stream, opened if need be; `None` if it offers none or none is wanted. `spawn` owns the task that pumps it.
+    /// The node's stream, opened on demand; `None` if streaming is unsupported or disabled. `spawn` runs its I/O task.
     ///
     /// # Errors
-    /// It could not be opened: nothing was sent.
+    /// The stream could not be opened; nothing was sent.
     pub(crate) async fn stream(
         &self,
         context: &Arc<StreamContext>,
@@ -191,7 +185,7 @@ impl Connection {
                 Ok(Some(stream))
             }
             Err(status) if status.code() == tonic::Code::Unimplemented => {
-                tracing::info!(node = &*self.address, "node offers no stream, asking one by one");
+                tracing::info!(node = &*self.address, "node does not support streaming; using unary calls");
                 self.is_unary.store(true, Ordering::Release);
                 Ok(None)
             }
@@ -202,7 +196,7 @@ impl Connection {
         }
     }
 
-    /// `None`: it is to be opened; `Some(None)`: there will be none.
+    /// `None` if the stream must be opened; `Some(None)` if unary calls are used.
     fn ready_stream(&self) -> Option<Option<Arc<Stream>>> {
         if self.is_unary.load(Ordering::Acquire) {
             return Some(None);

@@ -1,16 +1,15 @@
-//! The nodes this client can ask: one lazily connected channel each, and what handshakes taught.
+//! The connection pool: one lazily opened connection per node, and the state learned from handshakes.
 //!
 //! ```text
 //!   endpoint ──▶ channel ──▶ handshake ──▶ stamp · cluster · nodes · maps of keyspaces ──▶ ready for requests
 //!                   ▲                                                                   │
-//!                   └───────── a broken connection is greeted again before it is used ◀─┘
+//!                   └───────── a broken connection needs a new handshake before reuse ◀─┘
 //! ```
 //!
-//! **Invariant.** All nodes of one client belong to one cluster. A greeting asks about one keyspace, so that a large
-//! cluster does not tell everything to everybody; it is repeated only for a keyspace not known yet, and after a
-//! failure.
+//! **Invariant.** All nodes of one client belong to one cluster. A handshake requests one keyspace, to keep responses
+//! small in a large cluster. It is repeated only for an unknown keyspace or after a failure.
 //!
-//! **Deliberately absent.** Retrying: this file knows nodes, `retry.rs` decides.
+//! Retry decisions are in the `retry` module.
 
 use crate::{
     breaker::BreakerFailure,
@@ -46,8 +45,8 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-/// A connection with a stream on it that is silent for this long is asked for a sign of life, and given up after as
-/// long again: else one that a partition swallowed would hang for minutes after the partition is over.
+/// HTTP/2 keep-alive interval and timeout. Without it, a stream cut by a partition would hang for minutes after the
+/// partition heals.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long a first handshake may take before other nodes are tried too.
@@ -59,12 +58,12 @@ type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
 struct PoolState {
     cluster: Option<String>,
     nodes: BTreeMap<Address, Arc<Connection>>,
-    /// Whom the cluster names as its nodes.
+    /// The cluster's members and their advertised addresses.
     members: BTreeMap<NodeId, Address>,
     routing: Routing,
 }
 
-/// All nodes of one cluster, as far as this client knows them.
+/// Connections to all known nodes of one cluster.
 #[derive(Debug)]
 pub(crate) struct ConnectionPool {
     pub(crate) cache: RoutingCache,
@@ -80,7 +79,7 @@ pub(crate) struct ConnectionPool {
 }
 
 impl ConnectionPool {
-    /// Reads the endpoints; connects to nobody.
+    /// Parses the endpoints without connecting.
     pub(crate) fn new(
         endpoints: &[String],
         options: &Options,
@@ -119,7 +118,7 @@ impl ConnectionPool {
         self.may_forward.fetch_or(routing == Routing::Endpoints, Ordering::Relaxed);
     }
 
-    /// Whether the node that is asked must forward a request, because the nodes that can serve it are out of reach.
+    /// Whether a request must be forwarded, because the nodes that can serve it are unreachable.
     pub(crate) fn needs_forwarding(&self, keyspace: &str, target: &Target, route: impl FnOnce() -> Route) -> bool {
         if !self.may_forward.load(Ordering::Relaxed) {
             return false;
@@ -146,8 +145,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Takes note that only the leader could give this answer. `asked` is the node it came from, unless that node may
-    /// have forwarded the request.
+    /// Records the leader after a response that only the leader can give. `responder` is the node it came from, or
+    /// `None` if that node may have forwarded the request.
     pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, responder: Option<&str>, served_by: NodeId) {
         let advertised = responder.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
         if let Some(leader) = responder.or(advertised.as_deref()) {
@@ -164,13 +163,13 @@ impl ConnectionPool {
         self.clock().at(Instant::now())
     }
 
-    /// Takes note of a stamp a server gave.
+    /// Advances the clock with a server's stamp.
     pub(crate) fn observe(&self, stamp: Stamp) {
         self.clock().observe(stamp, Instant::now());
     }
 
-    /// Where the answers about `keyspace` are noted: in its session; outside of one, in the memory of the handle, if
-    /// the keyspace is read at level `session`.
+    /// The session state that tracks responses for `keyspace`: the explicit session, or else the handle's implicit one
+    /// if the keyspace's default level is `session`.
     pub(crate) fn session_state<'a>(
         &self,
         keyspace: &str,
@@ -181,8 +180,8 @@ impl ConnectionPool {
         session.or_else(|| is_session().then_some(implicit)).map(|session_state| &**session_state)
     }
 
-    /// Takes note of what an answer about `keyspace` says: its stamp, its keyspace, what its session has seen. `false`:
-    /// the map was of a dropped keyspace of that name.
+    /// Updates the clock, the session and the routing cache from a response. Returns `false` if the cached map was of a
+    /// dropped keyspace with that name.
     pub(crate) fn observe_response(
         &self,
         keyspace: &str,
@@ -197,7 +196,7 @@ impl ConnectionPool {
         delivered.keyspace.is_none_or(|id| self.cache.confirm(keyspace, id))
     }
 
-    /// A server found our stamp ahead of its clock: forget it, and let the next greeting give another.
+    /// A server rejected our stamp as too far ahead: resets the clock, so that the next handshake sets it.
     pub(crate) fn reset_clock(&self) {
         self.clock().reset();
         self.reset_handshakes();
@@ -240,8 +239,8 @@ impl ConnectionPool {
         Box::pin(race).await
     }
 
-    /// As [`ConnectionPool::greeted`], for a request that another node could forward. An advertised address may drop packets
-    /// from here, so its first handshake is not waited for long: it goes on in the background.
+    /// As [`ConnectionPool::greeted`], for a request that another node could forward. An advertised address may drop
+    /// our packets, so its first handshake gets only a short wait and then continues in the background.
     pub(crate) async fn connect_fast(
         &self,
         address: &str,
@@ -269,7 +268,8 @@ impl ConnectionPool {
         node.has_handshake() && keyspace.is_none_or(|keyspace| self.cache.can_route(keyspace))
     }
 
-    /// The node at `address`, greeted if it was not since it last failed, or not about this keyspace.
+    /// The connection to `address`. Does a handshake first if there was none since the last failure, or if `keyspace`
+    /// is not cached.
     pub(crate) async fn connect_single(
         &self,
         address: &str,
@@ -286,7 +286,7 @@ impl ConnectionPool {
         outcome.map(|()| node).map_err(without_effect)
     }
 
-    /// Greets a node, unless another caller does so first. The call in `handshake` can outlast this future.
+    /// Does a handshake unless another caller does so first. The call stored in `handshake` can outlive this future.
     async fn ensure_handshake(
         &self,
         node: &Connection,
@@ -317,7 +317,7 @@ impl ConnectionPool {
         })
     }
 
-    /// The stream of a greeted node, if it offers one.
+    /// The stream of a connected node, if it supports one.
     pub(crate) async fn stream(&self, node: &Connection, time_limit: Duration) -> Result<Option<Arc<Stream>>, Failure> {
         let spawn = |pump: crate::stream::StreamTask| self.spawn(pump.run());
         match timeout(time_limit.min(self.options.connect_timeout), node.stream(&self.context, spawn)).await {
@@ -326,7 +326,7 @@ impl ConnectionPool {
         }
     }
 
-    /// The watch stream to a node, opened if need be.
+    /// The watch stream to a node, opened on demand.
     pub(crate) async fn watch_connection(&self, node: &Connection) -> Result<Arc<WatchConnection>, Failure> {
         let mut slot = node.watches.lock().await;
         if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
@@ -347,7 +347,7 @@ impl ConnectionPool {
         Ok(self.node(address)?.channel.clone())
     }
 
-    /// The node at `address` did not answer, or only to say that it cannot.
+    /// Counts a timeout or a broken connection against the node's breaker.
     pub(crate) fn record_failure(&self, address: &str, failure: &Failure, sent_at: Instant) {
         let node = self.known.lock().nodes.get(address).cloned();
         if let Some((node, kind)) = node.zip(failure.breaker_failure()) {
@@ -356,7 +356,7 @@ impl ConnectionPool {
         }
     }
 
-    /// The same, but it had less time than it may take: once is no reason to leave it alone.
+    /// Records the failure of an attempt that had less than the usual time. One of these does not open the breaker.
     pub(crate) fn record_cut_short(&self, address: &str, failure: &Failure, sent_at: Instant) {
         let node = self.known.lock().nodes.get(address).cloned();
         if let Some(node) = node.filter(|_| failure.breaker_failure().is_some()) {
@@ -365,25 +365,24 @@ impl ConnectionPool {
         }
     }
 
-    /// The node at `address` was asked that long ago, and another one has answered instead.
+    /// Another node responded first, while the one at `address` had been waiting for `latency`.
     pub(crate) fn record_overtaken(&self, address: &str, latency: Duration) {
         let node = self.known.lock().nodes.get(address).cloned();
         node.iter().for_each(|node| node.record_overtaken(latency));
     }
 
-    /// How the node behaved when it was asked last.
     pub(crate) fn health(&self, address: &str) -> Health {
         node_stats(&self.known.lock(), address).health
     }
 
-    /// Greets this node again before the next use, to learn its map.
+    /// Requires a new handshake with this node, to refresh the map.
     pub(crate) fn reset_handshake(&self, address: &str) {
         let node = self.known.lock().nodes.get(address).cloned();
         node.iter().for_each(|node| node.reset_handshake());
     }
 
-    /// Another node says that this one leads: if it is being left alone, that does not last as long as it might. It may
-    /// be none of those whom the map places there, and whom every round probes.
+    /// Another node named this one as leader: shortens its cooldown and probes it if due. It may not be among the
+    /// cached replicas, which every round probes.
     pub(crate) fn record_leader_hint(&self, address: &str, keyspace: &str) {
         let node = self.known.lock().nodes.get(address).cloned();
         if let Some(node) = node.filter(|node| node.try_start_leader_probe()) {
@@ -391,12 +390,12 @@ impl ConnectionPool {
         }
     }
 
-    /// Greets everybody again before the next use, to learn stamps and leaders anew.
+    /// Requires new handshakes with all nodes, to refresh stamps and leaders.
     pub(crate) fn reset_handshakes(&self) {
         self.known.lock().nodes.values().for_each(|node| node.reset_handshake());
     }
 
-    /// Whom to ask, in which order.
+    /// The nodes to try, in order. Also starts any probes that are due.
     pub(crate) fn round(&self, keyspace: &str, target: &Target, route: Route) -> VecDeque<Address> {
         let shard_route = self.cache.route(keyspace, target);
         let nodes = self.known.lock();
@@ -419,14 +418,14 @@ impl ConnectionPool {
         round
     }
 
-    /// Mean time to an answer of the replica that answered fastest lately; `None` = none was measured.
+    /// The lowest recent mean latency among the shard's replicas, or `None` without a sample.
     pub(crate) fn best_latency(&self, keyspace: &str, target: &Target) -> Option<Duration> {
         let shard_route = self.cache.route(keyspace, target)?;
         let known = self.known.lock();
         shard_route.replicas.iter().filter_map(|address| node_stats(&known, address).latency).min()
     }
 
-    /// Finds out whether a node is back. Nobody waits for it.
+    /// Checks in the background whether a node is back.
     fn probe(&self, node: Arc<Connection>, keyspace: &str) {
         let handshake = self.handshake(&node, Some(keyspace), self.options.connect_timeout);
         self.await_as_probe(node, handshake);
@@ -434,7 +433,7 @@ impl ConnectionPool {
 
     fn await_as_probe(&self, node: Arc<Connection>, handshake: Handshake) {
         self.spawn(async move {
-            // A refusal of its own shows that it is there.
+            // An error from the server itself shows that it is up.
             node.record_probe(handshake.await.err().and_then(|failure| failure.breaker_failure()).map_or(Ok(()), Err));
         });
     }
@@ -445,7 +444,7 @@ impl ConnectionPool {
         tasks.spawn(task);
     }
 
-    /// Every address known: the endpoints first, then the cluster's nodes, then whoever holds a shard.
+    /// Every known address: endpoints first, then members, then replicas.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         let mut all = self.endpoints.clone();
         let members: Vec<Address> = self.known.lock().members.values().cloned().collect();
@@ -463,14 +462,14 @@ impl ConnectionPool {
         if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
     }
 
-    /// The same for whoever asks one after the other.
+    /// Every known address, with failed and unresponsive nodes last.
     pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
         let mut all = self.addresses();
         all.sort_by_key(|address| self.health(address).max(Health::Slow));
         all
     }
 
-    /// Whether the cluster named this address as a node's.
+    /// Whether the cluster lists this address for a node or replica.
     pub(crate) fn is_member(&self, address: &str) -> bool {
         let is_named = self.known.lock().members.values().any(|known| **known == *address);
         is_named || self.cache.addresses().iter().any(|known| **known == *address)
@@ -515,7 +514,7 @@ impl ConnectionPool {
     }
 }
 
-/// Greetings and openings change nothing, so their failures have no effect whatever the transport says.
+/// Handshakes and stream opens change nothing, so their failures have no effect, whatever the transport reports.
 fn without_effect(failure: Failure) -> Failure {
     Failure { effect: Effect::None, retry: Retry::Elsewhere, ..failure }
 }

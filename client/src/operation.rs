@@ -1,4 +1,4 @@
-//! The operations a write is made of, and the conditions on them.
+//! Write operations and their conditions.
 
 use crate::into_bytes::IntoBytes;
 use bytes::Bytes;
@@ -8,9 +8,9 @@ use std::time::Duration;
 /// What must hold for an operation to happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// The key is not there.
+    /// The key does not exist.
     Absent,
-    /// The key is there.
+    /// The key exists.
     Present,
     /// The entry has exactly this version.
     Version(Version),
@@ -39,7 +39,7 @@ impl Condition {
 #[derive(Clone, Debug)]
 pub struct Put(pub(crate) proto::Put);
 
-/// Removes a key. Removing what is not there succeeds.
+/// Removes a key. Succeeds if the key is absent.
 #[derive(Clone, Debug)]
 pub struct Delete(pub(crate) proto::Delete);
 
@@ -53,28 +53,28 @@ impl Put {
         Put(proto::Put { key: key.into_bytes(), value: value.into_bytes(), ..proto::Put::default() })
     }
 
-    /// The entry lives at least this long. Shorter than a millisecond counts as one.
+    /// Sets the time to live: the entry lives at least this long. The minimum is 1 ms.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
         self
     }
 
-    /// Only if `condition` holds.
+    /// Applies the put only if `condition` holds.
     #[must_use]
     pub fn condition(mut self, condition: Condition) -> Self {
         self.0.condition = Some(condition.into_proto());
         self
     }
 
-    /// Answers what was there before.
+    /// Returns the previous entry in the response.
     #[must_use]
     pub fn return_previous(mut self) -> Self {
         self.0.return_previous = true;
         self
     }
 
-    /// Replaces what was read, as the context of that answer says (siblings).
+    /// Sets the causal context: the write replaces the siblings that were read.
     pub(crate) fn with_context(mut self, context: impl IntoBytes) -> Self {
         let kind = Some(proto::condition::Kind::Context(context.into_bytes()));
         self.0.condition = Some(proto::Condition { kind });
@@ -88,21 +88,21 @@ impl Delete {
         Delete(proto::Delete { key: key.into_bytes(), ..proto::Delete::default() })
     }
 
-    /// Only if `condition` holds.
+    /// Applies the delete only if `condition` holds.
     #[must_use]
     pub fn condition(mut self, condition: Condition) -> Self {
         self.0.condition = Some(condition.into_proto());
         self
     }
 
-    /// Answers what was there before.
+    /// Returns the previous entry in the response.
     #[must_use]
     pub fn return_previous(mut self) -> Self {
         self.0.return_previous = true;
         self
     }
 
-    /// Replaces what was read, as the context of that answer says (siblings).
+    /// Sets the causal context: the write removes the siblings that were read.
     pub(crate) fn with_context(mut self, context: impl IntoBytes) -> Self {
         let kind = Some(proto::condition::Kind::Context(context.into_bytes()));
         self.0.condition = Some(proto::Condition { kind });
@@ -116,7 +116,7 @@ impl Increment {
         Increment(proto::Increment { key: key.into_bytes(), delta, ..proto::Increment::default() })
     }
 
-    /// Answers what was there before.
+    /// Returns the previous entry in the response.
     #[must_use]
     pub fn return_previous(mut self) -> Self {
         self.0.return_previous = true;
@@ -146,7 +146,7 @@ impl From<Increment> for Operation {
     }
 }
 
-/// The limits that hold for every keyspace; what a keyspace limits further, its servers say.
+/// Checks the limits common to all keyspaces. Servers enforce per-keyspace limits.
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Refused> {
     match key.len() {
         0 => Err(Refused::KeyEmpty),

@@ -1,7 +1,7 @@
-//! What an operator asks about where shards are: operators listed, made, cancelled, awaited; nodes drained, taken back,
-//! forgotten.
+//! Admin requests for shard placement: operators (replica moves and leader transfers), and draining, recommissioning
+//! and removing nodes.
 //!
-//! **Invariant.** What is asked with `is_dry_run` changes nothing, and is refused for the same reasons as the change.
+//! **Invariant.** A request with `is_dry_run` changes nothing, and is rejected for the same reasons as the real one.
 
 use crate::{
     admin::{Admin, Stub},
@@ -14,22 +14,22 @@ use tokio::time::{Instant, sleep};
 
 pub use kvorum_api::proto::{ChangeReply, ForeseenMove, ListOperatorsRequest, OperatorDescription};
 
-/// Between two looks at an operator that is waited for.
+/// How often an awaited operator is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is to become of a node.
+/// The target state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It may hold replicas again.
+    /// The node may hold replicas.
     Active,
-    /// Its replicas go elsewhere.
+    /// The node's replicas are moved to other nodes.
     Draining,
-    /// It is gone for good: its replicas go elsewhere, and it is never let in again.
+    /// The node is permanently removed: its replicas are re-created elsewhere and it can never rejoin.
     Forgotten,
 }
 
 impl NodeState {
-    /// Its word on the wire.
+    /// The state's name on the wire.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -41,11 +41,11 @@ impl NodeState {
 }
 
 impl Admin {
-    /// Operators, the oldest first: those that have not ended, or as the request says. What each waits for is asked of
-    /// whoever leads its shard.
+    /// Lists operators, oldest first: by default those still running. What each waits for comes from its shard's
+    /// leader.
     ///
     /// # Errors
-    /// Nobody answered, or there is none of what the request names.
+    /// No node responded, or the request names something that does not exist.
     pub async fn operators(&self, request: ListOperatorsRequest) -> Result<Vec<OperatorDescription>, ClientError> {
         let reply: proto::ListOperatorsReply = self
             .lookup(async |mut admin: Stub, budget| admin.list_operators(with_timeout(request.clone(), budget)).await)
@@ -63,10 +63,10 @@ impl Admin {
         Ok(operators)
     }
 
-    /// Moves a replica of a shard from one node to another: makes an operator, and does not wait for it.
+    /// Creates an operator that moves a shard's replica between two nodes. Does not wait for it.
     ///
     /// # Errors
-    /// Of kind [`crate::FailureKind::Request`] if it cannot be, with what is in the way and the way out.
+    /// [`crate::FailureKind::Request`] if the move is not possible; the message gives the blocker and the fix.
     pub async fn move_replica(
         &self,
         shard: ShardId,
@@ -78,7 +78,7 @@ impl Admin {
         self.change(async |mut admin: Stub, budget| admin.move_replica(with_timeout(request, budget)).await).await
     }
 
-    /// Lets another replica of a shard lead, `None` = whichever is best: makes an operator, and does not wait for it.
+    /// Creates an operator that transfers a shard's leadership (`None` picks the best replica). Does not wait for it.
     ///
     /// # Errors
     /// As [`Admin::move_replica`].
@@ -93,7 +93,7 @@ impl Admin {
         self.change(async |mut admin: Stub, budget| admin.transfer_leader(with_timeout(request, budget)).await).await
     }
 
-    /// Has an operator undone, unless it is too late for that: then it is finished.
+    /// Cancels an operator. One that can no longer be rolled back runs to completion.
     ///
     /// # Errors
     /// As [`Admin::move_replica`].
@@ -102,7 +102,7 @@ impl Admin {
         self.change(async |mut admin: Stub, budget| admin.cancel_operator(with_timeout(request, budget)).await).await
     }
 
-    /// Drains a node, takes it back, or forgets it.
+    /// Drains, recommissions or permanently removes a node.
     ///
     /// # Errors
     /// As [`Admin::move_replica`].
@@ -117,10 +117,10 @@ impl Admin {
             .await
     }
 
-    /// Waits until an operator has ended, at most `timeout`; gives it as it was seen last.
+    /// Waits up to `timeout` for an operator to end, and returns its last observed state.
     ///
     /// # Errors
-    /// Nobody answered, or there is none of that id.
+    /// No node responded, or the id is unknown.
     pub async fn wait_for_operator(
         &self,
         id: OperatorId,
@@ -145,7 +145,7 @@ impl Admin {
     }
 }
 
-/// Whether somebody still works on it.
+/// Whether the operator is still running.
 fn is_open(operator: &OperatorDescription) -> bool {
     operator.ended_ms.is_none()
 }

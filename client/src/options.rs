@@ -1,12 +1,12 @@
-//! Options: every wait and every queue of the client has a number.
+//! Client options: timeouts, limits, transport and routing.
 
 use std::time::Duration;
 
-/// How requests travel.
+/// How requests are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
-    /// One stream of frames per node: what queues while a frame is on its way rides the next. A node that offers none
-    /// is asked one by one.
+    /// One stream per node: requests that queue while a frame is in flight are batched into the next. Falls back to
+    /// unary calls if the node does not support streaming.
     #[default]
     Stream,
     /// One gRPC call per request.
@@ -33,32 +33,32 @@ pub struct Options {
     /// Total time of one call over all its attempts, unless the call says otherwise. For a scan: the time to its first
     /// message, and the longest silence after it.
     pub timeout: Duration,
-    /// Longest wait for one node's answer (sent along as the request's deadline) before the same request (writes: under
-    /// the same id) goes to another node. A request gets two more seconds for each MiB of its size.
+    /// Timeout of one attempt, also sent as the request's deadline. After it the request goes to another node (a write
+    /// keeps its id). Each MiB of request size adds two seconds.
     pub attempt_timeout: Duration,
-    /// Longest wait for a connection and the first words on it.
+    /// Timeout for connecting and the handshake.
     pub connect_timeout: Duration,
     /// First pause between two rounds of attempts; doubles up to [`Options::backoff_max`], with jitter.
     pub backoff_min: Duration,
     /// Longest pause between two rounds of attempts.
     pub backoff_max: Duration,
-    /// How long a node that kept silent is passed over while there are others, also when they still name it as leader,
-    /// before it is probed. Doubles while probes fail, three times at most.
+    /// Circuit-breaker cooldown: how long a node that timed out is skipped before it is probed, even if others name it
+    /// as leader. It is still used if there is no alternative. Doubles while probes fail, at most three times.
     pub avoid: Duration,
-    /// A node whose mean time to an answer is above this is asked after the others, where there is a choice.
+    /// A node whose mean latency exceeds this is tried last, where there is a choice.
     pub slow: Duration,
     /// W3C trace context sent with every request; `None` sends none.
     pub traceparent: Option<String>,
-    /// How requests travel.
+    /// How requests are sent.
     pub transport: Transport,
-    /// Operations of this client one node may hold at once, queued or sent. One more fails at once, throttled.
+    /// Maximum operations queued or in flight per node. Further ones fail immediately as throttled.
     pub in_flight_operations_max: usize,
-    /// Bytes of keys and values of this client one node may hold at once.
+    /// Maximum bytes of keys and values queued or in flight per node.
     pub in_flight_bytes_max: usize,
 }
 
 impl Options {
-    /// Requests travel this way.
+    /// Sets the transport.
     #[must_use]
     pub fn transport(mut self, transport: Transport) -> Self {
         self.transport = transport;

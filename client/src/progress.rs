@@ -1,8 +1,8 @@
-//! How far a call has come: whom it may still ask, what it has been told, and what that makes of it in the end.
+//! Retry state of one call: the nodes left to try, the failures so far, backoff, and the final error.
 //!
-//! **Invariant.** Once one attempt of a write is unknown the whole call is, whatever later attempts are refused with:
-//! only an answer ends the doubt. An attempt that began too late to be answered does not show that its node is silent,
-//! nor why the call failed.
+//! **Invariant.** Once one attempt of a write has an unknown effect, so has the whole call, whatever later attempts are
+//! rejected with; only a response resolves it. The timeout of an attempt that started too close to the deadline neither
+//! marks its node unresponsive nor replaces the cause of the failure.
 
 use crate::{
     failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
@@ -20,11 +20,10 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Times in one round that a node's word for who leads is followed at once, or its newer map taken over; a circle of
-/// hints is left by a pause.
+/// Leader hints and map updates followed without delay in one round. The limit makes a cycle of hints back off.
 const HINTS_PER_ROUND_MAX: u32 = 3;
 
-/// No answer. The failure carries the effect of all attempts together.
+/// A call that got no response. The failure carries the combined effect of all attempts.
 #[derive(Debug)]
 pub(crate) struct CallFailure {
     pub(crate) failure: Failure,
@@ -32,38 +31,38 @@ pub(crate) struct CallFailure {
     pub(crate) sent: u32,
 }
 
-/// How far a call has come.
+/// The retry state of one call.
 #[derive(Debug, Default)]
 pub(crate) struct RetryState {
     pub(crate) round: VecDeque<Address>,
     pub(crate) rounds: u32,
-    /// Whether the round was made without a map, so that a better one can be made once there is one.
+    /// Whether the round was built without a shard map, and should be rebuilt once there is one.
     pub(crate) is_unrouted: bool,
     pub(crate) sent: u32,
     /// When it was first handed to a connection.
     pub(crate) first_sent: Option<Instant>,
     last_sent: Option<Instant>,
-    /// What is asked later has less time than a node may take.
+    /// Attempts that start after this have too little time to judge their node.
     full_attempt_until: Option<Instant>,
     hints: u32,
     level_failures: u32,
     requested_pause: Duration,
     has_new_stamp: bool,
     has_new_map: bool,
-    /// The keyspace was unknown to a node: a new map was asked for, once.
+    /// Set when a node did not know the keyspace. The map is then refreshed, once.
     pub(crate) unknown_keyspace: Option<Failure>,
-    /// The newest failure, and the first that left the effect in doubt.
+    /// The latest failure, and the first with an unknown effect.
     last: Option<Failure>,
     indeterminate: Option<Failure>,
-    /// Why each node could not even be greeted, as long as nothing was sent to anybody.
+    /// Each node's last error, reported if nothing could be sent at all.
     node_errors: BTreeMap<Box<str>, String>,
-    /// Whom each node that does not lead named last.
+    /// The last leader hint from each non-leader.
     leader_hints: BTreeMap<Box<str>, Option<String>>,
 }
 
 impl RetryState {
-    /// Of a call that has `timeout` from now on. Half of that is fair to a node however short it is, or a caller in a
-    /// hurry would never learn to pass over one that hangs.
+    /// Starts a call with a total `timeout`. Half of it always counts as enough for a node to respond, or a caller with
+    /// a short timeout would never learn to skip a hung node.
     pub(crate) fn new(options: &Options, timeout: Duration) -> Self {
         let attempt_min = options.attempt_timeout.min(options.connect_timeout).min(timeout / 2);
         RetryState { full_attempt_until: Some(Instant::now() + (timeout - attempt_min)), ..RetryState::default() }
@@ -78,19 +77,17 @@ impl RetryState {
         self.requested_pause = Duration::ZERO;
     }
 
-    /// The same round with what has been learnt since: it costs no pause.
+    /// Replaces the current round with a better-routed one, without backoff.
     pub(crate) fn reroute(&mut self, round: VecDeque<Address>) {
         self.round = round;
         self.is_unrouted = false;
     }
 
-    /// It is handed to a connection now.
     pub(crate) fn record_send(&mut self, now: Instant) {
         self.sent += 1;
         self.last_sent = Some(now);
     }
 
-    /// The attempt at `address` that began at `started_at` has failed.
     pub(crate) fn record_failure(
         &mut self,
         pool: &ConnectionPool,
@@ -110,9 +107,9 @@ impl RetryState {
         }
     }
 
-    /// What was heard before is why the call fails. But a write may have happened, however little time it had.
+    /// Keeps the earlier failure as the cause. A write may still have happened, however little time it had.
     fn record_cut_short(&mut self, failure: &Failure, policy: RetryPolicy) {
-        // A call goes on after a final refusal only because it does not believe it.
+        // A call continues after a final rejection only to double-check it, so that rejection is not kept.
         let retryable = self.last.as_ref().filter(|last| last.retry != Retry::Never);
         let Some(last) = retryable else { return self.record(failure, policy) };
         if is_indeterminate(failure, policy) && self.indeterminate.is_none() {
@@ -125,7 +122,7 @@ impl RetryState {
 
     fn record(&mut self, failure: &Failure, policy: RetryPolicy) {
         if is_indeterminate(failure, policy) {
-            // The first doubt is the one to explain; later attempts under the same id have less time to say more.
+            // Report the first unknown outcome: later attempts have less time and are less informative.
             self.indeterminate.get_or_insert_with(|| failure.clone());
         }
         if let Some(node) = &failure.node {
@@ -143,31 +140,30 @@ impl RetryState {
         self.hints <= HINTS_PER_ROUND_MAX
     }
 
-    /// Asks `address` next.
     pub(crate) fn try_next(&mut self, address: Address) {
         self.round.retain(|other| *other != address);
         self.round.push_front(address);
     }
 
-    /// Asks `address` after the others of the round, if it is one of them.
+    /// Moves `address` to the end of the round, if present.
     pub(crate) fn try_last(&mut self, address: &Address) {
         let (mut same, others): (VecDeque<_>, _) = self.round.drain(..).partition(|other| other == address);
         self.round = others;
         self.round.append(&mut same);
     }
 
-    /// A replica could not honour the level. `true` from the second on: the leader surely can.
+    /// A replica could not meet the read level. Returns `true` from the second time on: try the leader.
     pub(crate) fn level_not_met(&mut self) -> bool {
         self.level_failures += 1;
         self.level_failures > 1
     }
 
-    /// Whether the call may go on under a new stamp: once.
+    /// Allows one retry with a new stamp per call.
     pub(crate) fn allow_new_stamp(&mut self) -> bool {
         !std::mem::replace(&mut self.has_new_stamp, true)
     }
 
-    /// Whether the call may go on with a new map, because the one it had may be of a dropped keyspace: once.
+    /// Allows one retry with a new map per call, in case the cached one is of a dropped keyspace.
     pub(crate) fn allow_new_map(&mut self) -> bool {
         !std::mem::replace(&mut self.has_new_map, true)
     }
@@ -189,7 +185,7 @@ impl RetryState {
         true
     }
 
-    /// The failure of the whole call; `timed_out` if it was time that ended it.
+    /// The failure of the whole call. `timed_out` means that the deadline ended it.
     pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
         let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
         let mut last = self.last.unwrap_or_else(no_nodes);
@@ -202,14 +198,14 @@ impl RetryState {
                 Failure { message, node: last.node, ..first_unknown }
             }
             Some(first_unknown) => first_unknown,
-            // Found out here, whoever would have been asked.
+            // Detected locally, so independent of the node.
             None if last.is(CLIENT_OVERLOADED) || last.is_foreign_token() => Failure { effect: Effect::None, ..last },
             None if self.sent == 0 && !self.node_errors.is_empty() => {
                 let why: Vec<String> = self.node_errors.iter().map(|(node, why)| format!("{node}: {why}")).collect();
                 let message = format!("no node answered: {}", why.join("; "));
                 Failure { message, node: None, effect: Effect::None, ..last }
             }
-            // A read changes nothing, however it was lost.
+            // Every attempt was a read or had no effect.
             None => Failure { effect: Effect::None, ..last },
         };
         if timed_out {
@@ -235,7 +231,7 @@ fn format_leader_hints(leader_hints: &BTreeMap<Box<str>, Option<String>>) -> Str
     hints.collect::<Vec<_>>().join(", ")
 }
 
-/// The pause before round `round` (from 1), of which a random half is taken off, so that clients do not march in step.
+/// Exponential backoff after round `round` (from 1). Jitter takes off up to half, so that clients do not retry in step.
 fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
     let doubled = min.saturating_mul(1_u32.checked_shl(round.saturating_sub(1)).unwrap_or(u32::MAX)).min(max);
     doubled.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)

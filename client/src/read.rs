@@ -1,4 +1,4 @@
-//! Gets: one key, at a level.
+//! The get builder: reads one key at a read level.
 
 use crate::{
     error::ClientError,
@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// What every read of one keyspace shares.
+/// Settings shared by all reads through one keyspace handle.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadContext {
     pub(crate) inner: Arc<Inner>,
@@ -35,17 +35,17 @@ pub(crate) struct ReadContext {
     pub(crate) timeout: Duration,
     pub(crate) level: Option<ReadLevel>,
     pub(crate) session: Option<Arc<SessionState>>,
-    /// Of the handle itself, for a keyspace that is read at level `session` unless said otherwise.
+    /// The handle's own session, used when the keyspace's default level is `session`.
     pub(crate) implicit_session: Arc<SessionState>,
 }
 
 impl ReadContext {
-    /// The level one attempt asks for.
+    /// The level to request in an attempt.
     pub(crate) fn level_sent(&self, elapsed: Duration) -> Option<ReadLevel> {
         self.level.map(|level| level_after(level, elapsed))
     }
 
-    /// What the session has seen, for the levels that ask.
+    /// The session token to send with an attempt.
     pub(crate) fn session_token(&self, attempt: &Attempt) -> Bytes {
         let route = attempt.shard_route.as_ref();
         match &self.session {
@@ -57,16 +57,16 @@ impl ReadContext {
         }
     }
 
-    /// A read of level `session` is one of a session, or it promises nothing.
+    /// Rejects level `session` outside a session, where it would guarantee nothing.
     pub(crate) fn check(&self) -> Result<(), Refused> {
         if self.level != Some(ReadLevel::Session) || self.session.is_some() {
             return Ok(());
         }
-        let problem = "session is the level of a session: read through Keyspace::session() or Session::from_token()";
+        let problem = "level session needs a session: read through Keyspace::session() or Session::from_token()";
         Err(Refused::Malformed { field: "level", problem: problem.to_owned() })
     }
 
-    /// Takes note of an answer, and says in its receipt what the call asked for.
+    /// Updates client state from a response, and restores the caller's staleness bound in the receipt.
     pub(crate) fn on_response(&self, target: &Target, delivered: &mut ResponseMeta, served_at: Option<&str>) {
         let pool = &self.inner.pool;
         let is_map_current = pool.observe_response(&self.keyspace, delivered, self.session_state());
@@ -80,8 +80,8 @@ impl ReadContext {
         }
     }
 
-    /// Takes note of a read that failed for good. What a handle has seen that nobody asked to be a session may be on a
-    /// node that never comes back: it is told so once, and begins anew. A session that was asked for stays refused.
+    /// Handles a read's final failure. In an AP keyspace, an implicit session may depend on a node that never returns,
+    /// so it fails once and is then reset. An explicit session keeps failing.
     pub(crate) fn on_failure(&self, failure: &Failure) {
         let is_leaderless = self.inner.pool.cache.mode(&self.keyspace) == Some(Mode::Ap);
         if is_leaderless && self.session.is_none() && failure.is_session_not_met() {
@@ -89,18 +89,18 @@ impl ReadContext {
         }
     }
 
-    /// What the answers are noted in, and reads of level `session` go by.
+    /// The session that tracks responses: the explicit one, or else the implicit one.
     fn session_state(&self) -> Option<&SessionState> {
         self.inner.pool.session_state(&self.keyspace, self.session.as_ref(), &self.implicit_session)
     }
 }
 
-/// What a level means `elapsed` after the call was first sent.
+/// The level to request `elapsed` after the call was first sent.
 ///
-/// `bounded(b)` promises the newest state at some moment no earlier than *b* before the request was sent, on the
-/// asker's clock (R1). For a call first sent at *t*, any state as of *t − b* or later will do. A server that is asked
-/// at *t + e* for `bounded(b')` proves a state as of *t + e − b'* or later; that is enough if *b' ≤ b + e*. So a
-/// repeated call may ask for *b + e* and no more; rounded down to milliseconds, it never asks for more.
+/// `bounded(b)` promises a state that was current at most *b* before the request was sent, on the caller's clock. For a
+/// call first sent at *t*, any state as of *t − b* or later will do. A server that receives `bounded(b')` at *t + e*
+/// proves a state as of *t + e − b'* or later, which is enough if *b' ≤ b + e*. So a retry may request at most *b + e*;
+/// rounding down to milliseconds keeps it within that.
 fn level_after(level: ReadLevel, elapsed: Duration) -> ReadLevel {
     match level {
         ReadLevel::Bounded(bound) => {
@@ -120,7 +120,7 @@ pub struct Get {
     pub(crate) key: Bytes,
     /// The first node it was sent to.
     first_node: OnceLock<Address>,
-    /// The node that another sending of the same read waits for.
+    /// For a hedged read: the node that the first request is waiting for.
     avoided: Option<Address>,
 }
 
@@ -129,18 +129,18 @@ impl Get {
         Get { context, target: Target::Key(key.clone()), key, first_node: OnceLock::new(), avoided: None }
     }
 
-    /// The same read, for another node than the one it was sent to.
+    /// A copy of this read that avoids the node it was sent to.
     pub(crate) fn hedge(&self) -> Self {
         Get { avoided: self.first_node.get().cloned(), ..Get::new(self.context.clone(), self.key.clone()) }
     }
 
-    /// How fresh the answer must be.
+    /// Sets the read level: how fresh the result must be.
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.context.level = Some(level);
         self
     }
 
-    /// Total time over all attempts.
+    /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.context.timeout = timeout;
         self
@@ -241,7 +241,7 @@ mod tests {
     }
 
     proptest! {
-        /// R1: what a repeated call is answered is never older than what its first sending asked for.
+        /// A retry never accepts an older state than the first attempt would have.
         #[test]
         fn retried_bounded_read_keeps_original_bound(
             bound_ms in 0..10_000_u64, elapsed_micros in 0..60_000_000_u64, more_micros in 0..1_000_000_u64,
@@ -252,10 +252,10 @@ mod tests {
                 ReadLevel::Bounded(bound) => bound,
                 other => panic!("{other}"),
             };
-            // The server proves a state as of this moment, on the asker's clock.
+            // The server proves a state as of this moment, on the caller's clock.
             let proven = first_sent + elapsed - requested(elapsed);
             prop_assert!(proven >= first_sent - bound);
-            prop_assert!(proven < first_sent - bound + Duration::from_millis(1), "it asks for no more than it needs");
+            prop_assert!(proven < first_sent - bound + Duration::from_millis(1), "the bound is no stricter than needed");
             prop_assert!(requested(elapsed + Duration::from_micros(more_micros)) >= requested(elapsed));
         }
     }

@@ -1,8 +1,7 @@
-//! What an operator asks after more than half of the nodes was lost for good: what could be brought back, doing so, and
-//! what was.
+//! Unsafe recovery after the permanent loss of a majority: plan it, run it, and list past recoveries.
 //!
-//! **Invariant.** Looking changes nothing. Recovering is refused by the server unless the request accepts that data is
-//! lost, and is finished by asking again if its answer was lost.
+//! **Invariant.** Planning changes nothing. The server rejects a recovery unless the request accepts data loss. If the
+//! response is lost, repeating the request completes the recovery.
 
 use crate::{
     admin::{Admin, Stub},
@@ -16,10 +15,10 @@ pub use kvorum_api::proto::{
 };
 
 impl Admin {
-    /// What would become of every shard without these nodes. Every node that is left is asked.
+    /// Dry run: reports what would happen to each shard without the `lost` nodes. Queries every surviving node.
     ///
     /// # Errors
-    /// Nobody answered, or there is none of these nodes.
+    /// No node responded, or a node id is unknown.
     pub async fn plan_recovery(&self, lost: &[NodeId]) -> Result<RecoveryForecast, ClientError> {
         let request = proto::ForeseeRecoveryRequest { lost: lost.iter().map(|node| node.0).collect() };
         self.lookup_once(async |mut admin: Stub, budget| {
@@ -28,18 +27,18 @@ impl Admin {
         .await
     }
 
-    /// Goes on with what survived the loss of nodes.
+    /// Recovers the cluster from the surviving replicas. May lose data.
     ///
     /// # Errors
-    /// Of kind [`crate::FailureKind::Request`] if the loss of data is not accepted, or with what is in the way.
+    /// [`crate::FailureKind::Request`] if the request does not accept data loss, or if something blocks the recovery.
     pub async fn recover(&self, request: RecoverRequest) -> Result<RecoveryDescription, ClientError> {
         self.change(async |mut admin: Stub, budget| admin.recover(with_timeout(request.clone(), budget)).await).await
     }
 
-    /// Every recovery there was, the oldest first, by the answering node's map.
+    /// Lists all past recoveries, oldest first, from the responding node's map.
     ///
     /// # Errors
-    /// Nobody answered.
+    /// No node responded.
     pub async fn recoveries(&self) -> Result<Vec<RecoveryDescription>, ClientError> {
         let request = proto::ListRecoveriesRequest {};
         let reply: proto::ListRecoveriesReply = self

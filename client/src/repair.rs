@@ -1,26 +1,26 @@
-//! Repair: having the replicas of an AP keyspace compare everything they have.
+//! Manual full repair (anti-entropy) of an AP keyspace.
 //!
-//! They do so by themselves whenever they may differ; this is for whoever does not believe it. How it goes says
-//! [`Admin::node_status`](crate::admin::Admin::node_status), replica by replica.
+//! Replicas repair automatically whenever they may differ; this forces a full comparison.
+//! [`Admin::node_status`](crate::admin::Admin::node_status) reports the progress of each replica.
 
 use crate::{admin::Admin, cluster::broadcast_admin, error::ClientError, failure::Failure, write::with_timeout};
 use kvorum_api::{ShardId, proto};
 
-/// What one node made of it.
+/// One node's response to a repair request.
 #[derive(Debug)]
 pub struct RepairStarted {
-    /// The address it was asked at.
+    /// The address the request was sent to.
     pub address: String,
-    /// The shards of which its replicas compare everything with the others', or why none does.
+    /// The shards for which the node started a full repair, or the error.
     pub shards: Result<Vec<ShardId>, Failure>,
 }
 
 impl Admin {
-    /// Has every replica of these shards of an AP keyspace, none = all, compare everything with every other one.
-    /// Returns once the nodes have noted it; those that did not are in the list, with the reason.
+    /// Starts a full repair on every replica of `shards` (all if empty) of an AP keyspace. Returns once the nodes have
+    /// accepted the request; those that did not are listed with their error.
     ///
     /// # Errors
-    /// Of kind [`crate::FailureKind::Request`] if the keyspace is not an AP one or has no such shard; nobody answered.
+    /// [`crate::FailureKind::Request`] if the keyspace is not AP or has no such shard. Also fails if no node responded.
     pub async fn repair(&self, keyspace: &str, shards: &[ShardId]) -> Result<Vec<RepairStarted>, ClientError> {
         let shards = shards.iter().map(|shard| shard.0).collect();
         let request = proto::StartRepairRequest { keyspace: keyspace.to_owned(), shards };
@@ -29,7 +29,7 @@ impl Admin {
         };
         let mut responses = broadcast_admin(self.inner(), self.timeout(), send).await;
         if responses.iter().all(|(_, response)| response.is_err()) {
-            // What every node says is wrong with the request; an address that is nobody's says less.
+            // Prefer a server's rejection to a connection error, which is less informative.
             responses.sort_by_key(|(_, response)| {
                 response.as_ref().err().is_some_and(|failure| failure.breaker_failure().is_some())
             });

@@ -1,4 +1,4 @@
-//! Replies: what came back, with the receipt that says what it guarantees.
+//! Response types, and their conversion from protobuf.
 
 use crate::{error::ClientError, failure::Failure, map::parse_level, request_id::RequestId};
 use bytes::Bytes;
@@ -13,29 +13,29 @@ use std::time::Duration;
 pub struct Entry {
     /// The key.
     pub key: Bytes,
-    /// The value; of several siblings, and of a set, empty: see `values`.
+    /// The value. Empty for a set or for several siblings: see `values`.
     pub value: Bytes,
     /// All values of a keyspace that merges by siblings or set; else empty.
     pub values: Vec<Bytes>,
-    /// Its version.
+    /// The entry's version.
     pub version: Version,
-    /// When it goes, in Unix milliseconds of the shard's logged time; a minimum.
+    /// The earliest time the entry may expire, in Unix milliseconds of the shard's logged time.
     pub expires_ms: Option<u64>,
 }
 
-/// Answer to a get.
+/// The response to a get.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetReply {
     /// `None`: the key is absent, as of the receipt.
     pub entry: Option<Entry>,
-    /// What the answer guarantees.
+    /// What the response guarantees.
     pub receipt: Receipt,
-    /// Of a keyspace that merges by siblings: what was read, for the write that is to replace it. Else empty.
+    /// For merge rule `siblings`, the causal context to pass to the write that replaces these values. Otherwise empty.
     pub context: Bytes,
 }
 
 impl GetReply {
-    /// Everything that lies under the key: siblings, the elements of a set, or the one value of any other keyspace.
+    /// All values of the key: its siblings, a set's elements, or the single value.
     #[must_use]
     pub fn values(&self) -> &[Bytes] {
         match &self.entry {
@@ -45,8 +45,8 @@ impl GetReply {
         }
     }
 
-    /// What a counter says; 0 = nobody has counted. Replicas that count apart may pass 64 bits together. `None` = the
-    /// value is no number.
+    /// A counter's value: 0 if absent, `None` if the value is not a number. Concurrent increments on different replicas
+    /// can together exceed 64 bits.
     #[must_use]
     pub fn number(&self) -> Option<i128> {
         let Some(entry) = &self.entry else { return Some(0) };
@@ -54,14 +54,14 @@ impl GetReply {
     }
 }
 
-/// Answer to a write.
+/// The response to a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// What the acknowledgement guarantees.
     pub receipt: Receipt,
-    /// The id it was sent under; `None` only if the caller asked for none.
+    /// The request id. `None` if the write was sent without one.
     pub request_id: Option<RequestId>,
-    /// This id had been applied before; this is its first outcome.
+    /// The id had already been applied, and this is the original outcome.
     pub repeated: bool,
     /// One result per operation, in order.
     pub results: Vec<OperationResult>,
@@ -74,19 +74,19 @@ impl Written {
         self.results.first().and_then(|result| result.version)
     }
 
-    /// What the first operation replaced, if that was asked for and there was something.
+    /// The entry that the first operation replaced, if it was requested and existed.
     #[must_use]
     pub fn previous(&self) -> Option<&Entry> {
         self.results.first().and_then(|result| result.previous.as_ref())
     }
 }
 
-/// Answer to an increment.
+/// The response to an increment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incremented {
     /// The new value.
     pub number: i64,
-    /// The rest of the answer.
+    /// The rest of the response.
     pub written: Written,
 }
 
@@ -95,20 +95,20 @@ pub struct Incremented {
 pub struct OperationResult {
     /// Whether it happened, and if not, why.
     pub status: OperationStatus,
-    /// What was there before: on request, and when a condition failed.
+    /// The previous entry. Returned on request, and when a condition failed.
     pub previous: Option<Entry>,
     /// Increments: the new value.
     pub number: Option<i64>,
     /// The version of what was written.
     pub version: Option<Version>,
-    /// A repeated request whose previous value was too large to remember.
+    /// The request was a duplicate, and its previous value was too large to keep for deduplication.
     pub previous_forgotten: bool,
 }
 
 /// Whether an operation happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationStatus {
-    /// It did.
+    /// The operation was applied.
     Applied,
     /// Its condition did not hold.
     ConditionFailed,
@@ -116,7 +116,7 @@ pub enum OperationStatus {
     NotANumber,
     /// An increment beyond 64 bits.
     Overflow,
-    /// Another operation of the same batch stood in the way.
+    /// Not applied, because another operation of the batch failed.
     Skipped,
 }
 
@@ -133,7 +133,7 @@ fn version_from(version: Option<proto::Version>) -> Version {
     }
 }
 
-/// What any answer guarantees, and the number of its keyspace, where it says one.
+/// A response's receipt and, if it carries one, its keyspace id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ResponseMeta {
     pub(crate) receipt: Receipt,
@@ -146,9 +146,9 @@ impl From<frame::WireReceipt> for ResponseMeta {
     }
 }
 
-/// An answer to something else than what was asked. Whether a write happened, it does not say.
+/// The response is of the wrong kind for the request, so a write's effect is unknown.
 pub(crate) fn unexpected_response(node: &str) -> Failure {
-    let text = "the reply answers something else: client and server do not match".to_owned();
+    let text = "the reply is of the wrong kind: client and server do not match".to_owned();
     Failure { effect: Effect::Unknown, ..Failure::not_sent("REPLY_UNREADABLE", text, Some(node)) }
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn meta_from(receipt: Option<proto::Receipt>, node: &str) -> Result<R
     Ok(ResponseMeta { receipt: receipt_from(receipt, node)?, keyspace: token.map(|token| token.keyspace) })
 }
 
-/// Reads a receipt. A reply without one is not an answer: it guarantees nothing.
+/// Decodes a receipt. A reply without one guarantees nothing, so it is an error.
 pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Result<Receipt, Failure> {
     let unreadable = |what: &str| Failure {
         effect: Effect::Unknown,
@@ -168,7 +168,7 @@ pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Resul
     let mode = Mode::parse(&receipt.mode).ok_or_else(|| unreadable("names a mode this client does not know"))?;
     let position = receipt.position.unwrap_or_default();
     let ack = WriteAck::parse(&receipt.ack);
-    // What an AP answer covers travels in its token alone.
+    // The version vector of an AP response is only in its token.
     let token = SessionToken::decode(&receipt.session_token).unwrap_or_default();
     let seen = token.vectors.into_iter().find(|(shard, _)| shard.0 == receipt.shard);
     Ok(Receipt {
@@ -189,7 +189,7 @@ pub(crate) fn receipt_from(receipt: Option<proto::Receipt>, node: &str) -> Resul
     })
 }
 
-/// A write's answer, before it is told to the caller.
+/// The internal form of a write's response.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteResponse {
     pub(crate) meta: ResponseMeta,
@@ -222,7 +222,7 @@ fn result_from(result: proto::OperationResult) -> OperationResult {
     }
 }
 
-/// An increment's answer is a number, or it is not an answer.
+/// Fails if the response to an increment has no number.
 pub(crate) fn incremented_from(written: Written) -> Result<Incremented, ClientError> {
     let Some(number) = written.results.first().and_then(|result| result.number) else {
         let text = "the increment was acknowledged without its number: client and server do not match".to_owned();
@@ -231,7 +231,6 @@ pub(crate) fn incremented_from(written: Written) -> Result<Incremented, ClientEr
     Ok(Incremented { number, written })
 }
 
-/// The level on the wire.
 pub(crate) fn level_to_proto(level: Option<ReadLevel>) -> proto::ReadLevel {
     use proto::read_level::Kind;
     let (kind, staleness_ms_max) = match level {

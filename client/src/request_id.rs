@@ -1,4 +1,4 @@
-//! Request ids: what makes a write safe to repeat.
+//! Request ids: idempotency keys that make a write safe to retry.
 //!
 //! ```text
 //!   9f86d081884c7d659a2feaa0c55ad015.42.116139213283328000
@@ -6,8 +6,8 @@
 //!                                    └ sequence, from 1
 //! ```
 //!
-//! **Invariant.** An id names one write. It is printed so that a person can repeat an unknown write by hand, and
-//! [`RequestId::from_str`] reads what is printed.
+//! An id identifies one write. [`RequestId::from_str`] parses the printed form, so that a user can retry a write with
+//! an unknown outcome by hand.
 
 use bytes::Bytes;
 use kvorum_api::{Stamp, proto};
@@ -17,19 +17,19 @@ use thiserror::Error;
 /// Bytes of a client id.
 pub(crate) const CLIENT_BYTES: usize = 16;
 
-/// The name of one write, remembered by the shard together with its outcome.
+/// Identifies one write. The shard stores it with the write's outcome, to deduplicate retries.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
     /// Chosen once per client instance.
     pub client: [u8; CLIENT_BYTES],
-    /// Grows by one per request, from 1.
+    /// Increases by one per request, starting at 1.
     pub sequence: u64,
-    /// The client's stamp when the write was first sent; the shard judges the id's age by it.
+    /// The client's stamp at the first send. The shard derives the id's age from it.
     pub first_sent: Stamp,
 }
 
 impl RequestId {
-    /// The wire form, telling the shard what it may forget.
+    /// The wire form. The shard may evict outcomes below `lowest_unanswered`.
     pub(crate) fn to_proto(self, lowest_unanswered: u64) -> proto::RequestId {
         proto::RequestId {
             client: Bytes::copy_from_slice(&self.client),
@@ -102,7 +102,7 @@ mod tests {
         let good = "00112233445566778899aabbccddeeff.1.5";
         assert!(good.parse::<RequestId>().is_ok());
         for bad in ["", "1", "00112233445566778899aabbccddeeff.1", "0011.1.5", &good.replace(".1.", ".0."), "x.+1.5"] {
-            assert!(bad.parse::<RequestId>().is_err(), "{bad:?} was read");
+            assert!(bad.parse::<RequestId>().is_err(), "{bad:?} was accepted");
         }
     }
 }

@@ -1,17 +1,11 @@
-//! The only place that retries.
+//! The retry loop for gets, writes and scans.
 //!
-//! ```text
-//!   round: leader, replicas, endpoints ─▶ greet ─▶ send ─▶ answer ─▶ done
-//!      ▲                                    │        │
-//!      │ pause (doubling, jitter)           └────────┴─▶ failure ─▶ next_step ─▶ give up
-//!      └── nobody left in the round                                    ├─ the leader it names, at once
-//!                                                                      ├─ where the newer map it sent says, at once
-//!                                                                      ├─ the next in the round, at once
-//!                                                                      └─ later: pause, new round
-//! ```
+//! A round tries the leader, the other replicas and the endpoints in turn. After a failure, `next_step` chooses to give
+//! up, follow a leader hint, try the next node, or pause. A newer shard map reroutes the call immediately. Rounds are
+//! separated by exponential backoff with jitter.
 //!
-//! **Invariant.** A request whose effect is unknown is sent again only if repeating it is harmless: a read, or a write
-//! under the same request id (I3). The deadline is total, over all attempts.
+//! **Invariant.** A request with an unknown effect is resent only if that is harmless: a read, or a write with the same
+//! request id. The deadline covers all attempts.
 
 use crate::{
     failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
@@ -35,57 +29,55 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// What makes a request safe to send again.
+/// When a request with an unknown outcome may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// It changes nothing.
+    /// The request is read-only.
     Always,
-    /// The shard remembers its outcome under its id.
+    /// The shard deduplicates it by request id.
     WithSameId,
-    /// Nothing does (I3).
+    /// A second copy could be applied too.
     Never,
 }
 
-/// What one attempt knows.
+/// The context of one attempt.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub(crate) node: Arc<Connection>,
     pub(crate) shard_route: Option<ShardRoute>,
-    /// Since the call was first sent.
+    /// Time since the call was first sent.
     pub(crate) elapsed: Duration,
-    /// How long this attempt may take. Travels along, so that a server that can answer nothing else answers in time
-    /// what became of it.
+    /// This attempt's timeout. Sent with the request, so that the server can report the outcome before it expires.
     pub(crate) budget: Duration,
     /// Whether the node may forward it.
     pub(crate) may_forward: bool,
 }
 
 impl Attempt {
-    /// Naming an epoch asks for a redirect instead of forwarding.
+    /// The epoch to send. A non-zero epoch requests a redirect instead of forwarding.
     pub(crate) fn epoch(&self) -> u64 {
         self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
     }
 }
 
-/// One request that can be sent to one node after another.
+/// A request that the retry loop can send to one node after another.
 pub(crate) trait Call: Sync {
-    /// What an answer is.
     type Reply: Send;
 
     fn keyspace(&self) -> &Arc<str>;
     fn target(&self) -> &Target;
-    /// In a CP keyspace; `default` is the level of a read that names none.
+    /// Which replicas can serve it in a CP keyspace. `default` is the keyspace's default read level.
     fn route(&self, default: Option<ReadLevel>) -> Route;
     fn retry_policy(&self) -> RetryPolicy;
-    /// Bytes it holds while it is under way.
+    /// The bytes it counts against the in-flight limit.
     fn bytes(&self) -> usize;
 
-    /// Where it goes now; a write takes note.
+    /// Resolves the current route. A write also assigns its ticket to the shard.
     fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
         inner.pool.cache.route(self.keyspace(), self.target())
     }
 
-    /// Waits until it may go to where it is aimed at.
+    /// Waits until the call may be sent to its shard.
     fn admit(
         &self,
         _inner: &Inner,
@@ -95,52 +87,51 @@ pub(crate) trait Call: Sync {
         async { Ok(()) }
     }
 
-    /// The stamp it was made with is not to be used: nothing was done under it.
+    /// Discards the call's stamp, which a server rejected without effect.
     fn restamp(&self) {}
 
-    /// It is being sent there.
+    /// Called just before the call is sent to a node.
     fn on_send(&self, _node: &Address) {}
 
-    /// The node to ask first, if it is healthy.
+    /// The node to try first, if it is healthy.
     fn preferred_node(&self) -> Option<&Address> {
         None
     }
 
-    /// Whom to ask last.
+    /// The node to try last.
     fn avoided_node(&self) -> Option<&Address> {
         None
     }
 
-    /// On how many replicas it must be before it is answered, if it says so.
+    /// The acknowledgement level, if the call sets one.
     fn ack(&self) -> Option<WriteAck> {
         None
     }
 
-    /// What this session has seen of where it goes.
+    /// The session token for the target shard.
     fn session_token(&self, _attempt: &Attempt) -> Bytes {
         Bytes::new()
     }
 
-    /// Whether it can ride in a frame.
     fn supports_frames(&self) -> bool {
         false
     }
 
-    /// As a call of a frame; `None` if it cannot ride in one.
+    /// The call's frame form, if it has one.
     fn to_frame(&self, _attempt: &Attempt) -> Option<Body> {
         None
     }
 
-    /// What a frame's answer says.
+    /// Converts the outcome in a response frame.
     fn decode_outcome(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
         Err(unexpected_response(node))
     }
 
-    /// Sends it by itself.
+    /// Sends the call as its own gRPC request.
     fn send(&self, inner: &Inner, attempt: &Attempt) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
 }
 
-/// An answer, and the address it came from.
+/// A response, and the address it came from.
 pub(crate) struct CallResponse<T> {
     pub(crate) reply: T,
     pub(crate) node: Address,
@@ -164,18 +155,18 @@ pub(crate) enum RetryStep {
     Pause(Duration),
 }
 
-/// Decides. Pure.
+/// Chooses the next step after a failure. Pure.
 pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
     if failure.effect == Effect::Unknown && policy == RetryPolicy::Never {
         return RetryStep::GiveUp;
     }
-    // The limit is there so that the caller hears of it.
+    // The limit is backpressure, so the caller must see it.
     if failure.is(CLIENT_OVERLOADED) {
         return RetryStep::GiveUp;
     }
     match (failure.retry, &failure.leader) {
         (Retry::Never, _) => RetryStep::GiveUp,
-        // The next replica may do; who leads is asked after it.
+        // The next replica may be fresh enough; the leader is tried after it.
         (Retry::Elsewhere, Some(_)) if failure.is_level_not_met() => RetryStep::Next,
         (Retry::Elsewhere, Some(leader)) => RetryStep::Leader(leader.address.clone()),
         (Retry::Elsewhere, None) | (Retry::SameRequestId, _) => RetryStep::Next,
@@ -183,7 +174,7 @@ pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
     }
 }
 
-/// Sends the call until it is answered, must not be repeated, or the time is over.
+/// Retries the call until it gets a response, must not be retried, or reaches its deadline.
 pub(crate) async fn run<C: Call>(
     inner: &Inner,
     call: &C,
@@ -257,7 +248,7 @@ fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address
     round
 }
 
-/// One attempt at one node. `None`: greeting it gave the map that the round was made without, so it was not sent.
+/// One attempt on one node. Returns `None` without sending if the handshake supplied the map that the round lacked.
 async fn try_node<C: Call>(
     inner: &Inner,
     call: &C,
@@ -330,7 +321,7 @@ async fn send_framed<C: Call>(
     }
 }
 
-/// Takes in what a failure teaches. `true`: it said what to do next.
+/// Updates the clock and routing cache from a failure. Returns `true` if that determined the next step.
 fn apply_failure<C: Call>(
     inner: &Inner,
     call: &C,
@@ -349,14 +340,14 @@ fn apply_failure<C: Call>(
     }
     if failure.is(UNKNOWN_KEYSPACE) && state.unknown_keyspace.is_none() {
         state.unknown_keyspace = Some(failure.clone());
-        // The node may not have heard of it yet, or we know a dropped one of that name: the next greeting tells.
+        // The node may not know the keyspace yet, or our map is of a dropped one. The next handshake shows which.
         inner.pool.cache.evict(keyspace);
         inner.pool.reset_handshake(address);
         state.is_unrouted = true;
         return true;
     }
     if failure.is_foreign_token() && state.allow_new_map() {
-        // The map may be of a dropped keyspace of that name, or the node's is: others are asked before it.
+        // Our map or the node's is of a dropped keyspace with this name, so try other nodes first.
         inner.pool.cache.evict(keyspace);
         inner.pool.reset_handshake(address);
         state.reroute(round(inner, call));
@@ -368,7 +359,7 @@ fn apply_failure<C: Call>(
         let fits = failure.shard_entry().is_some_and(|shard| inner.pool.cache.replace(keyspace, &shard));
         state.reroute(round(inner, call));
         if !fits {
-            // Its map is better than ours: ask it for the whole, then for the way.
+            // The node's map is newer: fetch all of it, then reroute.
             inner.pool.reset_handshake(address);
             state.try_next(address.clone());
             state.is_unrouted = true;
@@ -392,7 +383,7 @@ fn follow_leader_hint<C: Call>(inner: &Inner, call: &C, leader: String, state: &
     if !inner.pool.cache.update_leader(call.keyspace(), call.target(), &leader) {
         inner.pool.reset_handshake(&leader);
     }
-    // Followers name a leader that hangs until they have elected another.
+    // Followers keep naming a hung leader until they elect another.
     if inner.pool.health(&leader) == Health::Unresponsive {
         inner.pool.record_leader_hint(&leader, call.keyspace());
     } else if state.may_follow_hint() {
@@ -409,7 +400,6 @@ mod tests {
         Failure { effect, retry, ..Failure::not_sent("R", "text".to_owned(), Some("n1")) }
     }
 
-    /// I3, and the table of what is safe to repeat.
     #[test]
     fn only_safe_requests_are_retried() {
         use Effect::{None as Nothing, Unknown};

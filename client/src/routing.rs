@@ -1,34 +1,34 @@
-//! Whom to ask, in which order. Pure: knowledge in, addresses out.
+//! Replica selection: the order in which a call tries nodes. Pure.
 //!
-//! ```text
-//!   needs the leader     the shard's leader, its other replicas, endpoints          ┐ slow, then failed just now: last
-//!   any replica will do  its replicas: those named as endpoints, then the others;   │ kept silent: not in this round
-//!                        the near ones in turn, then by latency; leader; endpoints  │
-//!   the nearest replica  as before, but strictly by latency: who answered a session │
-//!                        has what the session has seen                              ┘
-//! ```
+//! - `Route::Leader`: the leader, the other replicas, then the endpoints.
+//! - `Route::Any`: replicas that are endpoints, then other replicas (the near ones in rotation, the rest by latency),
+//!   then the leader and the endpoints.
+//! - `Route::Nearest`: likewise, but strictly by latency, because the replica that served a session has what the
+//!   session has seen.
 //!
-//! **Invariant.** No address is in a round twice, and none that could answer is left out: a wrong guess costs a hop or
-//! a while, never the answer. Silence is what costs time, so a silent node is asked again only after a while, or when
-//! all are silent.
+//! Slow nodes go last, followed by those that just failed. Unresponsive nodes cost a timeout, so they are skipped
+//! unless all are unresponsive.
+//!
+//! **Invariant.** A round has no duplicates and omits no node that could respond: a wrong guess costs time, never the
+//! result.
 
 use crate::map::Address;
 use kvorum_api::ReadLevel;
 use std::{collections::VecDeque, time::Duration};
 
-/// Who can answer.
+/// Which replicas can serve a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// Only the leader, whoever that is.
+    /// Only the leader.
     Leader,
-    /// Any replica. Those the caller named come first, because who names one node wants that node.
+    /// Any replica. Configured endpoints come first, because a caller that names a node wants that node.
     Any,
-    /// Any replica of an AP keyspace, and rather the one that answered fastest lately than another in its turn.
+    /// Any replica of an AP keyspace, preferring the lowest recent latency to rotation.
     Nearest,
 }
 
 impl Route {
-    /// Linearizable reads are proven by the leader; the other levels of a CP keyspace by whoever can.
+    /// Linearizable reads need the leader; any replica can serve the weaker CP levels.
     pub(crate) fn of(level: Option<ReadLevel>) -> Self {
         match level {
             Some(ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) | ReadLevel::One) => Route::Any,
@@ -37,42 +37,41 @@ impl Route {
     }
 }
 
-/// How a node behaved when it was asked last.
+/// A node's recent behaviour, best first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Health {
-    /// It answered, or was not asked.
+    /// It responded, or has not been tried.
     #[default]
     Good,
-    /// It answers, but takes its time.
+    /// It responds slowly.
     Slow,
-    /// It refused the connection or broke it, which costs nothing to find out again.
+    /// It refused or broke the connection, which is cheap to check again.
     Failed,
-    /// It let us wait.
+    /// Its circuit breaker is open.
     Unresponsive,
 }
 
-/// How one node looks from here.
+/// A node's health and latency, as seen by this client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct NodeStats {
     pub(crate) health: Health,
-    /// Mean time to an answer; `None` = never measured.
+    /// Mean latency, or `None` without a recent sample.
     pub(crate) latency: Option<Duration>,
 }
 
-/// What is known when an order is made.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SelectionInputs<'a> {
-    /// Address of the shard's leader, as last heard.
+    /// The last known address of the shard's leader.
     pub(crate) leader: Option<&'a Address>,
     /// Addresses of the shard's replicas.
     pub(crate) replicas: &'a [Address],
-    /// Addresses the caller gave.
+    /// The configured endpoints.
     pub(crate) endpoints: &'a [Address],
-    /// Whose turn it is.
+    /// Round-robin counter.
     pub(crate) rotation: usize,
 }
 
-/// The order of one round.
+/// Orders the nodes for one round.
 pub(crate) fn order(
     route: Route,
     inputs: &SelectionInputs<'_>,
@@ -102,7 +101,7 @@ pub(crate) fn order(
     let mut by_health: [VecDeque<Address>; 4] = Default::default();
     for (index, address) in all.iter().enumerate() {
         if !all[..index].contains(address) {
-            // Nobody else answers for a leader, so a slow one keeps its place.
+            // No other node can serve for the leader, so a slow leader keeps its place.
             let is_leader = route == Route::Leader && inputs.leader == Some(*address);
             let bucket = match stats(address).health {
                 Health::Slow if is_leader => Health::Good,
@@ -117,7 +116,7 @@ pub(crate) fn order(
     if round.is_empty() { unresponsive } else { round }
 }
 
-/// The near ones in turn, then the others by latency. Who was never measured counts as near: else it never would be.
+/// Near replicas in rotation, then the rest by latency. Unmeasured ones count as near, so that they get measured.
 fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
     let latency = |address: &Address| stats(address).latency.unwrap_or_default();
     let measured = replicas.iter().filter_map(|address| stats(address).latency);
@@ -130,7 +129,7 @@ fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> 
     near
 }
 
-/// By latency. Who was not measured lately comes first, in turn: else nobody would learn that it is faster by now.
+/// By latency. Replicas without a recent sample come first, in rotation, so that they get measured again.
 fn fastest_first(mut replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
     let start = rotation % replicas.len().max(1);
     replicas.rotate_left(start);
@@ -166,7 +165,11 @@ mod tests {
             |health| move |address: &str| if address == "b" { NodeStats { health, latency: None } } else { good("") };
         assert_eq!(order(Route::Leader, &inputs, one(Health::Failed)), owned(&["a", "c", "b"]));
         assert_eq!(order(Route::Leader, &inputs, one(Health::Unresponsive)), owned(&["a", "c"]));
-        assert_eq!(order(Route::Leader, &inputs, one(Health::Slow)), owned(&["b", "a", "c"]), "only it can answer");
+        assert_eq!(
+            order(Route::Leader, &inputs, one(Health::Slow)),
+            owned(&["b", "a", "c"]),
+            "only the leader can serve it"
+        );
         assert_eq!(order(Route::Any, &inputs, one(Health::Slow)), owned(&["a", "c", "b"]));
         let unresponsive = |_: &str| NodeStats { health: Health::Unresponsive, latency: None };
         assert_eq!(order(Route::Leader, &inputs, unresponsive), owned(&["b", "a", "c"]));

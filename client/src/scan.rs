@@ -1,17 +1,16 @@
-//! Scans: entries in placement order, shard after shard, never more of them in memory than one message.
+//! Scans: stream entries in placement order, one shard at a time, holding one message in memory.
 //!
 //! ```text
 //!   shard 1 ── its leader (or a replica, by level) ──▶ messages ──▶ end ─┐
 //!   shard 2 ◀────────────────────────────────────────────────────────────┘  … to the last shard within the bounds
 //! ```
 //!
-//! **Invariant.** Each shard is read at one position, and retried only until its first message: afterwards going on
-//! from another position would be a different answer, so the error goes to the caller. [`ScanStream::position`] says
-//! from where a new scan can go on. A scan is of one keyspace: if that is dropped and made anew on the way, the scan
-//! ends with an error.
+//! **Invariant.** Each shard is read at one log position, and is retried only until its first message. A later retry
+//! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan fails if
+//! its keyspace is dropped and re-created.
 //!
-//! **Deliberately absent.** Reading several shards at once: placement order is what makes a scan resumable. Ahead of
-//! the reader are the messages the connection's window holds.
+//! Shards are not read in parallel, because placement order is what makes a scan resumable. The only read-ahead is the
+//! connection's flow-control window.
 
 use crate::{
     error::ClientError,
@@ -61,8 +60,8 @@ impl Scan {
         self
     }
 
-    /// Goes on behind `key`, where an earlier scan of the same bounds and direction stopped
-    /// ([`ScanStream::position`]). The key need not be there any more.
+    /// Resumes after `key`, where an earlier scan with the same bounds and direction stopped
+    /// ([`ScanStream::position`]). The key need not still exist.
     pub fn after(mut self, key: impl IntoBytes) -> Self {
         self.request.after = key.into_bytes();
         self
@@ -74,32 +73,32 @@ impl Scan {
         self
     }
 
-    /// From the last placement to the first.
+    /// Scans in reverse placement order.
     pub fn reverse(mut self) -> Self {
         self.request.reverse = true;
         self
     }
 
-    /// Entries come without their values.
+    /// Returns entries without their values.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
     }
 
-    /// Bounds on a keyspace that is sharded by hash: every shard is read for them.
+    /// Allows key bounds on a hash-sharded keyspace, which requires reading every shard.
     pub fn full_scan(mut self) -> Self {
         self.request.full_scan = true;
         self
     }
 
-    /// How fresh the answer must be, per shard.
+    /// Sets the read level, which applies per shard.
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.context.level = Some(level);
         self
     }
 
-    /// Time to the first message of each shard over all attempts, and the longest silence of the server after it. How
-    /// long the whole scan takes is up to the reader.
+    /// Sets the time allowed for each shard's first message, over all attempts, and between later messages. The scan as
+    /// a whole has no time limit.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.context.timeout = timeout;
         self
@@ -151,7 +150,7 @@ fn after_prefix(prefix: &[u8]) -> Bytes {
 }
 
 fn check_bound(field: &'static str, key: &[u8]) -> Result<(), Refused> {
-    // The first bound behind the longest key is one byte longer.
+    // The first bound after the longest key is one byte longer.
     if key.len() <= limits::KEY_BYTES_MAX + 1 {
         return Ok(());
     }
@@ -173,7 +172,8 @@ impl IntoFuture for Scan {
             self.check()?;
             self.context.check()?;
             match self.begin().await {
-                // Nothing was read yet: the map was of a dropped keyspace of that name, and a new one is learnt.
+                // The map was of a dropped keyspace with this name. Nothing was read yet, so refresh it and start
+                // again.
                 Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
                     self.context.inner.pool.cache.evict(&self.context.keyspace);
                     self.begin().await
@@ -184,7 +184,7 @@ impl IntoFuture for Scan {
     }
 }
 
-/// Waits until the keyspace's map is known: without it nobody knows which shards there are.
+/// The keyspace's sharding. Fetches the shard map if it is not cached.
 pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + context.timeout;
     let (mut state, mut reasons) = (RetryState::new(&inner.options, context.timeout), Vec::new());
@@ -215,12 +215,12 @@ pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Resu
     }
 }
 
-/// Where the scan stands among the shards.
+/// The next shard to scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Cursor {
-    /// The shard of this placement is next, upwards.
+    /// The shard that contains this placement key.
     Forward(Bytes),
-    /// The shard that ends at this placement is next, downwards; `None` = the last.
+    /// The shard that ends at this placement key; `None` is the last shard.
     Backward(Option<Bytes>),
     End,
 }
@@ -234,7 +234,7 @@ impl Cursor {
         };
         if scan.request.reverse {
             let end = Some(end).filter(|end| !end.is_empty());
-            // Bytes order: what is left out sorts as larger than every key.
+            // A missing bound sorts above every key.
             Cursor::Backward(match (after, end) {
                 (Some(after), Some(end)) => Some(after.min(end)),
                 (after, end) => after.or(end),
@@ -245,16 +245,16 @@ impl Cursor {
     }
 }
 
-/// Entries as they come. After an error or the end nothing follows.
+/// The entries of a running scan. Yields nothing after an error or the end.
 #[derive(Debug)]
 pub struct ScanStream {
     context: ReadContext,
     request: proto::ScanRequest,
     sharding: Sharding,
-    /// Its number, as the first answer told it.
+    /// The keyspace id from the first response.
     keyspace: Option<KeyspaceId>,
     cursor: Cursor,
-    /// Entries that may still come; `None` = any number.
+    /// Entries left under the limit; `None` is unlimited.
     remaining: Option<u64>,
     open: Option<OpenShard>,
     ready: VecDeque<proto::Entry>,
@@ -276,7 +276,7 @@ impl ScanStream {
     /// The next entry; `None` at the end.
     ///
     /// # Errors
-    /// The stream broke: what came before stands, what was to follow is missing.
+    /// The stream broke. Entries already returned are valid; the rest are missing.
     pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
         loop {
             if self.remaining == Some(0) {
@@ -310,13 +310,13 @@ impl ScanStream {
         }
     }
 
-    /// What the scan guarantees so far: one receipt per shard begun.
+    /// The receipts so far, one per shard opened.
     #[must_use]
     pub fn receipts(&self) -> &[Receipt] {
         &self.receipts
     }
 
-    /// The last key that was handed out: a scan [`Scan::after`] it goes on from here.
+    /// The last key returned. Pass it to [`Scan::after`] to resume.
     #[must_use]
     pub fn position(&self) -> Option<&Bytes> {
         self.position.as_ref()
@@ -327,7 +327,7 @@ impl ScanStream {
         futures::stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) })
     }
 
-    /// Opens the shard at the cursor and moves the cursor behind it.
+    /// Opens the shard at the cursor and advances the cursor.
     async fn open_next(&mut self) -> Result<(), ClientError> {
         let (shard, placement) = self.shard_at_cursor();
         let limit = self.remaining.unwrap_or(0);
@@ -365,7 +365,7 @@ impl ScanStream {
             }?;
             Some((entry.id.0, entry.range.clone()))
         });
-        // Without a map a server is asked for all there is.
+        // Without a map, request the whole keyspace from one server.
         let Some((shard, range)) = found.flatten() else {
             self.cursor = Cursor::End;
             return (0, Bytes::new());
@@ -374,9 +374,9 @@ impl ScanStream {
         (shard, range.start)
     }
 
-    /// Where the cursor stands behind a shard.
+    /// The cursor position after the shard with this range.
     fn cursor_after(&self, range: &PlacementRange) -> Cursor {
-        // Only placements by range are bounded by keys.
+        // Key bounds limit the shards only under range sharding.
         let (first, last) = match self.sharding {
             Sharding::Range => (self.request.start.clone(), self.request.end.clone()),
             Sharding::Hash => (Bytes::new(), Bytes::new()),
@@ -397,7 +397,7 @@ impl ScanStream {
                     if *self.keyspace.get_or_insert(meta.keyspace.unwrap_or_default())
                         != meta.keyspace.unwrap_or_default()
                     {
-                        let text = "the keyspace was dropped and made anew while it was read".to_owned();
+                        let text = "the keyspace was dropped and re-created during the scan".to_owned();
                         return Err(self.fail(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
                     }
                     self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
@@ -421,7 +421,8 @@ impl ScanStream {
         if let Some(node) = &failure.node {
             self.context.inner.pool.record_failure(node, &failure, Instant::now());
         }
-        let message = format!("the scan broke off: {}: begin it again, or go on behind its position", failure.message);
+        let message =
+            format!("the scan was interrupted: {}: restart it, or resume after its last key", failure.message);
         Failure { effect: Effect::None, message, ..failure }.into()
     }
 }

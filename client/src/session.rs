@@ -1,13 +1,10 @@
-//! Sessions: what a caller has seen, it sees again, whoever answers.
+//! Sessions: read-your-writes and monotonic reads on any replica.
 //!
-//! ```text
-//!   write ─▶ token of its shard ┐
-//!   read  ─▶ token of its shard ┴─▶ merged ─▶ the part of the shard asked travels with the next read
-//! ```
+//! The tokens of all responses are merged, and each read sends the part for its shard.
 //!
-//! **Invariant.** A token covers every reply the session got, of any shard of its keyspace, from any node; handed to
-//! another client or process it goes on there. If the map is missing or of another keyspace than the token, the whole
-//! token travels: the server picks out its part, or refuses it, and never ignores it.
+//! **Invariant.** The token covers every response the session received, from any shard and node, and stays valid in
+//! another client or process. If the shard map is missing or of another keyspace, the whole token is sent: the server
+//! extracts its part or rejects it, and never ignores it.
 
 use crate::{error::ClientError, keyspace::Keyspace, maps::ShardRoute};
 use bytes::Bytes;
@@ -22,8 +19,8 @@ pub(crate) struct SessionState {
 }
 
 impl SessionState {
-    /// Takes in a reply. A reply of another keyspace (the name was given anew) begins a new memory: the old one means
-    /// nothing any more. One of a lower number is of a node that lags behind.
+    /// Merges a response's receipt. A higher keyspace id (the name was reused) replaces the token; a lower one comes
+    /// from a lagging node and is ignored.
     pub(crate) fn observe(&self, keyspace: KeyspaceId, receipt: &Receipt) {
         let update = SessionToken::of(keyspace, receipt);
         let mut token = self.token.lock();
@@ -34,7 +31,7 @@ impl SessionState {
         }
     }
 
-    /// What a read of the shard that `aim` names must have seen.
+    /// The token to send with a read of `route`'s shard.
     pub(crate) fn token_for(&self, route: Option<&ShardRoute>) -> Bytes {
         let token = self.token.lock();
         let Some(token) = token.as_ref() else {
@@ -44,8 +41,7 @@ impl SessionState {
         token.of_shard(route.shard).encode()
     }
 
-    /// As [`SessionState::token_for`], of a handle that nobody asked to be a session: where its keyspace was made anew, it
-    /// begins anew.
+    /// As [`SessionState::token_for`], for an implicit session, which starts afresh if its keyspace was re-created.
     pub(crate) fn implicit_token_for(&self, route: Option<&ShardRoute>) -> Bytes {
         match route {
             Some(route) if self.keyspace().is_some_and(|seen| seen < route.keyspace) => {
@@ -55,26 +51,25 @@ impl SessionState {
         }
     }
 
-    /// Has seen nothing.
     pub(crate) fn reset(&self) {
         *self.token.lock() = None;
     }
 
-    /// The keyspace it has seen, if it has seen one.
+    /// The token's keyspace, if there is a token.
     pub(crate) fn keyspace(&self) -> Option<KeyspaceId> {
         self.token.lock().as_ref().map(|token| token.keyspace)
     }
 }
 
-/// A keyspace, seen by one session: reads never go back behind what the session has read or written. All operations of
-/// [`Keyspace`] are there; reads are of level [`ReadLevel::Session`] unless a call says otherwise.
+/// A keyspace handle with session guarantees: reads never return anything older than what the session has read or
+/// written. Offers all operations of [`Keyspace`]. Reads default to [`ReadLevel::Session`].
 ///
 /// ```no_run
 /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
 /// let session = client.keyspace("orders").session();
 /// session.put("1001", "paid").await?;
-/// assert!(session.get("1001").await?.entry.is_some(), "any replica that answers has it");
-/// let token = session.token(); // bytes, to go on elsewhere
+/// assert!(session.get("1001").await?.entry.is_some(), "a session reads its own writes");
+/// let token = session.token(); // resumes the session elsewhere
 ///
 /// let elsewhere = kvorum_client::Session::from_token(&client.keyspace("orders"), &token)?;
 /// assert!(elsewhere.get("1001").await?.entry.is_some());
@@ -93,20 +88,19 @@ impl<M> Session<M> {
         Session { keyspace, state }
     }
 
-    /// Goes on with the session that gave the token, perhaps one of another process.
+    /// Resumes a session from its token, which may come from another process.
     ///
     /// # Errors
-    /// Bytes that are no token. A token of another keyspace, or of one that was dropped, is refused when it is used, by
-    /// reads and by writes.
+    /// The bytes are not a token. A token of another or a dropped keyspace is rejected later, by reads and writes.
     pub fn from_token(keyspace: &Keyspace<M>, token: &[u8]) -> Result<Self, ClientError> {
         let token = SessionToken::decode(token)
             .map_err(|error| Refused::Malformed { field: "session_token", problem: error.to_string() })?;
-        // What is written next must win over what the session has seen, whoever's clock gave that its version.
+        // Later writes must get higher versions than anything the session has seen, whichever clock stamped that.
         keyspace.read_context().inner.pool.observe(token.stamp);
         Ok(Self::begin(keyspace, SessionState { token: Mutex::new(Some(token)) }))
     }
 
-    /// What the session has seen so far; empty: nothing.
+    /// The token that covers what the session has seen so far. Empty for a new session.
     #[must_use]
     pub fn token(&self) -> Bytes {
         self.state.token.lock().as_ref().map(SessionToken::encode).unwrap_or_default()
@@ -182,7 +176,11 @@ mod tests {
         let token = state.token.lock().clone().unwrap();
         assert_eq!((token.keyspace, token.shards.len()), (KeyspaceId(8), 1));
         state.observe(KeyspaceId(7), &receipt(1, 9));
-        assert_eq!(state.token.lock().clone(), Some(token), "a node that lags behind answers of the dropped one");
+        assert_eq!(
+            state.token.lock().clone(),
+            Some(token),
+            "a lagging node's response for the dropped keyspace is ignored"
+        );
     }
 
     #[test]

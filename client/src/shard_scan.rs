@@ -1,4 +1,4 @@
-//! The scan of one shard, until its first message.
+//! Opens the scan of one shard and waits for its first message.
 
 use crate::{
     failure::Failure,
@@ -61,8 +61,8 @@ pub(crate) async fn open(
     attempt: &Attempt,
     request: proto::ScanRequest,
 ) -> Result<(Option<proto::ScanReply>, Streaming<proto::ScanReply>), Failure> {
-    // The budget is for the first message, and `grpc-timeout` would end the whole stream: the caller waits, not the
-    // server, and a stream that is dropped ends there too.
+    // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
+    // it. Dropping the stream cancels it on the server.
     let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
     let mut messages = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_inner();
     let first = messages.message().await.map_err(to_failure)?;

@@ -1,15 +1,10 @@
-//! Speculation: a read of an AP keyspace that takes longer than usual is asked of another replica as well.
+//! Hedged reads: an AP read that takes four times the usual latency is also sent to another replica, and the first
+//! response wins.
 //!
-//! ```text
-//!   read ─▶ the replica that answered fastest ─▶ …………………………… answer? ┐
-//!                    └─ four times the usual, and nothing yet ─▶ another one ─▶ answer? ┴─▶ whichever comes first
-//! ```
+//! A replica that responds slowly, or loses such a race, is tried last afterwards. Hedging covers the reads that were
+//! sent to it before that.
 //!
-//! Whoever has become slow is found out by its first slow answer, or by being overtaken, and then asked last. This is
-//! for the reads that were sent to it until then.
-//!
-//! **Invariant.** At most one read in twenty is asked twice, however slow everybody is: a cluster that cannot keep up
-//! gets no more to do.
+//! **Invariant.** At most one read in twenty is hedged, so an overloaded cluster gets little extra work.
 
 use crate::{
     progress::CallFailure,
@@ -25,17 +20,17 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Reads that pay for one that is asked twice.
+/// Reads needed to earn one hedge.
 const READS_PER_HEDGE: u32 = 20;
 
-/// Of those that were never slow, so many are remembered.
+/// Caps the credit, and so the size of a burst of hedges.
 const CREDIT_MAX: u32 = 10 * READS_PER_HEDGE;
 
-/// Longer than usual is so many times the mean of whoever answers fastest, and at least so long.
+/// The hedge delay is this multiple of the fastest replica's mean latency, and at least the minimum below.
 const HEDGE_DELAY_FACTOR: u32 = 4;
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(2);
 
-/// What there is for asking twice.
+/// A token bucket that limits the hedging rate.
 #[derive(Debug, Default)]
 pub(crate) struct HedgeBudget(AtomicU32);
 
@@ -50,7 +45,7 @@ impl HedgeBudget {
     }
 }
 
-/// Sends a read, and if need be a second time to another replica.
+/// Sends a read, and hedges it if it is slow.
 pub(crate) async fn run_get(get: &Get) -> Result<CallResponse<<Get as Call>::Reply>, CallFailure> {
     let (inner, time_limit) = (&get.context.inner, get.context.timeout);
     let (pool, started) = (&inner.pool, Instant::now());
@@ -67,12 +62,12 @@ pub(crate) async fn run_get(get: &Get) -> Result<CallResponse<<Get as Call>::Rep
     if hedge.avoided_node().is_none() || !inner.hedge_budget.try_spend() {
         return first.await;
     }
-    tracing::debug!(slow = hedge.avoided_node().map(|address| &**address), "asks another replica as well");
+    tracing::debug!(slow = hedge.avoided_node().map(|address| &**address), "sending hedged read");
     let second = pin!(run(inner, &hedge, time_limit.saturating_sub(started.elapsed())));
     match select(first, second).await {
         Either::Left((Ok(response), _)) => Ok(response),
         Either::Right((Ok(response), _)) => {
-            // Its answer is not waited for, and so would say nothing of how slow it is.
+            // The slow response is dropped, so record its latency so far.
             hedge.avoided_node().iter().for_each(|slow| pool.record_overtaken(slow, started.elapsed()));
             Ok(response)
         }
@@ -88,13 +83,13 @@ mod tests {
     #[test]
     fn at_most_one_read_in_twenty_is_hedged() {
         let budget = HedgeBudget::default();
-        assert!(!budget.try_spend(), "nothing was saved yet");
+        assert!(!budget.try_spend(), "no credit yet");
         let spent = (0..10_000).filter(|_| {
             budget.earn();
             budget.try_spend()
         });
         assert_eq!(spent.count(), 500);
         (0..10_000).for_each(|_| budget.earn());
-        assert_eq!((0..100).filter(|_| budget.try_spend()).count(), 10, "long calm does not pay for a flood");
+        assert_eq!((0..100).filter(|_| budget.try_spend()).count(), 10, "the credit is capped");
     }
 }

@@ -1,15 +1,12 @@
-//! One stream of frames to one node.
+//! The multiplexed request stream to one node.
 //!
-//! ```text
-//!   ask ──▶ queue ──▶ frame ──▶ on its way ──▶ waiting, by id ──▶ answer, in any order
-//!             ▲         what is queued while a frame is on its way rides the next
-//!             └── no timer: one turn of the scheduler lets everybody who is ready add theirs
-//! ```
+//! Calls that queue while a frame is in flight go into the next frame, and responses are matched by id in any order.
+//! Batching uses no timer: the task yields so that ready callers can add their calls.
 //!
-//! **Invariant.** A request that was not put into a frame provably has no effect; one that was and is not answered when
-//! the stream ends is unknown. Whoever gave up waiting before its frame was cut is not sent.
+//! **Invariant.** A call that was not put into a frame has no effect. One that was, and has no response when the stream
+//! ends, has an unknown effect. A call cancelled while queued is not sent.
 //!
-//! **Deliberately absent.** Retrying and deadlines: who asks waits as long as it likes.
+//! Retries and deadlines are the caller's job.
 
 use crate::{
     clock::ClientClock,
@@ -33,19 +30,19 @@ use tokio::{
 };
 use tonic::{Status, Streaming, transport::Channel};
 
-/// Turns of the scheduler a frame waits for others to add to it, as long as they do.
+/// How many times to yield while other tasks keep adding calls to the next frame.
 const YIELDS_MAX: usize = 3;
 
-/// Waiting requests from which on those given up by their callers are swept out.
+/// Number of pending calls at which cancelled ones are first swept out.
 const SWEEP_AT_MIN: usize = 1_024;
 
-/// What every frame of a client says.
+/// Client-wide state that goes into every frame.
 #[derive(Debug)]
 pub(crate) struct StreamContext {
-    /// Names this client in its request ids.
+    /// Identifies this client in request ids.
     pub(crate) client: u128,
     pub(crate) traceparent: String,
-    /// Requests one node may hold.
+    /// The per-node in-flight limit.
     pub(crate) operations_max: usize,
     pub(crate) clock: Arc<ClientClock>,
     pub(crate) inflight: Arc<InflightWrites>,
@@ -58,7 +55,7 @@ pub(crate) struct Stream {
     last_response: Arc<Mutex<Instant>>,
 }
 
-/// What owns the stream: to be run by a task.
+/// The stream's I/O loop, to be spawned as a task.
 #[derive(Debug)]
 pub(crate) struct StreamTask {
     address: Address,
@@ -74,7 +71,7 @@ pub(crate) struct StreamTask {
 }
 
 impl Stream {
-    /// Opens it and waits until the node has taken it: before that nothing is sent.
+    /// Opens the stream and waits for the node to accept it. Nothing is sent before that.
     pub(crate) async fn open(
         mut client: KvStreamClient<Channel>,
         address: Address,
@@ -89,7 +86,7 @@ impl Stream {
         let replies = ReplyFormat::header_value().parse().expect("digits are fine in metadata");
         call.metadata_mut().insert(REPLIES, replies);
         let responses = client.exchange(call).await?.into_inner();
-        // As many as the node's gate lets pass: it is never full.
+        // As large as the node's in-flight limit, so it is never full.
         let (sender, calls) = mpsc::channel(context.operations_max);
         let last_response = Arc::new(Mutex::new(Instant::now()));
         let task = StreamTask {
@@ -111,23 +108,23 @@ impl Stream {
         self.calls.is_closed()
     }
 
-    /// When the node last answered anything.
+    /// When the node last sent any response.
     pub(crate) fn last_response(&self) -> Instant {
         *self.last_response.lock()
     }
 
-    /// Queues a request. `false`: it was not taken, the stream is over.
+    /// Queues a call. Returns `false` if the stream has ended.
     pub(crate) fn send(&self, queued: QueuedCall) -> bool {
         self.calls.try_send(queued).is_ok()
     }
 }
 
 impl StreamTask {
-    /// Carries frames until the stream ends or its handle is gone.
+    /// Sends and receives frames until the stream ends or its handle is dropped.
     pub(crate) async fn run(mut self) {
         let why = loop {
             tokio::select! {
-                // Answers first: they let their callers ask again, into the frame that is cut next.
+                // Responses first, so that their callers can add new calls to the next frame.
                 biased;
                 response = self.responses.message() => match response {
                     Ok(Some(frame)) => {
@@ -145,7 +142,7 @@ impl StreamTask {
                     }
                     None => return,
                 },
-                // Granted when the frame before has been taken over by the connection.
+                // Granted once the connection has taken the previous frame.
                 permit = self.frames.clone().reserve_owned(), if !self.queue.is_empty() => match permit {
                     Ok(permit) => {
                         if let Some(frame) = self.next_frame() {
@@ -159,7 +156,7 @@ impl StreamTask {
         self.fail_all(&why);
     }
 
-    /// Lets everybody who is ready add to the queue.
+    /// Yields so that ready callers can add to the queue.
     async fn collect_ready(&mut self) {
         for _round in 0..YIELDS_MAX {
             yield_now().await;
@@ -209,13 +206,13 @@ impl StreamTask {
                 Outcome::Failed(failure) => Err(Failure::from_frame(&failure, &self.address)),
                 outcome => Ok(outcome),
             };
-            // Who does not wait any more needs no answer.
+            // The caller may have stopped waiting.
             drop(pending.send(outcome));
         }
         Ok(())
     }
 
-    /// Tells everybody what the end means for them.
+    /// Fails sent calls with an unknown effect, and queued calls with none.
     fn fail_all(mut self, why: &str) {
         tracing::debug!(node = &*self.address, why, "stream ended");
         self.calls.close();

@@ -1,23 +1,23 @@
-//! Which of this client's writes are still unanswered, and so what each shard may forget.
+//! Tracks in-flight writes for request deduplication, and derives each shard's ack watermark: the sequence below which
+//! the shard may evict outcomes.
 //!
 //! ```text
 //!   sequences      1  2  3  4  5  6  7        of one client, over all its keyspaces
-//!   in shard A           ●     ✕              floor of A = 3; 5 was given up: A must hear a floor above it
-//!   in shard B              ●                 floor of B = 4: what A still owes holds nothing back here
-//!   not placed                    ●           counts in every shard
+//!   in shard A           ●     ✕              watermark 3; 5 was abandoned, so it must later pass 5
+//!   in shard B              ●                 watermark 4: writes open in A do not hold it back
+//!   unassigned                    ●           counts in every shard
 //! ```
 //!
-//! **Invariant (I2).** A sequence is unanswered from the moment it is given until its [`Ticket`] is dropped: when the
-//! caller has the outcome, drops the handle of an unknown write, or cancels the call. No shard is ever told a floor
-//! above a sequence that may still be sent to it, and the next frame to a shard after a write to it was given up tells
-//! a floor above that write (if nothing older is open there), so that a late copy of it is refused.
+//! **Invariant.** A sequence is open from its allocation until its [`Ticket`] is dropped: when the caller has the
+//! outcome, drops the handle of an unknown write, or cancels the call. No shard receives a watermark above a sequence
+//! that may still be sent to it. After a write is abandoned, the next frame to its shard carries a watermark above it
+//! (unless an older write is open there), so a late copy is rejected.
 //!
-//! **Invariant (I1).** A shard remembers so many outcomes of one client and then forgets the oldest. So a new write
-//! waits while [`OUTCOMES_AHEAD_MAX`] of this client's lie in its shard between the oldest unanswered one and it: what
-//! is asked for again is still known there.
+//! **Invariant.** A shard keeps a bounded number of outcomes per client and evicts the oldest. So a new write waits
+//! while its shard has [`OUTCOMES_AHEAD_MAX`] writes from the oldest open one on, and a retry always finds its outcome.
 //!
-//! A ticket lies in the shard its write is sent to. When a keyspace's map changes, its tickets lie nowhere until each
-//! is sent again, and hold every floor back meanwhile: nobody knows yet which shard will see them.
+//! A ticket is assigned to the shard its write is sent to. When a keyspace's map changes, its tickets are unassigned
+//! until they are resent. Meanwhile they hold back every watermark, since any shard may receive them.
 
 use kvorum_api::{ShardId, limits};
 use parking_lot::Mutex;
@@ -27,14 +27,14 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Writes of one client that may lie in one shard from its oldest unanswered one on. A quarter is left for those that
-/// move there when the map changes.
+/// Window size: one client's writes to one shard, counted from the oldest open one. A quarter of the shard's capacity
+/// is left for writes that move there when the map changes.
 pub(crate) const OUTCOMES_AHEAD_MAX: usize = limits::REQUEST_OUTCOMES_MAX as usize / 4 * 3;
 
-/// Its name in errors.
+/// The limit's name in errors.
 pub(crate) const OUTCOMES_AHEAD_LIMIT: &str = "outcomes_ahead_max";
 
-/// Gives sequences and knows the lowest unanswered one of each shard.
+/// Allocates sequence numbers and tracks the lowest open one per shard.
 #[derive(Debug)]
 pub(crate) struct InflightWrites {
     state: Mutex<State>,
@@ -44,39 +44,39 @@ pub(crate) struct InflightWrites {
 struct State {
     next: u64,
     open: BTreeMap<u64, Assignment>,
-    /// Open ones that lie nowhere.
+    /// Open sequences without a shard.
     unassigned: BTreeSet<u64>,
     windows: BTreeMap<ShardId, ShardWindow>,
     window_max: usize,
-    /// The highest sequence given up per shard, and of those that lay nowhere any more.
+    /// The highest abandoned sequence per shard, and among unassigned writes.
     abandoned: BTreeMap<ShardId, u64>,
     abandoned_unassigned: u64,
 }
 
-/// The writes of one shard.
+/// This client's recent writes to one shard.
 #[derive(Debug, Default)]
 struct ShardWindow {
     open: BTreeSet<u64>,
-    /// Sent there after the oldest open one, and not open there any more.
+    /// Closed writes that are newer than the oldest open one.
     done: BTreeSet<u64>,
-    /// Who waits for room, in the order in which they came: whoever is answered and writes again would else always be
-    /// faster than one that has to be woken first, which might wait for ever.
+    /// Writes waiting for room, in FIFO order. Otherwise a caller that writes again right after its response would
+    /// always beat a waiter that must be woken first.
     waiting: VecDeque<Waiter>,
 }
 
-/// Gets its sequence as soon as there is room, whether or not its caller looks at it then: who does not go on holds one
-/// place, and nobody up.
+/// Is granted its sequence as soon as there is room, even if it is not polled. A stalled caller then holds one slot but
+/// does not block the queue.
 #[derive(Debug)]
 struct Waiter {
     keyspace: Arc<str>,
     granted: oneshot::Sender<u64>,
 }
 
-/// A new write has to wait, behind those that came before it.
+/// The window is full: the write must queue behind earlier ones.
 #[derive(Debug)]
 pub(crate) struct WindowFull(pub(crate) WindowWait);
 
-/// A place in the line for room in a shard, until it is dropped.
+/// A position in the queue for a shard's window. Dropping it leaves the queue.
 #[derive(Debug)]
 pub(crate) struct WindowWait {
     tracker: Arc<InflightWrites>,
@@ -84,7 +84,7 @@ pub(crate) struct WindowWait {
 }
 
 impl WindowWait {
-    /// The ticket of the write; `None` if the map has changed meanwhile, and it may belong elsewhere.
+    /// Waits for the ticket. Returns `None` if the map changed meanwhile, so that the write must be routed again.
     pub(crate) async fn ticket(mut self) -> Option<Ticket> {
         let sequence = (&mut self.granted).await.ok()?;
         Some(Ticket { tracker: self.tracker.clone(), sequence })
@@ -108,16 +108,16 @@ enum Assignment {
         keyspace: Arc<str>,
         shard: ShardId,
     },
-    /// To a shard that may not be its own any more, or that nobody knew.
+    /// The shard is unknown, or may have changed.
     Unassigned,
 }
 
-/// What one shard is told.
+/// One shard's ack watermark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckWatermark {
-    /// Everything of this client below it has an outcome nobody will ask this shard for.
+    /// The client will not retry any sequence below this on the shard.
     pub(crate) lowest: u64,
-    /// The highest sequence that was given up in it; 0 = none.
+    /// The highest sequence abandoned on the shard; 0 if none.
     pub(crate) abandoned: u64,
 }
 
@@ -139,10 +139,10 @@ impl InflightWrites {
         Arc::new(InflightWrites { state: Mutex::new(state) })
     }
 
-    /// The next sequence, unanswered until the ticket is dropped, of a write to this shard.
+    /// Allocates the next sequence for a write to `shard`. It stays open until the ticket is dropped.
     ///
     /// # Errors
-    /// Too many lie there between the oldest unanswered one and this one, or others wait already.
+    /// The shard's window is full, or other writes are already waiting.
     pub(crate) fn open_in(self: &Arc<Self>, keyspace: &Arc<str>, shard: ShardId) -> Result<Ticket, WindowFull> {
         let mut state = self.state.lock();
         let window_max = state.window_max;
@@ -150,7 +150,7 @@ impl InflightWrites {
         if window.used() >= window_max || !window.waiting.is_empty() {
             let (grant, granted) = oneshot::channel();
             window.waiting.push_back(Waiter { keyspace: keyspace.clone(), granted: grant });
-            // Those who came before may have gone.
+            // Earlier waiters may have been cancelled.
             state.advance(shard);
             drop(state);
             return Err(WindowFull(WindowWait { tracker: self.clone(), granted }));
@@ -160,7 +160,7 @@ impl InflightWrites {
         Ok(Ticket { tracker: self.clone(), sequence })
     }
 
-    /// The same of a write that goes to whoever answers: nobody knows yet which shard that is.
+    /// Allocates the next sequence for a write whose shard is not known yet.
     pub(crate) fn open_unassigned(self: &Arc<Self>) -> Ticket {
         let mut state = self.state.lock();
         let sequence = state.open(Assignment::Unassigned);
@@ -169,23 +169,23 @@ impl InflightWrites {
         Ticket { tracker: self.clone(), sequence }
     }
 
-    /// The floor of a shard; of `None`, the lowest of all.
+    /// The watermark of `shard`; for `None`, the lowest of all shards.
     pub(crate) fn watermark(&self, shard: Option<ShardId>) -> AckWatermark {
         self.state.lock().watermark(shard)
     }
 
-    /// The floors of several shards at one moment.
+    /// The watermarks of several shards, read atomically.
     pub(crate) fn watermarks(&self, shards: &BTreeSet<Option<ShardId>>) -> BTreeMap<Option<ShardId>, AckWatermark> {
         let state = self.state.lock();
         shards.iter().map(|shard| (*shard, state.watermark(*shard))).collect()
     }
 
-    /// The map of a keyspace changed: its open writes may belong elsewhere now. To be called before anybody routes by
-    /// the new map.
+    /// Unassigns a keyspace's open writes after its map changed. Must be called before anything is routed by the new
+    /// map.
     pub(crate) fn unassign(&self, keyspace: &str) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        // Who waits for a place there may need one elsewhere, and asks again.
+        // Waiters may now belong to another shard, so they must be routed again.
         state.windows.values_mut().for_each(|window| window.waiting.retain(|waiter| *waiter.keyspace != *keyspace));
         for (sequence, assignment) in &mut state.open {
             if let Assignment::Shard { keyspace: of, shard } = assignment
@@ -239,7 +239,7 @@ impl State {
         sequence
     }
 
-    /// The oldest one that may still be sent to this shard.
+    /// The oldest sequence that may still be sent to this shard.
     fn oldest(&self, shard: ShardId) -> Option<u64> {
         let in_shard = self.windows.get(&shard).and_then(|window| window.open.first());
         in_shard.into_iter().chain(self.unassigned.first()).min().copied()
@@ -251,7 +251,7 @@ impl State {
         sequence
     }
 
-    /// Drops what does not count any more, and lets those go on who wait and for whom there is room.
+    /// Slides the shard's window, and grants sequences to waiters while there is room.
     fn advance(&mut self, shard: ShardId) {
         loop {
             let oldest = self.oldest(shard).unwrap_or(self.next);
@@ -272,7 +272,7 @@ impl State {
             }
             let sequence = self.open_assigned(&waiter.keyspace, shard);
             if waiter.granted.send(sequence).is_err() {
-                // It went just now, and nothing was ever sent under it.
+                // The waiter was just cancelled, so the sequence was never sent.
                 self.open.remove(&sequence);
                 self.windows.entry(shard).or_default().open.remove(&sequence);
             }
@@ -295,7 +295,7 @@ impl ShardWindow {
         self.open.len() + self.done.len()
     }
 
-    /// The shard may remember it, but it is not open there any more.
+    /// Closes a sequence. It still counts, because the shard may keep its outcome.
     fn close(&mut self, sequence: u64) {
         self.open.remove(&sequence);
         self.done.insert(sequence);
@@ -314,14 +314,14 @@ impl Ticket {
         self.sequence
     }
 
-    /// Its write goes to this shard now.
+    /// Assigns the write to the shard it is about to be sent to.
     pub(crate) fn assign(&self, keyspace: &Arc<str>, shard: ShardId) {
         let mut state = self.tracker.state.lock();
         let Some(assignment) = state.open.get_mut(&self.sequence) else { return };
         let before = std::mem::replace(assignment, Assignment::Shard { keyspace: keyspace.clone(), shard });
         match before {
             Assignment::Shard { shard: same, .. } if same == shard => return,
-            // A copy may still be on its way to the former shard.
+            // A copy may still be in flight to the former shard.
             Assignment::Shard { shard: former, .. } => {
                 state.windows.entry(former).or_default().close(self.sequence);
                 state.abandon(former, self.sequence);
@@ -341,7 +341,7 @@ impl Ticket {
         }
     }
 
-    /// Its outcome is known, or it provably never happens: dropping it then gives nothing up.
+    /// Closes the sequence without abandoning it: its outcome is known, or it can never be applied.
     pub(crate) fn complete(&self) {
         self.tracker.state.lock().release(self.sequence, false);
     }

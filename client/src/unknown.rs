@@ -1,18 +1,18 @@
-//! The handle of a write that may have happened.
+//! The handle of a write with an unknown outcome.
 
 use crate::{call::WriteCall, error::ClientError, failure::Failure, reply::Written, request_id::RequestId};
 use kvorum_api::Effect;
 use std::{fmt, time::Duration};
 
-/// A write whose outcome is not known: it may have happened, and may still happen as long as this handle lives.
+/// A write with an unknown outcome: it may have happened, and may still happen while this handle exists.
 ///
-/// [`UnknownWrite::retry`] asks again under the same id: it is applied at most once, and if it had been, its first
-/// outcome is answered. Dropping the handle gives the write up: the next write of this client tells the shard to
-/// refuse any copy that is still under way.
+/// [`UnknownWrite::retry`] resends it with the same id. It is applied at most once, and a duplicate returns the
+/// original outcome. Dropping the handle abandons the write: this client's next write makes the shard reject any copy
+/// still in flight.
 ///
-/// Holding it for long holds back writes to its shard: a shard remembers a bounded number of outcomes of one client, so
-/// after 768 writes of this client to the shard (one that is not answered counts from its first sending) the next ones
-/// wait until this one is settled or dropped, and are refused with the limit `outcomes_ahead_max` at their deadline.
+/// Holding the handle for long blocks writes to its shard, which keeps a bounded number of outcomes per client. After
+/// 768 writes from this client to the shard (each counts from its first send), further ones wait until this one is
+/// resolved or dropped, and fail at their deadline with the limit `outcomes_ahead_max`.
 pub struct UnknownWrite {
     call: WriteCall,
     id: RequestId,
@@ -25,28 +25,28 @@ impl UnknownWrite {
         UnknownWrite { call, id, failure, timeout }
     }
 
-    /// The id it was sent under: enough for another process to repeat the write by hand.
+    /// The request id, with which another process can retry the write.
     #[must_use]
     pub fn request_id(&self) -> RequestId {
         self.id
     }
 
-    /// What left it in doubt.
+    /// The failure that left the outcome unknown.
     #[must_use]
     pub fn failure(&self) -> &Failure {
         &self.failure
     }
 
-    /// Asks again under the same id, as long as the first call was allowed to take.
+    /// Retries with the same id and the original call's timeout.
     ///
     /// # Errors
-    /// As the write itself; without an answer the outcome is still unknown, whatever the new attempts ran into.
+    /// As the original write. Without a response the outcome stays unknown, however the new attempts fail.
     pub async fn retry(self) -> Result<Written, ClientError> {
         let timeout = self.timeout;
         self.retry_within(timeout).await
     }
 
-    /// Asks again under the same id, for at most `timeout`.
+    /// Retries with the same id, for at most `timeout`.
     ///
     /// # Errors
     /// As [`UnknownWrite::retry`].

@@ -1,4 +1,4 @@
-//! What an operator asks about upgrades: which behaviour the cluster applies, and to raise it.
+//! Admin requests for upgrades: read and raise the cluster's feature version.
 
 use crate::{
     admin::{Admin, Stub},
@@ -10,19 +10,20 @@ use kvorum_api::proto;
 pub use kvorum_api::proto::UpgradeReply;
 
 impl Admin {
-    /// What every node can apply, what the cluster applies, and what is in the way of more; by the answering node.
+    /// Reports the feature version that each node supports, the cluster's version, and what blocks raising it, as seen
+    /// by the responding node.
     ///
     /// # Errors
-    /// Nobody answered.
+    /// No node responded.
     pub async fn upgrade_status(&self) -> Result<UpgradeReply, ClientError> {
         let request = proto::UpgradeStatusRequest {};
         self.lookup(async |mut admin: Stub, budget| admin.upgrade_status(with_timeout(request, budget)).await).await
     }
 
-    /// Has the cluster apply the newest behaviour that every node can. It is not taken back.
+    /// Raises the cluster's feature version to the highest that all nodes support. Irreversible.
     ///
     /// # Errors
-    /// Of kind [`crate::FailureKind::Request`] if a node does not answer or has not said what it can.
+    /// [`crate::FailureKind::Request`] if a node is unreachable or has not reported its version.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeReply, ClientError> {
         let request = proto::FinalizeUpgradeRequest {};
         self.change(async |mut admin: Stub, budget| admin.finalize_upgrade(with_timeout(request, budget)).await).await

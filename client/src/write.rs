@@ -1,8 +1,4 @@
-//! Writes: a builder that becomes one call under one request id.
-//!
-//! ```text
-//!   orders.put(k, v).ttl(..).await ─▶ checked ─▶ WriteCall (call.rs) ─▶ outcome
-//! ```
+//! The write builder: validates a write and sends it as one call with one request id.
 
 use crate::{
     call::WriteCall,
@@ -23,7 +19,7 @@ use std::{future::IntoFuture, marker::PhantomData, pin::Pin, sync::Arc, time::Du
 use tokio::time::Instant;
 use tonic::Request;
 
-/// A write that has not been sent: set its options, then `.await` it. Which there are depends on the keyspace's mode.
+/// A write that has not been sent: set its options, then `.await` it. The options depend on the keyspace's mode.
 #[must_use = "a write is sent when it is awaited"]
 #[derive(Debug)]
 pub struct Write<O, M = Cp> {
@@ -32,25 +28,25 @@ pub struct Write<O, M = Cp> {
     pub(crate) mode: PhantomData<M>,
 }
 
-/// What every write of one keyspace shares.
+/// Settings shared by all writes through one keyspace handle.
 #[derive(Clone, Debug)]
 pub(crate) struct WriteContext {
     pub(crate) inner: Arc<Inner>,
     pub(crate) keyspace: Arc<str>,
     pub(crate) timeout: Duration,
     pub(crate) identity: Identity,
-    /// `None` = the keyspace's own.
+    /// `None` uses the keyspace's default.
     pub(crate) ack: Option<WriteAck>,
     pub(crate) session: Option<Arc<SessionState>>,
-    /// Of the handle itself, for a keyspace that is read at level `session` unless said otherwise.
+    /// The handle's own session, used when the keyspace's default level is `session`.
     pub(crate) implicit_session: Arc<SessionState>,
 }
 
-/// Several operations of which all happen or none.
+/// An atomic batch: all of its operations are applied, or none.
 #[derive(Clone, Debug, Default)]
 pub struct Batch(Vec<proto::Operation>);
 
-/// Under which id a write goes out.
+/// Where a write's request id comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Identity {
     Fresh,
@@ -68,7 +64,7 @@ pub(crate) enum Body {
 }
 
 impl<O, M> Write<O, M> {
-    /// Total time over all attempts.
+    /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.context.timeout = timeout;
         self
@@ -81,7 +77,8 @@ impl<O, M> Write<O, M> {
 }
 
 impl<O> Write<O, Ap> {
-    /// On how many replicas it must be durable before it is answered; the keyspace's own unless a write says so.
+    /// Sets how many replicas must have the write durably before it is acknowledged. Defaults to the keyspace's
+    /// setting.
     pub fn ack(mut self, ack: WriteAck) -> Self {
         self.context.ack = Some(ack);
         self
@@ -89,15 +86,15 @@ impl<O> Write<O, Ap> {
 }
 
 impl<O> Write<O> {
-    /// Repeats an earlier write whose outcome is unknown, perhaps one of another process: the same operation under the
-    /// id it was sent with. If it had been applied, its first outcome is answered. The result stays unknown until it
-    /// is answered, however the attempts end.
+    /// Retries an earlier write with an unknown outcome, possibly of another process. Pass the same operation and the
+    /// id it was sent with. If it was applied, the original outcome is returned. Without a response the outcome stays
+    /// unknown, however the attempts fail.
     pub fn request_id(mut self, id: RequestId) -> Self {
         self.context.identity = Identity::Given(id);
         self
     }
 
-    /// Sends it without a request id: once, never repeated after an unknown outcome, and nothing is remembered.
+    /// Sends the write without a request id. It is not deduplicated, and so never retried after an unknown outcome.
     pub fn without_request_id(mut self) -> Self {
         self.context.identity = Identity::None;
         self
@@ -105,43 +102,43 @@ impl<O> Write<O> {
 }
 
 impl<M> Write<Put, M> {
-    /// The entry lives at least this long.
+    /// Sets the time to live: the entry lives at least this long.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.map(|put| put.ttl(ttl))
     }
 }
 
 impl Write<Put> {
-    /// Only if the key is not there.
+    /// Applies the put only if the key does not exist.
     pub fn if_absent(self) -> Self {
         self.condition(Condition::Absent)
     }
 
-    /// Only if `condition` holds; else [`ClientError::NotApplied`].
+    /// Applies the put only if `condition` holds; otherwise fails with [`ClientError::NotApplied`].
     pub fn condition(self, condition: Condition) -> Self {
         self.map(|put| put.condition(condition))
     }
 
-    /// Answers what was there before, in [`Written::previous`].
+    /// Returns the previous entry, in [`Written::previous`].
     pub fn return_previous(self) -> Self {
         self.map(Put::return_previous)
     }
 }
 
 impl Write<Delete> {
-    /// Only if `condition` holds; else [`ClientError::NotApplied`].
+    /// Applies the delete only if `condition` holds; otherwise fails with [`ClientError::NotApplied`].
     pub fn condition(self, condition: Condition) -> Self {
         self.map(|delete| delete.condition(condition))
     }
 
-    /// Answers what was there before, in [`Written::previous`].
+    /// Returns the previous entry, in [`Written::previous`].
     pub fn return_previous(self) -> Self {
         self.map(Delete::return_previous)
     }
 }
 
 impl Write<Increment> {
-    /// Answers what was there before, in [`Written::previous`].
+    /// Returns the previous entry, in [`Written::previous`].
     pub fn return_previous(self) -> Self {
         self.map(Increment::return_previous)
     }
@@ -154,7 +151,7 @@ impl Write<Batch> {
         self
     }
 
-    /// Adds several.
+    /// Adds several operations.
     pub fn operations(mut self, operations: impl IntoIterator<Item = Operation>) -> Self {
         self.operation.0.extend(operations.into_iter().map(|operation| operation.0));
         self
@@ -228,7 +225,7 @@ impl IntoFuture for Write<Batch> {
     }
 }
 
-/// Sends a write, under an id of its own unless it was given one or asked for none.
+/// Validates and sends a write.
 pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, ClientError> {
     check(&body)?;
     let (timeout, started) = (context.timeout, Instant::now());
@@ -238,8 +235,8 @@ pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, 
         Ok(outcome) => return outcome,
         Err(error) => error,
     };
-    // An id refused as too old at its very first sending was never executed: nothing else was sent under it. It happens
-    // when this machine slept. New stamps, a new id, once.
+    // An id rejected as expired on its first send was never executed, since no other copy exists. This happens after
+    // the machine was suspended. Retry once with a fresh stamp and id.
     if is_fresh && error.sent == 1 && error.failure.is(REQUEST_ID_EXPIRED) {
         call.renew();
         return match call.send_until(timeout.saturating_sub(started.elapsed())).await {
@@ -258,7 +255,7 @@ pub(crate) fn with_timeout<T>(message: T, budget: Duration) -> Request<T> {
 }
 
 impl Body {
-    /// The key that says where it goes: of a batch, the first.
+    /// The routing key: for a batch, the first key.
     pub(crate) fn key(&self) -> Bytes {
         match self {
             Body::Put(put) => put.key.clone(),

@@ -1,4 +1,4 @@
-//! `kvctl batch`: operations of which all happen or none, one JSON object a line.
+//! `kvctl batch`: an atomic batch read from JSON Lines, one operation per line.
 //!
 //! ```text
 //!   {"op":"put", "key":"a", "value":"1", "ttl":"30s", "if_absent":true}
@@ -26,7 +26,7 @@ use std::{
     process::ExitCode,
 };
 
-/// Bytes of a batch as text: what the largest batch can need, base64 and field names included.
+/// Maximum input size: enough for the largest batch, including base64 and field names.
 const TEXT_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Deserialize)]
@@ -125,7 +125,7 @@ pub async fn run(globals: &Globals, output: &Output, batch: Batch) -> anyhow::Re
     let (applied, written) = match write.await {
         Ok(written) => (true, written),
         Err(ClientError::NotApplied(refused)) => {
-            print_stderr(&format!("error: {refused}; nothing of the batch happened"));
+            print_stderr(&format!("error: {refused}; no operation of the batch was applied"));
             (false, refused.answer)
         }
         Err(error) => return access.finish(Err(error)),
@@ -237,7 +237,7 @@ mod tests {
         }
     }
 
-    /// What is read names its operation and nothing unknown.
+    /// A line that parses has a known operation and a key.
     #[test]
     fn fuzz_line_is_rejected_or_is_an_operation() {
         let valid = [

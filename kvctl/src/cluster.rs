@@ -1,6 +1,4 @@
-//! `kvctl cluster status`: every node in its own words, the silent ones included.
-//!
-//! A row a node, however many shards there are; `--shards` adds a row for every replica.
+//! `kvctl cluster status`: one row per node, including unreachable ones. `--shards` adds a row per replica.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -17,7 +15,7 @@ use kvorum_client::NodeReport;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Shards that are named in a warning; the rest is counted.
+/// Shards listed by id in a warning; the rest are only counted.
 const NAMED_MAX: usize = 10;
 
 /// The fewest replicas that survive the loss of a node.
@@ -28,7 +26,7 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     let mut reports = client.cluster_status().await;
     reports.sort_by_key(|report| report.status.as_ref().map_or(u64::MAX, |status| status.node));
     let responded = reports.iter().filter(|report| report.status.is_ok()).count();
-    // The default endpoints fit a cluster of three: with fewer nodes, nobody misses the rest.
+    // The default endpoints assume three nodes, so addresses that belong to no member are left out of the table.
     let non_members: Vec<NodeReport> = reports.extract_if(.., |report| responded > 0 && !report.is_member).collect();
     match output.format {
         OutputFormat::Json => {
@@ -48,7 +46,7 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     }
     print_warnings(output, &reports, &non_members);
     if reports.len() >= REPLICAS_SAFE as usize {
-        // The status is printed; a list that cannot be had only costs this advice.
+        // The status is already printed. If listing fails, only this warning is lost.
         client.admin().keyspaces(&[]).await.unwrap_or_default().iter().for_each(warn_of_few_replicas);
     }
     Ok(ExitCode::SUCCESS)
@@ -92,7 +90,7 @@ fn print_warnings(output: &Output, reports: &[NodeReport], non_members: &[NodeRe
     }
 }
 
-/// Shards that have too few replicas, as the nodes see it: each once, by whoever has the newest map.
+/// The under-replicated shards, according to the node with the newest map.
 pub fn under_replicated(reports: &[NodeReport]) -> Vec<String> {
     let statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
     let newest = statuses.max_by_key(|status| (status.map_revision, status.short.len()));
@@ -119,7 +117,7 @@ pub fn nodes_table(reports: &[NodeReport]) -> String {
 
 fn node_row(address: &str, status: &NodeStatusReply) -> [String; 12] {
     let open = || status.replicas.iter().filter(|replica| replica.role != "closed");
-    // A replica of ap measures itself against nobody.
+    // AP replicas have no leader to measure staleness against.
     let following = || open().filter(|replica| replica.role != "replica");
     let is_unknown = following().any(|replica| replica.staleness_ms.is_none());
     let stalest = following().filter_map(|replica| replica.staleness_ms).max();

@@ -1,10 +1,10 @@
-//! Exit codes: what a script needs to know.
+//! Exit codes, and the mapping of errors to them.
 //!
 //! | code | means |
 //! |---|---|
 //! | 0 | ok |
-//! | 1 | trouble on this side (a file, a row that was rejected) |
-//! | 2 | usage, or a request that is wrong in itself |
+//! | 1 | local error (a file, a rejected row) |
+//! | 2 | usage error or invalid request |
 //! | 3 | not found |
 //! | 4 | a condition did not hold, or a value was not a number; nothing happened |
 //! | 5 | conflict |
@@ -30,47 +30,47 @@ pub const DENIED: u8 = 8;
 pub const THROTTLED: u8 = 9;
 pub const INTERRUPTED: u8 = 130;
 
-/// The command line was understood and makes no sense.
+/// The command line parses but is invalid.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
 
-/// What was named is not there.
+/// The named object does not exist.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct NotFound(pub String);
 
-/// What was asked was done, and what it was to lead to has not come yet.
+/// The request was accepted but has not completed yet.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct Incomplete(pub String);
 
-/// What was asked was taken back or given up: everything is as it was.
+/// The request was rolled back or abandoned, and changed nothing.
 #[derive(Debug, Error)]
 #[error("{0}")]
 pub struct RolledBack(pub String);
 
-/// Prints the error, if there is one, and names the exit code.
+/// Prints the error, if any, and returns the exit code.
 pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     let error = match outcome {
         Ok(code) => return code,
         Err(error) => error,
     };
-    // Whoever read our output has seen enough: `kvctl scan | head` is not an error.
+    // A closed stdout, as in `kvctl scan | head`, is not an error.
     if error.chain().any(|cause| cause.is::<OutputClosed>()) {
         return ExitCode::SUCCESS;
     }
     let client = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
     // The library and the server name the field of the request, not the flag.
-    print_stderr(&format!("error: {error:#}").replace("say full_scan", "say --full-scan"));
+    print_stderr(&format!("error: {error:#}").replace("say full_scan", "pass --full-scan"));
     if let Some(id) = client.and_then(ClientError::request_id) {
         print_stderr(&format!(
-            "hint: it may have happened, or may still. The same command with --request-id {id} settles it: it is applied \
-             at most once, and a first outcome is answered again (within ten minutes)"
+            "hint: it may have happened, or may still. Repeat the command with --request-id {id} within ten minutes: \
+             it is applied at most once, and a duplicate returns the original outcome"
         ));
     }
     if client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "UNKNOWN_KEYSPACE") {
-        print_stderr("hint: choose one with -k NAME, or for good with KVCTL_KEYSPACE");
+        print_stderr("hint: choose one with -k NAME, or set KVCTL_KEYSPACE");
     }
     let code = match client {
         Some(client) => code_of_client(client),

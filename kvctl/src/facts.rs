@@ -1,29 +1,28 @@
-//! What the nodes say of the shards they hold, put together.
+//! Merges the nodes' replica reports into a status per shard.
 //!
 //! ```text
 //!   node 1: shard 5 leader  ┐
-//!   node 2: shard 5 follower┼─▶ shard 5: led by 1, three replicas at one position ─▶ beside what the map wishes
+//!   node 2: shard 5 follower┼─▶ shard 5: led by 1, three replicas at one position ─▶ compared with the map
 //!   node 3: shard 5 closed  ┘
 //! ```
 //!
-//! **Invariant.** A node that does not answer says nothing: what only it could know is unknown, never wrong.
+//! **Invariant.** What only an unreachable node could report is treated as unknown, never as wrong.
 
 use kvorum_api::proto::{KeyspaceDescription, ReplicaStatus, ShardDescription};
 use kvorum_client::NodeReport;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One replica, in its node's own words.
+/// One replica's status, as reported by its node.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaReport<'a> {
     pub node: u64,
     pub replica: &'a ReplicaStatus,
 }
 
-/// All replicas of all shards, by shard.
+/// The reports of all replicas, by shard.
 #[derive(Debug, Default)]
 pub struct ShardStatuses<'a> {
     shards: BTreeMap<u64, Vec<ReplicaReport<'a>>>,
-    /// Nodes that answered.
     responded: BTreeSet<u64>,
 }
 
@@ -39,17 +38,16 @@ impl<'a> ShardStatuses<'a> {
         statuses
     }
 
-    /// Whether the node answered.
     pub fn has_responded(&self, node: u64) -> bool {
         self.responded.contains(&node)
     }
 
-    /// The replicas of a shard that are known.
+    /// The reported replicas of a shard.
     pub fn of_shard(&self, shard: u64) -> &[ReplicaReport<'a>] {
         self.shards.get(&shard).map_or(&[], Vec::as_slice)
     }
 
-    /// Who leads: who says so itself in the newest term; of a group that is closed, whom its replicas remember.
+    /// The node that claims leadership in the highest term; for a hibernated group, the leader its replicas remember.
     pub fn leader(&self, shard: u64) -> Option<u64> {
         let statuses = self.of_shard(shard);
         let leaders = statuses.iter().filter(|entry| entry.replica.role == "leader");
@@ -60,18 +58,18 @@ impl<'a> ShardStatuses<'a> {
         })
     }
 
-    /// About how many bytes a shard has: the most that one of its replicas names.
+    /// A shard's approximate size: the largest that any replica reports.
     pub fn bytes(&self, shard: u64) -> Option<u64> {
         self.of_shard(shard).iter().filter_map(|entry| entry.replica.bytes).max()
     }
 
-    /// Writes of a keyspace that were lost to one that had not seen them: at least so many.
+    /// A lower bound on the keyspace's writes that concurrent writes overwrote.
     pub fn lost_updates(&self, keyspace: &KeyspaceDescription) -> u64 {
         let statuses = keyspace.shards.iter().flat_map(|shard| self.of_shard(shard.id));
         statuses.filter_map(|entry| Some(entry.replica.reconciling.as_ref()?.lost_updates)).sum()
     }
 
-    /// Shards of which two replicas stand at one position and do not hold the same. There must be none.
+    /// Shards in which two replicas have different hashes at the same applied index. This must never happen.
     pub fn diverged(&self) -> Vec<u64> {
         let differs = |statuses: &[ReplicaReport<'_>]| {
             let mut hashes: BTreeMap<u64, &str> = BTreeMap::new();
@@ -83,13 +81,13 @@ impl<'a> ShardStatuses<'a> {
         self.shards.iter().filter(|(_, statuses)| differs(statuses)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Whether every node that answers holds the replicas that are placed on it.
+    /// Whether every reachable node has the replica that the map places on it.
     pub fn is_held(&self, shard: &ShardDescription) -> bool {
         let is_on = |node: u64| self.of_shard(shard.id).iter().any(|entry| entry.node == node);
         shard.replicas.iter().all(|replica| is_on(replica.node) || !self.has_responded(replica.node))
     }
 
-    /// Which facts of a shard are not as wished, in words; none = all that is known is as wished.
+    /// Describes how a shard's reported state differs from the desired one. Empty if nothing is known to differ.
     pub fn differences(&self, keyspace: &KeyspaceDescription, shard: &ShardDescription) -> Vec<String> {
         let mut differences = Vec::new();
         if shard.state != "ready" {
@@ -197,7 +195,7 @@ mod tests {
         };
         let reports = [report(1, replica("replica", 0, None, 0, "")), report(2, replica("replica", 0, None, 0, ""))];
         let statuses = ShardStatuses::of(&reports);
-        assert!(statuses.is_held(&shard), "node 3 says nothing");
+        assert!(statuses.is_held(&shard), "node 3 is unreachable");
         assert_eq!(statuses.differences(&KeyspaceDescription::default(), &shard), ["node 3 does not answer"]);
         let elsewhere = [report(1, ReplicaStatus { shard: 6, ..replica("replica", 0, None, 0, "") })];
         assert!(!ShardStatuses::of(&elsewhere).is_held(&shard));

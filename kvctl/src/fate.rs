@@ -1,4 +1,4 @@
-//! `kvctl node add|drain|recommission|forget`: what becomes of a node.
+//! `kvctl node add|drain|recommission|forget`: the node lifecycle.
 //!
 //! ```text
 //!   add ─▶ a command for the new machine         drain ─▶ empty ─▶ stop the process ─▶ forget
@@ -19,10 +19,10 @@ use serde_json::json;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at a node that is waited for.
+/// How often an awaited node is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Nodes that a new one is told of.
+/// Seed nodes in the printed join command.
 const SEEDS_MAX: usize = 3;
 
 pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> anyhow::Result<ExitCode> {
@@ -34,8 +34,8 @@ pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> any
     if let Some((member, address)) = member {
         let (id, state) = (member.id, &member.liveness);
         return Err(Usage(format!(
-            "node {id} is a member, at {address} ({state}): start it with its own data directory and without --join; if it \
-             is gone for good, `kvctl node forget {id}` first"
+            "node {id} is a member, at {address} ({state}): start it with its own data directory and without --join; \
+             if it is permanently lost, run `kvctl node forget {id}` first"
         ))
         .into());
     }
@@ -89,7 +89,7 @@ pub async fn forget(admin: &Admin, output: &Output, args: Drain) -> anyhow::Resu
     }
 }
 
-/// What the node is after a change.
+/// Prints the node's state after a change.
 fn changed(output: &Output, id: u64, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
     match &reply.node {
         None => done(output, id, "forgotten", "is forgotten"),
@@ -105,7 +105,7 @@ fn done(output: &Output, id: u64, state: &str, text: &str) -> anyhow::Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until the node is as wanted, and tells how far it is.
+/// Polls the node until `is_done`, printing its progress.
 async fn wait(
     admin: &Admin,
     output: &Output,

@@ -1,4 +1,4 @@
-//! What a change would lead to (`--dry-run`): what moves, how much that is, and what each shard could still lose.
+//! Prints the result of `--dry-run`: the planned moves, their size, and how many replicas each shard can still lose.
 
 use crate::{
     args::OutputFormat,
@@ -11,7 +11,6 @@ use kvorum_client::operators::{ChangeReply, ForeseenMove};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Prints it. Nothing was changed.
 pub fn show(output: &Output, reply: &ChangeReply) -> anyhow::Result<ExitCode> {
     let bytes: u64 = reply.moves.iter().filter_map(|planned| planned.bytes).sum();
     let unknown = reply.moves.iter().filter(|planned| planned.bytes.is_none()).count();

@@ -1,11 +1,11 @@
-//! # kvctl: the cluster from a terminal
+//! # kvctl: the command-line client
 //!
 //! ```text
 //!   args ─▶ check (no flag is ignored) ─▶ command ─▶ library ─▶ stdout: data │ stderr: the rest │ exit code
 //! ```
 //!
-//! **Invariant.** The exit code tells the truth about writes: 6 only if it provably did not happen, 7 if it may have.
-//! `docs/kvctl.md` is the page for people.
+//! **Invariant.** A write exits with 6 only if it certainly did not happen, and with 7 if it may have. The user manual
+//! is `docs/reference/kvctl.md`.
 
 mod args;
 mod batch;
@@ -45,10 +45,10 @@ use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
 use std::{process::ExitCode, time::Duration};
 
-/// Total time of one request, unless `--timeout` says otherwise.
+/// Default total timeout of one request.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The same for one request of a long work, and for all of a keyspace to come up: a busy cluster is slow, not broken.
+/// Default timeout of one request of a bulk command, and for a new keyspace to become ready. Allows for a busy cluster.
 const TIMEOUT_LONG: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
@@ -103,7 +103,7 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// A client for the endpoints of the command line; nothing is asked yet.
+/// Creates a client for the command line's endpoints, without connecting.
 fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, ClientError> {
     let timeout = globals.timeout.unwrap_or(timeout_default);
     let traceparent = std::env::var("TRACEPARENT").ok().filter(|text| !text.is_empty());

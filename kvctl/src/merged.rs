@@ -1,6 +1,6 @@
-//! Keys with several values: siblings, and the elements of a set.
+//! Commands and output for keys with several values: siblings and sets.
 //!
-//! **Invariant.** Whoever is shown siblings is told with which context to replace them.
+//! Siblings are printed with the causal context needed to replace them.
 
 use crate::{
     args::{Element, Globals, OutputFormat, SetCommand},
@@ -45,12 +45,12 @@ async fn change(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether an answer is of a keyspace that keeps several values under a key.
+/// Whether a reply is from a keyspace that keeps several values per key.
 pub fn is_multi_value(reply: &GetReply) -> bool {
     !reply.context.is_empty() || reply.entry.as_ref().is_some_and(|entry| !entry.values.is_empty())
 }
 
-/// Prints everything that lies under a key, a line each.
+/// Prints all values of a key, one per line.
 pub fn print(output: &Output, key: &[u8], reply: &GetReply, wants_single: bool) -> anyhow::Result<ExitCode> {
     let (values, context) = (reply.values(), BASE64_STANDARD.encode(&reply.context));
     let is_conflict = wants_single && values.len() > 1;

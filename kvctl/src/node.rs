@@ -1,4 +1,4 @@
-//! `kvctl node` and `kvctl workers`: the nodes of the cluster, and what they do in the background.
+//! `kvctl node` and `kvctl workers`: node listings, node status and background workers.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -93,12 +93,12 @@ async fn list(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether its replicas go elsewhere.
+/// Whether the node's replicas are being moved away.
 fn is_leaving(node: &NodeDescription) -> bool {
     matches!(node.state.as_str(), "draining" | "forgetting")
 }
 
-/// What is to become of a node, and how far that is.
+/// A node's lifecycle state, with the number of replicas it has left.
 pub fn node_state_text(node: &NodeDescription) -> String {
     let left = node.replicas + u64::from(node.metadata_voter);
     match (node.state.as_str(), left) {
@@ -110,11 +110,11 @@ pub fn node_state_text(node: &NodeDescription) -> String {
     }
 }
 
-/// What the nodes say of themselves: all, or the one of this id.
+/// The status of all nodes, or of node `id`.
 async fn reports(admin: &Admin, id: Option<u64>) -> anyhow::Result<Vec<NodeReport>> {
     let mut reports = admin.node_status().await;
     if let Some(id) = id {
-        // One that is silent is known by the address the others give it.
+        // An unreachable node is identified by its address in the map.
         let is_unreachable = !reports.iter().any(|report| report.status.as_ref().is_ok_and(|status| status.node == id));
         let nodes = if is_unreachable { admin.nodes().await? } else { Vec::new() };
         let address = nodes.iter().find(|node| node.id == id).map(|node| node.client.clone());
@@ -134,7 +134,7 @@ async fn reports(admin: &Admin, id: Option<u64>) -> anyhow::Result<Vec<NodeRepor
 
 async fn status(admin: &Admin, output: &Output, id: Option<u64>) -> anyhow::Result<ExitCode> {
     let reports = reports(admin, id).await?;
-    // What is to become of a node is the map's to say, not its own; a cluster that cannot be asked says nothing.
+    // The lifecycle state comes from the map, not from the node. It is omitted if the lookup fails.
     let nodes = admin.nodes().await.unwrap_or_default();
     let of_report = |report: &NodeReport| {
         let status = report.status.as_ref().ok();
@@ -194,7 +194,7 @@ pub async fn workers(globals: &Globals, output: &Output, workers: Workers) -> an
     Ok(report_unreachable(&reports))
 }
 
-/// Names who is silent; without any answer the code says so.
+/// Warns about unreachable nodes. The exit code is "unavailable" if none responded.
 fn report_unreachable(reports: &[NodeReport]) -> ExitCode {
     for report in reports {
         if let Err(failure) = &report.status {

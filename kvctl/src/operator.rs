@@ -1,6 +1,6 @@
-//! `kvctl operator`: what is being done to shards, why, and what it waits for.
+//! `kvctl operator`: list, show and cancel operators.
 //!
-//! **Invariant.** What is shown as waiting is what whoever leads the shard says, not what is guessed.
+//! What an operator waits for is reported by its shard's leader, never guessed.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -59,7 +59,7 @@ async fn list(admin: &Admin, output: &Output, args: OperatorList) -> anyhow::Res
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the balancer would do and cannot, by whoever leads the metadata.
+/// What blocks the balancer, as reported by the metadata leader.
 pub async fn blockers(admin: &Admin) -> Vec<String> {
     let reports = admin.node_status().await;
     let statuses = reports.into_iter().filter_map(|report| report.status.ok());
@@ -100,7 +100,7 @@ async fn cancel(admin: &Admin, output: &Output, id: u64, is_dry_run: bool) -> an
     report_operator(admin, output, reply, None).await
 }
 
-/// Tells which operator was made or changed, after it has ended if it is to be waited for.
+/// Prints the operator that was created or changed, after waiting for it if `wait` is set.
 pub async fn report_operator(
     admin: &Admin,
     output: &Output,
@@ -118,7 +118,7 @@ pub async fn report_operator(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The operator that was made, once it is done.
+/// Waits for the reply's operator, and fails unless it completes.
 pub async fn wait_for_operator(
     admin: &Admin,
     reply: &ChangeReply,
@@ -129,30 +129,30 @@ pub async fn wait_for_operator(
     let line = operator_line(&operator);
     match operator.state.as_str() {
         "done" => Ok(operator),
-        "failed" | "cancelled" => Err(RolledBack(format!("operator {line}: everything is as it was")).into()),
+        "failed" | "cancelled" => Err(RolledBack(format!("operator {line}: nothing was changed")).into()),
         _ => {
             let why = match operator.waits_for.as_str() {
                 "" => String::new(),
                 waits_for => format!(", and waits for: {waits_for}"),
             };
-            Err(Incomplete(format!("operator {line}{why}. It goes on by itself: kvctl operator show {id}")).into())
+            Err(Incomplete(format!("operator {line}{why}. It continues in the background: kvctl operator show {id}"))
+                .into())
         }
     }
 }
 
-/// What it does, to what, and how it stands, in one line.
+/// An operator's task, shard and state on one line.
 pub fn operator_line(operator: &OperatorDescription) -> String {
     let OperatorDescription { id, shard, keyspace, state, failure, .. } = operator;
     let failure = if failure.is_empty() { String::new() } else { format!(" ({failure})") };
     format!("{id}: {} of shard {shard} of {keyspace}, {state}{failure}", task_text(operator))
 }
 
-/// What it does.
 fn task_text(operator: &OperatorDescription) -> String {
     format_task(&operator.task, operator.from_node, operator.to_node)
 }
 
-/// The same of anything that has a task.
+/// Describes the task of an operator or a planned move.
 pub fn format_task(task: &str, from: Option<u64>, to: Option<u64>) -> String {
     let node = |node: Option<u64>| node.map_or_else(|| "?".to_owned(), |node| node.to_string());
     match task {
@@ -184,7 +184,7 @@ pub fn operator_json(operator: &OperatorDescription) -> Value {
     })
 }
 
-/// A time span, as roughly as a person asks.
+/// Formats a duration in a coarse unit.
 fn time_text(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{ms} ms"),

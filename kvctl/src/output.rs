@@ -1,6 +1,6 @@
-//! What is printed: data on stdout, everything else on stderr.
+//! Output formatting: data goes to stdout, everything else to stderr.
 //!
-//! **Invariant.** stdout carries nothing but data, in the asked form. A reader that goes away ends the command quietly.
+//! **Invariant.** stdout carries only data, in the requested format. A closed pipe ends the command quietly.
 
 use crate::{
     args::{Cli, OutputFormat},
@@ -18,7 +18,7 @@ use std::{
 };
 use thiserror::Error;
 
-/// stdout was closed by whoever read it.
+/// The reader closed stdout.
 #[derive(Debug, Error)]
 #[error("the reader of stdout is gone")]
 pub struct OutputClosed;
@@ -30,7 +30,7 @@ pub struct Output {
     pub quiet: bool,
 }
 
-/// stdout, buffered, that knows a closed pipe from trouble.
+/// Buffered stdout that distinguishes a closed pipe from other errors.
 pub struct Stdout(BufWriter<StdoutLock<'static>>);
 
 impl Stdout {
@@ -94,7 +94,7 @@ impl Output {
         }
     }
 
-    /// What a reply guaranteed, on stderr, for people.
+    /// Prints a receipt on stderr, in table format only.
     pub fn receipt(&self, receipt: &Receipt) {
         if self.format == OutputFormat::Table && !self.quiet {
             print_stderr(&receipt_text(receipt));
@@ -126,7 +126,7 @@ pub fn bytes_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// Keys and values for people: text as it is, what would disturb a terminal or a line escaped.
+/// Keys and values for display, with control characters and invalid UTF-8 escaped.
 pub fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -160,7 +160,8 @@ pub fn entry_json(entry: &Entry) -> Value {
     document
 }
 
-/// Every field of a receipt that says something. Stamps exceed what JSON readers keep of a number, so they are text.
+/// A receipt as JSON, without the fields that do not apply. Stamps are strings, because they exceed JSON's integer
+/// precision.
 pub fn receipt_json(receipt: &Receipt) -> Value {
     let mut fields = Map::new();
     fields.insert("mode".to_owned(), json!(receipt.mode.as_str()));
@@ -198,7 +199,7 @@ fn receipt_text(receipt: &Receipt) -> String {
         match (receipt.staleness, receipt.mode) {
             (Some(staleness), _) => parts.push(format!("no older than {} ms", staleness.as_millis())),
             (None, Mode::Cp) => parts.push("staleness unknown".to_owned()),
-            // Which replicas were asked says it all.
+            // In AP the read level is the whole guarantee.
             (None, Mode::Ap) => {}
         }
     }
@@ -218,7 +219,7 @@ fn receipt_text(receipt: &Receipt) -> String {
     parts.join(" · ")
 }
 
-/// The answer to a write of one operation.
+/// The response to a single-operation write, as JSON.
 pub fn single_json(applied: bool, written: &Written) -> Value {
     let mut fields = Map::new();
     fields.insert("applied".to_owned(), json!(applied));
@@ -229,7 +230,7 @@ pub fn single_json(applied: bool, written: &Written) -> Value {
     Value::Object(fields)
 }
 
-/// The answer to a batch.
+/// The response to a batch, as JSON.
 pub fn batch_json(applied: bool, written: &Written) -> Value {
     let results: Vec<Value> = written.results.iter().map(|result| Value::Object(result_fields(result))).collect();
     let mut fields = Map::new();

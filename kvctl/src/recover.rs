@@ -1,6 +1,7 @@
-//! `kvctl recover`: after more than half of the nodes was lost for good.
+//! `kvctl recover`: unsafe recovery after the permanent loss of a majority.
 //!
-//! **Invariant.** What may be missing is said before and after, with the position and the time up to which nothing is.
+//! **Invariant.** Both the plan and the report state what may be lost, with the log position and time up to which
+//! nothing is.
 
 use crate::{
     TIMEOUT_LONG,
@@ -46,13 +47,13 @@ async fn plan(admin: &Admin, output: &Output, lost: &[u64]) -> anyhow::Result<Ex
     });
     output.line(&table(["SHARD", "KEYSPACE", "STATE", "SURVIVORS (LOG UP TO)", "WHAT MAY BE MISSING"], rows))?;
     for why in &forecast.in_the_way {
-        print_stderr(&format!("in the way: {why}"));
+        print_stderr(&format!("blocked: {why}"));
     }
     if forecast.in_the_way.is_empty() {
         let names = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         output.line(&format!(
-            "nothing was changed. If nodes {names} are gone for good, and stopped: kvctl recover execute --lost {names} \
-             --i-accept-data-loss"
+            "nothing was changed. If nodes {names} are permanently lost, and stopped: kvctl recover execute --lost \
+             {names} --i-accept-data-loss"
         ))?;
     }
     Ok(ExitCode::SUCCESS)
@@ -103,7 +104,7 @@ fn outcome_text(shard: &ShardForecast) -> String {
     let (lost, voters) = (shard.lost, shard.voters);
     match shard.fate.as_str() {
         "kept" => "has its majority, left alone".to_owned(),
-        "inherited" => "brought back already, a moment".to_owned(),
+        "inherited" => "already recovered, starting".to_owned(),
         "lost" => format!("majority lost, {lost} of {voters}"),
         "gone" => "nothing is left".to_owned(),
         other => other.to_owned(),
@@ -127,7 +128,7 @@ fn loss_text(shard: &RescuedShard) -> String {
     shard.from_node.map_or_else(|| "everything".to_owned(), |node| missing_since(node, shard.written_ms))
 }
 
-/// Nobody can say more: whoever knew is gone.
+/// This is all that can be known: only the lost nodes had the rest.
 fn missing_since(node: u64, written_ms: u64) -> String {
     format!("what the lost nodes acknowledged without node {node}, whose last write is of {}", time_text(written_ms))
 }

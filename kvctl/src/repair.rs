@@ -1,4 +1,4 @@
-//! `kvctl repair`: whether the replicas of ap keyspaces are alike, and having them compared.
+//! `kvctl repair`: start a full repair of an AP keyspace, and show which replicas are in sync.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -34,7 +34,7 @@ async fn start(admin: &Admin, output: &Output, args: &RepairStart) -> anyhow::Re
         match &response.shards {
             Ok(shards) => started.extend(shards),
             Err(failure) => {
-                print_stderr(&format!("{}: {}: its replicas do not compare", response.address, failure.message))
+                print_stderr(&format!("{}: {}: its replicas did not start a repair", response.address, failure.message))
             }
         }
     }
@@ -44,7 +44,7 @@ async fn start(admin: &Admin, output: &Output, args: &RepairStart) -> anyhow::Re
     } else {
         let plural = if started.len() == 1 { "" } else { "s" };
         output.line(&format!(
-            "the replicas of {} shard{plural} of {} compare everything: see `kvctl repair status {}`",
+            "started a full repair of {} shard{plural} of {}: see `kvctl repair status {}`",
             started.len(),
             args.name,
             args.name
@@ -58,7 +58,7 @@ async fn start(admin: &Admin, output: &Output, args: &RepairStart) -> anyhow::Re
     Err(Incomplete(format!("{} did not begin: repeat this once they answer", failed.join(", "))).into())
 }
 
-/// One replica, and how it stands with another one.
+/// One replica and its repair status towards one peer.
 struct ReplicaPair<'a> {
     node: u64,
     replica: &'a ReplicaStatus,
@@ -75,7 +75,7 @@ async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::
     let mut pairs = Vec::new();
     for report in &reports {
         let Ok(status) = &report.status else {
-            print_stderr(&format!("{} does not answer: what its replicas lack is seen by the others", report.address));
+            print_stderr(&format!("{} does not answer: its peers still report what its replicas lack", report.address));
             continue;
         };
         let is_selected = |replica: &&ReplicaStatus| args.name.as_ref().is_none_or(|name| *name == replica.keyspace);
@@ -105,22 +105,22 @@ async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::
         });
         output.line(&table(["SHARD", "KEYSPACE", "NODE", "FOR NODE", "STATE", "SENT"], rows))?;
     }
-    output.line(&format!("{in_sync} of {all} pairs of replicas are alike"))?;
+    output.line(&format!("{in_sync} of {all} pairs of replicas are in sync"))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// What the node does for the other one.
+/// Describes a replica's repair state towards one peer.
 fn state_text(other: &ApartStatus, bytes: Option<u64>) -> String {
     let state = match other.compared_bytes {
         Some(compared) => match bytes.filter(|bytes| *bytes > 0) {
-            // The size is an estimate, and rows come while others are compared.
-            Some(bytes) => format!("compares everything: {} %", (compared * 100 / bytes).min(99)),
-            None => format!("compares everything: {}", text::bytes(compared)),
+            // The size is an estimate, and new rows arrive during the repair.
+            Some(bytes) => format!("full repair: {} %", (compared * 100 / bytes).min(99)),
+            None => format!("full repair: {}", text::bytes(compared)),
         },
-        None if other.doubted => "will compare everything".to_owned(),
-        None if other.owed_keys > 0 => format!("owes {} keys", other.owed_keys),
-        None if other.equal => "has everything".to_owned(),
-        None => "may lack something".to_owned(),
+        None if other.doubted => "full repair pending".to_owned(),
+        None if other.owed_keys > 0 => format!("{} hinted keys pending", other.owed_keys),
+        None if other.equal => "in sync".to_owned(),
+        None => "may be out of sync".to_owned(),
     };
     if other.failure.is_empty() { state } else { format!("{state} ({})", other.failure) }
 }
@@ -150,13 +150,13 @@ mod tests {
     fn repair_state_is_described() {
         let text = |other: ApartStatus| state_text(&other, Some(200));
         let peer = ApartStatus::default();
-        assert_eq!(text(ApartStatus { equal: true, ..peer.clone() }), "has everything");
-        assert_eq!(text(ApartStatus { owed_keys: 3, ..peer.clone() }), "owes 3 keys");
+        assert_eq!(text(ApartStatus { equal: true, ..peer.clone() }), "in sync");
+        assert_eq!(text(ApartStatus { owed_keys: 3, ..peer.clone() }), "3 hinted keys pending");
         let repairing = ApartStatus { doubted: true, compared_bytes: Some(50), ..peer.clone() };
-        assert_eq!(text(repairing.clone()), "compares everything: 25 %");
-        assert_eq!(text(ApartStatus { compared_bytes: Some(900), ..repairing }), "compares everything: 99 %");
+        assert_eq!(text(repairing.clone()), "full repair: 25 %");
+        assert_eq!(text(ApartStatus { compared_bytes: Some(900), ..repairing }), "full repair: 99 %");
         let failed = ApartStatus { doubted: true, failure: "node 3 is lost".to_owned(), ..peer.clone() };
-        assert_eq!(text(failed), "will compare everything (node 3 is lost)");
-        assert_eq!(text(peer), "may lack something");
+        assert_eq!(text(failed), "full repair pending (node 3 is lost)");
+        assert_eq!(text(peer), "may be out of sync");
     }
 }

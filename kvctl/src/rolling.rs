@@ -1,14 +1,11 @@
-//! `kvctl cluster rolling-restart`: one node after the other, by a command of whoever runs the cluster.
+//! `kvctl cluster rolling-restart`: restarts nodes one at a time with a user-supplied command.
 //!
-//! ```text
-//!   well? ─▶ command ─▶ a new life of the node ─▶ ready ─▶ well? ─▶ the next one
-//!     └ not within --patience: stop, and say which nodes are left
-//! ```
+//! For each node it waits for a healthy cluster, runs the command, and waits for the node to restart and the cluster to
+//! be healthy again. If a wait exceeds `--patience`, it stops and lists the remaining nodes. A node that shuts down
+//! gracefully transfers its leaderships itself.
 //!
-//! A node that is asked to stop in order hands its leaderships on by itself; nothing of that is done from here.
-//!
-//! **Invariant.** No node is touched before every node answers and every replica of every shard has caught up, so one
-//! node at most is missing at any time.
+//! **Invariant.** No node is restarted until all nodes respond and all replicas have caught up, so at most one node is
+//! down at a time.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -29,10 +26,10 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Between two looks at what is waited for.
+/// How often cluster health is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Between two looks whether the command has ended.
+/// How often the restart command is checked for exit.
 const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub async fn run(globals: &Globals, output: &Output, args: RollingRestart) -> anyhow::Result<ExitCode> {
@@ -48,11 +45,11 @@ pub async fn run(globals: &Globals, output: &Output, args: RollingRestart) -> an
         let remaining: Vec<String> = lines[at..].iter().map(|(node, _)| node.to_string()).collect();
         let resume_flag = format!("--nodes {}", remaining.join(","));
         let before = wait_healthy(&admin, args.patience).await.map_err(|why| {
-            RolledBack(format!("node {node} was not touched: {why}. Once that is mended, go on with {resume_flag}"))
+            RolledBack(format!("node {node} was not touched: {why}. Once that is fixed, continue with {resume_flag}"))
         })?;
         let Some(start) = before.start_count_of(*node) else {
             return Err(RolledBack(format!(
-                "node {node} was not touched: it does not answer. Go on with {resume_flag}"
+                "node {node} was not touched: it does not answer. Continue with {resume_flag}"
             ))
             .into());
         };
@@ -61,13 +58,13 @@ pub async fn run(globals: &Globals, output: &Output, args: RollingRestart) -> an
         }
         let started = Instant::now();
         execute(line, args.patience).await.map_err(|why| {
-            Incomplete(format!("node {node}: the command {why}. Look after the node, then go on with {resume_flag}"))
+            Incomplete(format!("node {node}: the command {why}. Check the node, then continue with {resume_flag}"))
         })?;
         wait_restarted(&admin, *node, start, args.patience).await.map_err(|why| {
-            Incomplete(format!("node {node}: {why}. Look after the node, then go on with {resume_flag}"))
+            Incomplete(format!("node {node}: {why}. Check the node, then continue with {resume_flag}"))
         })?;
         if !output.quiet {
-            print_stderr(&format!("node {node}: back and well after {:.1} s", started.elapsed().as_secs_f64()));
+            print_stderr(&format!("node {node}: healthy again after {:.1} s", started.elapsed().as_secs_f64()));
         }
     }
     let done: Vec<u64> = lines.iter().map(|(node, _)| *node).collect();
@@ -78,7 +75,7 @@ pub async fn run(globals: &Globals, output: &Output, args: RollingRestart) -> an
     Ok(ExitCode::SUCCESS)
 }
 
-/// Which nodes, in which order: whoever leads the metadata comes last, so that it changes hands once.
+/// The nodes to restart, in order. The metadata leader comes last, so that its leadership moves only once.
 async fn order(
     admin: &Admin,
     nodes: &[NodeDescription],
@@ -116,7 +113,7 @@ fn print_plan(output: &Output, lines: &[(u64, String)]) -> anyhow::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// The command for one node. What a node says its address is comes into a shell of whoever runs this.
+/// Expands the command for one node. The address comes from the node and ends up in a shell, so it is validated.
 fn expand_command(command: &str, node: u64, address: &str) -> Result<String, RolledBack> {
     let is_harmless = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%[]".contains(letter);
     if command.contains("{address}") && !address.chars().all(is_harmless) {
@@ -128,7 +125,7 @@ fn expand_command(command: &str, node: u64, address: &str) -> Result<String, Rol
 
 async fn execute(line: &str, timeout: Duration) -> Result<(), String> {
     let mut shell = Command::new("sh");
-    // Its output is for whoever watches, and what is on stdout is for programs.
+    // The command's output goes to stderr, to keep stdout machine-readable.
     shell.arg("-c").arg(line).stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
     let spawn_error = |error: std::io::Error| format!("could not be run: {error}");
     let mut running = shell.spawn().map_err(spawn_error)?;
@@ -139,8 +136,8 @@ async fn execute(line: &str, timeout: Duration) -> Result<(), String> {
             Some(status) => return Err(format!("ended with {status}")),
             None if Instant::now() < deadline => sleep(COMMAND_POLL_INTERVAL).await,
             None => {
-                // With all that it has started, or that would restart the node when nobody expects it any more. It may
-                // end at this very moment.
+                // Kill the whole process group, or a child could restart the node later, unexpectedly. Errors are
+                // ignored because it may have just exited.
                 let group = Pid::from_child(&running);
                 let _ = kill_process_group(group, Signal::KILL);
                 let _ = running.wait();
@@ -150,7 +147,7 @@ async fn execute(line: &str, timeout: Duration) -> Result<(), String> {
     }
 }
 
-/// Waits until the whole cluster is well.
+/// Waits until the whole cluster is healthy.
 async fn wait_healthy(admin: &Admin, timeout: Duration) -> Result<HealthSnapshot, String> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -163,21 +160,21 @@ async fn wait_healthy(admin: &Admin, timeout: Duration) -> Result<HealthSnapshot
     }
 }
 
-/// Waits until a node is in a later life than `start`, and the whole cluster well.
+/// Waits until the node's start count exceeds `start` and the whole cluster is healthy.
 async fn wait_restarted(admin: &Admin, node: u64, start: u64, timeout: Duration) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     loop {
         let health = HealthSnapshot::collect(admin).await;
         let why = match health.start_count_of(node) {
             None => "it does not answer".to_owned(),
-            Some(now) if now <= start => "it was not restarted: it is in the life it was in before".to_owned(),
+            Some(now) if now <= start => "it was not restarted: its start count is unchanged".to_owned(),
             Some(_) => match health.problem() {
                 None => return Ok(()),
                 Some(why) => why,
             },
         };
         if Instant::now() >= deadline {
-            return Err(format!("not back and well within {timeout:?}: {why}"));
+            return Err(format!("not healthy again within {timeout:?}: {why}"));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -198,7 +195,7 @@ mod tests {
         for evil in ["x;reboot;:7101", "$(reboot):1", "a b:1", "`x`:1", "a\nb:1", "a'b:1"] {
             let RolledBack(why) = expand_command("ssh {address}", 3, evil).unwrap_err();
             assert!(why.contains("use {node}"), "{why}");
-            assert!(expand_command("ssh node{node}", 3, evil).is_ok(), "it is not asked for");
+            assert!(expand_command("ssh node{node}", 3, evil).is_ok(), "the address is not used");
         }
     }
 
@@ -211,6 +208,6 @@ mod tests {
         let line = format!("(sleep 1; touch {}); true", mark.display());
         assert!(execute(&line, Duration::from_millis(50)).await.unwrap_err().contains("did not end"));
         sleep(Duration::from_millis(1_500)).await;
-        assert!(!mark.exists(), "what it had started went on");
+        assert!(!mark.exists(), "a child process survived");
     }
 }

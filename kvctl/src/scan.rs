@@ -1,4 +1,4 @@
-//! `kvctl scan`: as much as there is, one message at a time in memory.
+//! `kvctl scan`: streams entries, holding one message in memory.
 
 use crate::{
     args::{Globals, OutputFormat, Scan},
@@ -89,7 +89,7 @@ async fn print_all(
         let next = match stream.next().await {
             Ok(next) => next,
             Err(error) => {
-                // What came stands: it is printed before the error.
+                // Entries received so far are valid: print them before the error.
                 stdout.flush()?;
                 return Err(error.into());
             }
@@ -97,7 +97,7 @@ async fn print_all(
         let Some(entry) = next else { break };
         entries += 1;
         print(&mut stdout, output.format, parts, &entry)?;
-        // The first rows are shown at once, for people who wait.
+        // Show the first row immediately.
         if entries == 1 {
             stdout.flush()?;
         }
@@ -128,7 +128,7 @@ enum Parts {
 }
 
 fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry) -> anyhow::Result<()> {
-    // Siblings and elements are a line each, as if each had the key for itself.
+    // Each sibling or set element gets its own line, with the key repeated.
     if !entry.values.is_empty() && format != OutputFormat::Json && parts != Parts::Keys {
         let alone = |value: &Bytes| Entry { value: value.clone(), values: Vec::new(), ..entry.clone() };
         return entry.values.iter().try_for_each(|value| print(stdout, format, parts, &alone(value)));

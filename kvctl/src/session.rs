@@ -1,13 +1,13 @@
-//! The keyspace of a command, perhaps in a session that outlives the command.
+//! A command's keyspace handle, with an optional session kept in the `--session` file.
 //!
 //! ```text
 //!   FILE ─ token ─▶ session ─▶ requests ─▶ token, merged with what FILE holds by then ─▶ FILE
 //! ```
 //!
-//! A token of another keyspace, or of one that was dropped, is refused before anything is written.
+//! A token of another or a dropped keyspace is rejected before anything is written.
 //!
-//! **Invariant.** What one command has read or written, the next one with the same file reads again, whichever node
-//! answers. The file is replaced as a whole; that it can be written is found out before anything is sent.
+//! **Invariant.** A later command with the same file sees what this one read or wrote, on any node. The file is
+//! replaced atomically, and is checked to be writable before anything is sent.
 
 use crate::{TIMEOUT_DEFAULT, args::Globals, client, exit::print_stderr};
 use anyhow::Context as _;
@@ -35,12 +35,12 @@ impl KeyspaceAccess {
             Some(token) => Session::from_token(&keyspace, &token.encode())?,
             None => keyspace.session(),
         };
-        // Nothing is sent whose token could not be kept.
+        // Send nothing unless the token can be saved.
         write(path, &fs::read(path).unwrap_or_default())?;
         Ok(KeyspaceAccess { keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
     }
 
-    /// Keeps what the session has seen, then hands the outcome on. What the cluster said matters more than the file.
+    /// Saves the session and returns `outcome`. A request error takes precedence over a failure to save.
     pub fn finish<T>(&self, outcome: Result<T, ClientError>) -> anyhow::Result<T> {
         match (outcome, self.save_session()) {
             (Ok(value), Ok(())) => Ok(value),
@@ -61,7 +61,7 @@ impl KeyspaceAccess {
             return Ok(());
         }
         let mut token = SessionToken::decode(&seen).context("the session's own token")?;
-        // Another command may have gone on with the same session meanwhile.
+        // Another command may have advanced the same session meanwhile.
         if let Some(stored) = read(path)? {
             anyhow::ensure!(
                 token.merge(&stored),

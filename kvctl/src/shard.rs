@@ -1,4 +1,4 @@
-//! `kvctl shard`: where keys lie, who leads them, and who should.
+//! `kvctl shard`: list and describe shards, move replicas and transfer leaders.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -22,7 +22,7 @@ use kvorum_client::{admin::Admin, operators::ListOperatorsRequest};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Shards that a message names.
+/// Shard ids listed in an error message.
 const SHARDS_NAMED_MAX: usize = 16;
 
 pub async fn run(
@@ -59,7 +59,7 @@ async fn list(admin: &Admin, output: &Output, keyspaces: &[KeyspaceDescription])
     Ok(ExitCode::SUCCESS)
 }
 
-/// The shards of a keyspace, each with the keyspace it is of.
+/// A keyspace's shards as JSON, each with the keyspace's name.
 fn shards_json(keyspace: &KeyspaceDescription, statuses: &ShardStatuses<'_>) -> Vec<Value> {
     let mut document = keyspace_json(keyspace, Some(statuses));
     let mut shards = document["shards"].as_array_mut().map(std::mem::take).unwrap_or_default();
@@ -90,7 +90,7 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
     }
     let range = range_text(keyspace, shard);
     let led = match shard.leader_wish {
-        0 => "led by nobody: its replicas are equals".to_owned(),
+        0 => "no leader (ap)".to_owned(),
         preferred => format!("led by {}, should be led by {preferred}", or_dash(statuses.leader(id).or(shard.leader))),
     };
     let bytes = statuses.bytes(id).map(|bytes| format!("about {}", text::bytes(bytes)));
@@ -109,7 +109,7 @@ async fn describe(admin: &Admin, output: &Output, id: u64) -> anyhow::Result<Exi
     Ok(ExitCode::SUCCESS)
 }
 
-/// One row per replica, as its node tells it.
+/// One row per replica, as reported by its node.
 fn replicas(shard: &ShardDescription, statuses: &ShardStatuses<'_>) -> String {
     let rows = statuses.of_shard(shard.id).iter().map(|entry| {
         let replica = entry.replica;
@@ -148,7 +148,7 @@ fn replicas(shard: &ShardDescription, statuses: &ShardStatuses<'_>) -> String {
     table(header, rows)
 }
 
-/// The shard of that name; a keyspace that is named must be its own.
+/// Resolves a shard name. If it includes a keyspace, the shard must belong to it.
 async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardId> {
     if let Some(keyspace) = &name.keyspace {
         let found = find(admin, keyspace).await?;

@@ -1,4 +1,4 @@
-//! One key at a time: get, put, del, cas, incr.
+//! The single-key commands: `get`, `put`, `del`, `cas` and `incr`.
 
 use crate::{
     args::{CompareAndSet, Delete, Get, Globals, If, Increment, OutputFormat, Put},
@@ -159,7 +159,7 @@ where
     }
 }
 
-/// Whoever names an acknowledgement or a context means an ap keyspace, where nothing depends on what is there.
+/// An acknowledgement level or a context implies an AP keyspace, so CP-only flags are rejected.
 fn check_ap_flags(given: &str, globals: &Globals, wants_previous: bool, condition: &If) -> Result<(), Usage> {
     let flag = match condition {
         _ if globals.request_id.is_some() => "--request-id",
@@ -184,7 +184,7 @@ fn condition(condition: If) -> Option<Condition> {
     condition.if_version.map(Condition::Version).or(value)
 }
 
-/// Prints the answer to a put or a delete, also when a condition did not hold: what is there is data, too.
+/// Prints the result of a write. If a condition failed, the current value is printed as data.
 fn print_write(
     output: &Output,
     wants_previous: bool,

@@ -1,4 +1,4 @@
-//! What a node says of itself, as JSON and in words.
+//! Formats a node's status as JSON and as text.
 
 use kvorum_api::proto::{NodeStatusReply, PeerStatus, ReplicaStatus, WorkerStatus};
 use kvorum_client::{Failure, NodeReport};
@@ -95,7 +95,7 @@ pub fn replica_json(replica: &ReplicaStatus) -> Value {
     })
 }
 
-/// How long ago something was, as roughly as a person asks.
+/// Formats an age in a coarse unit.
 pub fn ago_text(ms: u64) -> String {
     match ms {
         0..10_000 => format!("{ms} ms ago"),
@@ -105,12 +105,12 @@ pub fn ago_text(ms: u64) -> String {
     }
 }
 
-/// Term and index, as positions are written.
+/// The applied position as `term.index`.
 pub fn position_text(replica: &ReplicaStatus) -> String {
     format!("{}.{}", replica.term, replica.applied_index)
 }
 
-/// Replicas of a node that lead: by their own word, or by what a closed one remembers.
+/// The number of shards the node leads, including hibernated ones that remember it as leader.
 pub fn leader_count(status: &NodeStatusReply) -> usize {
     let is_led_here = |replica: &&ReplicaStatus| match replica.role.as_str() {
         "leader" => true,

@@ -1,4 +1,4 @@
-//! What people type: times, levels, versions, values.
+//! Parsers for command-line values: durations, sizes, levels, versions, keys and values.
 
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -26,24 +26,24 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     };
     let ms = text[..digits].parse::<u64>().ok().and_then(|number| number.checked_mul(unit_ms));
     match ms {
-        Some(0) => Err("a time of 0 is never enough".to_owned()),
+        Some(0) => Err("a time must be greater than 0".to_owned()),
         Some(ms) => Ok(Duration::from_millis(ms)),
         None => Err("a time is a whole number and a unit: 500ms, 30s, 5m, 12h, 7d".to_owned()),
     }
 }
 
-/// The number of a node.
+/// A node id.
 pub fn node(text: &str) -> Result<u64, String> {
     number(text).ok_or_else(|| "a node is named by its number, 1 or more: kvctl node list".to_owned())
 }
 
-/// The number of a shard; 0 is the metadata.
+/// A shard id; 0 is the metadata shard.
 pub fn shard(text: &str) -> Result<u64, String> {
     let shard = if text == "0" { Some(0) } else { number(text) };
     shard.ok_or_else(|| "a shard is named by its number, 0 for the metadata: kvctl shard list".to_owned())
 }
 
-/// The number of an operator.
+/// An operator id.
 pub fn operator(text: &str) -> Result<u64, String> {
     number(text).ok_or_else(|| "an operator is named by its number, 1 or more: kvctl operator list".to_owned())
 }
@@ -77,7 +77,7 @@ pub fn level(text: &str) -> Result<ReadLevel, String> {
     })
 }
 
-/// On how many replicas a write must be (ap).
+/// An acknowledgement level (AP).
 pub fn ack(text: &str) -> Result<WriteAck, String> {
     WriteAck::parse(text).ok_or_else(|| {
         match text {
@@ -88,7 +88,7 @@ pub fn ack(text: &str) -> Result<WriteAck, String> {
     })
 }
 
-/// For how many milliseconds an acknowledged write may be in memory alone.
+/// The sync interval in milliseconds; 0 for `synced`.
 pub fn durability(text: &str) -> Result<u32, String> {
     if text == "synced" {
         return Ok(0);
@@ -100,7 +100,7 @@ pub fn durability(text: &str) -> Result<u32, String> {
         .ok_or_else(|| format!("use synced, or interval:10ms, up to {INTERVAL_MS_MAX} ms"))
 }
 
-/// What `get` says was read.
+/// A causal context, as printed by `get`.
 pub fn context(text: &str) -> Result<Bytes, String> {
     let unreadable = |_| "a context is what `kvctl get` prints of a keyspace that merges by siblings".to_owned();
     BASE64_STANDARD.decode(text).map(Bytes::from).map_err(unreadable)
@@ -118,13 +118,13 @@ pub fn size(text: &str) -> Result<u64, String> {
     };
     let bytes = unit.and_then(|unit: u64| text[..digits].parse::<u64>().ok()?.checked_mul(unit));
     match bytes {
-        Some(0) => Err("a size of 0 is never enough".to_owned()),
+        Some(0) => Err("a size must be greater than 0".to_owned()),
         Some(bytes) => Ok(bytes),
         None => Err("a size is a whole number and a unit: 512B, 64KiB, 1MiB".to_owned()),
     }
 }
 
-/// Bytes as a person reads them.
+/// Formats a size in binary units.
 pub fn bytes(bytes: u64) -> String {
     let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.into_iter().find(|(unit, _)| bytes >= *unit) {
@@ -248,7 +248,6 @@ mod tests {
         }
     }
 
-    /// Whatever is read says the same when it is written down and read again.
     #[test]
     fn fuzz_text_is_rejected_or_round_trips() {
         let pieces = [
@@ -296,7 +295,7 @@ mod tests {
                     assert_eq!(read.to_string(), text);
                 }
                 assert_eq!(key(OsString::from(&text)), text.as_bytes());
-                // A name of a file is opened, stdin is read: neither is for this test.
+                // Skip values that would open a file or read stdin.
                 let is_itself = text != "-" && (!text.starts_with('@') || text.starts_with("@@"));
                 if is_itself {
                     let without = if text.starts_with("@@") { &text[1..] } else { &text };

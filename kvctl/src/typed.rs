@@ -1,19 +1,15 @@
-//! What people might type, from random bytes: for fuzz targets.
+//! Generates plausible user input from fuzzer bytes, deterministically.
 //!
-//! Random bytes hardly ever are a time or a line of JSON. So an input is read twice: as text, and as a row of pieces,
-//! one a byte, of which such text is made.
-//!
-//! **Invariant.** The input alone decides.
-//!
-//! **Deliberately absent.** Chance.
+//! Random bytes rarely form a duration or a JSON line, so an input is used twice: as text, and as a sequence of tokens,
+//! one per byte.
 
-/// The input as it is, and as a row of pieces.
+/// The input as text, and as a sequence of `pieces`.
 pub fn texts(pieces: &[&str], input: &[u8]) -> [String; 2] {
     let row = input.iter().map(|byte| pieces[usize::from(*byte) % pieces.len()]).collect();
     [String::from_utf8_lossy(input).into_owned(), row]
 }
 
-/// A line of text with some of its bytes others: three bytes a deed, where and what.
+/// Mutates a line. Every three input bytes give one edit: its position, kind and byte.
 pub fn mutate(line: &str, input: &[u8]) -> Vec<u8> {
     let mut bytes = line.as_bytes().to_vec();
     for edit in input.chunks_exact(3) {

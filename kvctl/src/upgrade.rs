@@ -1,4 +1,4 @@
-//! `kvctl cluster upgrade`: which behaviour the cluster applies, and raising it once every node can.
+//! `kvctl cluster upgrade`: shows the cluster's feature version, and raises it once every node supports more.
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -18,7 +18,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
         Upgrade::Status => admin.upgrade_status().await?,
         Upgrade::Finalize => admin.finalize_upgrade().await?,
     };
-    // A shard applies the new behaviour once its own log says so: how far that is, each node says of its replicas.
+    // A shard switches to the new version when its own log applies the change, so ask each node about its replicas.
     let reports = admin.node_status().await;
     let statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
     let is_outdated = |version: u32| version > 0 && version < reply.behaviour;
@@ -65,15 +65,15 @@ fn show(output: &Output, reply: &UpgradeReply, outdated: &BTreeMap<u64, usize>) 
     });
     output.line(&table(["NODE", "BUILD", "CAN APPLY", "CLUSTER APPLIES", "REPLICAS BEHIND", "LIVENESS"], rows))?;
     for why in &reply.in_the_way {
-        print_stderr(&format!("in the way: {why}"));
+        print_stderr(&format!("blocked: {why}"));
     }
     let (current, newest) = (reply.behaviour, reply.newest);
     if can_be_raised(reply) {
-        output.line(&format!("every node can apply behaviour {newest}: kvctl cluster upgrade finalize"))
+        output.line(&format!("every node supports feature version {newest}: kvctl cluster upgrade finalize"))
     } else if newest <= current {
-        output.line(&format!("the cluster applies behaviour {current}, the newest that every node can"))
+        output.line(&format!("the cluster is at feature version {current}, the newest that every node supports"))
     } else {
-        output.line(&format!("behaviour {newest} cannot be applied yet"))
+        output.line(&format!("feature version {newest} cannot be enabled yet"))
     }
 }
 

@@ -1,36 +1,35 @@
-//! Whether a whole cluster is well enough for one of its nodes to be taken away for a moment.
+//! Health check between rolling restarts: whether the cluster can lose one node for a moment.
 //!
-//! **Invariant.** Well is what every node has said in its own words within one look: a node that is silent is a reason
-//! not to touch another one.
+//! **Invariant.** The cluster is healthy only if every node reports so in the same sample. An unreachable node blocks
+//! the restart of any other.
 
 use kvorum_api::proto::{ApartStatus, NodeStatusReply, ReplicaStatus};
 use kvorum_client::admin::{Admin, NodeDescription};
 use std::collections::BTreeMap;
 
-/// Entries that a replica may be behind its leader and still have caught up: writes go on while one looks.
+/// The lag, in entries or hinted keys, that still counts as caught up. Writes continue during the check.
 const LAG_MAX: u64 = 1_024;
 
-/// How every node was at one moment.
+/// The status of every node at one moment.
 pub struct HealthSnapshot {
-    /// By the map of whoever answered; `None` = nobody did.
+    /// The nodes in the map; `None` if no node responded.
     nodes: Option<Vec<NodeDescription>>,
     statuses: BTreeMap<u64, NodeStatusReply>,
 }
 
 impl HealthSnapshot {
-    /// Asks all of them.
+    /// Queries all nodes.
     pub async fn collect(admin: &Admin) -> HealthSnapshot {
         let (nodes, reports) = tokio::join!(admin.nodes(), admin.node_status());
         let statuses = reports.into_iter().filter_map(|report| report.status.ok());
         HealthSnapshot { nodes: nodes.ok(), statuses: statuses.map(|status| (status.node, status)).collect() }
     }
 
-    /// In which of its lives a node is.
     pub fn start_count_of(&self, node: u64) -> Option<u64> {
         self.statuses.get(&node).map(|status| status.start_count)
     }
 
-    /// The first thing that is not as it should be.
+    /// The first health problem, if any.
     pub fn problem(&self) -> Option<String> {
         let Some(nodes) = &self.nodes else { return Some("no node answers".to_owned()) };
         if let Some(unreachable) = nodes.iter().find(|node| !self.statuses.contains_key(&node.id)) {
@@ -50,7 +49,7 @@ impl HealthSnapshot {
         self.missing_replica().or_else(|| self.lagging_replica())
     }
 
-    /// A replica that has not caught up, or a shard that nobody is seen to lead.
+    /// A replica that has not caught up, or a shard without a leader.
     fn lagging_replica(&self) -> Option<String> {
         let mut shards: BTreeMap<u64, Vec<(u64, &ReplicaStatus)>> = BTreeMap::new();
         for (node, status) in &self.statuses {
@@ -62,26 +61,26 @@ impl HealthSnapshot {
             if let Some((node, _)) = replicas.iter().find(|(_, replica)| replica.installing) {
                 return Some(format!("shard {shard}: node {node} is installing a snapshot"));
             }
-            // Nobody leads an ap shard: each replica says what the others may have missed of it.
+            // AP shards have no leader: each replica reports what its peers may be missing.
             if replicas.iter().all(|(_, replica)| replica.role == "replica") {
                 return pending_repair(shard, &replicas);
             }
             let leaders = replicas.iter().map(|(_, replica)| *replica).filter(|replica| replica.role == "leader");
-            // One that was deposed may not have heard of it yet.
+            // A deposed leader may not know it yet.
             let leader = leaders.max_by_key(|leader| leader.term);
             let (target, tolerance) = match leader {
                 Some(leader) => (leader.committed_index, LAG_MAX),
-                // A shard that all have closed in agreement is level; one that was lost then may have come back since.
+                // The replicas of a hibernated shard have equal logs, unless one was down then and has returned since.
                 None if replicas.iter().all(|(_, replica)| replica.role == "closed") => {
                     (replicas.iter().map(|(_, replica)| replica.last_log_index).max().unwrap_or(0), 0)
                 }
-                None => return Some(format!("shard {shard}: nobody leads it")),
+                None => return Some(format!("shard {shard}: it has no leader")),
             };
             let position = |replica: &ReplicaStatus| match leader {
                 Some(_) => replica.applied_index,
                 None => replica.last_log_index,
             };
-            // Closed ones as well: a node that was just restarted begins with all of its replicas closed.
+            // Hibernated replicas count too: a restarted node starts with all its replicas hibernated.
             let lagging = replicas.iter().find(|(_, replica)| position(replica) + tolerance < target);
             lagging.map(|(node, replica)| {
                 format!("shard {shard}: node {node} has {} of {target} entries", position(replica))
@@ -89,7 +88,7 @@ impl HealthSnapshot {
         })
     }
 
-    /// A replica that the answering node's map places somewhere, and that the node there does not have.
+    /// A node that lacks a replica which the map places on it.
     fn missing_replica(&self) -> Option<String> {
         let held =
             |status: &NodeStatusReply| status.replicas.iter().filter(|replica| replica.shard != 0).count() as u64;
@@ -102,15 +101,15 @@ impl HealthSnapshot {
     }
 }
 
-/// What a replica of an ap shard has not told another one yet.
+/// An AP replica with a full repair, or too many hints, outstanding for a peer.
 fn pending_repair(shard: u64, replicas: &[(u64, &ReplicaStatus)]) -> Option<String> {
     replicas.iter().find_map(|(node, replica)| {
         let mut others = replica.reconciling.iter().flat_map(|reconciling| &reconciling.others);
         let needs_full_repair = |other: &ApartStatus| other.doubted || other.compared_bytes.is_some();
         let lagging = others.find(|other| needs_full_repair(other) || other.owed_keys > LAG_MAX)?;
         let what = match needs_full_repair(lagging) {
-            true => "compares all it has with".to_owned(),
-            false => format!("owes {} keys to", lagging.owed_keys),
+            true => "has an unfinished full repair with".to_owned(),
+            false => format!("has {} hinted keys for", lagging.owed_keys),
         };
         Some(format!("shard {shard}: node {node} {what} node {}", lagging.node))
     })
@@ -168,15 +167,15 @@ mod tests {
         let lagging = snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 10, 10)]]);
         let leaderless = snapshot(vec![vec![replica(1, "follower", 10, 10)], vec![replica(1, "closed", 10, 10)]]);
         let closed = |last| snapshot(vec![vec![logged(10)], vec![logged(last)]]);
-        assert_eq!(closed(10).problem(), None, "closed in agreement");
+        assert_eq!(closed(10).problem(), None, "hibernated with equal logs");
         let ap_shard = snapshot(vec![vec![replica(1, "replica", 9_000, 0)], vec![replica(1, "replica", 10, 0)]]);
-        assert_eq!(ap_shard.problem(), None, "nobody leads an ap shard");
+        assert_eq!(ap_shard.problem(), None, "an ap shard needs no leader");
         let with_hints = |owed_keys, doubted| {
             let others = vec![ApartStatus { node: 2, owed_keys, doubted, ..ApartStatus::default() }];
             let reconciling = Some(ReconcilingStatus { others, ..ReconcilingStatus::default() });
             snapshot(vec![vec![ReplicaStatus { reconciling, ..replica(1, "replica", 10, 10) }]])
         };
-        assert_eq!(with_hints(3, false).problem(), None, "writes go on while one looks");
+        assert_eq!(with_hints(3, false).problem(), None, "a few hints are normal under load");
         let restarted = snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "closed", 10, 10)]]);
         let mut deposed = snapshot(vec![vec![replica(1, "leader", 10, 10)], vec![replica(1, "leader", 9_000, 9_000)]]);
         deposed.statuses.get_mut(&2).unwrap().replicas[0].term = 2;
@@ -194,9 +193,9 @@ mod tests {
             (deposed, "node 1 has 10 of 9000"),
             (closed(9), "node 2 has 9 of 10"),
             (lacking, "node 2 has 1 of the 2 replicas"),
-            (leaderless, "nobody leads it"),
-            (with_hints(9_000, false), "node 1 owes 9000 keys to node 2"),
-            (with_hints(0, true), "node 1 compares all it has with node 2"),
+            (leaderless, "it has no leader"),
+            (with_hints(9_000, false), "node 1 has 9000 hinted keys for node 2"),
+            (with_hints(0, true), "node 1 has an unfinished full repair with node 2"),
         ] {
             let problem = snapshot.problem().unwrap_or_default();
             assert!(problem.contains(part), "{part}: {problem}");

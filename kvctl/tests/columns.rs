@@ -1,4 +1,4 @@
-//! `kvctl aggregate` and `kvctl correlate` as a user runs them: what is printed, and how bad input ends.
+//! End-to-end tests of `kvctl aggregate` and `kvctl correlate` on files: output and errors.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ fn sample() -> String {
 
 fn file(directory: &tempfile::TempDir, name: &str, bytes: &[u8]) -> String {
     let path: PathBuf = directory.path().join(name);
-    fs::write(&path, bytes).expect("the directory is ours");
+    fs::write(&path, bytes).expect("the temporary directory is writable");
     path.display().to_string()
 }
 
@@ -100,7 +100,7 @@ fn bad_input_exits_2_with_one_line_naming_the_location() {
     assert_eq!(kvctl(&["aggregate", "--from", "/nowhere.csv", "count()"]).status.code(), Some(1));
 }
 
-/// On a machine with a device it is used; on one without, the request is refused.
+/// With a GPU the query runs; without one it is rejected.
 #[test]
 fn unavailable_executor_is_rejected_in_one_line() {
     let out = kvctl(&["aggregate", "--from", &sample(), "count()", "--executor", "cuda"]);

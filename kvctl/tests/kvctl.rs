@@ -1,6 +1,6 @@
-//! The real kvctl against a scripted cluster: what is printed where, and what the exit code says.
+//! The real kvctl against the fake cluster: stdout, stderr and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails here")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[path = "../../client/tests/integration/fake/mod.rs"]
 mod fake;
@@ -143,7 +143,7 @@ fn exit_codes_match_outcomes() {
         fake.fault(0, fault);
         assert_eq!(kvctl(&fake, &["put", "k", "v"]).code, code);
     }
-    // Later than the deadline, which therefore meets no attempt under way.
+    // The requested delay outlasts the deadline, so no attempt is in flight when the call ends.
     let later = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "60000")];
     for (status, code) in [(Code::ResourceExhausted, 9), (Code::Unavailable, 6)] {
         fake.fault(0, Fault::Refuse(ScriptedError::new(status, "SCRIPTED", &later)));
@@ -163,7 +163,7 @@ fn unreachable_cluster_exits_6_and_names_every_endpoint() {
     }
 }
 
-/// I2 by hand: exit 7 prints the id; the same command with the id settles the write, applied once.
+/// Exit code 7 prints the request id. Repeating the command with that id applies the write once.
 #[test]
 fn unknown_write_prints_id_and_is_resolved_with_it() {
     let fake = Fake::start(1);
@@ -286,7 +286,7 @@ fn cluster_status_shows_every_node() {
     let reachable: Vec<bool> =
         nodes["nodes"].as_array().unwrap().iter().map(|node| node["reachable"].as_bool().unwrap()).collect();
     assert_eq!(reachable, [true, true, false]);
-    // An endpoint that belongs to nobody is no node that is down.
+    // An endpoint that belongs to no member is not reported as a failed node.
     let endpoints = format!("{},127.0.0.1:1", fake.address(0));
     let run = kvctl(&fake, &["cluster", "status", "--endpoints", &endpoints]);
     assert!(run.code == 0 && !run.out.contains("127.0.0.1:1 "), "{}", run.out);
@@ -395,7 +395,6 @@ fn import_refuses_a_template_with_an_unknown_column() {
     assert!(fake.seen("batch").is_empty());
 }
 
-/// The last row of a key wins, whatever runs at once and whatever is repeated on the way.
 #[test]
 fn last_row_of_a_key_wins_despite_concurrency_and_retries() {
     let fake = Fake::start(1);
@@ -425,7 +424,7 @@ fn oversized_row_is_rejected_and_other_rows_are_stored() {
     assert_eq!(run.code, 1);
     assert!(run.err.contains("line 3: key has 5000, the limit key_bytes_max is 4096"), "{}", run.err);
     assert!(fake.value("a").is_some() && fake.value("c").is_some() && fake.value("d").is_some());
-    // The server's own limit is met by whoever is sent when it says so; a batch is then taken apart.
+    // When the server rejects a batch as over a limit, the import bisects it down to one row.
     let over_limit = ScriptedError::new(
         Code::InvalidArgument,
         "OVER_LIMIT",
@@ -479,13 +478,13 @@ fn export_and_import_round_trip() {
     let again = kvctl(&to, &["export"]).out;
     assert!(again.lines().filter(kept).eq(exported.out.lines().filter(kept)), "{again}");
     assert!(again.contains("\"fleeting\",\"value\":\"v\",\"expires_ms\":17"), "{again}");
-    // What is over does not come back.
+    // Expired entries are not imported.
     let over = b"{\"key\":\"over\",\"value\":\"v\",\"expires_ms\":5}\n";
     let run = kvctl_with_input(&to, &["import", "-", "-o", "json"], over).json();
     assert_eq!((&run["expired"], &run["imported"], to.value("over")), (&json!(1), &json!(0), None));
 }
 
-/// A scan that breaks in the middle leaves a note, with which the export goes on.
+/// A scan that breaks midway leaves a checkpoint to resume from.
 #[test]
 fn interrupted_export_resumes() {
     let fake = Fake::start(1);
@@ -506,11 +505,11 @@ fn interrupted_export_resumes() {
     assert_eq!(kvctl(&fake, &["export", export[1], "--resume"]).code, 0);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), kvctl(&fake, &["export"]).out);
     let whole = kvctl(&fake, &["export", export[1], "--resume"]);
-    assert!(whole.code == 2 && whole.err.contains("is whole"), "{}", whole.err);
+    assert!(whole.code == 2 && whole.err.contains("is complete"), "{}", whole.err);
     assert_eq!(kvctl(&fake, &["export", "--resume"]).code, 2);
 }
 
-/// An import that stops goes on behind what is certain; a file that was changed is refused.
+/// An import resumes after its checkpoint, unless the file has changed.
 #[test]
 fn interrupted_import_resumes() {
     let fake = Fake::start(1);
@@ -519,18 +518,18 @@ fn interrupted_import_resumes() {
     let rows = |first: u64| (first..3_000).map(|row| format!("{row},{row}\n")).collect::<String>();
     std::fs::write(&path, format!("id,n\n{}", rows(0))).unwrap();
     let import = ["import", path.to_str().unwrap(), "--key", "{id}", "--concurrency", "1", "--timeout", "2s"];
-    // The first requests of the import go through, then one is refused for good.
+    // The first requests succeed, then one is rejected permanently.
     fake.world.lock().refuses_batches_after = Some(6);
     let stopped = kvctl(&fake, &import);
     assert_eq!(stopped.code, 8, "{}", stopped.err);
-    assert!(stopped.err.contains("1,536 rows have their outcome"), "{}", stopped.err);
+    assert!(stopped.err.contains("1,536 rows are done"), "{}", stopped.err);
     fake.world.lock().refuses_batches_after = None;
 
     let resume = [&import[..], &["--resume", "-o", "json"]].concat();
     let text = std::fs::read(&path).unwrap();
     std::fs::write(&path, format!("id,n\n9,9\n{}", rows(1).replacen("1,1", "1,0", 1))).unwrap();
     let changed = kvctl(&fake, &resume);
-    assert!(changed.code == 2 && changed.err.contains("is not what it was"), "{}", changed.err);
+    assert!(changed.code == 2 && changed.err.contains("has changed"), "{}", changed.err);
     std::fs::write(&path, [&text[..], b"3000,1\n"].concat()).unwrap();
     let longer = kvctl(&fake, &resume);
     assert!(longer.code == 2 && longer.err.contains("another length"), "{}", longer.err);
@@ -538,7 +537,7 @@ fn interrupted_import_resumes() {
     let resumed = kvctl(&fake, &resume);
     assert_eq!((resumed.code, &resumed.json()["imported"]), (0, &json!(3_000 - 1_536)), "{}", resumed.err);
     assert!((0..3_000).all(|row| fake.value(&row.to_string()).is_some()));
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "what is whole has no note");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "a complete import has no checkpoint");
 }
 
 #[test]
@@ -556,10 +555,10 @@ fn session_file_carries_token_between_commands() {
     let wrong = kvctl(&fake, &[&["get", "k"][..], &session].concat());
     assert!(wrong.code == 1 && wrong.err.contains("holds no session token"), "{}", wrong.err);
     let nowhere = kvctl(&fake, &["put", "never", "v", "--session", "/nowhere/at/all"]);
-    assert_eq!((nowhere.code, fake.value("never")), (1, None), "nothing is sent whose token could not be kept");
+    assert_eq!((nowhere.code, fake.value("never")), (1, None), "nothing is sent unless the token can be saved");
 }
 
-/// A token of another keyspace stops a write before it is sent, and the file keeps what it holds.
+/// The write is not sent, and the file is left unchanged.
 #[test]
 fn session_of_another_keyspace_is_rejected_before_writing() {
     let fake = Fake::start(1);
@@ -600,7 +599,7 @@ fn export_that_cannot_start_leaves_existing_file_intact() {
         assert!(std::fs::read(&path).unwrap() != whole);
         kvctl(&fake, &["del", "b"]);
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "and no note is left");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "no checkpoint is left");
 }
 
 #[test]
@@ -609,8 +608,8 @@ fn recovery_plan_and_report_state_possible_loss() {
     let plan = kvctl(&fake, &["recover", "plan", "--lost", "2,3"]);
     let parts = ["majority lost, 2 of 3", "node 1 (4.120, chosen)", "2023-11-14", "nothing is left", "--begin-empty"];
     assert!(plan.code == 0 && parts.iter().all(|part| plan.out.contains(part)), "{}", plan.out);
-    assert!(plan.err.contains("in the way: node 1 cannot say yet"), "{}", plan.err);
-    assert!(!plan.out.contains("execute --lost"), "nobody is sent where he will be refused: {}", plan.out);
+    assert!(plan.err.contains("blocked: node 1 cannot declare"), "{}", plan.err);
+    assert!(!plan.out.contains("execute --lost"), "a blocked plan must not suggest executing: {}", plan.out);
     let done = kvctl(&fake, &["recover", "execute", "--lost", "2,3", "--i-accept-data-loss"]);
     let parts = ["without nodes 2, 3", "replica 11 on node 1", "4.120", "it began empty", "everything"];
     assert!(done.code == 0 && parts.iter().all(|part| done.out.contains(part)), "{}", done.out);

@@ -1,4 +1,4 @@
-//! What the floors and the line of those who wait promise.
+//! Tests of ack watermarks and the per-shard write window.
 
 use super::*;
 use proptest::prelude::*;
@@ -10,7 +10,6 @@ fn lowest(tracker: &InflightWrites, shard: ShardId) -> u64 {
     tracker.watermark(Some(shard)).lowest
 }
 
-/// I2: dropping the handle raises the floor above it.
 #[test]
 fn dropped_ticket_raises_watermark_above_it() {
     let tracker = InflightWrites::new();
@@ -24,13 +23,12 @@ fn dropped_ticket_raises_watermark_above_it() {
     assert_eq!(tracker.watermark(Some(A)), AckWatermark { lowest: 3, abandoned: 2 });
 }
 
-/// I2: what one shard still owes an answer for holds back no other shard.
 #[test]
 fn open_write_does_not_hold_back_other_shards() {
     let tracker = InflightWrites::new();
     let orders: Arc<str> = "orders".into();
     let held = tracker.open_unassigned();
-    assert_eq!((lowest(&tracker, A), lowest(&tracker, B)), (1, 1), "not placed: it may go anywhere");
+    assert_eq!((lowest(&tracker, A), lowest(&tracker, B)), (1, 1), "unassigned: it may go to any shard");
     held.assign(&orders, A);
     let other = tracker.open_in(&orders, B).unwrap();
     assert_eq!((lowest(&tracker, A), lowest(&tracker, B), tracker.watermark(None).lowest), (1, 2, 1));
@@ -39,7 +37,6 @@ fn open_write_does_not_hold_back_other_shards() {
     assert_eq!(lowest(&tracker, B), 3, "answered");
 }
 
-/// I2: after a change of the map nobody knows which shard an open write will be sent to.
 #[test]
 fn map_change_holds_all_watermarks_until_write_is_resent() {
     let tracker = InflightWrites::new();
@@ -50,13 +47,13 @@ fn map_change_holds_all_watermarks_until_write_is_resent() {
     assert_eq!((lowest(&tracker, A), lowest(&tracker, B), lowest(&tracker, ShardId(9))), (1, 1, 1));
     moved.assign(&orders, B);
     assert_eq!((lowest(&tracker, A), lowest(&tracker, B), lowest(&tracker, ShardId(9))), (3, 1, 2));
-    // A copy may still be on its way to the shard it lay in before.
+    // A copy may still be in flight to its former shard.
     assert_eq!(tracker.watermark(Some(A)).abandoned, 1);
     drop(tracker.open_unassigned());
     assert_eq!(tracker.watermark(Some(B)).abandoned, 3, "sent without a map: to any shard");
 }
 
-/// I1: what a shard still owes an answer for is not pushed out of its memory; a write that is held waits alone.
+/// The outcome of an open write must not be evicted. Only writes to the same shard wait.
 #[tokio::test]
 async fn write_waits_until_full_window_advances() {
     let tracker = InflightWrites::with_window_max(4);
@@ -69,10 +66,10 @@ async fn write_waits_until_full_window_advances() {
     held.complete();
     drop((first.ticket().await.unwrap(), second.ticket().await.unwrap()));
     assert!(tracker.open_in(&orders, A).is_ok());
-    assert!(tracker.state.lock().windows.is_empty(), "nothing is kept of what is settled");
+    assert!(tracker.state.lock().windows.is_empty(), "completed writes leave no state");
 }
 
-/// Whoever is answered writes again at once, and would always find the room it has just made.
+/// A caller that writes again right after its response must not take the room it just freed.
 #[tokio::test]
 async fn waiting_writes_proceed_in_fifo_order() {
     let tracker = InflightWrites::with_window_max(2);
@@ -84,13 +81,12 @@ async fn waiting_writes_proceed_in_fifo_order() {
     let third = third.ticket().await.unwrap();
     let WindowFull(last) = tracker.open_in(&orders, A).unwrap_err();
     third.complete();
-    assert_eq!(lowest(&tracker, A), 3, "what nobody has looked at yet holds a place");
+    assert_eq!(lowest(&tracker, A), 3, "an unpolled waiter holds its slot");
     drop(unpolled);
     drop((fourth.ticket().await.unwrap(), last.ticket().await.unwrap()));
     assert!(tracker.state.lock().open.is_empty() && tracker.state.lock().windows.is_empty());
 }
 
-/// I2: a place in the line is one of a map.
 #[tokio::test]
 async fn map_change_cancels_waiters() {
     let tracker = InflightWrites::with_window_max(1);
@@ -102,8 +98,6 @@ async fn map_change_cancels_waiters() {
 }
 
 proptest! {
-    /// I1: whatever is opened, moved and settled, a shard never holds more outcomes from an open write on than it
-    /// is allowed to.
     #[test]
     fn window_never_exceeds_its_limit(
         steps in prop::collection::vec((0..8_u8, any::<u8>(), 1..3_u64), 1..300),
@@ -121,7 +115,7 @@ proptest! {
                 },
                 5 | 6 if !open.is_empty() => drop(open.swap_remove(at)),
                 7 => {
-                    // The map was learnt anew, and is what it was.
+                    // The map was refreshed and is unchanged.
                     tracker.unassign("orders");
                     if let Some((ticket, shard)) = open.get(at) {
                         ticket.assign(&orders, ShardId(*shard));
@@ -140,7 +134,6 @@ proptest! {
         prop_assert!(tracker.state.lock().windows.is_empty());
     }
 
-    /// I2: whatever is opened, sent, moved and dropped, no floor passes a sequence that may be sent there.
     #[test]
     fn watermark_never_passes_a_sequence_that_may_be_sent(
         steps in prop::collection::vec((0..6_u8, any::<u8>(), 1..4_u64), 1..200),

@@ -1,4 +1,5 @@
-//! The library against a scripted cluster when a call runs out of time: what it says, and whom it takes for silent.
+//! Client deadlines against the fake cluster: the error a timed-out call reports, and which nodes it marks
+//! unresponsive.
 
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{Client, ClientError, Cp, Effect, Keyspace, Options, Transport};
@@ -8,10 +9,10 @@ use tonic::Code;
 /// Long enough for any machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For a call that is to run out of time, but not before it has been answered once on a busy machine.
+/// For calls that should time out, but only after one response, even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(4);
 
-/// Only the deadline of a call ends a wait, and a node that is taken for silent stays so.
+/// Only a call's deadline ends a wait, and an open breaker stays open.
 fn orders_of(fake: &Fake, transport: Transport) -> Keyspace<Cp> {
     let options = Options {
         timeout: LONG_TIMEOUT,
@@ -23,7 +24,7 @@ fn orders_of(fake: &Fake, transport: Transport) -> Keyspace<Cp> {
     Client::new(fake.endpoints(), options.transport(transport)).unwrap().keyspace("orders")
 }
 
-/// The leader has its next caller wait for more than half of [`DEADLINE`], and then never answers it.
+/// The leader delays its next caller by more than half of [`DEADLINE`], then hangs on the retry.
 async fn cluster_with_truncated_last_attempt(nodes: usize, transport: Transport) -> (Fake, Keyspace<Cp>) {
     let fake = Fake::start(nodes);
     let orders = orders_of(&fake, transport);
@@ -42,7 +43,7 @@ async fn truncated_attempt_keeps_earlier_reason_and_breaker_closed() {
         assert_eq!(error.failure().unwrap().reason, "INSTALLING", "{error}");
         assert_eq!(fake.seen("get").len(), 2);
         let reply = orders.get("a").timeout(LONG_TIMEOUT / 2).await;
-        assert_eq!(reply.expect("the leader is not left alone").receipt.node.0, 1);
+        assert_eq!(reply.expect("the leader's breaker is closed").receipt.node.0, 1);
     };
     tokio::join!(check(Transport::Stream), check(Transport::Unary));
 }
@@ -68,7 +69,7 @@ async fn scan_avoids_node_that_hung_last_time() {
     assert!(fake.world.lock().frozen_requests.len() <= 1, "the frozen node was asked again");
 }
 
-/// Its first attempt has all of its time, which is less than an attempt may take.
+/// The first attempt gets the call's whole timeout, which is shorter than the attempt timeout.
 #[tokio::test]
 async fn short_timeout_caller_learns_to_skip_hung_node() {
     let fake = Fake::start(2);

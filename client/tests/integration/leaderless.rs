@@ -1,4 +1,4 @@
-//! The library against a scripted cluster with an ap keyspace: any replica will do, and nothing is written twice.
+//! The client against an AP keyspace of the fake cluster: any replica serves, and no write is applied twice.
 
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_api::SessionToken;
@@ -9,7 +9,7 @@ use tonic::Code;
 /// Long enough for any machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Three nodes, the second of which leads what is led.
+/// Three nodes; the second leads the CP shards.
 fn fake() -> Fake {
     let fake = Fake::start(3);
     let mut world = fake.world.lock();
@@ -37,11 +37,11 @@ async fn ap_write_has_no_id_and_carries_its_ack_level() {
         carts.delete("a").await.unwrap();
         let seen: Vec<_> = fake.world.lock().seen.iter().map(|seen| (seen.ack.clone(), seen.sequence)).collect();
         let expected = ["one", "quorum", "all", ""].map(|ack| (ack.to_owned(), 0));
-        assert_eq!(seen, expected, "each is sent once, to whoever is near, {transport:?}");
+        assert_eq!(seen, expected, "each write is sent once, {transport:?}");
     }
 }
 
-/// Whoever was not measured lately is tried; from then on the fastest is asked.
+/// Replicas without a recent latency sample are tried first; after that the fastest is used.
 #[tokio::test]
 async fn every_replica_gets_a_latency_sample() {
     let fake = fake();
@@ -53,7 +53,7 @@ async fn every_replica_gets_a_latency_sample() {
     assert_eq!(nodes.len(), 3, "{nodes:?}");
 }
 
-/// Rule I4: nothing remembers a write of an ap keyspace, so one in doubt is the caller's to judge.
+/// AP keyspaces do not deduplicate, so the caller decides what to do after an unknown outcome.
 #[tokio::test]
 async fn ap_write_with_unknown_outcome_is_not_retried() {
     for transport in [Transport::Stream, Transport::Unary] {
@@ -78,16 +78,15 @@ async fn ap_write_without_effect_is_retried_on_another_replica() {
     fake.stop(1);
     fake.stop(2);
     carts.put("k", "2").await.unwrap();
-    assert_eq!(fake.value("k").as_deref(), Some("2"), "one is left, and nobody leads");
+    assert_eq!(fake.value("k").as_deref(), Some("2"), "one replica is enough, without a leader");
 }
 
-/// Who answers fastest is asked; when it does not answer, another one is asked as well.
 #[tokio::test]
 async fn slow_read_is_hedged_to_another_replica() {
     let fake = fake();
     let carts = carts(&fake, Transport::Stream).await;
     carts.put("k", "v").await.unwrap();
-    // On a busy machine one read may find the savings spent, or be slow before it is sent.
+    // On a busy machine a read may find the hedge budget spent, or be slow before it is sent.
     for _ in 0..20 {
         fake.world.lock().faults.clear();
         for _ in 0..40 {
@@ -101,11 +100,11 @@ async fn slow_read_is_hedged_to_another_replica() {
             return;
         }
     }
-    panic!("no read that met a node that hangs was answered by another");
+    panic!("no read sent to a hung node was served by another");
 }
 
-/// What a handle has seen may be gone with a node for ever: it is told so once. A session that was asked for is not
-/// weakened.
+/// An implicit session may depend on a node that is gone for good, so it fails once and resets. An explicit session
+/// keeps its guarantee.
 #[tokio::test]
 async fn unmet_implicit_session_resets_but_explicit_one_does_not() {
     let fake = fake();

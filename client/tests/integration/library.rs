@@ -1,4 +1,4 @@
-//! The library against a scripted cluster: what is retried, what is not, and what the caller is told.
+//! The client against the fake cluster: what is retried, what is not, and which errors the caller sees.
 
 use crate::fake::{Fake, Fault, ScriptedError, shard::START_MS};
 use kvorum_client::{Client, ClientError, Condition, Effect, FailureKind, Options, Put, ReadLevel};
@@ -96,12 +96,12 @@ async fn nodes_are_tried_in_turn_without_a_hint() {
 #[tokio::test]
 async fn cycle_of_hints_ends_at_deadline_without_effect() {
     let fake = Fake::start(2);
-    // The first pause would outlast the deadline, which therefore meets no attempt under way.
+    // The first backoff outlasts the deadline, so no attempt is in flight when the call ends.
     let pause = 3 * LONG_TIMEOUT;
     let options =
         Options { attempt_timeout: LONG_TIMEOUT, backoff_min: pause, backoff_max: pause, ..Options::default() };
     let orders = Client::connect(fake.endpoints(), options).await.unwrap().keyspace("orders");
-    // Both say the other leads: nobody does.
+    // Each node names the other as leader.
     let elsewhere = |leader: String| {
         let metadata =
             [("effect", "none"), ("retry", "elsewhere"), ("leader", "9"), ("leader_address", leader.leak() as &str)];
@@ -113,10 +113,10 @@ async fn cycle_of_hints_ends_at_deadline_without_effect() {
     }
     let error = orders.put("a", "1").timeout(LONG_TIMEOUT).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None);
-    assert!(fake.seen("put").len() < 200, "{} attempts: the circle was not left by pauses", fake.seen("put").len());
+    assert!(fake.seen("put").len() < 200, "{} attempts: the cycle of hints did not back off", fake.seen("put").len());
 }
 
-/// What provably had no effect is tried again, also an increment.
+/// Even an increment is retried if the attempt had no effect.
 #[tokio::test]
 async fn attempt_without_effect_is_retried() {
     let fake = Fake::start(1);
@@ -137,7 +137,7 @@ async fn invalid_request_is_not_retried() {
     assert_eq!(fake.seen("put").len(), 1);
 }
 
-/// I2: an unknown outcome is asked for again under the same id, so an increment happens once.
+/// The retry keeps the id, so the increment is applied once.
 #[tokio::test]
 async fn lost_acknowledgement_is_retried_with_same_id() {
     let fake = Fake::start(1);
@@ -152,7 +152,7 @@ async fn lost_acknowledgement_is_retried_with_same_id() {
     assert_eq!(fake.value("n").as_deref(), Some("5"));
 }
 
-/// A node that swallows a request is left after a while, and the request goes to another under the same id.
+/// After the attempt timeout, the request goes to another node with the same id.
 #[tokio::test]
 async fn hung_node_does_not_use_up_the_deadline() {
     let fake = Fake::start(2);
@@ -163,7 +163,7 @@ async fn hung_node_does_not_use_up_the_deadline() {
     assert_eq!(fake.value("n").as_deref(), Some("1"));
 }
 
-/// A leader that hangs is asked once; while its followers still name it, they are asked until they elect another.
+/// A hung leader is tried once. The client then polls the followers until they elect another.
 #[tokio::test]
 async fn hung_leader_is_skipped_despite_leader_hints() {
     let fake = Fake::start(3);
@@ -173,7 +173,7 @@ async fn hung_leader_is_skipped_despite_leader_hints() {
     let world = fake.world.clone();
     let mut put = tokio::task::JoinSet::new();
     put.spawn(std::future::IntoFuture::into_future(orders.put("k", "v")));
-    // An election, once both followers have been asked and have named the old leader again.
+    // Elect a new leader once both followers have named the old one again.
     while world.lock().seen.len() < 4 {
         tokio::task::yield_now().await;
     }
@@ -182,7 +182,6 @@ async fn hung_leader_is_skipped_despite_leader_hints() {
     assert_eq!(world.lock().frozen_requests, [0]);
 }
 
-/// I3: a request without an id is never retried once its effect is unknown.
 #[tokio::test]
 async fn write_without_id_is_not_retried_after_unknown_outcome() {
     let fake = Fake::start(1);
@@ -193,7 +192,7 @@ async fn write_without_id_is_not_retried_after_unknown_outcome() {
     assert_eq!(fake.seen("increment").len(), 1);
 }
 
-/// I2: the handle keeps the id; retrying through it answers the first outcome.
+/// The handle keeps the id, so its retry returns the original outcome.
 #[tokio::test]
 async fn unknown_write_is_resolved_through_its_handle() {
     let fake = Fake::start(1);
@@ -201,17 +200,17 @@ async fn unknown_write_is_resolved_through_its_handle() {
     fake.fault(0, Fault::ApplyThenHang);
     let error = orders.put("k", "v").timeout(SHORT).await.unwrap_err();
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
-    // An id stays unanswered while its handle lives: no other write may raise the floor above it.
+    // The id stays open while its handle exists, so no other write may raise the watermark above it.
     orders.put("other", "x").await.unwrap();
     assert_eq!(fake.seen("put").last().unwrap().lowest, 1);
     let id = unknown.request_id();
     let written = unknown.retry_within(LONG_TIMEOUT).await.unwrap();
     assert_eq!((written.repeated, written.request_id), (true, Some(id)));
     orders.put("other", "y").await.unwrap();
-    assert_eq!(fake.seen("put").last().unwrap().lowest, 3, "settled: nothing older is unanswered");
+    assert_eq!(fake.seen("put").last().unwrap().lowest, 3, "resolved: nothing older is open");
 }
 
-/// I2: a dropped handle raises the floor, so that a late copy is refused and an awaited put is never overtaken.
+/// Dropping the handle raises the watermark, so the shard rejects a late copy.
 #[tokio::test]
 async fn late_copy_of_abandoned_write_cannot_overwrite_later_put() {
     let fake = Fake::start(1);
@@ -229,7 +228,7 @@ async fn late_copy_of_abandoned_write_cannot_overwrite_later_put() {
     assert_eq!(fake.value("k").as_deref(), Some("later"));
 }
 
-/// I2: a cancelled call gives its id up like a dropped handle.
+/// Cancelling a call abandons its id, like dropping the handle.
 #[tokio::test]
 async fn late_copy_of_cancelled_write_is_rejected() {
     let fake = Fake::start(1);
@@ -244,7 +243,7 @@ async fn late_copy_of_cancelled_write_is_rejected() {
     assert_eq!(fake.value("k").as_deref(), Some("later"));
 }
 
-/// The control of the two tests above: without a later write of the client a late copy is applied, as `Unknown` says.
+/// Control for the two tests above: without a later write, a late copy is applied, as `Unknown` allows.
 #[tokio::test]
 async fn late_copy_is_applied_before_the_next_write() {
     let fake = Fake::start(1);
@@ -255,7 +254,6 @@ async fn late_copy_is_applied_before_the_next_write() {
     assert_eq!(fake.deliver_held(), 1);
 }
 
-/// Once one attempt is in doubt, later refusals do not make the write a failure without effect.
 #[tokio::test]
 async fn rejection_after_lost_attempt_leaves_write_unknown() {
     let fake = Fake::start(1);
@@ -267,7 +265,7 @@ async fn rejection_after_lost_attempt_leaves_write_unknown() {
     assert_eq!(fake.value("k").as_deref(), Some("v"), "it did happen");
 }
 
-/// I1: an id that was refused as expired after it may have been executed stays unknown and is not sent again.
+/// An id that expires after it may have been executed is not sent again.
 #[tokio::test]
 async fn expired_id_that_was_sent_before_stays_unknown() {
     let fake = Fake::start(1);
@@ -285,7 +283,7 @@ async fn expired_id_that_was_sent_before_stays_unknown() {
     assert_eq!(fake.value("n").as_deref(), Some("1"));
 }
 
-/// I1: an id refused at its very first sending was never executed; the write goes out once more, newly stamped.
+/// An id rejected on its first send was never executed, so the write is sent once more with a new id.
 #[tokio::test]
 async fn id_expired_on_first_send_is_renewed_once() {
     let fake = Fake::start(1);
@@ -304,7 +302,7 @@ async fn id_expired_on_first_send_is_renewed_once() {
     assert_eq!(orders.increment("n", 1).await.unwrap_err().effect(), Effect::Unknown);
 }
 
-/// Another process repeats a write by its printed id.
+/// Another process retries a write with its printed id.
 #[tokio::test]
 async fn another_client_resolves_write_by_its_id() {
     let fake = Fake::start(1);
@@ -317,7 +315,7 @@ async fn another_client_resolves_write_by_its_id() {
     assert_eq!((again.number, again.written.repeated), (1, true));
 }
 
-/// A write repeated by id stays unknown when nobody can be asked: the earlier sending may have happened.
+/// The original send may have been applied, even if the retry reaches no node.
 #[tokio::test]
 async fn retry_by_id_stays_unknown_when_all_nodes_are_down() {
     let mut fake = Fake::start(1);
@@ -342,7 +340,7 @@ async fn write_has_no_effect_when_all_nodes_are_down() {
     };
     let _kept: Vec<_> = fake.endpoints().iter().map(keep).collect();
     let brief = Duration::from_millis(300);
-    // The first write may meet connections that die under it; from then on every node is greeted first.
+    // The first write may hit dying connections. After that every node needs a handshake first.
     let _ = orders.put("k", "v").timeout(brief).await;
     let error = orders.put("k", "v").timeout(brief).await.unwrap_err();
     assert_eq!(error.effect(), Effect::None, "{error}");
@@ -424,11 +422,11 @@ async fn scan_is_not_retried_after_first_message() {
         }
     };
     assert_eq!((count, error.effect()), (2, Effect::None));
-    assert!(error.to_string().contains("begin it again"), "{error}");
+    assert!(error.to_string().contains("restart it"), "{error}");
     assert!(scan.next().await.unwrap().is_none(), "nothing follows an error");
 }
 
-/// T1: stamps come from servers; this machine's wall clock never leaves it.
+/// Stamps come from servers, never from the local wall clock.
 #[tokio::test]
 async fn client_stamps_derive_from_server_stamps() {
     let fake = Fake::start(1);
@@ -495,7 +493,7 @@ async fn handles_are_shared_between_tasks() {
     assert_eq!(numbers, (1..=64).collect::<Vec<i64>>());
 }
 
-/// The deadline is total, also over a write that went out once more under a new id.
+/// The deadline also covers the retry with a new id.
 #[tokio::test]
 async fn renewed_write_gets_only_the_remaining_time() {
     let fake = Fake::start(1);

@@ -1,4 +1,4 @@
-//! What an operator asks through the library, against a scripted cluster.
+//! The admin client against the fake cluster.
 
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{
@@ -38,7 +38,7 @@ async fn keyspace_is_created_used_altered_and_dropped() {
     assert_eq!(client.keyspace("carts").put("a", "1").await.unwrap_err().failure().unwrap().reason, "UNKNOWN_KEYSPACE");
 }
 
-/// A change whose answer is lost may have been made: nobody asks for it again behind the caller's back.
+/// A change whose response is lost may have been applied.
 #[tokio::test]
 async fn change_with_unknown_outcome_is_not_retried() {
     let fake = Fake::start(3);
@@ -74,7 +74,7 @@ async fn leader_transfer_works_through_any_node() {
     client.keyspace("orders").put("a", "1").await.unwrap();
 }
 
-/// What is foreseen changes nothing, what is under way is found, and who waits too long is told what it waits for.
+/// A dry run changes nothing, and a wait that times out reports what the operator is waiting for.
 #[tokio::test]
 async fn operator_dry_run_create_wait_and_cancel() {
     let fake = Fake::start(3);
@@ -110,7 +110,6 @@ async fn nodes_capabilities_and_status_are_listed() {
     assert_eq!(reports.iter().map(|report| report.status.is_ok()).collect::<Vec<_>>(), [true, false, true]);
 }
 
-/// Looking asks every node that is left, which takes its time; what was done is told as it was.
 #[tokio::test]
 async fn recovery_is_planned_executed_and_listed() {
     let fake = Fake::start(1);

@@ -1,4 +1,4 @@
-//! The library against a scripted cluster of many shards: who is asked, what travels together, what a session sees.
+//! The client against a multi-shard fake cluster: routing, batching, sessions and scans.
 
 use crate::fake;
 use crate::fake::{Fake, Fault, ScriptedError, SeenRequest};
@@ -12,7 +12,7 @@ use tonic::Code;
 /// Long enough for any machine; tests that wait for a deadline choose their own.
 const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For a call that is to run out of time, but not before it has been answered once on a busy machine.
+/// For calls that should time out, but only after one response, even on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(4);
 
 fn long_timeouts() -> Options {
@@ -58,10 +58,10 @@ async fn every_key_goes_directly_to_its_shard_leader() {
         assert_eq!(reply.receipt.shard.0, shard_of(&fake, &key));
     }
     let world = fake.world.lock();
-    assert_eq!(world.seen.len(), 120, "nobody was asked in vain");
+    assert_eq!(world.seen.len(), 120, "no request was redirected");
     assert!(world.seen.iter().all(|seen| world.leader_of(seen.shard) == Some(seen.node)));
     assert_eq!(world.seen.iter().map(|seen| seen.shard).collect::<BTreeSet<_>>().len(), 8);
-    assert!(world.handshakes <= 4, "the map is learnt once, not per request: {}", world.handshakes);
+    assert!(world.handshakes <= 4, "the map is fetched once, not per request: {}", world.handshakes);
 }
 
 #[tokio::test]
@@ -99,14 +99,13 @@ async fn stale_epoch_updates_shard_without_handshake() {
     assert_eq!(fake.world.lock().handshakes, handshakes);
 }
 
-/// I2: a map that changes under a write costs a greeting, and the write happens once.
 #[tokio::test]
 async fn changed_map_is_refetched_and_write_applies_once() {
     let fake = two_ranges(2);
     let orders = orders_of(&fake, long_timeouts()).await;
     orders.increment("a", 1).await.unwrap();
     {
-        // The keyspace was dropped and made anew under its name, with one shard of another number.
+        // The keyspace is dropped and re-created with a single, different shard.
         let mut world = fake.world.lock();
         let mut shard = fake::shard::Shard::new(9, PlacementRange::all());
         shard.epoch = 3;
@@ -160,7 +159,6 @@ async fn concurrent_tasks_share_frames() {
     assert!(frames <= 512, "1,024 puts in {frames} frames");
 }
 
-/// I1, I3: a stream that breaks in the middle loses no acknowledged write and doubles none.
 #[tokio::test]
 async fn broken_stream_neither_loses_nor_duplicates_writes() {
     let fake = eight_shards();
@@ -186,7 +184,6 @@ async fn broken_stream_neither_loses_nor_duplicates_writes() {
     }
 }
 
-/// I3: what a broken stream leaves in doubt is said so.
 #[tokio::test]
 async fn broken_stream_reports_unknown_effect() {
     let fake = Fake::start(1);
@@ -257,14 +254,14 @@ async fn probe_detects_recovered_node() {
     }
 }
 
-/// Its replicas are on these nodes now, and this one leads.
+/// Moves the replicas to `holders` and makes `leader` lead.
 fn move_to(fake: &Fake, holders: [usize; 3], leader: usize) {
     let mut world = fake.world.lock();
     (world.holders, world.leader) = (BTreeSet::from(holders), Some(leader));
     world.revision += 1;
 }
 
-/// Replicas move without a new epoch: what shows that a map is old is a leader where it places none.
+/// Replicas move without a new epoch, so a leader outside the cached replicas is the sign of a stale map.
 #[tokio::test]
 async fn leader_outside_cached_replicas_refreshes_map() {
     let fake = Fake::start(4);
@@ -284,8 +281,8 @@ async fn leader_outside_cached_replicas_refreshes_map() {
     }
 }
 
-/// Found by the inspector: a node that had kept silent was emptied, and later led a shard again. A client whose map was
-/// of the time in between heard of it from everybody, and never asked it.
+/// A node times out, loses its replicas, and later leads a shard again. A client with the map from in between must
+/// still probe it when other nodes name it.
 #[tokio::test]
 async fn hinted_leader_outside_map_is_probed_despite_open_breaker() {
     let fake = Fake::start(4);
@@ -301,7 +298,7 @@ async fn hinted_leader_outside_map_is_probed_despite_open_breaker() {
     let orders = client.keyspace("orders");
     orders.put("a", "1").await.unwrap();
     fake.world.lock().frozen.insert(3);
-    // Everybody else is greeted by this map, and so not again.
+    // Every other node completes its handshake with this map, and so does not repeat it.
     for leader in 0..3 {
         move_to(&fake, [0, 1, 2], leader);
         orders.put("a", "2").await.unwrap();
@@ -344,7 +341,7 @@ async fn session_resumes_in_another_client() {
     session.put("key-2", "2").await.unwrap();
     let token = session.token();
 
-    // Replicas that are behind refuse what the token covers, and another one answers.
+    // Lagging replicas reject the token, and another replica serves the read.
     fake.world.lock().lagging = BTreeSet::from([0, 1]);
     let elsewhere = Session::from_token(&orders_of(&fake, long_timeouts()).await, &token).unwrap();
     for (key, value) in [("key-1", "1"), ("key-2", "2")] {
@@ -380,7 +377,7 @@ async fn session_token_covers_reads() {
     assert_eq!(seen.shards.values().map(|seen| seen.position.index).collect::<Vec<_>>(), [1]);
 }
 
-/// R1: what cannot be proven by one replica is asked of the next, then of the leader, for the same moment.
+/// A bounded read that one replica cannot serve is retried with the same point in time as its bound.
 #[tokio::test]
 async fn bounded_read_tries_next_replica_then_leader() {
     let fake = Fake::start(3);
@@ -412,14 +409,14 @@ async fn unservable_bounded_read_fails_within_deadline() {
     assert_eq!(error.failure().unwrap().reason, "TOO_STALE");
 }
 
-/// T1: a stamp another server refuses as ahead of its clock is forgotten, and the next greeting gives another.
+/// When a server rejects a stamp as too far ahead, the client resets its clock from the next handshake.
 #[tokio::test]
 async fn stamp_ahead_resets_clock_and_write_succeeds() {
     for transport in [Transport::Stream, Transport::Unary] {
         let fake = Fake::start(2);
         fake.world.lock().ahead_ms.insert(1, 3_600_000);
         let orders = orders_of(&fake, long_timeouts().transport(transport)).await;
-        // The clock that is ahead hands its stamp out.
+        // Pick up a stamp from the node whose clock is ahead.
         while orders.get("a").level(ReadLevel::Local).await.unwrap().receipt.node.0 != 2 {}
         assert_eq!(orders.increment("n", 1).await.unwrap().number, 1);
         let seen = fake.seen("increment");
@@ -429,7 +426,7 @@ async fn stamp_ahead_resets_clock_and_write_succeeds() {
     }
 }
 
-/// I2: an unknown write in one shard holds back no other shard, and in its own shard a late copy is refused.
+/// An unknown write holds back only its own shard's watermark, so another shard still rejects a late copy.
 #[tokio::test]
 async fn unknown_write_holds_back_only_its_own_shard() {
     let fake = two_ranges(1);
@@ -440,12 +437,12 @@ async fn unknown_write_holds_back_only_its_own_shard() {
     fake.fault(0, Fault::Hold);
     fake.fault(0, Fault::Hang);
     drop(orders.put("z", "earlier").timeout(DEADLINE / 2).await.unwrap_err());
-    // Both shards are written at once: the floor of "a" must stay, that of "z" must pass what was given up.
+    // Write both shards at once: the watermark of "a" must stay, and that of "z" must pass the abandoned write.
     let both = orders.put_many([("a", "1"), ("z", "later")]).await;
     assert!(both.iter().all(Result::is_ok), "{both:?}");
     assert_eq!(fake.deliver_held(), 0, "the late copy must be refused");
     assert_eq!(fake.value("z").as_deref(), Some("later"));
-    assert!(unknown.retry_within(LONG_TIMEOUT).await.is_ok(), "and what is in doubt can still be settled");
+    assert!(unknown.retry_within(LONG_TIMEOUT).await.is_ok(), "the unknown write can still be resolved");
 }
 
 #[tokio::test]
@@ -528,7 +525,7 @@ async fn multi_key_calls_return_independent_results() {
     assert_eq!(values, [Some(Bytes::from_static(b"2")), None]);
 }
 
-/// A circle of newer maps is left by a pause and ends at the deadline, without effect.
+/// A cycle of map refreshes backs off and ends at the deadline, without effect.
 #[tokio::test]
 async fn endless_stale_epochs_end_at_deadline() {
     let fake = Fake::start(1);
@@ -545,7 +542,7 @@ async fn endless_stale_epochs_end_at_deadline() {
     assert!(fake.seen("put").len() > 1, "it tried more than once");
 }
 
-/// The keyspace is dropped and made anew under its name by somebody else: other numbers, no epoch that is too old.
+/// Simulates another client dropping and re-creating the keyspace: new ids, but no stale epoch.
 fn recreate_keyspace(fake: &Fake) {
     let mut world = fake.world.lock();
     let (sharding, keyspace) = (world.sharding, world.keyspace);
@@ -559,7 +556,7 @@ fn token_of(seen: &SeenRequest) -> kvorum_api::SessionToken {
     kvorum_api::SessionToken::decode(&seen.token).unwrap()
 }
 
-/// What a session wrote after its keyspace was made anew by somebody else, it asks for in the new one's shard.
+/// The token must name the new keyspace's shard.
 #[tokio::test]
 async fn session_reads_its_writes_in_recreated_keyspace() {
     for transport in [Transport::Stream, Transport::Unary] {
@@ -577,7 +574,7 @@ async fn session_reads_its_writes_in_recreated_keyspace() {
     }
 }
 
-/// A token made by an old map is made once more; one that really saw another keyspace is refused, by writes too.
+/// A token built from a stale map is rebuilt. One that really saw another keyspace is rejected, for writes too.
 #[tokio::test]
 async fn new_session_survives_stale_map_and_foreign_one_is_rejected() {
     let fake = two_ranges(2);
@@ -624,14 +621,14 @@ async fn scan_fails_if_keyspace_is_recreated() {
     let mut scan = orders.scan().await.unwrap();
     assert_eq!(scan.next().await.unwrap().unwrap().key, "a");
     recreate_keyspace(&fake);
-    // Another call of the client finds out.
+    // Another call refreshes the client's map.
     orders.put("z", "new").await.unwrap();
     orders.get("z").await.unwrap();
     let error = scan.next().await.unwrap_err();
-    assert!(error.to_string().contains("made anew"), "{error}");
+    assert!(error.to_string().contains("re-created"), "{error}");
 }
 
-/// I1: what a held write did is still known when it is asked for again, however much its client writes meanwhile.
+/// The shard keeps an unknown write's outcome, however much its client writes meanwhile.
 #[tokio::test]
 async fn unknown_write_stays_resolvable_while_client_keeps_writing() {
     let fake = Fake::start(1);
@@ -652,7 +649,7 @@ async fn unknown_write_stays_resolvable_while_client_keeps_writing() {
     assert_eq!((failure.kind, written), (FailureKind::Throttled, 767));
     let puts = fake.seen("put").len();
     assert_eq!(puts, written, "what was refused was not sent");
-    // One that still waits goes on when the doubt ends.
+    // A waiting write proceeds once the unknown one is resolved.
     let mut waiting = JoinSet::new();
     waiting.spawn(orders.put("later", "v").into_future());
     assert!(unknown.retry_within(LONG_TIMEOUT).await.unwrap().repeated, "its outcome is remembered");
@@ -663,7 +660,7 @@ async fn unknown_write_stays_resolvable_while_client_keeps_writing() {
     }
 }
 
-/// More writes at once than may lie in a shard behind its oldest unanswered one: they wait for each other.
+/// More concurrent writes than fit in a shard's window wait for each other.
 #[tokio::test]
 async fn writers_beyond_the_window_queue_up() {
     let fake = Fake::start(1);
@@ -681,7 +678,7 @@ async fn writers_beyond_the_window_queue_up() {
     assert!(keys(1_000).iter().all(|key| fake.value(key).as_deref() == Some("2")));
 }
 
-/// What readers of scans leave lying fills no window that others need.
+/// Unread scan data must not fill a flow-control window that other requests need.
 #[tokio::test]
 async fn stalled_scans_block_neither_writes_nor_other_scans() {
     let fake = Fake::start(1);
@@ -703,7 +700,7 @@ async fn stalled_scans_block_neither_writes_nor_other_scans() {
     assert_eq!(entries, 9);
 }
 
-/// A server that has found nothing yet says so by a message without anything in it.
+/// A server that has found nothing yet sends empty messages as keep-alives.
 #[tokio::test]
 async fn empty_scan_messages_prevent_timeout() {
     let fake = Fake::start(1);
@@ -732,7 +729,7 @@ async fn session_level_is_rejected_outside_a_session() {
     assert!(fake.seen("get").is_empty());
 }
 
-/// Where the keyspace reads at level `session`, a handle is a session of its own.
+/// If the keyspace's default level is `session`, each handle is an implicit session.
 #[tokio::test]
 async fn implicit_session_reads_its_own_writes() {
     let fake = Fake::start(1);
@@ -742,7 +739,7 @@ async fn implicit_session_reads_its_own_writes() {
     orders.clone().get("a").await.unwrap();
     let token = token_of(fake.seen("get").last().unwrap());
     assert_eq!(token.shards.keys().map(|shard| shard.0).collect::<Vec<_>>(), [1]);
-    // Nobody asked for the session: a keyspace made anew is no reason to stop.
+    // An implicit session survives re-creation of the keyspace.
     recreate_keyspace(&fake);
     assert_eq!(orders.get("a").await.unwrap().entry, None);
     orders.put("a", "2").await.unwrap();

@@ -1,7 +1,7 @@
-//! The example program against the scripted cluster.
+//! Runs the example program against the fake cluster.
 
 #[path = "../../examples/tour.rs"]
-#[allow(dead_code, reason = "its `main` is for people")]
+#[allow(dead_code, reason = "the test does not call `main`")]
 mod example;
 
 use crate::fake::Fake;

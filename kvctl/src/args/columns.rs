@@ -1,4 +1,4 @@
-//! Commands that compute over columns: aggregate, query and correlate.
+//! Arguments of the analytics commands: `aggregate`, `query` and `correlate`.
 
 use super::Reading;
 use crate::text;
@@ -12,13 +12,13 @@ pub struct Aggregate {
     /// CSV, TSV, JSON or Parquet, also compressed, or columns that --keep wrote; `-` is stdin [default: the keyspace]
     #[arg(long, value_name = "FILE")]
     pub from: Option<PathBuf>,
-    /// Which rows count, in SQL expression syntax: "origin = 'JFK' and month <= 6"
+    /// Filter rows with an SQL expression: "origin = 'JFK' and month <= 6"
     #[arg(long = "where", value_name = "EXPRESSION")]
     pub filter: Option<String>,
-    /// One answer for each combination of these columns or expressions: 'carrier, month(time_hour) as month'
+    /// Group by these columns or expressions: 'carrier, month(time_hour) as month'
     #[arg(long, value_name = "EXPRESSIONS")]
     pub group_by: Option<String>,
-    /// Which groups are shown: 'count() > 100'
+    /// Filter groups: 'count() > 100'
     #[arg(long, value_name = "EXPRESSION")]
     pub having: Option<String>,
     /// Sort by names, positions or expressions: 'late desc, 1' [default: by group]
@@ -46,13 +46,13 @@ pub struct Query {
 /// How a query is computed and shown.
 #[derive(Debug, Args)]
 pub struct Execution {
-    /// Which kernel answers
+    /// The kernel that runs the query
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
-    /// Which replica of each shard answers [default: dynamic]
+    /// How to choose the replica that serves each shard [default: dynamic]
     #[arg(long, value_enum, value_name = "RULE")]
     pub distribution: Option<Distribution>,
-    /// Threads of the processor, for a file [default: all cores]
+    /// CPU threads, for a file [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
     /// Memory for exact medians, quantiles and distinct counts of a file; beyond it they are estimates [default: 1GiB]
@@ -61,10 +61,10 @@ pub struct Execution {
     /// Print on stderr the node, source, executor, rows and time of each shard, or the stages of a file
     #[arg(long)]
     pub explain: bool,
-    /// Write the columns of the file to this one, which is read back faster; only such a file is replaced
+    /// Save the file's columns here, in a form that loads faster; overwrites only a file of that form
     #[arg(long, value_name = "FILE")]
     pub keep: Option<PathBuf>,
-    /// Print the answer as CSV, or as an Arrow IPC stream, instead of a table
+    /// Print the result as CSV or an Arrow IPC stream instead of a table
     #[arg(long = "as", value_enum, value_name = "FORM")]
     pub form: Option<ResultFormat>,
 }
@@ -77,19 +77,19 @@ pub struct Correlate {
     /// The series, as column names separated by commas [default: every column of numbers]
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     pub columns: Vec<String>,
-    /// Rows of a window [default: all rows]
+    /// Rows per window [default: all rows]
     #[arg(long, value_name = "ROWS")]
     pub window: Option<usize>,
-    /// A matrix for every window, this many rows apart, instead of the last one alone
+    /// Print a matrix for every window, this many rows apart, instead of only the last
     #[arg(long, value_name = "ROWS", requires = "window", value_parser = clap::value_parser!(u32).range(1..))]
     pub step: Option<u32>,
     /// Correlate changes from row to row, or the values themselves
     #[arg(long, value_enum, value_name = "MEASURE", default_value_t = Measure::Returns)]
     pub of: Measure,
-    /// Which kernel computes
+    /// The kernel that computes the matrix
     #[arg(long, value_enum, value_name = "KERNEL", default_value_t = Kernel::Auto)]
     pub executor: Kernel,
-    /// Threads of the processor [default: all cores]
+    /// CPU threads [default: all cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
     #[command(flatten)]
@@ -98,19 +98,19 @@ pub struct Correlate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kernel {
-    /// The cheapest that is there
+    /// The cheapest available kernel
     Auto,
     /// An NVIDIA GPU
     Cuda,
-    /// The processor, all cores
+    /// The CPU, on all cores
     Cpu,
-    /// One row after the other: the specification
+    /// One row at a time: the reference implementation
     Scalar,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Distribution {
-    /// Small mirrors on the node that is asked, the rest as load-balanced
+    /// Small mirrors on the coordinating node, the rest as load-balanced
     Dynamic,
     /// The replicas in turn
     RoundRobin,

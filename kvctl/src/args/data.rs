@@ -1,4 +1,4 @@
-//! Commands about keys and values.
+//! Arguments of the key-value commands.
 
 use crate::text;
 use bytes::Bytes;
@@ -9,19 +9,19 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 #[derive(Debug, Args)]
 pub struct Get {
     pub key: OsString,
-    /// End with 5 if several values lie side by side (keyspaces that merge by siblings)
+    /// Exit with 5 if the key has several siblings (merge rule siblings)
     #[arg(long)]
     pub single: bool,
 }
 
-/// The sets of an ap keyspace that merges by `set`.
+/// Commands for an ap keyspace with merge rule `set`.
 #[derive(Debug, Subcommand)]
 pub enum SetCommand {
     /// Add an element to a set
     Add(Element),
-    /// Remove an element from a set; removing what is not there succeeds
+    /// Remove an element from a set; succeeds if it is absent
     Remove(Element),
-    /// The elements of a set, a line each
+    /// List a set's elements, one per line
     List(Get),
 }
 
@@ -31,20 +31,19 @@ pub struct Element {
     /// The element; `-` reads stdin, `@FILE` a file, `@@text` stands for `@text`
     #[arg(allow_negative_numbers = true)]
     pub element: OsString,
-    /// On how many replicas it must be before it is acknowledged: one, local_quorum, quorum, all [default: the
-    /// keyspace's]
+    /// Replicas that must acknowledge the write: one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = text::ack)]
     pub ack: Option<WriteAck>,
 }
 
-/// What must hold; at most one.
+/// A write's condition; at most one may be given.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub struct If {
-    /// Only if the key is not there
+    /// Only if the key does not exist
     #[arg(long)]
     pub if_absent: bool,
-    /// Only if the key is there
+    /// Only if the key exists
     #[arg(long)]
     pub if_present: bool,
     /// Only if the entry has this version
@@ -61,19 +60,18 @@ pub struct Put {
     /// The value; `-` reads stdin, `@FILE` a file, `@@text` stands for `@text`
     #[arg(allow_negative_numbers = true)]
     pub value: OsString,
-    /// The entry lives at least this long: 500ms, 30s, 5m, 12h, 7d
+    /// Time to live, a minimum: 500ms, 30s, 5m, 12h, 7d
     #[arg(long, value_name = "TIME", value_parser = text::duration)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
     pub condition: If,
-    /// Print what was there before
+    /// Print the previous value
     #[arg(long)]
     pub prev: bool,
-    /// What `get` said was read: replaces that (keyspaces that merge by siblings)
+    /// The causal context printed by `get`; replaces the values it read (merge rule siblings)
     #[arg(long, value_name = "CONTEXT", value_parser = text::context)]
     pub context: Option<Bytes>,
-    /// On how many replicas it must be before it is acknowledged (ap): one, local_quorum, quorum, all [default: the
-    /// keyspace's]
+    /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = text::ack)]
     pub ack: Option<WriteAck>,
 }
@@ -86,21 +84,20 @@ pub struct Delete {
     pub key: Option<OsString>,
     #[command(flatten)]
     pub range: DeleteRange,
-    /// What `get` said was read: removes that (keyspaces that merge by siblings)
+    /// The causal context printed by `get`; removes the values it read (merge rule siblings)
     #[arg(long, value_name = "CONTEXT", value_parser = text::context)]
     pub context: Option<Bytes>,
-    /// On how many replicas it must be before it is acknowledged (ap): one, local_quorum, quorum, all [default: the
-    /// keyspace's]
+    /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = text::ack)]
     pub ack: Option<WriteAck>,
     #[command(flatten)]
     pub condition: If,
-    /// Print what was there before
+    /// Print the previous value
     #[arg(long)]
     pub prev: bool,
 }
 
-/// Many keys instead of one.
+/// Selects a prefix or range of keys to delete.
 #[derive(Debug, Args)]
 #[group(conflicts_with_all = ["context", "prev", "if_absent", "if_present", "if_version", "if_value"])]
 pub struct DeleteRange {
@@ -113,7 +110,7 @@ pub struct DeleteRange {
     /// Delete every key below this
     #[arg(long)]
     pub end: Option<OsString>,
-    /// Read every shard for the bounds, in a keyspace that is sharded by hash
+    /// Allow bounds on a hash-sharded keyspace, by reading every shard
     #[arg(long)]
     pub full_scan: bool,
     /// List the keys in the prefix or range, and delete nothing
@@ -124,13 +121,13 @@ pub struct DeleteRange {
 #[derive(Debug, Args)]
 pub struct CompareAndSet {
     pub key: OsString,
-    /// The value that must be there; as in `put`, `-` reads stdin and `@FILE` a file
+    /// The expected value; as in `put`, `-` reads stdin and `@FILE` a file
     #[arg(allow_negative_numbers = true)]
     pub old: OsString,
     /// The value to store
     #[arg(allow_negative_numbers = true)]
     pub new: OsString,
-    /// NEW lives at least this long
+    /// Time to live of NEW, a minimum
     #[arg(long, value_name = "TIME", value_parser = text::duration)]
     pub ttl: Option<Duration>,
 }
@@ -141,11 +138,10 @@ pub struct Increment {
     /// How much to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
-    /// Print what was there before, too
+    /// Also print the previous value
     #[arg(long)]
     pub prev: bool,
-    /// On how many replicas it must be before it is acknowledged (ap): one, local_quorum, quorum, all [default: the
-    /// keyspace's]
+    /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
     #[arg(long, value_name = "ACK", value_parser = text::ack)]
     pub ack: Option<WriteAck>,
 }
@@ -167,13 +163,13 @@ pub struct Scan {
     /// From the last key to the first
     #[arg(long)]
     pub reverse: bool,
-    /// Print keys alone; values do not travel
+    /// Print only keys; values are not transferred
     #[arg(long, conflicts_with = "values_only")]
     pub keys_only: bool,
-    /// Print values alone
+    /// Print only values
     #[arg(long)]
     pub values_only: bool,
-    /// Read every shard for the bounds, in a keyspace that is sharded by hash
+    /// Allow bounds on a hash-sharded keyspace, by reading every shard
     #[arg(long)]
     pub full_scan: bool,
     /// Only rows whose JSON fields pass this SQL expression, evaluated on the nodes: "origin = 'JFK' and user.age > 30"
@@ -186,6 +182,6 @@ pub struct Scan {
 
 #[derive(Debug, Args)]
 pub struct Batch {
-    /// JSON Lines, one operation a line; `-` reads stdin
+    /// JSON Lines, one operation per line; `-` reads stdin
     pub file: PathBuf,
 }

@@ -1,6 +1,6 @@
-//! The command line, in the dialect of etcdctl and kubectl.
+//! The command line, modelled on etcdctl and kubectl.
 //!
-//! **Invariant.** A flag that a command would not use is refused, not ignored ([`refuse_unused`]).
+//! **Invariant.** A flag that a command would not use is rejected, not ignored ([`refuse_unused`]).
 
 mod cluster;
 mod columns;
@@ -28,7 +28,7 @@ pub use recover::{Execute, Recover};
 pub use repair::{Repair, RepairStart, RepairStatus};
 use std::{path::PathBuf, time::Duration};
 
-/// Talks to a Kvorum cluster.
+/// Command-line client for a Kvorum cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, about, long_about = None, after_help = EXIT_CODES)]
 pub struct Cli {
@@ -40,7 +40,7 @@ pub struct Cli {
 
 const UNUSED_BY_FILES: &[&str] = &["level", "request_id", "keyspace", "endpoints", "timeout", "session", "transport"];
 
-const EXIT_CODES: &str = "Exit codes: 0 ok, 1 local trouble or rejected rows, 2 usage, 3 not found, 4 condition failed, \
+const EXIT_CODES: &str = "Exit codes: 0 ok, 1 local error or rejected rows, 2 usage, 3 not found, 4 condition failed, \
 5 conflict, 6 unavailable and not applied, 7 outcome unknown, 8 denied, 9 throttled, 130 interrupted.";
 
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub struct Globals {
     /// The keyspace
     #[arg(short, long, global = true, value_name = "NAME", env = "KVCTL_KEYSPACE", default_value = "default")]
     pub keyspace: String,
-    /// Nodes to ask first, as host:port, separated by commas; the others are found through them
+    /// Seed nodes as host:port, separated by commas; the rest are discovered through them
     #[arg(
         short,
         long,
@@ -63,23 +63,23 @@ pub struct Globals {
     /// keyspace's]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = text::level)]
     pub level: Option<ReadLevel>,
-    /// Total time of one request over all its attempts: 300ms, 5s, 2m [default: 5s; import, export
-    /// and keyspace create: 30s; aggregate: as long as the nodes work on it]
+    /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export and keyspace create:
+    /// 30s; aggregate: as long as the nodes work on it]
     #[arg(long, global = true, value_name = "TIME", value_parser = text::duration)]
     pub timeout: Option<Duration>,
-    /// Form of the output
+    /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORM", default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
-    /// Repeat a write whose outcome is unknown under the id it was sent with: applied at most once
+    /// Retry a write with an unknown outcome, using its original id; it is applied at most once
     #[arg(long, global = true, value_name = "ID")]
     pub request_id: Option<RequestId>,
-    /// Go on with the session kept in this file, and keep it there: what was read or written is read again, on any node
+    /// Load and save a session in this file, so that reads on any node reflect its earlier reads and writes
     #[arg(long, global = true, value_name = "FILE")]
     pub session: Option<PathBuf>,
-    /// How requests travel [default: stream]
+    /// How requests are sent [default: stream]
     #[arg(long, global = true, value_enum, value_name = "WAY")]
     pub transport: Option<TransportArg>,
-    /// No receipts and no progress on stderr; errors are still told
+    /// Print no receipts or progress on stderr, only errors
     #[arg(short, long, global = true)]
     pub quiet: bool,
 }
@@ -98,7 +98,7 @@ pub enum OutputFormat {
 pub enum TransportArg {
     /// One gRPC call per request
     Unary,
-    /// Frames of many requests
+    /// Requests batched into frames on one stream
     Stream,
 }
 
@@ -108,55 +108,55 @@ pub enum Command {
     Get(Get),
     /// Store a value
     Put(Put),
-    /// Remove a key, a prefix or a range; removing what is not there succeeds
+    /// Remove a key, a prefix or a range; succeeds if nothing matches
     Del(Delete),
     /// Store NEW only if the key holds OLD
     Cas(CompareAndSet),
     /// Add to a number; an absent key counts from 0
     Incr(Increment),
-    /// Add elements to sets, remove and list them (ap keyspaces that merge by set)
+    /// Add, remove and list set elements (ap keyspaces with merge rule set)
     #[command(subcommand)]
     Set(SetCommand),
     /// List keys and values in key order
     Scan(Scan),
     /// Print the changes to a key or prefix as they happen
     Watch(crate::commands::watch::Watch),
-    /// Apply operations of which all happen or none, from JSON Lines
+    /// Apply an atomic batch of operations from JSON Lines
     Batch(Batch),
     /// Load CSV, TSV or JSON Lines, each row as one JSON value, or what `export` wrote
     Import(Import),
-    /// Write keys and values as JSON Lines, which `import` takes back
+    /// Write keys and values as JSON Lines that `import` can load
     Export(Export),
     /// Counts, sums, averages and quantiles, by groups, over a keyspace of JSON values or a file
     Aggregate(Aggregate),
     /// Run one SQL SELECT over a keyspace of JSON values or a file
     Query(Query),
-    /// How the columns of a keyspace or a file move together: a correlation matrix
+    /// Compute a correlation matrix of the columns of a keyspace or a file
     Correlate(Correlate),
     /// Create, describe, alter, drop keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
-    /// The nodes of the cluster
+    /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
-    /// The shards of the keyspaces
+    /// List and move shards, and transfer leaders
     #[command(subcommand)]
     Shard(Shard),
-    /// What is being done to shards: moves of replicas and leaders
+    /// List and cancel operators: replica moves and leader transfers
     #[command(subcommand)]
     Operator(Operator),
-    /// After more than half of the nodes is gone for good: see what survived, and go on with it
+    /// Recover from the permanent loss of a majority of nodes (may lose data)
     #[command(subcommand)]
     Recover(Recover),
-    /// Whether the replicas of ap keyspaces are alike, and have them compared
+    /// Check and repair the replicas of ap keyspaces
     #[command(subcommand)]
     Repair(Repair),
     /// The row cache of the nodes
     #[command(subcommand)]
     Cache(crate::commands::cache::Cache),
-    /// Background chores: their pace, their last error
+    /// Show background workers, their run counts and last errors
     Workers(Workers),
-    /// The cluster as a whole
+    /// Cluster status, upgrades and rolling restarts
     #[command(subcommand)]
     Cluster(Cluster),
     /// Short for `cluster status`
@@ -167,13 +167,13 @@ pub enum Command {
     Version,
 }
 
-/// Which global flags a command has no use for.
+/// The global flags that a command does not use.
 fn unused(command: &Command) -> &'static [&'static str] {
     match command {
         Command::Get(_) | Command::Set(SetCommand::List(_)) => &["request_id"],
-        // Nothing remembers a write of an ap keyspace.
+        // AP writes are not deduplicated.
         Command::Set(SetCommand::Add(_) | SetCommand::Remove(_)) => &["level", "request_id"],
-        // A scan has a stream of its own, whatever carries the other requests.
+        // A scan has its own stream, whatever the transport.
         Command::Scan(_) => &["request_id", "transport"],
         Command::Del(delete) if delete.key.is_none() => &["level", "request_id"],
         Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
@@ -208,10 +208,10 @@ fn unused(command: &Command) -> &'static [&'static str] {
     }
 }
 
-/// Whether a global flag is on the command line, wherever it was written. Defaults and the environment are not meant.
+/// Whether a global flag appears anywhere on the command line. Defaults and the environment do not count.
 pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
     let inner = matches.subcommand().map(|(_, inner)| inner);
-    // clap notes a global flag where it was written: before the command, after it, or after the command's own verb.
+    // clap records a global flag where it was written: before the command, after it, or after its subcommand.
     let places = [Some(matches), inner, inner.and_then(|inner| inner.subcommand()).map(|(_, verb)| verb)];
     places
         .into_iter()
@@ -219,16 +219,14 @@ pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
         .any(|place| place.ids().any(|id| id == flag) && place.value_source(flag) == Some(ValueSource::CommandLine))
 }
 
-/// Says which flag of the command line the command would ignore.
+/// Rejects flags that the command would ignore.
 pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     let name = matches.subcommand_name().unwrap_or_default();
     if let Some(flag) = unused(&cli.command).iter().find(|flag| is_given(matches, flag)) {
         return Err(format!("`kvctl {name}` has no use for --{}: leave it out", flag.replace('_', "-")));
     }
     if cli.globals.level == Some(ReadLevel::Session) && cli.globals.session.is_none() {
-        return Err(
-            "--level session needs --session FILE: without one nothing was seen that could be seen again".to_owned()
-        );
+        return Err("--level session needs --session FILE to track earlier reads and writes".to_owned());
     }
     let is_raw = cli.globals.output == OutputFormat::Raw;
     let has_no_bytes = |command: &Command| {

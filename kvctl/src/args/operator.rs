@@ -1,4 +1,4 @@
-//! Commands of an operator.
+//! Arguments of the admin commands: `keyspace`, `node`, `shard`, `operator` and `workers`.
 
 use crate::text;
 use clap::{Args, Subcommand};
@@ -7,17 +7,17 @@ use std::{ffi::OsString, time::Duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Keyspace {
-    /// Create a keyspace and wait until all of it is led
+    /// Create a keyspace and wait until its shards are ready
     Create(Create),
-    /// Change what a keyspace is asked to be; what is not said stays
+    /// Change a keyspace's settings; omitted ones stay unchanged
     Alter(Alter),
-    /// What a keyspace is asked to be, and what its shards are
+    /// Show a keyspace's settings and shards
     Describe(Name),
-    /// All keyspaces
+    /// List all keyspaces
     List,
     /// Drop a keyspace and everything in it
     Drop(DropKeyspace),
-    /// Which mode offers which feature
+    /// Show which features each mode supports
     Capabilities,
 }
 
@@ -27,24 +27,23 @@ pub struct Name {
     pub name: String,
 }
 
-/// What both a new and an old keyspace may be asked to be.
+/// Settings shared by `keyspace create` and `keyspace alter`.
 #[derive(Debug, Default, Args)]
 pub struct KeyspaceFlags {
-    /// Of a read that names none: linearizable, session, local, bounded:200ms; in ap session, one, quorum, all,
-    /// bounded:200ms
+    /// Default read level: linearizable, session, local, bounded:200ms; in ap session, one, quorum, all, bounded:200ms
     #[arg(long, value_name = "LEVEL", value_parser = text::level)]
     pub read_level: Option<ReadLevel>,
-    /// On how many replicas a write that names nothing must be before it is acknowledged (ap): one, quorum, all
+    /// Default number of replicas that must acknowledge a write (ap): one, quorum, all
     #[arg(long, value_name = "ACK", value_parser = text::ack)]
     pub write_ack: Option<WriteAck>,
-    /// Bytes of the largest value: 64KiB, 1MiB
+    /// Maximum value size: 64KiB, 1MiB
     #[arg(long, value_name = "SIZE", value_parser = text::size)]
     pub value_bytes_max: Option<u64>,
     /// What the changelog keeps for `watch`: keys, new (also without a value), new_and_old; in ap also off [default:
     /// keys in cp, off in ap]
     #[arg(long, value_name = "IMAGES", num_args = 0..=1, default_missing_value = "new")]
     pub changes: Option<String>,
-    /// The leader may answer linearizable reads by its lease (cp)
+    /// Let the leader serve linearizable reads from its lease (cp)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub leases: Option<bool>,
     #[command(flatten)]
@@ -55,21 +54,21 @@ pub struct KeyspaceFlags {
 pub struct Create {
     #[command(flatten)]
     pub keyspace: Name,
-    /// `cp` agrees first and then acts; `ap` acts first and then reconciles
+    /// `cp`: Raft, linearizable; `ap`: leaderless, eventually consistent
     #[arg(long, value_name = "cp|ap", default_value = "cp")]
     pub mode: String,
-    /// What becomes of writes that did not know of each other (ap), for ever: `lww` keeps the last one, `siblings` all
-    /// of them, `counter` counts every increment, `set` keeps every element [default: lww]
+    /// How concurrent writes merge (ap, immutable): `lww` keeps the last, `siblings` keeps all, `counter` counts every
+    /// increment, `set` keeps every element [default: lww]
     #[arg(long, value_name = "RULE")]
     pub merge: Option<String>,
-    /// `synced`: a write is durable before it is acknowledged; `interval:10ms` (ap, for ever): it is in the memory of
-    /// enough replicas, and durable so much later [default: synced]
+    /// `synced`: writes are durable before they are acknowledged; `interval:10ms` (ap, immutable): they are
+    /// acknowledged from memory and synced within this interval [default: synced]
     #[arg(long, value_name = "HOW", value_parser = text::durability)]
     pub durability: Option<u32>,
     /// `range`, or `hash:N` for N shards
     #[arg(long, value_name = "range|hash:N")]
     pub shard_by: Option<String>,
-    /// Number of shards; of `range` it is one more than there are split points
+    /// Number of shards; with `range`, one more than the number of split points
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub shards: Option<u32>,
     /// A key at which a shard begins; may be given more than once, in ascending order (`range`)
@@ -97,37 +96,37 @@ pub struct Alter {
 pub struct DropKeyspace {
     #[command(flatten)]
     pub keyspace: Name,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Node {
-    /// The nodes of the cluster
+    /// List the cluster's nodes
     List,
-    /// How one node is, or all of them
+    /// Show the status of one node, or of all
     Status {
         #[arg(value_name = "NODE", value_parser = text::node)]
         id: Option<u64>,
     },
-    /// How one more node joins: prints the command to run on its machine
+    /// Print the command that joins a new node to the cluster
     Add {
-        /// Where the new node will listen: refused if a member does
+        /// The new node's listen address; rejected if a member uses it
         #[arg(value_name = "HOST:PORT")]
         address: Option<String>,
     },
-    /// Move everything a node holds to the others; it stays a member
+    /// Move all of a node's replicas to other nodes; it stays a member
     Drain(Drain),
-    /// Let a node that was drained hold replicas again
+    /// Let a drained node hold replicas again
     Recommission {
         #[arg(value_name = "NODE", value_parser = text::node)]
         id: u64,
-        /// Say what it would lead to, and change nothing
+        /// Show the effect without changing anything
         #[arg(long)]
         dry_run: bool,
     },
-    /// Give a node that does not live any more up for good: what it held is made again elsewhere
+    /// Permanently remove a dead node and re-replicate its shards
     Forget(Drain),
 }
 
@@ -137,12 +136,12 @@ pub struct Drain {
     pub id: u64,
     #[command(flatten)]
     pub waiting: WaitFlag,
-    /// Say what would be moved, and change nothing
+    /// Show what would be moved without changing anything
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
 }
 
-/// Whether to wait until what was asked for is done.
+/// Whether to wait for the change to complete.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct WaitFlag {
     /// Wait until it is done, at most TIME if one is given
@@ -159,18 +158,18 @@ pub struct WaitFlag {
 
 #[derive(Debug, Subcommand)]
 pub enum Operator {
-    /// What is being done to shards, by whom it was asked for, and what it waits for
+    /// List operators, who requested them and what they wait for
     List(OperatorList),
-    /// One of them, in full
+    /// Show one operator in full
     Show {
         #[arg(value_name = "OPERATOR", value_parser = text::operator)]
         id: u64,
     },
-    /// Have one undone, unless it is too late for that
+    /// Cancel an operator, if it can still be rolled back
     Cancel {
         #[arg(value_name = "OPERATOR", value_parser = text::operator)]
         id: u64,
-        /// Say whether it could be, and change nothing
+        /// Check whether it can be cancelled without changing anything
         #[arg(long)]
         dry_run: bool,
     },
@@ -178,33 +177,33 @@ pub enum Operator {
 
 #[derive(Debug, Args)]
 pub struct OperatorList {
-    /// Also those that have ended
+    /// Include operators that have ended
     #[arg(long)]
     pub all: bool,
-    /// Only those of this shard
+    /// Only operators of this shard
     #[arg(long, value_name = "SHARD", value_parser = text::shard)]
     pub shard: Option<u64>,
-    /// Only those that are running, cancelling, done, cancelled or failed
+    /// Only operators in this state
     #[arg(long, value_name = "STATE", value_parser = ["running", "cancelling", "done", "cancelled", "failed"])]
     pub state: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Shard {
-    /// The shards, of all keyspaces or of the one that -k names
+    /// List the shards of all keyspaces, or of the one given with -k
     List,
-    /// One shard: where it lies, and how each of its replicas is
+    /// Show a shard's range and the state of each replica
     Describe {
         #[arg(value_name = "SHARD", value_parser = text::shard)]
         id: u64,
     },
     /// Move a replica of a shard from one node to another
     Move(MoveReplica),
-    /// Let another replica of a shard lead
+    /// Transfer a shard's leadership to another replica
     TransferLeader(Transfer),
 }
 
-/// A shard, by its number, or by its keyspace and its number.
+/// A shard id, optionally qualified by its keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardName {
     pub keyspace: Option<String>,
@@ -225,15 +224,15 @@ fn shard_name(text: &str) -> Result<ShardName, String> {
 pub struct MoveReplica {
     #[arg(value_name = "KEYSPACE/SHARD", value_parser = shard_name)]
     pub shard: ShardName,
-    /// The node that gives its replica away
+    /// The source node
     #[arg(long, value_name = "NODE", value_parser = text::node)]
     pub from: u64,
-    /// The node that gets one
+    /// The target node
     #[arg(long, value_name = "NODE", value_parser = text::node)]
     pub to: u64,
     #[command(flatten)]
     pub waiting: WaitFlag,
-    /// Say what would be moved, and change nothing
+    /// Show what would be moved without changing anything
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
 }
@@ -242,7 +241,7 @@ pub struct MoveReplica {
 pub struct Transfer {
     #[arg(value_name = "SHARD", value_parser = shard_name)]
     pub shard: ShardName,
-    /// The node that should lead [default: whoever is best]
+    /// The node that should lead [default: the best candidate]
     #[arg(long, value_name = "NODE", value_parser = text::node)]
     pub to: Option<u64>,
     /// Wait until it leads, at most TIME
@@ -259,14 +258,14 @@ pub struct Transfer {
     /// Do not wait
     #[arg(long)]
     pub no_wait: bool,
-    /// Say whether it could be, and change nothing
+    /// Check whether the transfer is possible without changing anything
     #[arg(long)]
     pub dry_run: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct Workers {
-    /// Only those of this node
+    /// Only workers of this node
     #[arg(long, value_name = "NODE", value_parser = text::node)]
     pub node: Option<u64>,
 }

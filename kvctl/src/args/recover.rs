@@ -1,21 +1,21 @@
-//! Commands for the day when more than half of the nodes is gone for good.
+//! Arguments of `kvctl recover`: unsafe recovery after the permanent loss of a majority.
 
 use crate::text;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum Recover {
-    /// What could be brought back without these nodes, from which survivor, and what may be missing; changes nothing
+    /// Show what can be recovered without these nodes, from which replica, and what may be lost; changes nothing
     Plan(LostNodes),
-    /// Bring back what survived; writes that only the lost nodes had acknowledged are gone for ever
+    /// Recover from the surviving replicas; writes that only the lost nodes acknowledged are permanently lost
     Execute(Execute),
-    /// What was brought back, when, from which replica, and what may be missing since
+    /// Show past recoveries: when, from which replica, and what may have been lost
     Report,
 }
 
 #[derive(Debug, Args)]
 pub struct LostNodes {
-    /// The nodes that are gone for good: never start them again
+    /// The permanently lost nodes; never start them again
     #[arg(long, value_name = "NODES", required = true, value_delimiter = ',', value_parser = text::node)]
     pub lost: Vec<u64>,
 }
@@ -24,10 +24,10 @@ pub struct LostNodes {
 pub struct Execute {
     #[command(flatten)]
     pub nodes: LostNodes,
-    /// Without it nothing is done
+    /// Confirm that data may be lost; required
     #[arg(long)]
     pub i_accept_data_loss: bool,
-    /// Shards of which no replica is left begin empty; without it they stay as they are
+    /// Re-create shards with no surviving replica as empty; otherwise they are left unchanged
     #[arg(long)]
     pub begin_empty: bool,
 }

@@ -1,13 +1,12 @@
-//! Commands for whoever does not believe that replicas are alike.
+//! Arguments of `kvctl repair`: manual anti-entropy for AP keyspaces.
 
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
 pub enum Repair {
-    /// Have every replica of an ap keyspace compare everything with every other one; they do so by themselves whenever
-    /// they may differ
+    /// Start a full repair of an ap keyspace; replicas also repair automatically whenever they may differ
     Start(RepairStart),
-    /// Which replicas of ap keyspaces may differ, and how far they are in becoming alike
+    /// Show which replicas of ap keyspaces may be out of sync, and their repair progress
     Status(RepairStatus),
 }
 
@@ -22,10 +21,10 @@ pub struct RepairStart {
 
 #[derive(Debug, Args)]
 pub struct RepairStatus {
-    /// Of this keyspace alone
+    /// Only this keyspace
     #[arg(value_name = "KEYSPACE")]
     pub name: Option<String>,
-    /// Also the replicas that are alike
+    /// Include replicas that are in sync
     #[arg(long)]
     pub all: bool,
 }

@@ -1,13 +1,13 @@
-//! The lines of an export: one JSON object an entry, which `import` takes back.
+//! The export format: one JSON object per entry, which `import` reads.
 //!
 //! ```text
 //!   {"key":"greeting","value":"hello"}
 //!   {"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}
 //! ```
 //!
-//! **Invariant.** Bytes come back as they were: text where they are UTF-8, else base64. Equal entries make equal lines.
+//! **Invariant.** Bytes round-trip exactly: as text if they are UTF-8, else as base64. Equal entries give equal lines.
 //!
-//! **Deliberately absent.** Versions: an entry that is imported gets a version of its own.
+//! Versions are not exported: an imported entry gets a new one.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
@@ -15,15 +15,15 @@ use kvorum_api::limits;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-/// Bytes of the longest line: every byte of the largest key and value as an escape of JSON.
+/// Maximum line length: the largest key and value with every byte JSON-escaped.
 pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY_BYTES_MAX) + 1_024;
 
-/// What a line says.
+/// One entry of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportedEntry {
     pub key: Bytes,
     pub value: Bytes,
-    /// Unix milliseconds at which the entry goes; `None` = it stays.
+    /// Expiry in Unix milliseconds; `None` if it never expires.
     pub expires_ms: Option<u64>,
 }
 
@@ -42,16 +42,15 @@ struct Line<'a> {
     expires_ms: Option<u64>,
 }
 
-/// Appends the line of an entry, with its end.
+/// Appends an entry's line, including the newline.
 pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
     let (key, key_base64) = encode(&entry.key);
     let (value, value_base64) = encode(&entry.value);
     let line = Line { key, key_base64, value, value_base64, expires_ms: entry.expires_ms };
-    serde_json::to_writer(&mut *text, &line).expect("text is always JSON, and a buffer takes all of it");
+    serde_json::to_writer(&mut *text, &line).expect("serializing strings into a buffer cannot fail");
     text.push(b'\n');
 }
 
-/// Reads a line; the error says what is wrong with it.
 pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
     let line: Line<'_> = serde_json::from_slice(line)
         .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
@@ -91,7 +90,7 @@ mod tests {
         String::from_utf8(text).unwrap()
     }
 
-    /// Files of this form lie about for years: it never changes.
+    /// Exports are kept for years, so the format must not change.
     #[test]
     fn line_format_golden_bytes() {
         assert_eq!(line(b"greeting", b"hello", None), "{\"key\":\"greeting\",\"value\":\"hello\"}\n");
@@ -144,7 +143,7 @@ mod tests {
                 let mut line = Vec::new();
                 push(&mut line, &entry);
                 prop_assert!(line.len() <= 6 * (entry.key.len() + entry.value.len()) + 1_024);
-                prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1, "one line an entry");
+                prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1, "one line per entry");
                 prop_assert_eq!(parse(&line).unwrap(), entry);
             }
         }

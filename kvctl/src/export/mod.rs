@@ -1,12 +1,9 @@
-//! `kvctl export`: keys and values as JSON Lines, in placement order.
+//! `kvctl export`: writes keys and values as JSON Lines, in placement order.
 //!
-//! ```text
-//!   scan, shard after shard ─▶ line ─▶ part of a file ─▶ durable, noted in FILE.resume ─▶ removed at the end
-//! ```
+//! A file is written in parts. Each is synced and then checkpointed in `FILE.resume`, which is removed at the end.
 //!
-//! **Invariant.** `import` takes back what is written here, unchanged. With a file, an interrupted export goes on
-//! behind the last row that is certainly in it; the file then holds what one export at once would hold, except that its
-//! shards were read at two positions.
+//! **Invariant.** `import` restores the entries unchanged. An interrupted export to a file resumes after the last
+//! checkpointed row. The result equals an uninterrupted export, except that its shards were read at two positions.
 
 pub mod line;
 pub mod sidecar;
@@ -33,10 +30,10 @@ use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
 use std::{ffi::OsString, fs, process::ExitCode};
 use tokio::time::Instant;
 
-/// Version of the notes.
+/// Format version of the checkpoint.
 const FORMAT: u32 = 1;
 
-/// Rows between two looks of the progress bar.
+/// Rows between progress bar updates.
 const PROGRESS_EVERY: u64 = 1_024;
 
 pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::Result<ExitCode> {
@@ -68,11 +65,11 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     }
     if let Some(last_key) = checkpoint.as_ref().and_then(|checkpoint| checkpoint.last_key.as_ref()) {
         let unreadable =
-            || format!("the note beside {} cannot be read: --overwrite begins anew", export.file.display());
+            || format!("the checkpoint of {} cannot be read: use --overwrite to start over", export.file.display());
         scan = scan.after(BASE64_STANDARD.decode(last_key).with_context(unreadable)?);
     }
     let started = Instant::now();
-    // The file is not touched before the cluster has begun to answer.
+    // The file is not touched until the cluster has responded.
     let stream = scan.await?;
     let mut sink = match checkpoint {
         None => Sink::Stdout(Stdout::new()),
@@ -84,14 +81,12 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         Ok(CopyOutcome::Complete(rows)) => rows,
         Ok(CopyOutcome::Interrupted) => {
             let saved = sink.interrupt()?.unwrap_or(0);
-            print_stderr(&format!(
-                "interrupted: {saved} rows are certain. The same command with --resume goes on there"
-            ));
+            print_stderr(&format!("interrupted: {saved} rows are saved. Repeat the command with --resume to continue"));
             return Ok(ExitCode::from(INTERRUPTED));
         }
         Err(error) => {
             if let Some(saved) = sink.interrupt()? {
-                print_stderr(&format!("{shown} holds {saved} rows for certain: --resume goes on there"));
+                print_stderr(&format!("{shown} holds {saved} saved rows: use --resume to continue"));
             }
             return Err(error);
         }
@@ -106,9 +101,9 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// A line has one value. A counter has one, too: it can be imported where numbers are put.
+/// Rejects keyspaces with several values per key, since a line holds one. Counters export as plain numbers.
 async fn check_values(client: &Client, name: &str) -> Result<(), Usage> {
-    // Without an answer the export goes on and meets the trouble itself.
+    // If the lookup fails, the export continues and reports the error itself.
     let described = client.admin().keyspaces(&[name]).await.unwrap_or_default();
     let rule = described.iter().find(|keyspace| keyspace.name == name).and_then(merge_rule);
     match rule.filter(|rule| *rule != MergeRule::Counter.as_str()) {
@@ -125,7 +120,7 @@ enum CopyOutcome {
     Interrupted,
 }
 
-/// Carries the rows over until there are no more, or Ctrl-C.
+/// Copies rows until the scan ends or Ctrl-C.
 async fn copy(
     mut stream: ScanStream,
     sink: &mut Sink,
@@ -136,7 +131,7 @@ async fn copy(
     let bar = ProgressBar::with_draw_target(None, target);
     let interrupted = async {
         match is_stdout {
-            // Nothing to keep: the signal ends the program as it ends others.
+            // With stdout there is nothing to save, so the default signal handling applies.
             true => std::future::pending().await,
             false => tokio::signal::ctrl_c().await,
         }
@@ -145,7 +140,7 @@ async fn copy(
     let mut rows = 0_u64;
     loop {
         let next = tokio::select! {
-            // Who wants to stop is heard first, however fast rows come.
+            // Check the signal first, however fast rows arrive.
             biased;
             signal = &mut interrupted => {
                 signal.context("cannot listen for Ctrl-C")?;
@@ -169,7 +164,7 @@ fn sidecar_of(export: &Export) -> Sidecar {
     Sidecar::beside(&export.file, "resume")
 }
 
-/// How far an export into this file has come: not at all, if it is a new one. Nothing is changed.
+/// The checkpoint to start from; an empty one for a new export. Changes nothing.
 async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) -> anyhow::Result<ExportCheckpoint> {
     let bound = |key: &Option<OsString>| BASE64_STANDARD.encode(key.clone().map(text::key).unwrap_or_default());
     let prefix = export.prefix.as_ref().map(|_| format!("{}*", bound(&export.prefix)));
@@ -184,11 +179,16 @@ async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) ->
     let existing: Option<ExportCheckpoint> = if export.overwrite { None } else { sidecar.read()? };
     let checkpoint = match existing {
         Some(_) if !export.resume => {
-            let problem = format!("an export into {shown} was interrupted: --resume goes on, --overwrite begins anew");
+            let problem = format!(
+                "an export into {shown} was interrupted: use --resume to continue or --overwrite to start over"
+            );
             return Err(Usage(problem).into());
         }
         Some(checkpoint) if checkpoint.format != FORMAT => {
-            return Err(Usage(format!("{sidecar_path} is of another version of kvctl: --overwrite begins anew")).into());
+            return Err(Usage(format!(
+                "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
+            ))
+            .into());
         }
         Some(checkpoint) if checkpoint.scope != scope => {
             let problem = if checkpoint.scope.keyspace_id == scope.keyspace_id {
@@ -199,21 +199,22 @@ async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) ->
                     checkpoint.scope.keyspace, checkpoint.scope.keyspace_id, scope.keyspace_id
                 )
             };
-            return Err(Usage(format!("{shown} was begun with {problem}: --overwrite begins anew")).into());
+            return Err(Usage(format!("{shown} was begun with {problem}: use --overwrite to start over")).into());
         }
         Some(checkpoint) => checkpoint,
         None if export.resume && export.file.exists() => {
-            return Err(
-                Usage(format!("{shown} is whole, or no export: there is no {sidecar_path} to go on with")).into()
-            );
+            return Err(Usage(format!(
+                "{shown} is complete or is not an export: there is no {sidecar_path} to resume from"
+            ))
+            .into());
         }
         None if !export.overwrite && fs::metadata(&export.file).is_ok_and(|file| file.len() > 0) => {
-            return Err(Usage(format!("{shown} is there already and not empty: --overwrite replaces it")).into());
+            return Err(Usage(format!("{shown} already exists and is not empty: --overwrite replaces it")).into());
         }
         None => ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None },
     };
     if checkpoint.rows > 0 {
-        print_stderr(&format!("going on after {} rows", HumanCount(checkpoint.rows)));
+        print_stderr(&format!("resuming after {} rows", HumanCount(checkpoint.rows)));
     }
     Ok(checkpoint)
 }

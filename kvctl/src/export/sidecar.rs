@@ -1,7 +1,6 @@
-//! Notes beside a file: how far an interrupted work has come.
+//! Checkpoint files, stored next to an import or export file so that it can be resumed.
 //!
-//! **Invariant.** A note never claims more than what is certain when it is written, and replaces the one before as a
-//! whole.
+//! **Invariant.** A checkpoint covers only completed work, and atomically replaces the previous one.
 
 use anyhow::Context as _;
 use serde::{Serialize, de::DeserializeOwned};
@@ -11,14 +10,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A note, and where it lies.
+/// The path of a checkpoint file.
 #[derive(Clone, Debug)]
 pub struct Sidecar {
     path: PathBuf,
 }
 
 impl Sidecar {
-    /// The note `file.suffix`.
+    /// The checkpoint `file.suffix`.
     pub fn beside(file: &Path, suffix: &str) -> Self {
         let mut path = file.as_os_str().to_owned();
         path.push(".");
@@ -30,18 +29,18 @@ impl Sidecar {
         &self.path
     }
 
-    /// What it says; `None` = there is none.
+    /// Returns `None` if the file does not exist.
     pub fn read<T: DeserializeOwned>(&self) -> anyhow::Result<Option<T>> {
         let text = match fs::read_to_string(&self.path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", self.path.display())),
         };
-        let unreadable = || format!("{} cannot be read: remove it to begin anew", self.path.display());
+        let unreadable = || format!("{} cannot be read: remove it to start over", self.path.display());
         serde_json::from_str(&text).map(Some).with_context(unreadable)
     }
 
-    /// Replaces what it says, durably.
+    /// Replaces the checkpoint atomically and durably.
     pub fn write<T: Serialize>(&self, checkpoint: &T) -> anyhow::Result<()> {
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".new");
@@ -55,7 +54,7 @@ impl Sidecar {
         write().with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    /// The work is done: there is nothing to go on with.
+    /// Removes the checkpoint, if it exists.
     pub fn remove(&self) -> anyhow::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {

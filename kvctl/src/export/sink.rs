@@ -1,11 +1,7 @@
-//! Where the lines go: stdout, a file, a gzipped file; a file in parts that are durable one after the other.
+//! Export output: stdout, or a plain or gzipped file written in checkpointed parts.
 //!
-//! ```text
-//!   lines ─▶ part ─ full ─▶ (gzip member) ─▶ file ─▶ synced ─▶ note: rows, bytes, last key
-//! ```
-//!
-//! **Invariant.** A note names a length of the file that ends with a whole row (and a whole gzip member). Parts end at
-//! row numbers, so that an export that was resumed has the bytes of one that was not.
+//! **Invariant.** A checkpoint records a file length that ends on a whole row (and a whole gzip member). Parts end at
+//! fixed row numbers, so a resumed export has the same bytes as an uninterrupted one.
 
 use super::{
     line::{ExportedEntry, push},
@@ -22,13 +18,13 @@ use std::{
     path::Path,
 };
 
-/// Rows of one part.
+/// Rows per part.
 pub const PART_ROWS: u64 = 4_096;
 
-/// Bytes of text that are handed to the file at once, about.
+/// Approximate size of one write to the file.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// What is exported: an export is resumed with the same only.
+/// What is exported. Resuming requires the same scope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     pub keyspace: String,
@@ -38,7 +34,7 @@ pub struct Scope {
     pub end: String,
 }
 
-/// How far an export has come.
+/// The progress of an export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportCheckpoint {
     pub format: u32,
@@ -46,26 +42,25 @@ pub struct ExportCheckpoint {
     pub rows: u64,
     /// Bytes of the file that hold these rows.
     pub bytes: u64,
-    /// The last of them, in base64.
+    /// The key of the last row, in base64.
     pub last_key: Option<String>,
 }
 
-/// Where lines go.
 pub enum Sink {
     Stdout(Stdout),
     File(Box<PartWriter>),
 }
 
-/// A file that grows part by part.
+/// Writes a file part by part.
 pub struct PartWriter {
     file: File,
     name: String,
     sidecar: Sidecar,
     checkpoint: ExportCheckpoint,
     is_gzip: bool,
-    /// Lines not handed to the file yet.
+    /// Buffered lines.
     text: Vec<u8>,
-    /// The gzip member of this part, begun.
+    /// The current part's open gzip member.
     member: Option<GzEncoder<Vec<u8>>>,
     rows: u64,
     bytes: u64,
@@ -73,7 +68,7 @@ pub struct PartWriter {
 }
 
 impl PartWriter {
-    /// Opens the file where `note` says that it ends; what is behind was not certain.
+    /// Opens the file and truncates it to the checkpointed length.
     pub fn open(path: &Path, sidecar: Sidecar, checkpoint: ExportCheckpoint) -> anyhow::Result<Self> {
         let name = path.display().to_string();
         let open = || -> std::io::Result<(File, u64)> {
@@ -88,7 +83,7 @@ impl PartWriter {
         let (file, length) = open().with_context(|| format!("cannot write {name}"))?;
         if length < checkpoint.bytes {
             anyhow::bail!(
-                "{name} has {length} bytes, and {} were written: it was changed, begin anew",
+                "{name} has {length} bytes, but {} were written: it was changed, start over",
                 checkpoint.bytes
             );
         }
@@ -136,7 +131,7 @@ impl PartWriter {
         Ok(())
     }
 
-    /// Makes everything so far durable, and notes it.
+    /// Syncs the file and writes a checkpoint.
     fn end_part(&mut self) -> anyhow::Result<()> {
         self.flush_buffer()?;
         let name = &self.name;
@@ -168,7 +163,7 @@ impl Sink {
         }
     }
 
-    /// All of it is there.
+    /// Completes the export and removes its checkpoint.
     pub fn finish(&mut self) -> anyhow::Result<()> {
         match self {
             Sink::Stdout(stdout) => stdout.flush(),
@@ -179,7 +174,7 @@ impl Sink {
         }
     }
 
-    /// It goes on another time: hands over what stdout has not had yet, and says how many rows of a file are certain.
+    /// Flushes stdout, or returns the number of checkpointed rows of a file.
     pub fn interrupt(&mut self) -> anyhow::Result<Option<u64>> {
         match self {
             Sink::Stdout(stdout) => stdout.flush().map(|()| None),
@@ -204,7 +199,7 @@ mod tests {
         ExportedEntry { key: format!("{number:08}").into(), value: "v".repeat(50).into(), expires_ms: None }
     }
 
-    /// Writes rows `from..to`, and ends in order if `is_complete`.
+    /// Writes rows from the checkpoint up to `to`, and finishes the export if `is_complete`.
     fn write(path: &Path, checkpoint: ExportCheckpoint, to: u64, is_complete: bool) {
         let from = checkpoint.rows;
         let writer = PartWriter::open(path, Sidecar::beside(path, "resume"), checkpoint).unwrap();
@@ -221,7 +216,7 @@ mod tests {
             let folder = TempDir::new().unwrap();
             let (once, twice) = (folder.path().join(format!("once-{name}")), folder.path().join(name));
             write(&once, empty_checkpoint(), 3 * PART_ROWS + 5, true);
-            // Broken off in the middle of a part, and then in the middle of a row.
+            // Interrupted in the middle of a part, and in the middle of a row.
             write(&twice, empty_checkpoint(), 2 * PART_ROWS + 100, false);
             File::options().append(true).open(&twice).unwrap().write_all(b"{\"key\":\"half a").unwrap();
             let sidecar = Sidecar::beside(&twice, "resume");
@@ -229,7 +224,7 @@ mod tests {
             assert_eq!((saved.rows, saved.last_key.clone()), (2 * PART_ROWS, Some("MDAwMDgxOTE=".to_owned())));
             write(&twice, saved, 3 * PART_ROWS + 5, true);
             assert_eq!(std::fs::read(&twice).unwrap(), std::fs::read(&once).unwrap());
-            assert_eq!(sidecar.read::<ExportCheckpoint>().unwrap(), None, "what is whole has no note");
+            assert_eq!(sidecar.read::<ExportCheckpoint>().unwrap(), None, "a complete export has no checkpoint");
             let mut text = String::new();
             let bytes = std::fs::read(&twice).unwrap();
             match name.ends_with("gz") {

@@ -1,15 +1,15 @@
-//! The cluster's time, for entries that expire: an export carries the moment, a put takes what is left.
+//! The cluster's clock, to convert an export's expiry times into TTLs.
 
 use kvorum_client::{ClientError, Cp, Keyspace};
 use std::time::Duration;
 use tokio::{sync::OnceCell, time::Instant};
 
-/// A moment of the cluster's clock, asked for when it is first needed, and what has passed since.
+/// One reading of the cluster's clock, taken on first use, and the local time of that reading.
 #[derive(Debug, Default)]
 pub struct Clock(OnceCell<(u64, Instant)>);
 
 impl Clock {
-    /// What is left of an entry's life; `None` = it is over.
+    /// An entry's remaining TTL; `None` if it has expired.
     pub async fn remaining_ttl(
         &self,
         keyspace: &Keyspace<Cp>,
@@ -22,7 +22,7 @@ impl Clock {
     }
 }
 
-/// Every reply carries the clock of whoever answers; the key need not be there.
+/// Every reply carries the node's clock, so the key need not exist.
 async fn read_cluster_time(keyspace: &Keyspace<Cp>) -> Result<(u64, Instant), ClientError> {
     let reply = keyspace.get("\0").await?;
     Ok((reply.receipt.stamp.0 >> 16, Instant::now()))

@@ -1,12 +1,12 @@
-//! How far an import has come: every row up to here has its outcome.
+//! The import checkpoint: the longest prefix of the file whose rows all have an outcome.
 //!
 //! ```text
 //!   chunks read   │ 1 ✓ │ 2 ✓ │ 3 … │ 4 ✓ │ 5 … │
-//!                             ▲ certain up to here, noted beside the file; the rest is sent again
+//!                             ▲ checkpoint, saved next to the file; the rest is sent again
 //! ```
 //!
-//! **Invariant.** The note never claims a row without an outcome. What is sent again are puts in file order, so the
-//! last row of a key still wins.
+//! **Invariant.** The checkpoint never covers a row without an outcome. A resumed import resends puts in file order, so
+//! the last row of a key still wins.
 
 use super::rows::{Chunk, Row};
 use crate::{
@@ -19,17 +19,17 @@ use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
-/// Version of the notes.
+/// Format version of the checkpoint.
 const FORMAT: u32 = 1;
 
-/// Longest time between two notes, while rows become certain.
+/// Interval between checkpoints while the import makes progress.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A place in the rows of a file, and what the rows before it were.
+/// A position in a file's rows, with a summary of the rows before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportPosition {
     pub rows: u64,
-    /// Of them were rejected.
+    /// How many of them were rejected.
     pub rejected: u64,
     /// Checksum of the rows.
     pub checksum: u32,
@@ -45,7 +45,7 @@ struct CheckpointFile {
     mark: ImportPosition,
 }
 
-/// What an import is of: it goes on with the same only.
+/// What is imported. Resuming requires the same scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
     pub keyspace: String,
@@ -53,7 +53,7 @@ pub struct Scope {
     pub file_bytes: u64,
 }
 
-/// The rows under way, and the note beside the file.
+/// Tracks the rows in flight and saves checkpoints.
 #[derive(Debug)]
 pub struct Checkpointer {
     sidecar: Option<(Sidecar, Scope)>,
@@ -68,47 +68,47 @@ struct State {
 }
 
 impl Checkpointer {
-    /// Begins at `from`. Without a sidecar nothing is noted.
+    /// Starts at `from`. Without a sidecar no checkpoints are saved.
     pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: ImportPosition) -> Self {
         let state = State { window: Window::begin(from), last_saved: None, is_broken: false };
         Checkpointer { sidecar, state: Mutex::new(state) }
     }
 
-    /// The mark that an interrupted import left.
+    /// Loads the position of an interrupted import.
     pub fn load(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<Option<ImportPosition>> {
         let Some(saved) = sidecar.read::<CheckpointFile>()? else { return Ok(None) };
         let problem = if saved.format != FORMAT {
-            "is of another version of kvctl"
+            "was written by another version of kvctl"
         } else if saved.keyspace_id != scope.keyspace_id {
-            "is about a keyspace of that name that is gone"
+            "is for a dropped keyspace of the same name"
         } else if saved.file_bytes != scope.file_bytes {
-            "is about a file of another length: the input was changed"
+            "is for a file of another length: the input was changed"
         } else {
             return Ok(Some(saved.mark));
         };
         let path = sidecar.path().display();
-        Err(Usage(format!("{path} {problem}. Without --resume the import begins anew")).into())
+        Err(Usage(format!("{path} {problem}. Omit --resume to start over")).into())
     }
 
-    /// A chunk was read, up to this mark; gives it its number.
+    /// Registers a chunk that ends at row `rows`, and tags its rows with the chunk's number.
     pub fn read(&self, chunk: &mut Chunk, rows: u64, checksum: u32) {
         let mut state = self.state.lock();
         let number = state.window.read(rows, checksum, chunk.rows.len(), chunk.bad.len() as u64);
         chunk.rows.iter_mut().for_each(|row| row.chunk = number);
     }
 
-    /// These rows have their outcome.
+    /// Records that these rows have an outcome.
     pub fn complete(&self, rows: &[Row], rejected: bool) {
         let mut state = self.state.lock();
         rows.iter().for_each(|row| state.window.complete(row.chunk, rejected));
     }
 
-    /// Every row up to here has its outcome.
+    /// The position up to which every row has an outcome.
     pub fn completed(&self) -> ImportPosition {
         self.state.lock().window.done
     }
 
-    /// Notes how far it is, now and then. Blocks for as long as the disk does.
+    /// Saves a checkpoint if one is due. Blocks on disk I/O.
     pub fn save_if_due(&self) {
         let is_due = {
             let state = self.state.lock();
@@ -119,7 +119,7 @@ impl Checkpointer {
         }
     }
 
-    /// Notes how far it is. That this is not possible is said once: the import goes on without.
+    /// Saves a checkpoint. After a failure it warns once, and the import continues without checkpoints.
     pub fn save(&self) {
         let Some((sidecar, scope)) = &self.sidecar else { return };
         let (mark, is_broken) = {
@@ -135,22 +135,21 @@ impl Checkpointer {
         state.last_saved = Some((Instant::now(), mark));
         if let Err(error) = written {
             state.is_broken = true;
-            print_stderr(&format!("warning: {error:#}: should it be interrupted, this import begins anew"));
+            print_stderr(&format!("warning: {error:#}: if interrupted, this import cannot be resumed"));
         }
     }
 
-    /// Whether an import after this one can go on where it stands.
     pub fn can_resume(&self) -> bool {
         self.sidecar.is_some() && !self.state.lock().is_broken
     }
 
-    /// All of it is done.
+    /// Removes the checkpoint after a complete import.
     pub fn remove(&self) -> anyhow::Result<()> {
         self.sidecar.as_ref().map_or(Ok(()), |(sidecar, _)| sidecar.remove())
     }
 }
 
-/// The checksum of rows as they come.
+/// A running checksum of the rows.
 #[derive(Debug, Default)]
 pub struct Checksum(Crc);
 
@@ -173,11 +172,11 @@ impl Checksum {
     }
 }
 
-/// Chunks that were read and are not certain yet. Pure.
+/// Chunks that were read and are not checkpointed yet. Pure.
 #[derive(Debug)]
 struct Window {
     done: ImportPosition,
-    /// The number of the first of `pending`.
+    /// The number of the first pending chunk.
     first: u64,
     pending: VecDeque<PendingChunk>,
 }

@@ -1,9 +1,7 @@
-//! Lanes: several requests at once, and the rows of one key never out of order.
+//! Parallel import writers that keep the rows of each key in order.
 //!
-//! ```text
-//!   rows ─▶ lane of the key ─▶ a load of rows ─┬▶ rows of shard 1 ─▶ request, request, …
-//!                                              └▶ rows of shard 2 ─▶ request, …   both at once, then the next load
-//! ```
+//! Rows are hashed by key to a lane. A lane takes one load of rows at a time, groups it by shard, and writes the shards
+//! concurrently, each with sequential requests.
 
 use super::{
     clock::Clock,
@@ -26,35 +24,34 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Bytes of one request, about; a larger row travels alone.
+/// Approximate size of one request. A larger row is sent alone.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Requests of one load, so that each is about full: more shards than this share less full ones.
+/// Caps a load at this many full requests. With more shards than this, requests are less full.
 const LOAD_REQUESTS_MAX: usize = 8;
 
-/// What all lanes share.
+/// State shared by all lanes.
 pub struct ImportContext {
     pub keyspace: Keyspace<Cp>,
     pub grouping: ShardGrouping,
     pub report: Arc<Report>,
     pub checkpointer: Arc<Checkpointer>,
     pub clock: Clock,
-    /// Rows of one request.
+    /// Rows per request.
     pub batch_rows: usize,
-    /// Whether the rows of one request are stored together.
     pub mode: WriteMode,
 }
 
 /// How rows are stored.
 pub enum WriteMode {
-    /// Those of one request all or none, in one entry of the shard's log.
+    /// One atomic batch per request, which is one entry of the shard's log.
     Batched,
-    /// Each by itself, as an ap keyspace does it: with this acknowledgement, so many at once.
+    /// One put per row, for AP keyspaces, with this acknowledgement level and a concurrency limit.
     Individual(Option<WriteAck>, Semaphore),
 }
 
 impl WriteMode {
-    /// Less than a node takes of one client.
+    /// Below the client's per-node in-flight limit.
     const IN_FLIGHT_MAX: usize = 512;
 
     pub fn individual(ack: Option<WriteAck>) -> Self {
@@ -89,7 +86,7 @@ impl Lanes {
         Lanes { lanes, load_rows: context.batch_rows * requests, load_bytes: REQUEST_BYTES_MAX * requests, workers }
     }
 
-    /// Takes rows in file order; waits while their lanes are busy. `false`: a lane has ended, nothing more is sent.
+    /// Queues rows in file order, waiting while their lanes are busy. Returns `false` if a lane has failed.
     pub async fn push(&mut self, rows: Vec<Row>) -> bool {
         for row in rows {
             let lane = lane_of(&row.key, self.lanes.len());
@@ -105,16 +102,16 @@ impl Lanes {
         true
     }
 
-    /// Sends what waits and waits for every outcome.
+    /// Sends the buffered rows and waits for every outcome.
     pub async fn finish(mut self) -> Result<(), ClientError> {
         for lane in &mut self.lanes {
-            // A lane that has ended tells why below.
+            // A failed lane's error is returned by `stop`.
             let _has_ended = lane.flush().await;
         }
         self.stop().await
     }
 
-    /// Sends nothing more, and waits for the outcome of what is under way.
+    /// Drops the buffered rows and waits for the requests in flight.
     pub async fn stop(mut self) -> Result<(), ClientError> {
         self.lanes.clear();
         let mut outcomes = Vec::new();
@@ -125,7 +122,7 @@ impl Lanes {
     }
 }
 
-/// An unknown outcome says more than a refusal of another request.
+/// The error to report: an unknown outcome takes precedence over a rejection.
 fn worst(outcomes: impl IntoIterator<Item = Result<(), ClientError>>) -> Result<(), ClientError> {
     let mut worst = Ok(());
     for outcome in outcomes {
@@ -152,7 +149,7 @@ fn lane_of(key: &[u8], lanes: usize) -> usize {
     usize::try_from(hasher.finish() % lanes as u64).expect("a remainder is smaller than the number of lanes")
 }
 
-/// One lane: one load after the other.
+/// One lane's task: writes loads one at a time.
 async fn run_lane(context: Arc<ImportContext>, mut queue: mpsc::Receiver<Vec<Row>>) -> Result<(), ClientError> {
     while let Some(rows) = queue.recv().await {
         let mut shards: BTreeMap<usize, Vec<Row>> = BTreeMap::new();
@@ -165,7 +162,7 @@ async fn run_lane(context: Arc<ImportContext>, mut queue: mpsc::Receiver<Vec<Row
     Ok(())
 }
 
-/// Cuts rows into requests of at most so many rows and bytes.
+/// Splits rows into requests within the row and byte limits.
 fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
     let mut requests: Vec<Vec<Row>> = Vec::new();
     let mut bytes = 0;
@@ -187,14 +184,14 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
 
 impl ImportContext {
     async fn store_in_order(&self, rows: Vec<Row>) -> Result<(), ClientError> {
-        // The last part is the next to go.
+        // A stack: the last part is sent next.
         let mut parts = requests(rows, self.batch_rows);
         parts.reverse();
         while let Some(mut part) = parts.pop() {
             match self.store(&part).await {
                 Ok(()) => {}
                 Err(error) if !is_row_error(&error) => return Err(error),
-                // One row is over a limit, or they do not lie together: the halves tell which, and keep the order.
+                // A row is over a limit, or the rows span shards. Bisect to find out, keeping the order.
                 Err(_) if part.len() > 1 => {
                     let second = part.split_off(part.len() / 2);
                     parts.push(second);
@@ -254,7 +251,7 @@ impl ImportContext {
         ack: Option<WriteAck>,
         permits: &Semaphore,
     ) -> Result<(), ClientError> {
-        let _permit = permits.acquire().await.expect("it is never closed");
+        let _permit = permits.acquire().await.expect("the semaphore is never closed");
         let mut write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
         if let Some(ttl) = ttl {
             write = write.ttl(ttl);
@@ -266,7 +263,7 @@ impl ImportContext {
     }
 }
 
-/// Whether something about these rows was refused, rather than something that holds for all rows.
+/// Whether the error is specific to these rows, rather than one that all rows would hit.
 fn is_row_error(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_) => true,

@@ -1,14 +1,14 @@
-//! `kvctl import`: a file of rows becomes keys with JSON values, or what `export` wrote becomes the keys it was.
+//! `kvctl import`: loads a file's rows as JSON values, or restores the output of `export`.
 //!
 //! ```text
 //!   file ─▶ reader ─▶ rows ─▶ key + value ─▶ lane of the key ─▶ rows of one shard ─▶ put, put, put … in one request
-//!   └── one blocking task, which notes ──┘   └ N lanes, each one load at a time ┘
-//!       how far all outcomes are known
+//!   └── one blocking task, which saves ──┘   └ N lanes, each one load at a time ┘
+//!       the checkpoints
 //! ```
 //!
-//! **Invariant.** Rows of one key stay in file order: a key always takes the same lane, and a lane waits for the
-//! outcome of what it sent before it sends the next. So the last row of a key wins, whatever was repeated on the way.
-//! What is in memory is bounded by lanes × batches, never by the file.
+//! **Invariant.** The rows of one key stay in file order: a key always takes the same lane, and a lane waits for each
+//! outcome before it sends more. So the last row of a key wins, whatever is retried. Memory is bounded by lanes × batch
+//! size, not by the file.
 
 mod clock;
 mod duplicates;
@@ -84,7 +84,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         checkpointer.save();
         let completed = HumanCount(checkpointer.completed().rows);
         if checkpointer.can_resume() && checkpointer.completed().rows > 0 {
-            print_stderr(&format!("{completed} rows have their outcome: the same command with --resume goes on there"));
+            print_stderr(&format!("{completed} rows are done: repeat the command with --resume to continue"));
         } else if is_interrupted {
             print_stderr("interrupted: importing the file again is safe");
         }
@@ -99,13 +99,13 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::from(LOCAL) })
 }
 
-/// What the cluster says of the keyspace. Without it the import goes on and meets the trouble itself.
+/// The keyspace's description. If the lookup fails, the import continues and reports the error itself.
 async fn describe(client: &Client, name: &str) -> Option<KeyspaceDescription> {
     let found = client.admin().keyspaces(&[name]).await;
     found.ok()?.into_iter().find(|keyspace| keyspace.name == name)
 }
 
-/// Rows of a cp keyspace are stored in batches; an ap keyspace has none, and lets one choose what is acknowledged.
+/// CP keyspaces take atomic batches. AP keyspaces take single puts, with a choice of acknowledgement level.
 fn write_mode(globals: &Globals, import: &Import, described: Option<&KeyspaceDescription>) -> Result<WriteMode, Usage> {
     if let Some(rule) = described.and_then(merge_rule) {
         return Err(Usage(format!(
@@ -125,7 +125,7 @@ fn write_mode(globals: &Globals, import: &Import, described: Option<&KeyspaceDes
     }
 }
 
-/// Where the import begins, and where it notes how far it is.
+/// The import's checkpointer and starting position.
 fn open_checkpointer(
     globals: &Globals,
     import: &Import,
@@ -135,7 +135,7 @@ fn open_checkpointer(
     let (Some(file_bytes), Some(described)) = (file_bytes, described) else {
         if import.resume {
             let name = &globals.keyspace;
-            return Err(Usage(format!("--resume: no node could say what keyspace {name} is")).into());
+            return Err(Usage(format!("--resume: could not look up keyspace {name}")).into());
         }
         return Ok((Arc::new(Checkpointer::begin(None, ImportPosition::default())), ImportPosition::default()));
     };
@@ -145,17 +145,17 @@ fn open_checkpointer(
     if import.resume {
         from = Checkpointer::load(&sidecar, &scope)?.unwrap_or_default();
         match from.rows {
-            0 => print_stderr("there is nothing to go on with: beginning with the first row"),
-            rows => print_stderr(&format!("going on after {} rows", HumanCount(rows))),
+            0 => print_stderr("no checkpoint to resume from: starting with the first row"),
+            rows => print_stderr(&format!("resuming after {} rows", HumanCount(rows))),
         }
     } else {
-        // What an earlier import left is not about this one.
+        // An earlier import's checkpoint does not apply to this one.
         sidecar.remove()?;
     }
     Ok((Arc::new(Checkpointer::begin(Some((sidecar, scope)), from)), from))
 }
 
-/// Hands the rows to the lanes until there are no more, a lane ends, or Ctrl-C (`true`).
+/// Feeds rows to the lanes until the input ends or a lane fails. Returns `true` on Ctrl-C.
 async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Report) -> anyhow::Result<bool> {
     let interrupted = ctrl_c();
     tokio::pin!(interrupted);
@@ -166,7 +166,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
             lanes.push(chunk.rows).await
         };
         tokio::select! {
-            // Who wants to stop is heard first, however fast rows come.
+            // Check the signal first, however fast rows arrive.
             biased;
             signal = &mut interrupted => {
                 signal.context("cannot listen for Ctrl-C")?;
@@ -174,7 +174,7 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
             }
             has_more = taken => {
                 if !has_more {
-                    // A reader that waits to hand over its next chunk learns by this end that nobody takes it.
+                    // Dropping the receiver unblocks a reader that is waiting to send its next chunk.
                     return Ok(false);
                 }
             }
@@ -182,9 +182,9 @@ async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Rep
     }
 }
 
-/// Waits for what is under way, unless Ctrl-C comes once more.
+/// Waits for the requests in flight, unless Ctrl-C is pressed again.
 async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientError>> {
-    print_stderr("interrupted: waiting for the outcome of what is under way; Ctrl-C again does not wait");
+    print_stderr("interrupted: waiting for requests in flight; press Ctrl-C again to stop now");
     tokio::select! {
         biased;
         signal = ctrl_c() => {
@@ -195,7 +195,8 @@ async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientEr
     }
 }
 
-/// Parses until the end, an error, or until nobody takes the rows any more. Rows before `from` are read and left out.
+/// Parses until the input ends, an error occurs or the receiver is dropped. Rows before `from` are verified and
+/// skipped.
 fn read(
     mut rows: Rows,
     from: ImportPosition,
@@ -204,8 +205,7 @@ fn read(
     name: &str,
 ) -> anyhow::Result<()> {
     let changed = || {
-        let problem =
-            format!("{name} is not what it was: its first {} rows are others. Import it without --resume", from.rows);
+        let problem = format!("{name} has changed: its first {} rows differ. Import it without --resume", from.rows);
         anyhow::Error::from(Usage(problem))
     };
     let mut checksum = Checksum::default();
@@ -219,7 +219,7 @@ fn read(
             }
             continue;
         }
-        // Chunks are cut as they were the last time, so a mark lies between two of them.
+        // Chunking is deterministic, so a checkpoint must fall on a chunk boundary.
         if count - (chunk.len() as u64) < from.rows {
             return Err(changed());
         }
@@ -232,7 +232,7 @@ fn read(
     if count < from.rows { Err(changed()) } else { Ok(()) }
 }
 
-/// The name of the file, for people.
+/// The file's display name.
 pub fn name_of(path: &Path) -> String {
     if path.as_os_str() == "-" { "stdin".to_owned() } else { path.display().to_string() }
 }

@@ -1,12 +1,11 @@
-//! Which rows can share a request: those whose keys lie in one shard.
+//! Groups import rows by shard, so that they can share a request.
 //!
-//! **Invariant.** A hint: a server decides, and refuses what does not lie together; then the rows travel in smaller
-//! parts.
+//! The grouping is only a hint: the server rejects a batch that spans shards, and it is then split.
 
 use bytes::Bytes;
 use kvorum_api::{Sharding, proto::KeyspaceDescription};
 
-/// Where the shards of a keyspace begin, as the cluster told at the start.
+/// The keyspace's shard boundaries at the start of the import.
 #[derive(Clone, Debug)]
 pub struct ShardGrouping {
     sharding: Sharding,
@@ -15,7 +14,7 @@ pub struct ShardGrouping {
 }
 
 impl ShardGrouping {
-    /// Without a description everything is taken to lie together.
+    /// Without a description, assumes a single shard.
     pub fn of(keyspace: Option<&KeyspaceDescription>) -> Self {
         let sharding = keyspace.and_then(|keyspace| Sharding::parse(&keyspace.wish.as_ref()?.shard_by));
         let mut starts: Vec<Bytes> = keyspace

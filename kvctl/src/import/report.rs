@@ -1,4 +1,4 @@
-//! What an import tells: progress while it runs, rejected rows, a summary at the end.
+//! Import reporting: progress, rejected rows and the final summary.
 
 use super::{
     duplicates::Duplicates,
@@ -26,7 +26,6 @@ use tokio::time::Instant;
 /// Rejected rows that are shown; the rest is counted.
 const SHOWN_MAX: u64 = 10;
 
-/// Everything an import has to tell.
 pub struct Report {
     bar: ProgressBar,
     bytes_read: Arc<AtomicU64>,
@@ -45,7 +44,7 @@ struct Rejections {
     file_error: Option<std::io::Error>,
 }
 
-/// What it came to.
+/// The totals of an import.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Summary {
     pub rows: u64,
@@ -53,7 +52,7 @@ pub struct Summary {
     pub rejected: u64,
     /// Imported rows whose key an earlier one had; `None` if they could not be counted.
     pub replaced: Option<u64>,
-    /// Rows whose time had passed already: they are not stored.
+    /// Rows that had already expired and were not stored.
     pub expired: u64,
     /// Bytes of keys and values stored.
     pub bytes: u64,
@@ -88,14 +87,14 @@ impl Report {
         })
     }
 
-    /// A chunk was read; its bad rows are told.
+    /// Counts a chunk that was read, and reports its invalid rows.
     pub fn read(&self, chunk: &Chunk) {
         self.rows.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         self.rejected(chunk.bad.iter().cloned());
         self.bar.set_position(self.bytes_read.load(Ordering::Relaxed));
     }
 
-    /// Rows are durable.
+    /// Counts rows that were stored durably.
     pub fn stored(&self, rows: &[Row]) {
         let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
         let mut duplicates = self.duplicates.lock();
@@ -105,12 +104,11 @@ impl Report {
         self.bar.set_message(format!("{} rows", HumanCount(imported)));
     }
 
-    /// The time of these rows had passed.
     pub fn expired(&self, rows: &[Row]) {
         self.expired.fetch_add(rows.len() as u64, Ordering::Relaxed);
     }
 
-    /// Rows are not stored.
+    /// Reports rejected rows.
     pub fn rejected(&self, bad: impl IntoIterator<Item = Bad>) {
         let mut rejections = self.rejections.lock();
         for bad in bad {

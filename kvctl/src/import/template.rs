@@ -15,7 +15,6 @@ enum Part {
 }
 
 impl Template {
-    /// Reads a template; the error says what is wrong with it.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut plain = String::new();
@@ -107,7 +106,6 @@ mod tests {
         }
     }
 
-    /// Written down again, its parts are the same template.
     #[test]
     fn fuzz_template_is_rejected_or_round_trips() {
         let pieces = ["{", "}", "{{", "}}", "{a}", "a", "/", "\u{e9}", " "];

@@ -1,4 +1,4 @@
-//! `kvctl keyspace describe`: the wish, and per shard the fact beside it.
+//! `kvctl keyspace describe`: a keyspace's settings, and the observed state of each shard.
 
 use super::{find, is_leaderless, merge_rule};
 use crate::{
@@ -15,7 +15,7 @@ use kvorum_api::proto::{KeyspaceDescription, KeyspaceWish, ShardDescription, Sha
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Letters of a split point that are shown.
+/// Characters of a split point that are shown.
 const POINT_CHARS_MAX: usize = 24;
 
 pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Result<ExitCode> {
@@ -30,7 +30,7 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         return Ok(ExitCode::SUCCESS);
     }
     output.line(&format!(
-        "{} (id {}), map revision {}\nwish: {}\n",
+        "{} (id {}), map revision {}\nspec: {}\n",
         keyspace.name,
         keyspace.id,
         keyspace.map_revision,
@@ -50,18 +50,18 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     });
     let differences: Vec<String> = differences.collect();
     match differences.is_empty() {
-        true => output.line("\nfact: as wished")?,
-        false => output.line(&format!("\nfact: not all is as wished\n{}", differences.join("\n")))?,
+        true => output.line("\nstatus: matches the spec")?,
+        false => output.line(&format!("\nstatus: differs from the spec\n{}", differences.join("\n")))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether one of two writes that did not know of each other is lost.
+/// Whether concurrent writes are resolved by last-writer-wins.
 fn is_last_writer_wins(keyspace: &KeyspaceDescription) -> bool {
     is_leaderless(keyspace) && merge_rule(keyspace).is_none()
 }
 
-/// The level as it is typed.
+/// The read level in command-line syntax.
 pub fn level_text(spec: &KeyspaceWish) -> String {
     match spec.staleness_ms_max {
         0 => spec.read_level.clone(),
@@ -69,12 +69,12 @@ pub fn level_text(spec: &KeyspaceWish) -> String {
     }
 }
 
-/// What a write that names nothing waits for.
+/// The default acknowledgement level.
 pub fn write_ack(spec: &KeyspaceWish) -> &str {
     if spec.write_ack.is_empty() { "majority" } else { &spec.write_ack }
 }
 
-/// The wish in one line.
+/// The keyspace's settings on one line.
 pub fn spec_text(keyspace: &KeyspaceDescription) -> String {
     let spec = keyspace.wish.clone().unwrap_or_default();
     let shards = keyspace.shards.len();
@@ -99,7 +99,7 @@ pub fn spec_text(keyspace: &KeyspaceDescription) -> String {
     )
 }
 
-/// The part of the keyspace a shard holds, for people: keys by range, hashes in hexadecimal.
+/// A shard's range for display: keys under range sharding, hexadecimal hashes under hash sharding.
 pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> String {
     let is_hash = keyspace.wish.as_ref().is_some_and(|spec| spec.shard_by == "hash");
     let point = |bytes: &[u8]| {
@@ -115,7 +115,7 @@ pub fn range_text(keyspace: &KeyspaceDescription, shard: &ShardDescription) -> S
     format!("{}..{}", point(&shard.start), shard.end.as_deref().map(point).unwrap_or_default())
 }
 
-/// One row per shard; what is not as wished is marked.
+/// One row per shard. Differences from the desired state are marked with `!`.
 pub fn shards_table<'a>(
     keyspaces: impl IntoIterator<Item = &'a KeyspaceDescription>,
     statuses: &ShardStatuses<'_>,
@@ -151,7 +151,7 @@ fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &Shar
     let shown = leader.and_then(leads).or_else(|| replicas.first().map(|entry| entry.replica));
     let staleness = replicas.iter().map(|entry| entry.replica.staleness_ms).max().flatten();
     let is_unknown = replicas.iter().any(|entry| entry.replica.staleness_ms.is_none());
-    // In ap nobody should lead, and nobody does.
+    // An AP shard has neither a leader nor a preferred one.
     let has_preferred_leader = leader.unwrap_or_default() == shard.leader_wish;
     let is_as_desired = statuses.differences(keyspace, shard).is_empty();
     [
@@ -164,7 +164,7 @@ fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &Shar
         statuses.bytes(shard.id).map_or_else(|| "-".to_owned(), text::bytes),
         shown.map_or_else(|| "-".to_owned(), position_text),
         staleness_text(staleness.filter(|_| !is_unknown)),
-        // A replica of ap has no settings of its own: what the map says holds.
+        // AP replicas report no epoch, so use the map's.
         shown.map(|replica| replica.epoch).filter(|epoch| *epoch > 0).unwrap_or(shard.epoch).to_string(),
         shown.map_or_else(|| "-".to_owned(), |replica| text_or_dash(&replica.changes)),
         shown.map_or("-", |replica| if replica.leases { "yes" } else { "no" }).to_owned(),
@@ -172,7 +172,7 @@ fn row(keyspace: &KeyspaceDescription, shard: &ShardDescription, statuses: &Shar
     ]
 }
 
-/// The node of a replica; one that comes or goes is marked.
+/// A replica's node, marked `+` if it is joining and `-` if it is leaving.
 fn node_text(replica: &ShardReplica) -> String {
     let mark = match replica.standing.as_str() {
         "joining" => "+",
@@ -182,7 +182,7 @@ fn node_text(replica: &ShardReplica) -> String {
     format!("{mark}{}", replica.node)
 }
 
-/// Everything that is known of a keyspace; with `statuses` what its replicas are, too.
+/// A keyspace as JSON. With `statuses` it includes the state of the replicas.
 pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStatuses<'_>>) -> Value {
     let spec = keyspace.wish.clone().unwrap_or_default();
     let shard = |shard: &ShardDescription| {

@@ -1,4 +1,4 @@
-//! `kvctl keyspace`: what keyspaces there are, and what they are asked to be.
+//! `kvctl keyspace`: create, alter, describe, list and drop keyspaces.
 
 mod describe;
 mod mirrors;
@@ -34,30 +34,31 @@ pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyho
     }
 }
 
-/// Whether it is of mode ap.
 pub fn is_leaderless(keyspace: &KeyspaceDescription) -> bool {
     keyspace.wish.as_ref().is_some_and(|spec| spec.mode == Mode::Ap.as_str())
 }
 
-/// Its merge rule, if that is another one than the last writer's: rows of a file mean something else there.
+/// The keyspace's merge rule, unless it is last-writer-wins. Import and export treat other rules specially.
 pub fn merge_rule(keyspace: &KeyspaceDescription) -> Option<&str> {
     keyspace.wish.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
 }
 
-/// The keyspace of that name.
+/// Looks up a keyspace by name.
 pub async fn find(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescription> {
     let mut found = admin.keyspaces(&[name]).await?;
     found.retain(|keyspace| keyspace.name == name);
     found.pop().ok_or_else(|| NotFound(format!("there is no keyspace {name}: see `kvctl keyspace list`")).into())
 }
 
-/// The keyspace that -k names, for a command about its keys: there, a wrong name is a wrong request.
+/// Looks up the keyspace given with `-k` for a data command, where an unknown name is a usage error.
 pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescription> {
     find(admin, name).await.map_err(|error| {
         let client = error.downcast_ref::<ClientError>();
         let is_unknown = client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "NOT_FOUND");
         match is_unknown || error.is::<NotFound>() {
-            true => Usage(format!("unknown keyspace {name}: choose one with -k NAME, of `kvctl keyspace list`")).into(),
+            true => {
+                Usage(format!("unknown keyspace {name}: choose one with -k NAME; see `kvctl keyspace list`")).into()
+            }
             false => error,
         }
     })
@@ -147,12 +148,12 @@ async fn drop_keyspace(globals: &Globals, output: &Output, drop: DropKeyspace) -
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whoever sits at a terminal types the name; nobody else is asked.
+/// Prompts for the keyspace's name on a terminal. Without a terminal, `--yes` is required.
 fn confirm(name: &str) -> anyhow::Result<()> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Usage(format!("dropping {name} drops everything in it: say --yes")).into());
+        return Err(Usage(format!("dropping {name} drops everything in it: pass --yes")).into());
     }
-    print_stderr(&format!("dropping {name} drops everything in it. Type its name to go on:"));
+    print_stderr(&format!("dropping {name} drops everything in it. Type its name to confirm:"));
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     if line.trim_end_matches(['\r', '\n']) == name {

@@ -1,4 +1,4 @@
-//! Waiting until every shard of a new keyspace is ready and led; in ap, until its replicas are made.
+//! Waits until every shard of a new keyspace is ready and has a leader (CP) or all its replicas (AP).
 
 use crate::{
     exit::{Incomplete, print_stderr},
@@ -14,7 +14,6 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How often the cluster is asked how far it is.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub async fn wait(
@@ -38,15 +37,15 @@ pub async fn wait(
             let (name, shards) = (&keyspace.name, keyspace.shards.len());
             return Err(Incomplete(format!(
                 "{name} is created, and after {timeout:?} {ready} of {shards} shards are ready: `kvctl keyspace \
-                 describe {name}` shows how it goes on"
+                 describe {name}` shows its progress"
             ))
             .into());
         }
         sleep(POLL_INTERVAL).await;
         match super::find(admin, &keyspace.name).await {
             Ok(found) => keyspace = found,
-            // A node may be a moment behind; the deadline decides.
-            Err(error) => tracing::debug!(%error, "not described yet"),
+            // A node's map may lag briefly, so keep trying until the deadline.
+            Err(error) => tracing::debug!(%error, "keyspace lookup failed; retrying"),
         }
     }
 }
@@ -61,7 +60,7 @@ async fn count_ready(admin: &Admin, keyspace: &KeyspaceDescription) -> usize {
     if ready().all(|shard| shard.leader.is_some()) {
         return ready().count();
     }
-    // The node asked may hold no replica of a shard: then its nodes know who leads.
+    // The responding node may hold no replica of a shard, so get its leader from the nodes that do.
     let reports = admin.node_status().await;
     let statuses = ShardStatuses::of(&reports);
     ready().filter(|shard| shard.leader.is_some() || statuses.leader(shard.id).is_some()).count()

@@ -1,7 +1,7 @@
-//! From the flags to a wish. Pure.
+//! Converts flags to a keyspace spec. Pure.
 //!
-//! **Invariant.** What this build cannot be is refused before anything is sent, with the nearest thing that works.
-//! Whether the cluster can be it, the cluster says.
+//! Unsupported combinations are rejected before anything is sent, with the nearest valid alternative. The server checks
+//! what depends on the cluster.
 
 use crate::args::{Create, KeyspaceFlags};
 use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceWish};
@@ -16,7 +16,7 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
         && counted != shards
     {
         return Err(format!(
-            "--shard-by hash:{counted} says {counted} shards, --shards says {shards}: say one of them"
+            "--shard-by hash:{counted} means {counted} shards, but --shards is {shards}: give only one of them"
         ));
     }
     let shards = counted.or(create.shards);
@@ -47,7 +47,7 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceW
     if flags == KeyspaceWish::default() && !has_options {
         let flag_names =
             "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
-        return Err(format!("nothing to alter: say {flag_names}. Mode and sharding cannot be changed"));
+        return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
     }
     Ok(flags)
 }
@@ -65,7 +65,7 @@ fn common(flags: KeyspaceFlags) -> Result<KeyspaceWish, String> {
     };
     let changes = flags.changes.unwrap_or_default();
     if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
-        return Err(format!("--changes {changes:?} is none: use keys, new or new_and_old; in ap also off"));
+        return Err(format!("--changes {changes:?} is invalid: use keys, new or new_and_old; in ap also off"));
     }
     Ok(KeyspaceWish {
         read_level: read_level.to_owned(),
@@ -78,10 +78,13 @@ fn common(flags: KeyspaceFlags) -> Result<KeyspaceWish, String> {
     })
 }
 
-/// What a mode does not have, whatever the cluster is like.
+/// Rejects settings that the mode does not support.
 fn check_mode(create: &Create) -> Result<(), String> {
     let Some(mode) = Mode::parse(&create.mode) else {
-        return Err(format!("--mode {:?} is none: use cp (agrees first) or ap (answers first)", create.mode));
+        return Err(format!(
+            "--mode {:?} is invalid: use cp (linearizable) or ap (eventually consistent)",
+            create.mode
+        ));
     };
     if let Some(ack) = create.wish.write_ack.filter(|_| mode == Mode::Cp) {
         return Err(format!(
@@ -96,7 +99,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
     }
     if let Some(name) = &create.merge {
         match MergeRule::parse(name) {
-            None => return Err(format!("--merge {name:?} is none: use lww, siblings, counter or set")),
+            None => return Err(format!("--merge {name:?} is invalid: use lww, siblings, counter or set")),
             Some(rule) if mode == Mode::Cp => {
                 let problem =
                     "a cp keyspace agrees on every write, and has nothing to merge: leave it out, or use --mode ap";
@@ -120,7 +123,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
     }
 }
 
-/// The word, and the number of shards it names.
+/// Parses `--shard-by` into the sharding and an optional shard count.
 fn sharding(text: Option<&str>) -> Result<(&'static str, Option<u32>), String> {
     match text {
         None | Some("range") => Ok(("range", None)),
@@ -128,7 +131,7 @@ fn sharding(text: Option<&str>) -> Result<(&'static str, Option<u32>), String> {
         Some(text) => match text.strip_prefix("hash:").map(str::parse::<u32>) {
             Some(Ok(shards)) if (1..=SHARDS_MAX).contains(&shards) => Ok(("hash", Some(shards))),
             Some(_) => Err(format!("--shard-by {text}: hash:N takes 1 to {SHARDS_MAX} shards, as in hash:8")),
-            None => Err(format!("--shard-by {text:?} is none: use range, or hash:8 for 8 shards")),
+            None => Err(format!("--shard-by {text:?} is invalid: use range, or hash:8 for 8 shards")),
         },
     }
 }
@@ -144,7 +147,7 @@ fn check_splits(split_at: &[Vec<u8>], shards: Option<u32>) -> Result<(), String>
     }
     match shards {
         Some(shards) if shards as usize != split_at.len() + 1 => Err(format!(
-            "--shards {shards} by range needs {} split points, {} are given: say --split-at for each, or --shard-by \
+            "--shards {shards} by range needs {} split points, {} are given: pass --split-at for each, or --shard-by \
              hash:{shards}",
             shards - 1,
             split_at.len()
@@ -185,7 +188,7 @@ mod tests {
     #[test]
     fn invalid_flags_are_rejected_with_nearest_alternative() {
         let refusals = [
-            ("--mode eventual", "ap (answers first)"),
+            ("--mode eventual", "ap (eventually consistent)"),
             ("--write-ack one", "--mode ap"),
             ("--merge counter", "--mode ap"),
             ("--mode ap --merge crdt", "lww, siblings, counter or set"),
@@ -197,7 +200,7 @@ mod tests {
             ("--shard-by hash:0", "1 to 4096"),
             ("--shard-by hash:5000", "1 to 4096"),
             ("--shard-by name", "hash:8"),
-            ("--shard-by hash:8 --shards 4", "say one of them"),
+            ("--shard-by hash:8 --shards 4", "give only one of them"),
             ("--shard-by hash:8 --split-at g", "--shard-by range"),
             ("--split-at p --split-at g", "must ascend"),
             ("--split-at g --split-at g", "must ascend"),

@@ -1,4 +1,4 @@
-//! The doors of the scripted cluster: services that consult the script first.
+//! The fake cluster's `Kv` gRPC service, which applies scripted faults before it serves a request.
 
 use super::{FakeState, Fault, ScriptedError, SeenRequest, shard::WireWrite};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -43,7 +43,7 @@ impl FakeNode {
         self.world.lock().seen.push(SeenRequest { node: self.node, ..seen });
     }
 
-    /// A frozen node takes the connection and answers nothing.
+    /// A frozen node accepts connections but never responds.
     async fn hang_if_frozen(&self) {
         let is_frozen = {
             let mut world = self.world.lock();
@@ -58,7 +58,7 @@ impl FakeNode {
         }
     }
 
-    /// The refusals every door makes before the script is asked.
+    /// Checks the keyspace, session token, stamp and epoch, as a real node does.
     fn check(&self, header: &proto::RequestHeader, key: &Bytes) -> Result<(), Status> {
         let mut world = self.world.lock();
         if !world.keyspaces.iter().any(|(name, _)| *name == header.keyspace) {
@@ -295,7 +295,7 @@ fn operation_key(operation: &proto::Operation) -> &Bytes {
     }
 }
 
-/// 0: none was sent.
+/// 1 if the request has a `grpc-timeout`, else 0.
 fn timeout_flag<T>(request: &Request<T>) -> u64 {
     u64::from(request.metadata().contains_key("grpc-timeout"))
 }
@@ -404,7 +404,7 @@ impl Kv for FakeNode {
             let Some(shard) = shard else { return Err(malformed("shard")) };
             (world.sharding, shard.range.start.clone())
         };
-        // Any key of the shard will do: its first placement is not one of a key if it is shorter than a hash.
+        // Any key of the shard will do, but its start may be shorter than a hash and so belong to no key.
         let key = match sharding {
             Sharding::Range => start,
             Sharding::Hash => (0_u32..)

@@ -1,7 +1,7 @@
-//! A cluster that does what a script says: a few doors, the shards of one keyspace in memory behind them.
+//! A scripted fake cluster: a few gRPC servers over the in-memory shards of one keyspace.
 //!
-//! It keeps the rules of request ids (I1, I2) as the real shard does, and can be told to refuse, lose, apply and lose,
-//! hold back or swallow the next request of a node.
+//! It deduplicates request ids as a real shard does. A test can make a node reject, lose, apply and lose, delay or hang
+//! on its next request.
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
@@ -29,13 +29,13 @@ use tonic::{Code, transport::server::TcpIncoming};
 /// What happens to the next request of a node.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Not applied, and the server says so.
+    /// Not applied, and the server returns this error.
     Refuse(ScriptedError),
-    /// Not applied, and the connection says nothing of use.
+    /// Not applied, and the connection fails.
     Lose,
-    /// Applied, and the connection says nothing of use.
+    /// Applied, and the connection fails.
     ApplyThenLose,
-    /// Kept back for [`Fake::deliver_held`]; the connection says nothing of use.
+    /// Held for [`Fake::deliver_held`], and the connection fails.
     Hold,
     /// Never answered. Not applied.
     Hang,
@@ -43,13 +43,13 @@ pub enum Fault {
     ApplyThenHang,
     /// A scan breaks after its first message.
     BreakScan,
-    /// So many messages without anything in them come first in a scan, one each time span.
+    /// A scan starts with this many empty messages, at this interval.
     IdleScan(usize, Duration),
     /// As [`Fault::Refuse`], after a while.
     RefuseLate(Duration, ScriptedError),
 }
 
-/// An error with our details.
+/// A scripted error with Kvorum's error details.
 #[derive(Clone, Debug)]
 pub struct ScriptedError {
     pub code: Code,
@@ -86,42 +86,42 @@ pub struct FakeState {
     started: Instant,
     pub sharding: Sharding,
     pub shards: Vec<Shard>,
-    /// Who leads the shards that are not in `leaders`.
+    /// The leader of shards that are not in `leaders`.
     pub leader: Option<usize>,
-    /// By the id of the shard.
+    /// Leaders by shard id.
     pub leaders: BTreeMap<u64, usize>,
     pub hints: bool,
-    /// Whom the map names as holders of every shard.
+    /// The nodes that the map lists as replicas of every shard.
     pub holders: BTreeSet<usize>,
     pub revision: u64,
-    /// Number of the keyspaces.
+    /// The id of every keyspace.
     pub keyspace: u32,
-    /// Whether there is a stream to be had.
+    /// Whether nodes support the streaming service.
     pub offers_stream: bool,
-    /// Calls of each frame that came, by node.
+    /// The node and the number of calls of each frame received.
     pub frames: Vec<(usize, usize)>,
     /// How far these nodes' clocks are ahead, milliseconds.
     pub ahead_ms: BTreeMap<usize, u64>,
     /// These replicas have not applied anything yet.
     pub lagging: BTreeSet<usize>,
     pub addresses: Vec<String>,
-    /// Of reads that name none.
+    /// The default read level.
     pub read_level: &'static str,
     pub faults: BTreeMap<usize, VecDeque<Fault>>,
     pub seen: Vec<SeenRequest>,
     pub held: Vec<(u64, WireWrite)>,
     pub handshakes: usize,
-    /// Keyspaces somebody asked to create.
+    /// The number of create-keyspace requests.
     pub changes: usize,
     pub keyspaces: Vec<(&'static str, &'static str)>,
-    /// What was asked to be done to shards.
+    /// The operators created so far.
     pub operators: Vec<kvorum_api::proto::OperatorDescription>,
     pub entries_per_message: usize,
-    /// As many more batches are taken, then each is refused for good.
+    /// This many more batches are accepted; the rest are rejected permanently.
     pub refuses_batches_after: Option<usize>,
-    /// These take connections and answer nothing.
+    /// Nodes that accept connections but never respond.
     pub frozen: BTreeSet<usize>,
-    /// Who was asked while it was frozen.
+    /// The node of each request that arrived while it was frozen.
     pub frozen_requests: Vec<usize>,
 }
 
@@ -135,7 +135,7 @@ impl FakeState {
         (self.now_ms() + self.ahead_ms.get(&node).copied().unwrap_or(0)) << 16
     }
 
-    /// Whether any node takes what is asked of this keyspace.
+    /// Whether the keyspace is AP, so that any node serves it.
     pub fn is_leaderless(&self, keyspace: &str) -> bool {
         self.keyspaces.iter().any(|(name, mode)| *name == keyspace && *mode == "ap")
     }
@@ -158,7 +158,7 @@ pub struct Fake {
     processes: Vec<Process>,
 }
 
-/// One node's tasks, in a runtime of their own: its end ends the connections too.
+/// One node's tasks, in their own runtime so that shutting it down closes the connections too.
 struct Process {
     runtime: Option<Runtime>,
     alive: Weak<()>,
@@ -173,7 +173,7 @@ impl Drop for Process {
 }
 
 impl Fake {
-    /// `nodes` doors on ports the system chose; the first leads and followers name it.
+    /// Starts `nodes` servers on ephemeral ports. The first leads, and followers send leader hints.
     pub fn start(nodes: usize) -> Self {
         Self::sharded(nodes, Sharding::Range, vec![PlacementRange::all()])
     }
@@ -245,12 +245,12 @@ impl Fake {
         self.world.lock().addresses.clone()
     }
 
-    /// The next request of `node` meets this fault.
+    /// Queues a fault for the next request to `node`.
     pub fn fault(&self, node: usize, fault: Fault) {
         self.world.lock().faults.entry(node).or_default().push_back(fault);
     }
 
-    /// Nobody listens there any more, and its connections are gone.
+    /// Stops the node and closes its connections.
     pub fn stop(&mut self, node: usize) {
         if let Some(runtime) = self.processes[node].runtime.take() {
             runtime.shutdown_background();
@@ -266,7 +266,7 @@ impl Fake {
         }
     }
 
-    /// The copies kept back arrive now; how many of them were applied.
+    /// Delivers the held requests, and returns how many were applied.
     pub fn deliver_held(&self) -> usize {
         let mut world = self.world.lock();
         let held = std::mem::take(&mut world.held);

@@ -1,4 +1,4 @@
-//! What an operator is told by the scripted cluster.
+//! The fake cluster's `Admin` gRPC service.
 
 use super::{FakeState, Fault, ScriptedError, door::FakeNode, recovery};
 use kvorum_api::proto;
@@ -61,7 +61,7 @@ impl Admin for FakeNode {
         request: Request<proto::ListKeyspacesRequest>,
     ) -> Result<Response<proto::ListKeyspacesReply>, Status> {
         let names = request.into_inner().names;
-        // Commands look up their keyspace first: the script is about what they do then.
+        // Commands look up their keyspace first. Faults are meant for the request after that.
         if names.is_empty() {
             self.apply_fault()?;
         }
@@ -78,7 +78,7 @@ impl Admin for FakeNode {
             id: node as u64 + 1,
             client: address.clone(),
             liveness: "alive".to_owned(),
-            // What a node tells of itself, and of others it has not heard.
+            // A node reports only its own start count.
             start_count: (node == 0).then_some(4),
             ..Default::default()
         };
@@ -157,7 +157,7 @@ impl Admin for FakeNode {
         if request.dry_run {
             return Ok(Response::new(dry_run_reply(&request)));
         }
-        // It waits for its leader until somebody cancels it.
+        // The move stays running until it is cancelled.
         Ok(Response::new(self.add_operator("move", request.shard, (Some(request.from_node), request.to_node), false)))
     }
 
@@ -254,7 +254,7 @@ impl Admin for FakeNode {
     }
 }
 
-/// What a dry run of a move is told.
+/// The reply to a dry run of a move.
 fn dry_run_reply(request: &proto::MoveReplicaRequest) -> proto::ChangeReply {
     let one = proto::ForeseenMove {
         shard: request.shard,
@@ -291,7 +291,7 @@ impl FakeNode {
         proto::ChangeReply { operator: Some(operator), ..proto::ChangeReply::default() }
     }
 
-    /// What the script says of the next request of an operator.
+    /// Applies the next scripted fault to an admin request.
     fn apply_fault(&self) -> Result<(), Status> {
         match self.next_fault() {
             Some(Fault::Refuse(error)) => Err(error.status()),

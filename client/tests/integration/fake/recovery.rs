@@ -1,4 +1,4 @@
-//! What the scripted cluster tells of a lost majority: shard 1 is on one node more, shard 2 on none.
+//! Canned recovery replies after a lost majority: shard 1 has one surviving replica, shard 2 has none.
 
 use kvorum_api::proto;
 

@@ -1,6 +1,4 @@
-//! One shard in memory: conditions, increments, atomic batches, request ids.
-//!
-//! Entries are in the order of their placement keys, as a real shard keeps them.
+//! An in-memory fake shard with conditions, increments, atomic batches and request deduplication.
 
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, LogPosition, PlacementRange, SessionToken, ShardId, ShardPosition, Stamp, limits, proto};
@@ -10,7 +8,7 @@ use std::collections::BTreeMap;
 /// Where the fake servers' clock starts, Unix milliseconds.
 pub const START_MS: u64 = 1_700_000_000_000;
 
-/// Outcomes a shard remembers of one client.
+/// Outcomes kept per client.
 const OUTCOMES_MAX: usize = limits::REQUEST_OUTCOMES_MAX as usize;
 
 /// A write as it was on the wire.
@@ -20,7 +18,7 @@ pub struct WireWrite {
     pub operations: Vec<proto::Operation>,
 }
 
-/// The id is below what the shard remembers.
+/// The request id is below the client's ack watermark.
 #[derive(Debug)]
 pub struct Expired;
 
@@ -59,7 +57,7 @@ impl Shard {
         }
     }
 
-    /// Applies a write once, or answers its first outcome.
+    /// Applies a write once; a duplicate gets the original outcome.
     pub fn write(&mut self, write: &WireWrite) -> Result<proto::WriteReply, Expired> {
         if let Some(id) = &write.id {
             let watermark = self.watermarks.entry(id.client.clone()).or_default();
@@ -79,7 +77,7 @@ impl Shard {
         Ok(reply)
     }
 
-    /// Outcomes below the client's floor, then the oldest of too many: the floor rises above them.
+    /// Evicts outcomes below the client's watermark. If too many remain, evicts the oldest and raises the watermark.
     fn evict(&mut self, client: &Bytes) {
         let watermark = self.watermarks.entry(client.clone()).or_default();
         self.outcomes.retain(|(of, sequence), _| of != client || *sequence >= *watermark);
@@ -114,7 +112,7 @@ impl Shard {
             Operation::Put(put) => (&put.key, put.condition.as_ref(), put.return_previous),
             Operation::Delete(delete) => (&delete.key, delete.condition.as_ref(), delete.return_previous),
             Operation::Increment(increment) => (&increment.key, None, increment.return_previous),
-            Operation::Add(_) | Operation::Remove(_) => panic!("nothing is a set here"),
+            Operation::Add(_) | Operation::Remove(_) => panic!("the fake has no sets"),
         };
         let existing = self.entries.get(key).cloned();
         let failed = |status: Status| proto::OperationResult {
@@ -160,6 +158,6 @@ fn holds(condition: &proto::Condition, existing: Option<&proto::Entry>) -> bool 
         Condition::Present(_) => existing.is_some(),
         Condition::Version(version) => existing.is_some_and(|entry| entry.version.as_ref() == Some(version)),
         Condition::Value(value) => existing.is_some_and(|entry| entry.value == *value),
-        Condition::Context(_) => panic!("nothing has siblings here"),
+        Condition::Context(_) => panic!("the fake has no siblings"),
     }
 }

@@ -1,4 +1,4 @@
-//! The stream of the scripted cluster: frames in, the doors behind, answers as they become ready.
+//! The fake cluster's `KvStream` service: runs each frame's calls concurrently and responds as they finish.
 
 use super::{door::FakeNode, shard::WireWrite};
 use bytes::Bytes;
@@ -55,7 +55,7 @@ impl FakeNode {
                 calls.spawn(async move { node.respond(head, call, responses).await });
             }
         }
-        // Who hangs, hangs.
+        // Keeps hung calls pending.
         calls.join_all().await;
     }
 
@@ -63,7 +63,7 @@ impl FakeNode {
         let id = call.id;
         let outcome = match self.call(&head, call).await {
             Ok(outcome) => outcome,
-            // A connection that is lost takes the whole stream with it.
+            // A lost connection ends the whole stream.
             Err(status) => match status.get_details_error_info() {
                 None => return drop(responses.send(Err(status)).await),
                 Some(info) => frame::Outcome::Failed(frame::Failure {
