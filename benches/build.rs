@@ -1,4 +1,4 @@
-//! Compiles etcd's `.proto` in pure Rust, so that nobody installs `protoc`.
+//! Compiles etcd's `.proto` in pure Rust, so that building needs no `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

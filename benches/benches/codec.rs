@@ -1,4 +1,4 @@
-//! The codecs on the write path: an entry as it is stored, a proposal as it travels and lies in the journal.
+//! Benchmarks of the write path's codecs: stored entries, and proposals as replicated and written to the journal.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use kvorum_api::{MergeRule, Version};

@@ -1,5 +1,5 @@
-//! Appends of 1, 16 and 64 records of 300 bytes with sync: our journal, and, with the feature `rocks`, RocksDB's own
-//! write-ahead log given the same records. Both write below `TMPDIR`: point it at the disk to be measured.
+//! Benchmark of synced appends of 1, 16 and 64 records of 300 bytes: Kvorum's journal and, with the feature `rocks`,
+//! RocksDB's write-ahead log. Both write below `TMPDIR`; point it at the disk to be measured.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use kvorum_api::GroupId;
@@ -14,8 +14,8 @@ const GROUP: GroupId = GroupId(1);
 
 const RECORDS: [u64; 3] = [1, 16, 64];
 
-/// Entries after which the log is purged, as a node does once they are flushed: the journal then recycles its segments,
-/// and the bench measures a journal that has run for a while.
+/// The log is purged after this many entries, as a node does after a flush, so that the journal recycles segments and
+/// is measured in steady state.
 const ENTRIES_PER_PURGE: u64 = 65_536;
 
 fn ours(criterion: &mut Criterion) {
@@ -41,15 +41,15 @@ fn ours(criterion: &mut Criterion) {
 fn append(journal: &dyn Journal, indexes: std::ops::Range<u64>) {
     if indexes.start / ENTRIES_PER_PURGE != indexes.end / ENTRIES_PER_PURGE {
         let mark = MetaRecord::Purged { index: indexes.start - 1, log_id: payload(16, indexes.start) };
-        journal.append_meta(GROUP, mark, Completion::None).expect("the disk holds a bench");
+        journal.append_meta(GROUP, mark, Completion::None).expect("the journal write succeeds");
     }
     let entries = indexes.map(|index| LogRecord { index, term: 1, payload: payload(RECORD_BYTES, index) }).collect();
     let (sender, receiver) = mpsc::sync_channel(1);
     let done = Completion::Signal(Box::new(move |result| {
-        sender.send(result).expect("the bench waits");
+        sender.send(result).expect("the benchmark is waiting");
     }));
-    journal.append(GROUP, entries, done).expect("the disk holds a bench");
-    receiver.recv().expect("the journal answers").expect("the disk holds a bench");
+    journal.append(GROUP, entries, done).expect("the journal write succeeds");
+    receiver.recv().expect("the journal answers").expect("the journal write succeeds");
 }
 
 #[cfg(feature = "rocks")]
@@ -74,7 +74,7 @@ fn rocksdb_log(criterion: &mut Criterion) {
                     batch.put(key, payload(RECORD_BYTES, index));
                 }
                 next_index += records;
-                database.write_opt(batch, &synced).expect("the disk holds a bench");
+                database.write_opt(batch, &synced).expect("the RocksDB write succeeds");
             });
         });
     }

@@ -1,4 +1,4 @@
-//! Every hot path, one round at a time.
+//! Criterion benchmarks of every hot path in `kvorum_benches::paths`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use kvorum_benches::paths::PATHS;

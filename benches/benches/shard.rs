@@ -1,5 +1,5 @@
-//! `CpShard::apply`, per command, in batches of 1, 16 and 256: over the engine in memory, over the buffer that a node has
-//! in front of it (what our own code costs) and, with the feature `rocks`, over RocksDB alone.
+//! Benchmark of `CpShard::apply` per command, in batches of 1, 16 and 256: on the in-memory engine, on the write buffer
+//! in front of it (the cost of Kvorum's own code) and, with the feature `rocks`, on RocksDB alone.
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use kvorum_api::{KeyspaceId, LogPosition, ShardId};
@@ -13,13 +13,13 @@ use kvorum_storage::{
 };
 use std::sync::Arc;
 
-/// Rows the benches walk over and over: a set of keys that exist, as in a store that has run for a while.
+/// The size of the key set. Keys are overwritten repeatedly, as in a store in steady state.
 const ROWS: u64 = 100_000;
 
 /// Applied entries between two flushes, as the journal's limit would force them.
 const ENTRIES_PER_FLUSH: u64 = 50_000;
 
-/// Makes the entries of one log, in order.
+/// Generates consecutive log entries.
 #[derive(Default)]
 struct Log {
     index: u64,
@@ -63,18 +63,18 @@ fn apply(criterion: &mut Criterion, engine_name: &str, open: &dyn Fn() -> Arc<dy
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
         let shard = CpShard::open(Arc::clone(&engine), spec).expect("an empty engine opens");
         let mut log = Log::default();
-        shard.apply(&[log.initial_config()]).expect("the founding entry applies");
+        shard.apply(&[log.initial_config()]).expect("the initial configuration applies");
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::from_parameter(format!("batch={batch}")), |bencher| {
-            // Building the entry is the leader's work, not `apply`'s. Criterion runs a group of setups and then their
-            // routines, both in order, which is the order of the log.
+            // Building the entry is the leader's work, so it is not timed. Criterion runs a group of setups and then
+            // their routines in the same order, which preserves log order.
             bencher.iter_batched(
                 || log.puts(batch),
                 |entry| {
                     let index = entry.position.index;
                     let outcomes = shard.apply(&[entry]).expect("an ordinary write applies");
                     if index.is_multiple_of(ENTRIES_PER_FLUSH) {
-                        engine.flush().expect("the disk holds a bench");
+                        engine.flush().expect("the flush succeeds");
                     }
                     outcomes
                 },

@@ -1,10 +1,7 @@
-//! # benches: the stopwatch
+//! Shared fixtures of the Criterion micro-benchmarks: payloads, commands and hot paths.
 //!
-//! Criterion micro-benchmarks of the parts. `docs/benchmarks.md` says what is expected and how to run them; a figure is
-//! quoted with its commit, machine and command. What several benches share is here: the rows they write.
-//!
-//! **Deliberately absent.** Asserts on time: a busy machine is not a bug. Load on whole clusters: that needs a
-//! generator which keeps its own clock and does not wait for answers.
+//! `docs/benchmarks.md` has the expected results and how to run them. Nothing here asserts on time, because a busy
+//! machine is not a bug. `kvload` benchmarks whole clusters.
 
 pub mod paths;
 
@@ -12,16 +9,16 @@ use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 use kvorum_storage::command::{Command, Condition, Operation, Proposal, RequestId, WriteCommand};
 
-/// Bytes of a value in every bench: an ordinary small record.
+/// The value size in every benchmark: a typical small record.
 pub const VALUE_BYTES: usize = 256;
 
-/// Bytes of a log record in the journal benches: such a value with its key and command around it.
+/// The log record size in the journal benchmarks: a value with its key and command.
 pub const RECORD_BYTES: usize = 300;
 
-/// Unix milliseconds at which every bench takes place.
+/// The fixed wall-clock time of every benchmark, in Unix milliseconds.
 pub const TIME_MS: u64 = 1_700_000_000_000;
 
-/// `bytes` bytes that do not compress away: each bench writes what a disk would really have to hold.
+/// `bytes` incompressible bytes, so that compression does not flatter a benchmark.
 #[must_use]
 pub fn payload(bytes: usize, seed: u64) -> Bytes {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
@@ -49,7 +46,7 @@ pub fn put(number: u64) -> Command {
     Command::Write(WriteCommand { request: None, operations: vec![operation] })
 }
 
-/// The same as the `sequence`th request of a client that has 64 under way.
+/// A put with a request id: the `sequence`th request of a client with 64 in flight.
 #[must_use]
 pub fn put_with_request_id(number: u64, sequence: u64) -> Command {
     let Command::Write(write) = put(number) else { unreachable!("a put is a write") };

@@ -1,13 +1,10 @@
-//! The hot paths: what every write and read goes through, each as something that can be run again and again.
+//! The hot paths of reads and writes, each as a repeatable closure.
 //!
-//! ```text
-//!   benches/paths.rs          how long a round takes          (./dev bench parts paths)
-//!   tests/instructions.rs     how many instructions it needs  (a test: more than 5 % above what is noted fails)
-//! ```
+//! - `benches/paths.rs` times a round (`./dev bench parts paths`).
+//! - `tests/instructions.rs` counts its instructions and fails at 5 % above the recorded count.
 //!
-//! **Invariant.** A path is prepared outside of its rounds, touches no disk, waits for nothing, and runs on one thread.
-//!
-//! **Deliberately absent.** What only a running node has: sockets, the runtime, the disk. `kvload` measures those.
+//! **Invariant.** A path is set up outside its rounds, does no disk I/O, never waits and runs on one thread. `kvload`
+//! measures sockets, the runtime and the disk.
 
 use crate::{RECORD_BYTES, TIME_MS, VALUE_BYTES, payload, proposal, put, put_with_request_id};
 use bytes::Bytes;
@@ -32,16 +29,16 @@ use kvorum_storage::{
 };
 use std::{hint::black_box, sync::Arc};
 
-/// Commands, records or writes of one round.
+/// Commands, records or writes per round.
 const BATCH: u64 = 16;
 
-/// Rows that are there.
+/// The number of preloaded rows.
 const ROWS: u64 = 1_000;
 
-/// One round.
+/// One iteration of a hot path.
 pub type Round = Box<dyn FnMut()>;
 
-/// A path: its name, and what prepares it.
+/// A hot path: its name and its setup function.
 pub type Path = (&'static str, fn() -> Round);
 
 /// Every hot path.
@@ -57,13 +54,13 @@ pub const PATHS: &[Path] = &[
     ("merging::digest", ap_digest),
 ];
 
-/// 16 puts of a client's callers, queued and cut into one frame.
+/// Queues 16 puts in the client and batches them into one frame.
 fn client_batch() -> Round {
     let puts: Vec<_> = (0..BATCH).map(|row| (format!("row/{row:012}").into(), payload(VALUE_BYTES, row))).collect();
     Box::new(move || assert_eq!(black_box(kvorum_client::bench::batch(&puts)).len(), 1, "they share a frame"))
 }
 
-/// 16 keys, each from the name of its keyspace to one of 256 shards.
+/// Routes 16 keys from the keyspace name to one of 256 shards.
 fn router_route() -> Round {
     let node = NodeRow::of_this_build(NodeId(1), "node:1".to_owned(), "node:2".to_owned(), String::new(), 0);
     let spec = KeyspaceSpec { sharding: Some(Sharding::Hash), shards: Some(256), ..KeyspaceSpec::default() };
@@ -80,7 +77,7 @@ fn router_route() -> Round {
     Box::new(move || {
         for key in &keys {
             let table = router.table();
-            let keyspace = table.keyspace(black_box("orders")).expect("it was founded");
+            let keyspace = table.keyspace(black_box("orders")).expect("the keyspace exists");
             black_box(keyspace.shard_of(&keyspace.row.sharding.placement_key(key)));
         }
     })
@@ -91,11 +88,11 @@ fn codec_proposal() -> Round {
     let proposal = proposal((0..BATCH).map(put).collect());
     Box::new(move || {
         let bytes = encode_proposal(black_box(&proposal));
-        black_box(decode_proposal(bytes)).expect("what was encoded reads back");
+        black_box(decode_proposal(bytes)).expect("the encoding is valid");
     })
 }
 
-/// A message to another node, there and back.
+/// Encodes and decodes a peer message.
 fn codec_envelope() -> Round {
     let envelope = Envelope {
         form: EnvelopeForm::Request,
@@ -114,11 +111,11 @@ fn codec_envelope() -> Round {
     };
     Box::new(move || {
         let bytes = black_box(&envelope).encode();
-        black_box(Envelope::decode(&bytes)).expect("what was encoded reads back");
+        black_box(Envelope::decode(&bytes)).expect("the encoding is valid");
     })
 }
 
-/// 16 records into one batch of a journal in memory.
+/// Appends 16 records as one batch to an in-memory journal.
 fn journal_append() -> Round {
     let journal = MemJournal::open(MemDisk::new(), JournalOptions::default()).expect("an empty disk opens");
     let mut next = 1;
@@ -127,7 +124,7 @@ fn journal_append() -> Round {
         next += BATCH;
         let records =
             indexes.map(|index| LogRecord { index, term: 1, payload: payload(RECORD_BYTES, index) }).collect();
-        journal.append(GroupId(1), records, Completion::None).expect("memory holds a bench");
+        journal.append(GroupId(1), records, Completion::None).expect("an in-memory append succeeds");
     })
 }
 
@@ -159,7 +156,7 @@ fn shard() -> (Arc<CpShard>, u64) {
     (shard, 3)
 }
 
-/// 16 requests of one client, each putting a row that is there.
+/// Applies 16 requests of one client, each overwriting an existing row.
 fn shard_apply() -> Round {
     let (shard, mut index) = shard();
     let mut sequence = 0;
@@ -171,7 +168,7 @@ fn shard_apply() -> Round {
     })
 }
 
-/// One row that is there.
+/// Reads one existing row.
 fn shard_get() -> Round {
     let (shard, _) = shard();
     let mut row = 0;
@@ -181,7 +178,7 @@ fn shard_get() -> Round {
     })
 }
 
-/// A leaderless replica with rows, the index of its next record, and the number of the next write.
+/// An AP shard with rows, the index of its next record, and the number of the next write.
 fn ap_shard() -> (Arc<ApShard>, u64, u64) {
     let spec =
         ApShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1), range: PlacementRange::all(), node: NodeId(1) };
@@ -190,7 +187,7 @@ fn ap_shard() -> (Arc<ApShard>, u64, u64) {
     (shard, 2, ROWS + 1)
 }
 
-/// `count` writes of node 1, the first its `number`th.
+/// A record of `count` writes by node 1, numbered from `number`.
 fn record(number: u64, count: u64) -> ApRecord {
     let actor = Actor { node: NodeId(1), start: StartCount(1) };
     let write = |number: u64| {
@@ -203,7 +200,7 @@ fn record(number: u64, count: u64) -> ApRecord {
     ApRecord { first: Some(Dot { actor, number }), writes, covered: VersionVector::default(), ..ApRecord::default() }
 }
 
-/// 16 writes, each newer than the row that is there.
+/// Merges 16 writes, each newer than the existing row.
 fn ap_merge() -> Round {
     let (shard, mut index, mut number) = ap_shard();
     Box::new(move || {
@@ -212,7 +209,7 @@ fn ap_merge() -> Round {
     })
 }
 
-/// The digest of a thousand rows, as two replicas compare them.
+/// The anti-entropy digest of a thousand rows.
 fn ap_digest() -> Round {
     let (shard, ..) = ap_shard();
     Box::new(move || {

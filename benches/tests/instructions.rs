@@ -1,26 +1,23 @@
-//! How many instructions a round of each hot path needs, counted by Valgrind: a machine may be slow, its count is not.
+//! Instruction-count regression test of the hot paths, using Valgrind so that machine speed does not matter.
 //!
-//! ```text
-//!   this program under Valgrind, twice ─▶ difference of two numbers of rounds ─▶ instructions a round
-//!                                                                                 │ against instructions.toml
-//! ```
-//!
-//! More than 5 % above the noted count fails and names the path. Whoever means it notes the new counts, and says in the
-//! commit why: `KVORUM_NOTE_INSTRUCTIONS=1 cargo test -p kvorum-benches --test instructions`.
+//! Each path runs twice with different numbers of rounds. The difference gives the instructions per round, which is
+//! compared with `instructions.toml`. More than 5 % above the recorded count fails. If the increase is intended, record
+//! the new counts and explain it in the commit: `KVORUM_NOTE_INSTRUCTIONS=1 cargo test -p kvorum-benches --test
+//! instructions`.
 
 use kvorum_benches::paths::PATHS;
 use std::{collections::BTreeMap, env, fmt::Write as _, fs, path::Path, process::Command};
 
-/// How much more than noted is still the same.
+/// The allowed ratio to the recorded count.
 const SLACK: f64 = 1.05;
 
-/// Rounds of the two runs: what both do besides cancels out.
+/// The rounds of the two runs. Their difference cancels the setup cost.
 const ROUNDS: [u64; 2] = [50, 150];
 
-/// How a run is told what to do.
+/// The environment variable that selects a path and its rounds.
 const PATH_VARIABLE: &str = "KVORUM_HOT_PATH";
 
-/// What Valgrind runs. Without a wish it does nothing.
+/// The entry point that Valgrind runs. Does nothing unless `KVORUM_HOT_PATH` is set.
 #[test]
 fn one_path() {
     let Ok(wanted) = env::var(PATH_VARIABLE) else { return };
@@ -30,7 +27,7 @@ fn one_path() {
     (0..rounds.parse().unwrap()).for_each(|_| round());
 }
 
-/// Instructions of so many rounds of a path, with everything around them.
+/// The instructions of a whole process that runs `rounds` rounds of a path.
 fn instructions(name: &str, rounds: u64) -> u64 {
     let output = Command::new("valgrind")
         .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
@@ -78,10 +75,10 @@ fn hot_paths_stay_within_recorded_instruction_counts() {
     let mut grown = String::new();
     for (name, count) in &counted {
         let before = recorded[*name];
-        println!("{name}: {count} instructions a round, {before} noted");
+        println!("{name}: {count} instructions per round, {before} recorded");
         if *count as f64 > before as f64 * SLACK {
-            writeln!(grown, "{name}: {count} instructions a round instead of {before}").unwrap();
+            writeln!(grown, "{name}: {count} instructions per round instead of {before}").unwrap();
         }
     }
-    assert!(grown.is_empty(), "hot paths have become longer:\n{grown}");
+    assert!(grown.is_empty(), "hot paths need more instructions than recorded:\n{grown}");
 }

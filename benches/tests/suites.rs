@@ -1,9 +1,9 @@
-//! The program `kvload`, run on suites as a person runs it: one that works, on real nodes, and those that cannot.
+//! End-to-end tests of `kvload suite`, with valid suites on real nodes and with invalid ones.
 //!
-//! `kvd` belongs to another crate: cargo builds both into one directory when it builds the workspace. Where it is not
-//! built, the test that needs it says so and shows nothing.
+//! `kvd` belongs to another crate; a workspace build puts both binaries in one directory. Tests that need it are
+//! skipped if it is missing.
 //!
-//! **Invariant.** Nothing here asserts a time, nor a throughput: only that there is one.
+//! **Invariant.** No test asserts a duration or a throughput, only that one was measured.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests panic and print as tests do")]
 
@@ -28,7 +28,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Ends before anything has been started, and says all of that.
+/// Asserts that the suite fails before starting anything, with all of `parts` in its error output.
 #[track_caller]
 fn assert_rejected(suite: &str, parts: &[&str]) {
     let home = tempfile::tempdir().unwrap();
@@ -36,9 +36,9 @@ fn assert_rejected(suite: &str, parts: &[&str]) {
     let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     for part in parts {
-        assert!(stderr.contains(part), "{part:?} is not said: {stderr}");
+        assert!(stderr.contains(part), "{part:?} is missing from: {stderr}");
     }
-    assert!(!home.path().join("out").exists(), "it began");
+    assert!(!home.path().join("out").exists(), "the suite started");
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn invalid_suite_is_rejected_before_anything_runs() {
 fn missing_system_is_skipped_with_its_install_command() {
     let suite = "[peers.etcd]\nprogram = \"/no/such/etcd\"\n[[cells]]\nname = \"a\"\nworkload = \"put\"\n\
                  drivers = [\"etcd\"]\n";
-    assert_rejected(suite, &["etcd is left out", "apt-get install -y etcd-server", "nobody is left"]);
+    assert_rejected(suite, &["skipping etcd", "apt-get install -y etcd-server", "none of the suite's systems"]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn writes_run_before_gets_and_failed_suite_keeps_its_results() {
     let home = tempfile::tempdir().unwrap();
     let cell = |name: &str, rest: &str| format!("[[cells]]\nname = \"{name}\"\nkeys = 10\nclients = 2\n{rest}\n");
     let suite = [
-        // It has a version, and ends as soon as it is started as etcd.
+        // This program reports a version but exits at once when started as etcd.
         format!("[peers.kvorum]\n[peers.etcd]\nprogram = \"{}\"\n", env!("CARGO_BIN_EXE_kvload")),
         cell("gets", "workload = \"get\"\ndrivers = [\"stream\"]"),
         cell("puts", "workload = \"put\"\ndrivers = [\"stream\"]"),

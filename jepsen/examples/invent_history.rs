@@ -1,4 +1,4 @@
-//! Writes a history of perfect registers to a file: 100,000 operations of 8 clients on 100 keys, or as many as named.
+//! Writes a synthetic linearizable register history to a file: 8 clients, 100 keys and by default 100,000 operations.
 //!
 //! ```text
 //!   cargo run -p kvorum-jepsen --example invent_history -- FILE [OPERATIONS [SWAPS_PERCENT]]

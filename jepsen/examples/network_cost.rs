@@ -1,12 +1,12 @@
-//! What each fabric costs: the time of a small question and its answer, and how much one connection carries.
+//! Measures the round-trip latency and single-connection throughput of each test network.
 //!
 //! ```text
 //!   cargo run -p kvorum-jepsen --example network_cost        (as root, or namespaces are left out)
 //! ```
 //!
-//! The answering side is this program again, started in the place of node 1.
+//! The echo server is this same program, started as node 1.
 
-#![allow(clippy::print_stdout, reason = "figures are what this program is for")]
+#![allow(clippy::print_stdout, reason = "a command-line program")]
 
 use anyhow::{Context, Result, ensure};
 use kvorum_jepsen::real::fabric::{self, NetworkKind};
@@ -45,7 +45,7 @@ async fn main() -> Result<()> {
         let addresses = network.addresses(1);
         let mut command = network.command(1, &std::env::current_exe()?);
         let server = Server(command.arg(addresses.listen_client.to_string()).stdout(Stdio::null()).spawn()?);
-        // Readiness is asked beside the fabric, as a run asks it.
+        // Check readiness on the direct address, bypassing the test network, as a real run does.
         connect(addresses.watch).await?;
         let (name, address) = match is_direct {
             true => ("loopback, nothing between", addresses.watch),
@@ -62,12 +62,12 @@ struct Server(Child);
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
-/// Sends everything back.
+/// Echoes a connection's data (`e`), or discards it and returns the byte count (`s`).
 async fn serve(address: SocketAddr) -> Result<()> {
     let listener = TcpListener::bind(address).await?;
     let mut connections = JoinSet::new();
@@ -80,7 +80,7 @@ async fn serve(address: SocketAddr) -> Result<()> {
                 copy(&mut read, &mut write).await?;
                 return anyhow::Ok(());
             }
-            // Told beforehand: proxies end both directions of a connection together.
+            // The length comes first, because the proxies close both directions of a connection together.
             let length = stream.read_u64().await?;
             let bytes = copy(&mut (&mut stream).take(length), &mut tokio::io::sink()).await?;
             stream.write_u64(bytes).await?;
@@ -97,10 +97,10 @@ async fn connect(address: SocketAddr) -> Result<TcpStream> {
         }
         sleep(Duration::from_millis(25)).await;
     }
-    TcpStream::connect(address).await.with_context(|| format!("nobody answers at {address}"))
+    TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))
 }
 
-/// Microseconds from a question to its answer: half are below the first, one in a hundred above the second.
+/// The median and p99 round-trip time, in microseconds.
 async fn round_trips(address: SocketAddr) -> Result<(f64, f64)> {
     let mut stream = connect(address).await?;
     stream.write_u8(b'e').await?;
@@ -116,7 +116,7 @@ async fn round_trips(address: SocketAddr) -> Result<(f64, f64)> {
     Ok((times[ROUND_TRIPS / 2], times[ROUND_TRIPS * 99 / 100]))
 }
 
-/// Megabytes a second.
+/// Throughput in megabytes per second.
 async fn bulk(address: SocketAddr) -> Result<f64> {
     let mut stream = connect(address).await?;
     stream.write_u8(b's').await?;

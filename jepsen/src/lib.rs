@@ -1,22 +1,19 @@
-//! # jepsen: the inspector, with its own weather
+//! Fault-injection testing of Kvorum: deterministic simulation, tests of real clusters, and history checkers.
 //!
-//! ```text
-//!   check     does a history keep the promise? one order per key, sets, counters, sessions, receipts …
-//!   history   what clients asked and were told: our JSON Lines, Jepsen's EDN, Porcupine's logs
-//!   model     what one register, counter, set or text does when operations happen one after another
-//!   real      real nodes as processes, a network that can be broken, faults
-//!   workload  what clients do meanwhile
-//!   experiment  a claim about all of this, as a file; the verdict on it, and a report
-//!   campaign  many seeds and many runs, and a ledger of all there were
-//!   planted   bugs of our own making, which all of this must find
-//!   sim       three or five nodes in one thread and one seed: crashes, losses, skewed clocks, power cut anywhere
-//! ```
+//! - `check`: consistency checkers (linearizability, sets, counters, sessions, receipts and more).
+//! - `history`: operation histories in JSON Lines, Jepsen's EDN and Porcupine's logs.
+//! - `model`: sequential models of a register, a counter, a set and a string.
+//! - `real`: clusters of real processes, with a controllable network and a nemesis.
+//! - `workload`: the clients that run during a test.
+//! - `experiment`: a test described in a file, with its verdict and report.
+//! - `campaign`: many seeds and runs, recorded in a ledger.
+//! - `planted`: injected bugs that the tests must find.
+//! - `sim`: a deterministic single-threaded simulation of three or five nodes, with crashes, message loss, clock skew
+//!   and power cuts.
 //!
-//! Start reading at [`history`], [`check`] and [`sim`].
+//! Start reading at [`history`], [`check`] and [`sim`]. The crate uses only the public interfaces of the other crates.
 //!
-//! **Invariant.** A verdict can be repeated: whatever fails prints the one command that shows it again.
-//!
-//! **Deliberately absent.** Private items of the house: what is inspected is what everybody else uses.
+//! **Invariant.** Every failure prints the command that reproduces it.
 
 pub mod campaign;
 pub mod check;

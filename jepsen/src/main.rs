@@ -1,4 +1,4 @@
-//! `jepsen`: tries to break the house, and says how to see it again.
+//! The `jepsen` command line: runs fault-injection tests and prints how to reproduce failures.
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -20,7 +20,7 @@ use kvorum_jepsen::{
 use kvorum_storage::planted::{self, COMPILED_IN};
 use std::{ops::RangeInclusive, path::PathBuf, process::ExitCode, time::Duration};
 
-/// Tries to break Kvorum.
+/// Fault-injection tests for Kvorum.
 #[derive(Parser)]
 #[command(version, about)]
 struct Arguments {
@@ -30,121 +30,120 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Simulates three nodes in one thread: crashes, lost messages, skewed clocks, slow disks, all drawn from a seed.
+    /// Run the deterministic simulation: crashes, message loss, clock skew and slow disks, all derived from a seed.
     Sim(Sim),
-    /// Judges a history file. Ends with 0 ok, 1 violation, 2 malformed or misused, 3 unknown, 4 vacuous.
+    /// Check a history file. Exit codes: 0 ok, 1 violation, 2 invalid file or options, 3 unknown, 4 vacuous.
     Check(Check),
-    /// Attacks a cluster of real nodes on this machine and judges what its clients saw. Ends with 0 ok, 1 violation, 2
-    /// no verdict, 3 unknown, 4 vacuous.
+    /// Inject faults into a cluster of real nodes on this machine and check its history. Exit codes: 0 ok, 1 violation,
+    /// 2 no verdict, 3 unknown, 4 vacuous.
     Run(Run),
-    /// Simulates many seeds, then runs experiments in turn, and writes every result into a ledger as soon as it is
-    /// known. Ends like `run`, with the worst there was.
+    /// Simulate many seeds, then run experiments in turn, appending each result to a ledger. Exits like `run`, with the
+    /// worst result.
     Campaign(CampaignArguments),
-    /// Shows which seeds find each bug that is planted in this build; `jepsen/planted.sh` makes such a build. Ends
-    /// with 0 if each is found in most ranges of seeds, 1 if one is not, 2 if there is no such bug.
+    /// Show which seeds find each bug planted in this build (see `jepsen/planted.sh`). Exit codes: 0 if each is found
+    /// in most seed ranges, 1 if one is not, 2 if there is no such bug.
     Planted(Planted),
-    /// Adds up what a ledger says, by commit.
+    /// Summarize a ledger by commit.
     Ledger(LedgerArguments),
-    /// Lists experiments, workloads, faults and probes.
+    /// List experiments, workloads, faults and probes.
     List,
-    /// Ends what killed runs left running, and removes what their nodes stored and their networks.
+    /// Stop the processes that killed runs left behind, and remove their data and networks.
     Clean(Clean),
 }
 
 #[derive(Args)]
 struct Run {
-    /// A name of `jepsen list`, or a file.
+    /// An experiment name from `jepsen list`, or a file.
     experiment: String,
-    /// How long faults happen, instead of what the experiment says.
+    /// Override the experiment's fault duration, in seconds.
     #[arg(long)]
     seconds: Option<u64>,
-    /// What faults and clients are drawn from; any, unless given. It is printed.
+    /// Seed for faults and clients (default: random). The seed is printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// How many nodes, instead of what the experiment says.
+    /// Override the experiment's number of nodes.
     #[arg(long)]
     nodes: Option<u64>,
-    /// The program kvd; the one beside this program, unless given.
+    /// Path of kvd (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// The library loaded into kvd for faults of disks and clocks; the one built with this program, unless given.
+    /// Library preloaded into kvd for disk and clock faults (default: the one built with this program).
     #[arg(long)]
     shim: Option<PathBuf>,
-    /// Where histories, logs and the report go; a new directory under .local/jepsen, unless given.
+    /// Directory for histories, logs and the report (default: a new one under .local/jepsen).
     #[arg(long)]
     out: Option<PathBuf>,
-    /// What connects nodes and clients.
+    /// Network between nodes and clients.
     #[arg(long, value_enum, default_value_t)]
     network: NetworkKind,
 }
 
 #[derive(Args)]
 struct CampaignArguments {
-    /// How many seeds to simulate, or which ones: `50`, `100..150`; `0` = none.
+    /// Number or range of seeds to simulate: `50`, `100..150`; `0` for none.
     #[arg(long, default_value = "0", value_parser = parse_seeds_or_none)]
     seeds: SeedsOrNone,
-    /// How long clients of each simulated world work while things go wrong, simulated seconds.
+    /// Duration of each simulation's fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// How many seeds run at the same time; as many as there are processors, unless given.
+    /// Number of seeds to run in parallel (default: the number of CPUs).
     #[arg(long)]
     jobs: Option<usize>,
-    /// How many experiments run on real nodes.
+    /// Number of experiment runs on real nodes.
     #[arg(long, default_value_t = 0)]
     runs: u64,
-    /// Which ones, in turn, separated by commas; all of `jepsen list` unless given.
+    /// Experiments to run in turn, comma-separated (default: all of `jepsen list`).
     #[arg(long, value_delimiter = ',')]
     experiments: Vec<String>,
-    /// The seed of the first of them; the others count on.
+    /// Seed of the first run; later runs count up from it.
     #[arg(long, default_value_t = 1)]
     first_seed: u64,
-    /// How long faults happen in each.
+    /// Fault duration of each run, in seconds.
     #[arg(long, default_value_t = 60)]
     run_seconds: u64,
-    /// The program kvd; the one beside this program, unless given.
+    /// Path of kvd (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// The library that is loaded into kvd for faults of disks and clocks; the one built with this program, unless
-    /// given.
+    /// Library preloaded into kvd for disk and clock faults (default: the one built with this program).
     #[arg(long)]
     shim: Option<PathBuf>,
-    /// What connects nodes and clients.
+    /// Network between nodes and clients.
     #[arg(long, value_enum, default_value_t)]
     network: NetworkKind,
-    /// The ledger: a line is appended for every fifty seeds and every run.
+    /// Ledger file. A line is appended for every fifty seeds and for every run.
     #[arg(long, default_value = LEDGER)]
     ledger: PathBuf,
 }
 
 #[derive(Args)]
 struct LedgerArguments {
-    /// The ledger.
+    /// Ledger file.
     #[arg(default_value = LEDGER)]
     file: PathBuf,
 }
 
 #[derive(Args)]
 struct Planted {
-    /// Only these bugs; all of this build unless given.
+    /// Only these bugs (default: all in this build).
     #[arg(long = "bug", value_delimiter = ',')]
     bugs: Vec<String>,
-    /// In which seeds to look for each, range by range.
+    /// Seed ranges in which to search for each bug.
     #[arg(long, value_delimiter = ',', default_value = RANGES, value_parser = parse_seeds)]
     ranges: Vec<RangeInclusive<u64>>,
-    /// How long clients of each simulated world work while things go wrong, simulated seconds.
+    /// Duration of each simulation's fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// How many seeds run at the same time; as many as there are processors, unless given.
+    /// Number of seeds to run in parallel (default: the number of CPUs).
     #[arg(long)]
     jobs: Option<usize>,
 }
 
-/// Where campaigns are written down.
+/// The default ledger file.
 const LEDGER: &str = "docs/campaigns.jsonl";
 
 #[derive(Args)]
 struct Clean {
-    /// Where runs lie.
+    /// Directory that contains the runs.
     #[arg(long, default_value = HOME)]
     dir: PathBuf,
 }
@@ -153,22 +152,22 @@ struct Clean {
 struct Check {
     /// The history: JSON Lines, Jepsen's EDN, or a log of Porcupine's test data.
     file: PathBuf,
-    /// By which model; several are separated by commas. Without it: the one that fits the operations.
+    /// Models to check, comma-separated (default: inferred from the operations).
     #[arg(long = "model", value_delimiter = ',')]
     models: Vec<String>,
-    /// How the file is written.
+    /// Format of the file.
     #[arg(long, value_enum, default_value_t = FormatName::Auto)]
     format: FormatName,
-    /// Writes a timeline to this file: open it in a browser.
+    /// Write an HTML timeline to this file.
     #[arg(long)]
     html: Option<PathBuf>,
-    /// Memory for what searches remember; beyond it the verdict is unknown.
+    /// Memory limit of searches; beyond it the verdict is unknown.
     #[arg(long, default_value = "1GiB", value_parser = command::parse_bytes)]
     memory: u64,
-    /// Seconds for each model; beyond them the verdict is unknown.
+    /// Time limit per model, in seconds; beyond it the verdict is unknown.
     #[arg(long)]
     seconds: Option<u64>,
-    /// How the answer is written.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
 }
@@ -190,28 +189,28 @@ enum Output {
 
 #[derive(Args)]
 struct Sim {
-    /// The one seed to run.
+    /// A single seed to run.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
-    /// How many seeds to run, or which ones: `50`, `100..150`.
+    /// Number or range of seeds to run: `50`, `100..150`.
     #[arg(long, value_parser = parse_seeds)]
     seeds: Option<RangeInclusive<u64>>,
-    /// How long clients work while things go wrong, simulated seconds.
+    /// Duration of the fault phase, in simulated seconds.
     #[arg(long, default_value_t = replay::LENGTH.as_secs(), value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
-    /// Runs each seed once, instead of twice to compare the traces.
+    /// Run each seed once, instead of twice to check determinism.
     #[arg(long)]
     once: bool,
-    /// Where the history of clients goes, as history.jsonl; of several seeds, into a directory each.
+    /// Directory for the client history (history.jsonl); with several seeds, one subdirectory each.
     #[arg(long)]
     out: Option<PathBuf>,
-    /// How many seeds run at the same time, each in a process of its own; one a processor, unless given.
+    /// Number of seeds to run in parallel, each in its own process (default: the number of CPUs).
     #[arg(long)]
     jobs: Option<usize>,
-    /// Within the limits of one of many, and not for longer than this.
+    /// Internal: run under the resource limits of a parallel job, with this CPU time limit.
     #[arg(long, hide = true)]
     cpu_seconds_max: Option<u64>,
-    /// Tells every event on stderr, and what the nodes log as far as `RUST_LOG` asks for it.
+    /// Print every event to stderr, and the nodes' logs as selected by `RUST_LOG`.
     #[arg(long)]
     trace: bool,
 }
@@ -248,7 +247,7 @@ pub fn main() -> Result<ExitCode> {
     }
 }
 
-/// What went wrong before there was a verdict must not look like one.
+/// Runs `jepsen check`.
 fn check_history(check: Check) -> ExitCode {
     let format = match check.format {
         FormatName::Auto => Format::Auto,
@@ -269,8 +268,9 @@ fn check_history(check: Check) -> ExitCode {
     report(command::run(&request).map(|outcome| (outcome.text, outcome.verdict)))
 }
 
-/// A verdict is the exit code; a failure of the harness is none.
-#[expect(clippy::print_stderr, reason = "why there is no verdict is told where verdicts are not")]
+/// Prints the result and returns the verdict's exit code. A harness error exits with 2, so it cannot be mistaken for a
+/// verdict.
+#[expect(clippy::print_stderr, reason = "errors go to stderr, verdicts to stdout")]
 fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
     match outcome {
         Ok((text, verdict)) => {
@@ -284,18 +284,18 @@ fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
     }
 }
 
-/// What goes wrong in the harness must not look like a verdict.
+/// Runs `jepsen run`.
 fn run_on_real_nodes(run: Run) -> ExitCode {
     let Run { experiment, seconds, seed, nodes, kvd, shim, out, network } = run;
     let spec = experiments::RunArgs { experiment, seconds, seed, nodes, kvd, shim, out, network };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let outcome = runtime
-        .context("no threads to run on")
+        .context("cannot start the async runtime")
         .and_then(|runtime| runtime.block_on(experiments::run_experiment(&spec)));
     report(outcome.map(|outcome| (outcome.text, outcome.verdict)))
 }
 
-/// Something without verdict among the results is no verdict, but all are told.
+/// Runs `jepsen campaign`. If any run has no verdict, all results are printed and the exit code is 2.
 fn campaign(arguments: CampaignArguments) -> ExitCode {
     let options = Options { length: Duration::from_secs(arguments.seconds), prints: false };
     let campaign = Campaign {
@@ -312,11 +312,11 @@ fn campaign(arguments: CampaignArguments) -> ExitCode {
         ledger: arguments.ledger,
     };
     if campaign.seeds.is_none() && campaign.runs == 0 {
-        return report(Err(anyhow!("nothing to do: say how many --seeds to simulate, how many --runs on real nodes")));
+        return report(Err(anyhow!("nothing to do: pass --seeds to simulate or --runs to test real nodes")));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let done = runtime
-        .context("no threads to run on")
+        .context("cannot start the async runtime")
         .and_then(|runtime| runtime.block_on(campaigns::run(&campaign, &print_line)));
     match done {
         Ok((text, Some(verdict))) => report(Ok((text, verdict))),
@@ -328,7 +328,7 @@ fn campaign(arguments: CampaignArguments) -> ExitCode {
     }
 }
 
-/// A bug that is not found is a violation of what the harness promises.
+/// Runs `jepsen planted`. A bug that is not found is a failure of the harness.
 fn find_planted_bugs(arguments: Planted) -> ExitCode {
     let options = Options { length: Duration::from_secs(arguments.seconds), prints: false };
     let request = planting::Request {
@@ -385,7 +385,7 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
         Some((first, end)) => {
             let (first, end) = (number(first)?, number(end)?);
             if end <= first {
-                bail!("{text:?} names no seed: the second number is the first one that does not run");
+                bail!("{text:?} names no seed: the end of a range is exclusive");
             }
             Ok(first..=end - 1)
         }
@@ -413,7 +413,7 @@ mod tests {
         let arguments = ["jepsen", "planted"].iter().chain(arguments);
         Arguments::try_parse_from(arguments).map(|arguments| match arguments.command {
             Command::Planted(planted) => planted,
-            _ => unreachable!("it was asked for"),
+            _ => unreachable!("the subcommand is `planted`"),
         })
     }
 

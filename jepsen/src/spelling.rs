@@ -1,6 +1,6 @@
-//! How far two names are apart: what is unknown is answered with what was meant.
+//! Levenshtein distance, for suggesting a known name in place of a misspelled one.
 
-/// Letters to insert, remove or change to make one of the other.
+/// The number of character insertions, deletions and substitutions between two strings.
 pub(crate) fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();

@@ -1,9 +1,9 @@
-//! Network namespaces on this machine: cut, lossy, healed, and gone afterwards.
+//! Tests of the network-namespace backend: partitions, link faults, healing and cleanup.
 //!
-//! Where namespaces cannot be made, these tests say so and show nothing. What answers in a namespace is its kernel: a
-//! connection to a port nobody listens at is refused, which takes a packet there and a packet back.
+//! The tests print `SKIPPED` where namespaces cannot be created. They need no server: the kernel refuses a connection
+//! to a closed port, which takes one packet each way.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests panic and print as tests do")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
 use kvorum_jepsen::real::{
     fabric::{self, CreatedNetwork, End, Link, LinkFaults, LinkStats, Network, NetworkKind},
@@ -26,14 +26,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Long enough for a refusal on an idle machine and a busy one.
+/// Long enough for a refused connection, even on a busy machine.
 const LONG: Duration = Duration::from_secs(30);
 
-/// A fabric for two nodes, or the sentence that says why there is none.
+/// A network of two nodes, or `None` after printing why the test is skipped.
 async fn namespaces() -> Option<Arc<dyn Network>> {
     match fabric::create(NetworkKind::Namespaces, 2, 7).await {
         Ok(CreatedNetwork { network, .. }) => Some(network),
-        // Whatever else goes wrong is a defect.
+        // Any other error is a bug.
         Err(refused) if Host::here().ip().is_err() || refused.to_string().contains("capabilit") => {
             println!("SKIPPED: {refused:#}");
             None
@@ -42,7 +42,7 @@ async fn namespaces() -> Option<Arc<dyn Network>> {
     }
 }
 
-/// Names of namespaces made by a process.
+/// The names of the namespaces created by a process.
 fn namespaces_of(process_id: u32) -> Vec<String> {
     let Ok(entries) = fs::read_dir("/run/netns") else { return Vec::new() };
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
@@ -54,7 +54,7 @@ fn stdout_of(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// How long a refusal takes; `None` = nobody answers.
+/// The time until a connection is refused; `None` on timeout.
 async fn time_to_refusal(address: SocketAddr, time_limit: Duration) -> Option<Duration> {
     let started = Instant::now();
     let refused = timeout(time_limit, TcpStream::connect(address)).await.ok()?;
@@ -62,7 +62,7 @@ async fn time_to_refusal(address: SocketAddr, time_limit: Duration) -> Option<Du
     Some(started.elapsed())
 }
 
-/// Whether node 2 is refused by node 1 within two seconds: a program in the place of one, the kernel of the other.
+/// Whether a connection from node 2 to node 1 is refused, rather than dropped, within two seconds.
 async fn can_connect(network: &Arc<dyn Network>) -> bool {
     let peer = network.addresses(1).peer;
     let mut command = network.command(2, Path::new("/bin/bash"));
@@ -90,14 +90,14 @@ async fn one_way_cuts_and_link_faults_apply_and_are_cleaned_up() {
     assert!(!can_connect(&network).await);
     let meanwhile = traffic(&network, forward).since(&before);
     assert!(meanwhile.passed_bytes == 0 && meanwhile.dropped_bytes > 0, "{meanwhile:?}");
-    assert_eq!(traffic(&network, back), before_back, "nobody was asked, nobody answered");
+    assert_eq!(traffic(&network, back), before_back, "no request arrived, so no reply was sent");
     network.uncut(forward);
 
     network.cut(back);
     let (before, before_back) = (traffic(&network, forward), traffic(&network, back));
     assert!(!can_connect(&network).await);
-    assert!(traffic(&network, forward).since(&before).passed_bytes > 0, "the question arrives");
-    assert!(traffic(&network, back).since(&before_back).dropped_bytes > 0, "the answer does not");
+    assert!(traffic(&network, forward).since(&before).passed_bytes > 0, "the request arrives");
+    assert!(traffic(&network, back).since(&before_back).dropped_bytes > 0, "the reply is dropped");
     network.heal();
     assert!(can_connect(&network).await);
 
@@ -120,7 +120,7 @@ async fn check_client_link_faults(network: &Arc<dyn Network>) {
         connects.spawn(time_to_refusal(client_address, Duration::from_millis(600)));
     }
     let refused = connects.join_all().await.into_iter().flatten().count();
-    assert!((10..90).contains(&refused), "{refused} of 100, half of the questions get lost");
+    assert!((10..90).contains(&refused), "{refused} of 100, about half should be lost");
     assert!(traffic(network, link).disturbed > 10);
 
     let delay = Duration::from_millis(120);
@@ -131,15 +131,18 @@ async fn check_client_link_faults(network: &Arc<dyn Network>) {
     time_to_refusal(client_address, LONG).await.unwrap();
     assert_eq!(traffic(network, link).duplicated, 1);
     let until = Instant::now() + LONG;
-    // The second answer comes after the first; that is all there is to wait for.
+    // Wait for the reset that answers the duplicate.
     while traffic(network, Link { from: link.to, to: link.from }).since(&before).resets < 2 {
-        assert!(Instant::now() < until, "what came twice is answered twice");
+        assert!(Instant::now() < until, "a duplicated packet gets two resets");
         sleep(Duration::from_millis(5)).await;
     }
 
     network.cut(link);
     assert_eq!(time_to_refusal(client_address, Duration::from_millis(300)).await, None);
-    assert!(time_to_refusal(network.addresses(1).watch, LONG).await.is_some(), "who watches is past every fault");
+    assert!(
+        time_to_refusal(network.addresses(1).watch, LONG).await.is_some(),
+        "the observer's address bypasses all faults"
+    );
     assert!(time_to_refusal(network.addresses(1).listen_admin, LONG).await.is_some());
     network.heal();
     assert!(time_to_refusal(client_address, LONG).await.is_some());
@@ -153,7 +156,7 @@ async fn two_networks_are_independent() {
     assert!(can_connect(&second).await && !can_connect(&first).await);
 }
 
-/// A program that makes a key and otherwise never gets ready.
+/// A stand-in for `kvd` that creates a cluster key and never becomes ready.
 fn idle_kvd(directory: &Path) -> String {
     let path = directory.join("kvd-that-idles");
     fs::write(&path, "#!/bin/sh\n[ \"$1\" = --new-cluster-key ] && exec touch \"$2\"\nexec sleep 600\n").unwrap();
@@ -161,7 +164,7 @@ fn idle_kvd(directory: &Path) -> String {
     path.display().to_string()
 }
 
-/// The program, waiting for such nodes to get ready.
+/// Starts the harness, and returns once it is waiting for the stand-in nodes.
 async fn start_harness(home: &Path) -> Child {
     let mut harness = Command::new(env!("CARGO_BIN_EXE_jepsen"))
         .current_dir(home)
@@ -196,7 +199,7 @@ async fn interrupted_harness_cleans_up() {
         assert_eq!(harness.wait().unwrap().code(), Some(2), "no verdict");
         assert!(namespaces_of(harness.id()).is_empty());
         let left = processes.split_whitespace().filter(|id| Path::new("/proc").join(id).exists());
-        assert_eq!(left.count(), 0, "nodes went first: {processes}");
+        assert_eq!(left.count(), 0, "node processes are still running: {processes}");
     }
 }
 
@@ -216,7 +219,7 @@ async fn clean_removes_leftovers_of_killed_harness() {
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success() && stderr.contains("network namespaces"), "{stderr}");
     assert!(namespaces_of(harness.id()).is_empty());
-    assert!(!stdout_of("ip", &["link"]).contains(&format!("kvorum{number}-")), "devices went with their owner");
+    assert!(!stdout_of("ip", &["link"]).contains(&format!("kvorum{number}-")), "the devices are removed too");
 }
 
 #[test]
@@ -224,17 +227,20 @@ fn unavailable_namespaces_fail_or_fall_back_with_reason() {
     let home = tempfile::tempdir().unwrap();
     let run = |network: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
-        // Without a PATH there is no program `ip`, whoever runs this.
+        // With an empty PATH, `ip` is not found, for any user.
         command.current_dir(home.path()).env("PATH", "").args(["run", "smoke", "--kvd", "/bin/false"]);
         let output = command.args(["--network", network]).output().unwrap();
         assert_eq!(output.status.code(), Some(2));
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let refused = run("namespaces");
-    assert!(refused.contains("error: no network of namespaces") && refused.contains("--network proxies"), "{refused}");
+    assert!(
+        refused.contains("error: cannot use network namespaces") && refused.contains("--network proxies"),
+        "{refused}"
+    );
     assert!(refused.contains("install iproute2") || refused.contains("run jepsen as root"), "{refused}");
     let replaced = run("auto");
     assert!(replaced.contains("network: loopback proxies, and not network namespaces because"), "{replaced}");
-    assert!(replaced.contains("makes no cluster key"), "it went on: {replaced}");
+    assert!(replaced.contains("--new-cluster-key failed"), "the run continued: {replaced}");
     assert!(run("tunnels").contains("possible values: auto, namespaces, proxies"));
 }

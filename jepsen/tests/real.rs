@@ -1,9 +1,9 @@
-//! Short runs on real nodes: the program `jepsen`, against the program `kvd`.
+//! Short `jepsen` runs against real `kvd` processes.
 //!
-//! `kvd` belongs to another crate: cargo builds both into one directory when it builds the workspace. Where it is not
-//! built, these tests say so and show nothing.
+//! `kvd` belongs to another crate, and is built into the same directory by a workspace build. Without it these tests
+//! print `SKIPPED`.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests panic and print as tests do")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// The program to attack, or the sentence that says why there is none.
+/// The path of `kvd`, or `None` after printing why the test is skipped.
 fn kvd() -> Option<PathBuf> {
     let path = Path::new(env!("CARGO_BIN_EXE_jepsen")).with_file_name("kvd");
     if !path.exists() {
@@ -72,7 +72,7 @@ fn leader_kill_and_partition_lose_no_acknowledged_write() {
     let left = left_running(&run.canonicalize().unwrap());
     assert!(left.is_empty(), "still running: {left:?}");
     assert!(!run.join("running").exists() && !run.join("n1/data").exists());
-    // What was written down is a history that anybody can judge again.
+    // The recorded history can be checked again offline.
     let again = jepsen(home.path(), &["check", "run/history.jsonl", "--model", "register"]);
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
 }
@@ -82,7 +82,7 @@ fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
     let output = jepsen(home.path(), &["run", "feed", "--seed", "1", "--seconds", "30", "--out", "run"]);
-    // An ok needs answers that each check has judged, and every fault installed.
+    // An ok verdict requires that every check had results to verify, and that every fault was injected.
     assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
     let again = jepsen(home.path(), &["check", "run/history-ap-aggregate.jsonl"]);
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
@@ -113,7 +113,7 @@ fn one_way_partition_in_namespaces_drops_packets_and_passes() {
     assert_eq!(result["network"]["weaker_because"], Value::Null);
     let seen = &result["faults"][0]["seen"];
     assert!(seen["dropped_bytes"].as_u64().unwrap() > 0, "{result:#}");
-    // What passed the switch in the moment of the cut may still be counted.
+    // Packets in flight at the moment of the cut may still be counted.
     assert!(seen["passed_bytes"].as_u64().unwrap() < 20_000, "{result:#}");
     assert!(left_running(&home.path().canonicalize().unwrap()).is_empty());
 }
@@ -128,7 +128,7 @@ fn packet_faults_are_skipped_with_proxies_and_reported() {
     assert!(text(&output.stderr).contains("weather all skipped: proxies carry connections"), "vacuous, and why");
     let result = result_of(&home.path().join("run"));
     assert!(result["network"]["weaker_because"].is_string());
-    assert_eq!(result["network"]["instead_because"], Value::Null, "that is what was asked for");
+    assert_eq!(result["network"]["instead_because"], Value::Null, "proxies were requested explicitly");
 }
 
 const POWER_LOSS_EXPERIMENT: &str = "
@@ -184,7 +184,7 @@ fn invalid_run_exits_without_verdict_and_explains() {
         (&["run", "absent.yaml"], "absent.yaml cannot be read"),
         (&["run", "smoke", "--nodes", "2"], "nodes: 2"),
         (&["run", "smoke", "--kvd", "/nowhere/kvd"], "there is no kvd at /nowhere/kvd"),
-        (&["run", "smoke", "--kvd", "/bin/false", "--out", "run"], "makes no cluster key"),
+        (&["run", "smoke", "--kvd", "/bin/false", "--out", "run"], "--new-cluster-key failed"),
     ] {
         let output = jepsen(home.path(), arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {}", text(&output.stderr));
@@ -210,7 +210,7 @@ fn campaign_records_runs_and_ledger_sums_them() {
         assert!(totals.contains("real nodes: 1 runs, 8 s of faults: 1 ok"), "{totals}");
         assert!(totals.contains("killed leader to next acknowledged write: median"), "{totals}");
     }
-    // A harness that cannot run is written down, too, and is no verdict.
+    // A run that cannot start is recorded too, without a verdict.
     let broken = ["campaign", "--runs", "1", "--experiments", "smoke", "--kvd", "/nowhere", "--ledger", "ledger.jsonl"];
     assert_eq!(jepsen(home.path(), &broken).status.code(), Some(2));
     let totals = text(&jepsen(home.path(), &["ledger", "ledger.jsonl"]).stdout);
@@ -266,7 +266,7 @@ async fn largest_write_commits_over_slow_and_distant_links() {
         assert!(keyspace.put("large", largest.clone()).await.unwrap().receipt.durable_replicas >= 2);
         assert_eq!(keyspace.get("small").await.unwrap().values(), ["v"]);
         let sent = network.stats().into_iter().map(|(link, carried)| carried.since(&before[&link]).passed_bytes);
-        assert!(sent.max().unwrap() < 2 * largest.len() as u64, "nothing is sent again and again");
+        assert!(sent.max().unwrap() < 2 * largest.len() as u64, "the value is not resent repeatedly");
     };
     write("cp").await;
     write("ap").await;

@@ -1,9 +1,9 @@
-//! The shim before ordinary programs: what they do not sync is lost, what they sync is not, and the rest is as it is
-//! told.
+//! Tests the shim on ordinary programs: synced data survives a power loss, unsynced data may not, and injected faults
+//! apply.
 //!
-//! The programs are a shell and those of coreutils: they know nothing of the shim.
+//! The programs are a shell and coreutils, which know nothing of the shim.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests panic and print as tests do")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
 use kvorum_jepsen::real::shim::{
     Preload, Shim,
@@ -17,14 +17,14 @@ use std::{
     process::{Command, Output},
 };
 
-/// A data directory and a shim before it.
+/// A data directory with a shim.
 struct Fixture {
     root: tempfile::TempDir,
     shim: Shim,
 }
 
 impl Fixture {
-    /// `None` = it cannot be tried here.
+    /// Returns `None` if the shim is unavailable.
     fn new() -> Option<Self> {
         let shell = Path::new("/bin/sh");
         let jepsen = Path::new(env!("CARGO_BIN_EXE_jepsen"));
@@ -35,7 +35,7 @@ impl Fixture {
                 println!("SKIPPED: {why}");
                 return None;
             }
-            Preload::NotWanted => unreachable!("it is looked for"),
+            Preload::NotWanted => unreachable!("the shim was requested"),
         };
         let root = tempfile::tempdir().unwrap();
         let home = root.path().canonicalize().unwrap();
@@ -48,7 +48,7 @@ impl Fixture {
         self.root.path().canonicalize().unwrap().join("data")
     }
 
-    /// A script, in the data directory.
+    /// Runs a script in the data directory, with the shim preloaded.
     fn run(&self, script: &str) -> Output {
         let mut command = Command::new("/bin/sh");
         self.shim.apply_to(&mut command).unwrap();
@@ -71,7 +71,7 @@ impl Fixture {
     }
 }
 
-/// What is found after each of many losses of power.
+/// The distinct states found after running `script` and losing power, over many seeds.
 fn outcomes_after_power_loss(
     script: &str,
     found: impl Fn(&Fixture) -> Option<String>,
@@ -121,7 +121,7 @@ fn unsynced_removal_and_rename_may_be_undone() {
     assert_eq!(found, set(&[Some("one two"), Some("- one"), Some("- -")]));
 }
 
-/// Most file systems give the second directory the number of the first.
+/// Most file systems reuse the first directory's inode for the second.
 #[test]
 fn removed_directory_is_restored_despite_inode_reuse() {
     let script = "mkdir one && printf old > one/a && sync one/a one . && rm one/a && rmdir one && mkdir two && \
@@ -172,11 +172,11 @@ fn failed_sync_leaves_its_data_unsynced() {
         assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("Input/output error"));
         fixture.run_ok("sync f");
         assert_eq!(fixture.shim.count(Counter::SyncsFailed), 1);
-        assert_eq!(fixture.read("f").as_deref(), Some("new"), "the cache shows it nevertheless");
+        assert_eq!(fixture.read("f").as_deref(), Some("new"), "the page cache still shows it");
         fixture.lose_power(seed);
         found.insert(fixture.read("f"));
     }
-    assert_eq!(found, set(&[Some("old"), Some("new")]), "the sync that went well covered nothing");
+    assert_eq!(found, set(&[Some("old"), Some("new")]), "a later successful sync does not cover the lost write");
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn wall_clock_follows_offset_and_strobe() {
     assert!(fixture.shim.count(Counter::ClockReads) > 0);
     fixture.shim.set_clock(0, day * 1_000_000_000, 1_000_000).unwrap();
     let is_shifted: BTreeSet<bool> = (0..40).map(|_| seconds("date +%s") > now + day / 2).collect();
-    assert_eq!(is_shifted.len(), 2, "to and fro");
+    assert_eq!(is_shifted.len(), 2, "the clock alternates");
     fixture.shim.heal().unwrap();
     assert!((seconds("date +%s") - now).abs() < 60);
 }
@@ -250,7 +250,7 @@ fn stdio_stream_is_counted_unless_it_is_the_engine_log() {
     fs::write(&source, program).unwrap();
     let compiled = Command::new("cc").args(["-o", "stream", "stream.c"]).current_dir(fixture.root.path()).status();
     if !compiled.is_ok_and(|status| status.success()) {
-        println!("SKIPPED: there is no compiler for C");
+        println!("SKIPPED: there is no C compiler");
         return;
     }
     fixture.run_ok("../stream f r && ../stream LOG w");

@@ -1,4 +1,4 @@
-//! A few seeds of the simulation, as a test of every day.
+//! Runs a few simulation seeds as part of the regular test suite.
 
 use kvorum_jepsen::{
     check,
@@ -10,7 +10,7 @@ use kvorum_jepsen::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Whether this build has a planted bug: then the one thing asked of the simulation is that it finds it.
+/// Whether this build has a planted bug. If so, the simulation only has to find it.
 const HAS_BUG: bool = !kvorum_storage::planted::COMPILED_IN.is_empty();
 
 /// A planted bug must be found within this many seeds.
@@ -24,22 +24,22 @@ fn seeds_pass_and_are_deterministic() {
     if HAS_BUG {
         return;
     }
-    // What these once found is told in docs/testing.md.
+    // The extra seeds are regression cases; see docs/development/testing.md.
     for seed in (1..=8).chain([35, 73, 84, 122, 142, 144]) {
         let report = replay::run_twice(seed, OPTIONS);
         assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, replay::command(seed, OPTIONS));
-        assert!(report.decided > 30, "seed {seed} decided {} operations: it shows nothing", report.decided);
+        assert!(report.decided > 30, "seed {seed} decided {} operations: too few to be meaningful", report.decided);
     }
 }
 
-/// A trace is worth comparing only if it tells two runs apart.
+/// Comparing traces is useful only if different runs give different traces.
 #[test]
 fn different_seeds_leave_different_traces() {
     let options = Options { length: Duration::from_secs(3), prints: false };
     assert_ne!(replay::run(1, options).trace, replay::run(2, options).trace);
 }
 
-/// Crashes are not left out by accident.
+/// Guards against crashes being disabled by accident.
 #[test]
 fn seeds_crash_nodes() {
     let options = Options { length: Duration::from_secs(10), prints: false };
@@ -47,24 +47,24 @@ fn seeds_crash_nodes() {
     assert!(crashes > 5, "{crashes} crashes in six seeds");
 }
 
-/// Groups fall asleep and wake up while things go wrong, not only in quiet worlds.
+/// Groups hibernate and wake under faults, not only in quiet runs.
 #[test]
 fn seeds_hibernate_and_wake_groups() {
     let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
     let (hibernations, wakes) =
         reports.iter().fold((0, 0), |sum, report| (sum.0 + report.hibernations, sum.1 + report.wakeups));
-    assert!(hibernations > 20 && wakes > 20, "{hibernations} closings and {wakes} openings in six seeds");
+    assert!(hibernations > 20 && wakes > 20, "{hibernations} hibernations and {wakes} wakes in six seeds");
 }
 
-/// Entries leave in convoys while things go wrong (rule G23).
+/// Cross-shard batching is exercised under faults.
 #[test]
 fn high_load_seeds_use_cross_shard_batches() {
     let options = Options { length: Duration::from_secs(8), prints: false };
     let batches: usize = [8, 18].map(|seed| replay::run(seed, options).idle_waits).iter().sum();
-    assert!(batches > 100 || HAS_BUG, "{batches} convoys in two seeds");
+    assert!(batches > 100 || HAS_BUG, "{batches} cross-shard batches in two seeds");
 }
 
-/// Readers of diaries are handed changes, and fall off, not only in worlds in which nothing is trimmed.
+/// Changelog readers receive changes, and sometimes fall behind the trimmed log and resync.
 #[test]
 fn seeds_read_changelogs_and_resync() {
     let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
@@ -75,7 +75,7 @@ fn seeds_read_changelogs_and_resync() {
     assert!(reports.iter().all(has_files));
 }
 
-/// A test of a build with bugs; `jepsen/planted.sh` tells for each by which seed it is found.
+/// For builds with a planted bug. `jepsen/planted.sh` reports which seed finds each one.
 #[test]
 fn a_planted_bug_is_found() {
     let found = (1..=if HAS_BUG { SEEDS_MAX } else { 2 }).find_map(|seed| {
@@ -86,7 +86,7 @@ fn a_planted_bug_is_found() {
     assert_eq!(found.is_some(), HAS_BUG, "within {SEEDS_MAX} seeds: {found:?}");
 }
 
-/// Every check of watches, caches and aggregates has answers to judge, in both modes.
+/// The watch, cache and aggregate checks all have results to verify, in both modes.
 #[test]
 fn seeds_exercise_every_feed_workload() {
     let options = Options { length: Duration::from_secs(8), prints: false };
@@ -110,5 +110,5 @@ fn seeds_exercise_every_feed_workload() {
             return;
         }
     }
-    panic!("nothing to judge in {missing:?}");
+    panic!("nothing to check in {missing:?}");
 }

@@ -1,13 +1,11 @@
-//! The time of day, as this process is told it.
+//! Clock fault injection: shifts the wall clock that the process sees.
 //!
 //! ```text
-//!   told = true time + offset + (every other period: height)
+//!   reported = true time + offset + (every other period: height)
 //! ```
 //!
-//! **Invariant.** Only clocks that an operator or NTP can set are shifted. A wait until a time of day ends when it
-//! would on a machine whose clock is set like that.
-//!
-//! **Deliberately absent.** The monotonic clock: no machine sets it.
+//! **Invariant.** Only clocks that an administrator or NTP can set are shifted, never the monotonic clock. A wait until
+//! a wall-clock time ends when it would on a machine whose clock is set that way.
 
 use crate::{
     layout::{Counter, Word},
@@ -22,7 +20,7 @@ use std::{
 
 const SECOND_NS: i128 = 1_000_000_000;
 
-/// Seconds that no monotonic clock shows before its machine has been up for thirty years.
+/// Deadlines from this value on are wall-clock times: a monotonic clock needs thirty years of uptime to reach it.
 const TIME_OF_DAY_SECONDS_MIN: time_t = 1_000_000_000;
 
 type GetTime = unsafe extern "C" fn(clockid_t, *mut timespec) -> c_int;
@@ -31,12 +29,12 @@ type TimedWait = unsafe extern "C" fn(*mut pthread_cond_t, *mut pthread_mutex_t,
 static GET_TIME: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
 static TIMED_WAIT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
 
-/// Finds the functions behind the names that are exported.
+/// Resolves the real libc functions that this library overrides.
 pub fn load() {
-    // SAFETY: the names end with a zero; the handle means whoever comes after this library.
+    // SAFETY: the names are NUL-terminated, and `RTLD_NEXT` searches the libraries after this one.
     unsafe {
         GET_TIME.store(libc::dlsym(libc::RTLD_NEXT, c"clock_gettime".as_ptr()), Ordering::Release);
-        // Old machines have two of these, and the one without a version is the wrong one.
+        // Older glibc has two versions of this symbol, and the unversioned one is the wrong one.
         let newer = libc::dlvsym(libc::RTLD_NEXT, c"pthread_cond_timedwait".as_ptr(), c"GLIBC_2.3.2".as_ptr());
         let found = match newer.is_null() {
             true => libc::dlsym(libc::RTLD_NEXT, c"pthread_cond_timedwait".as_ptr()),
@@ -50,7 +48,8 @@ pub fn load() {
 /// As `clock_gettime`.
 unsafe fn true_time(clock: clockid_t, time: *mut timespec) -> c_int {
     let found = GET_TIME.load(Ordering::Acquire);
-    // SAFETY: the pointer is the function of that name, which need not ask the kernel; the rest is the caller's.
+    // SAFETY: the pointer is libc's `clock_gettime`, which can avoid a system call; the caller guarantees the
+    // arguments.
     unsafe {
         match found.is_null() {
             true => libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int,
@@ -59,13 +58,13 @@ unsafe fn true_time(clock: clockid_t, time: *mut timespec) -> c_int {
     }
 }
 
-/// What is added to the time of day now, nanoseconds.
+/// The current shift of the wall clock, in nanoseconds.
 fn shift_ns(state: &State) -> i128 {
     let (period, height) = (state.signed(Word::StrobePeriod), state.signed(Word::StrobeHeight));
     let mut shift = i128::from(state.signed(Word::ClockOffset));
     if period > 0 {
         let mut now = timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: the place is there.
+        // SAFETY: `now` is valid for writes.
         unsafe { true_time(libc::CLOCK_MONOTONIC, &raw mut now) };
         let now = i128::from(now.tv_sec) * SECOND_NS + i128::from(now.tv_nsec);
         if (now / i128::from(period)) & 1 == 1 {
@@ -83,7 +82,7 @@ fn shifted(time: timespec, shift_ns: i128) -> timespec {
 /// # Safety
 /// As `clock_gettime`.
 pub unsafe fn get_time(clock: clockid_t, time: *mut timespec) -> c_int {
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     let result = unsafe { true_time(clock, time) };
     let can_be_set = [libc::CLOCK_REALTIME, libc::CLOCK_REALTIME_COARSE, libc::CLOCK_TAI].contains(&clock);
     if result == 0
@@ -93,17 +92,17 @@ pub unsafe fn get_time(clock: clockid_t, time: *mut timespec) -> c_int {
         let shift = shift_ns(state);
         if shift != 0 {
             state.count(Counter::ClockReads, 1);
-            // SAFETY: the call has just written there.
+            // SAFETY: the call has just written to `time`.
             unsafe { *time = shifted(*time, shift) };
         }
     }
     result
 }
 
-/// The time of day as told.
+/// The shifted wall-clock time.
 fn now() -> timespec {
     let mut now = timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the place is there.
+    // SAFETY: `now` is valid for writes.
     unsafe { get_time(libc::CLOCK_REALTIME, &raw mut now) };
     now
 }
@@ -112,7 +111,7 @@ fn now() -> timespec {
 /// As `gettimeofday`.
 pub unsafe fn time_of_day(time: *mut timeval, zone: *mut c_void) -> c_int {
     let now = now();
-    // SAFETY: the caller's; nobody is told a time zone.
+    // SAFETY: the caller guarantees that non-null pointers are valid. The time zone is reported as zero.
     unsafe {
         if !time.is_null() {
             *time = timeval { tv_sec: now.tv_sec, tv_usec: now.tv_nsec / 1_000 };
@@ -129,7 +128,7 @@ pub unsafe fn time_of_day(time: *mut timeval, zone: *mut c_void) -> c_int {
 pub unsafe fn seconds(into: *mut time_t) -> time_t {
     let now = now().tv_sec;
     if !into.is_null() {
-        // SAFETY: the caller's.
+        // SAFETY: guaranteed by the caller.
         unsafe { *into = now };
     }
     now
@@ -142,7 +141,7 @@ pub unsafe fn timed_wait(condition: *mut pthread_cond_t, mutex: *mut pthread_mut
     if found.is_null() {
         return libc::EINVAL;
     }
-    // SAFETY: the pointer is the function of that name; the rest is the caller's.
+    // SAFETY: the pointer is libc's `pthread_cond_timedwait`; the caller guarantees the arguments.
     unsafe {
         let wait = transmute::<*mut c_void, TimedWait>(found);
         let shift = state().map_or(0, shift_ns);

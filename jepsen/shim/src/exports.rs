@@ -1,9 +1,9 @@
-//! The names that stand before the C library's.
+//! The exported symbols that override libc's.
 //!
-//! `open` and its kin take a third argument only sometimes; on the machines this is for, one that was not given is a
-//! register that nobody looks at.
+//! `open` and its relatives are variadic. On the supported platforms an omitted third argument is just an unused
+//! register.
 //!
-//! **Invariant.** Every function here has the type of the C library's, and does nothing but call one of ours.
+//! **Invariant.** Every function has libc's signature and only delegates to the shim's implementation.
 
 use crate::{clock, files, layout::Unmodelled, names, state::state, system};
 use libc::{
@@ -11,14 +11,14 @@ use libc::{
     pthread_mutex_t, size_t, ssize_t, time_t, timespec, timeval,
 };
 
-/// Names for the C library's callers.
+/// Defines exported C functions.
 macro_rules! exported {
     ($($(#[$attribute:meta])* fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $answer:ty $body:block)*) => {$(
         #[unsafe(no_mangle)]
         $(#[$attribute])*
-        #[allow(unused_unsafe, reason = "some need nothing of the caller")]
+        #[allow(unused_unsafe, reason = "some bodies have no unsafe operation")]
         pub unsafe extern "C" fn $name($($argument: $kind),*) -> $answer {
-            // SAFETY: the caller's, as for the C library's function of this name.
+            // SAFETY: the caller upholds the contract of the libc function of this name.
             unsafe { $body }
         }
     )*};
@@ -65,7 +65,7 @@ exported! {
     fn pwritev64v2(file: c_int, parts: *const iovec, count: c_int, offset: off_t, flags: c_int) -> ssize_t {
         write_with_flags(file, parts, count, offset, flags)
     }
-    // A caller that is told so copies by reading and writing.
+    // On this error, callers fall back to reading and writing.
     fn copy_file_range(
         from: c_int, from_offset: *mut off_t, to: c_int, to_offset: *mut off_t, count: size_t, flags: c_uint,
     ) -> ssize_t {
@@ -100,7 +100,7 @@ exported! {
     fn fallocate64(file: c_int, mode: c_int, offset: off_t, bytes: off_t) -> c_int {
         files::allocate(file, mode, offset, bytes)
     }
-    // These give the reason instead of leaving it.
+    // These return the error number instead of setting `errno`.
     fn posix_fallocate(file: c_int, offset: off_t, bytes: off_t) -> c_int {
         if files::allocate(file, 0, offset, bytes) == 0 { 0 } else { system::errno() }
     }
@@ -172,10 +172,10 @@ fn is_tracked(file: c_int) -> bool {
 }
 
 /// # Safety
-/// `path` ends with a zero.
+/// `path` is NUL-terminated.
 unsafe fn count_if_in_data_dir(directory: c_int, path: *const c_char, kind: Unmodelled) {
     if let Some(state) = state() {
-        // SAFETY: the caller's.
+        // SAFETY: guaranteed by the caller.
         if unsafe { state.resolve(directory, path) }.is_some() {
             state.unmodelled(kind);
         }
@@ -188,14 +188,14 @@ unsafe fn write_with_flags(file: c_int, parts: *const iovec, count: c_int, offse
     if flags != 0 && is_tracked(file) {
         state().inspect(|state| state.unmodelled(Unmodelled::SyncedWrites));
     }
-    // SAFETY: the caller's. Flags are advice, but for those that were counted.
+    // SAFETY: guaranteed by the caller. The flags are dropped: they are only hints, apart from those counted above.
     unsafe { files::write(file, parts, count, (offset >= 0).then_some(offset)) }
 }
 
 /// # Safety
-/// As `fopen`; `name` is `fopen` or the same under another name.
+/// As `fopen`; `name` is `fopen` or an alias of it.
 unsafe fn open_stream(path: *const c_char, mode: *const c_char, name: &std::ffi::CStr) -> *mut FILE {
-    // SAFETY: the caller's; what is found by that name has that type.
+    // SAFETY: the caller guarantees the arguments, and the symbol of that name has this type.
     unsafe {
         if is_write_mode(mode) {
             count_if_in_data_dir(AT_FDCWD, path, Unmodelled::Stream);
@@ -210,12 +210,12 @@ unsafe fn open_stream(path: *const c_char, mode: *const c_char, name: &std::ffi:
     }
 }
 
-/// What is written to a stream is not seen. RocksDB's own LOG is one; nobody reads that again.
+/// The shim cannot see writes through a stdio stream. RocksDB's `LOG` uses one, but is never read back.
 ///
 /// # Safety
 /// As `fdopen`.
 unsafe fn open_fd_stream(file: c_int, mode: *const c_char) -> *mut FILE {
-    // SAFETY: the caller's; what is found by that name has that type.
+    // SAFETY: the caller guarantees the arguments, and the symbol of that name has this type.
     unsafe {
         if is_write_mode(mode) && is_tracked(file) {
             let is_log = system::directory_path(file).is_some_and(|path| path.ends_with(b"/LOG"));
@@ -232,8 +232,8 @@ unsafe fn open_fd_stream(file: c_int, mode: *const c_char) -> *mut FILE {
 }
 
 /// # Safety
-/// `mode` ends with a zero.
+/// `mode` is NUL-terminated.
 unsafe fn is_write_mode(mode: *const c_char) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     unsafe { std::ffi::CStr::from_ptr(mode) }.to_bytes().iter().any(|letter| b"wa+".contains(letter))
 }

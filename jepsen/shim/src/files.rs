@@ -1,7 +1,7 @@
-//! The content of files: opened, written, cut, synced.
+//! Intercepts calls that change file contents: open, write, truncate, allocate and sync.
 //!
-//! **Invariant.** Between the record and the call, and between finding out how long a file is and changing that, nobody
-//! else changes files.
+//! **Invariant.** No other thread changes files between a record and its call, or between reading a file's length and
+//! changing it.
 
 use crate::{
     layout::{Counter, Fault, Part, Unmodelled},
@@ -14,7 +14,7 @@ use libc::{c_char, c_int, iovec, mode_t, off_t, ssize_t};
 /// # Safety
 /// As `openat`.
 pub unsafe fn open(directory: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough = || unsafe { system::openat(directory, path, flags, mode) };
     let found = state().and_then(|state| unsafe { Some((state, state.resolve(directory, path)?)) });
     let Some((state, data_path)) = found else { return passthrough() };
@@ -60,7 +60,7 @@ fn record_truncate_on_open(
     if !state.is_recording() || old_length == 0 {
         return;
     }
-    // SAFETY: the path ends with a zero.
+    // SAFETY: the path is NUL-terminated.
     let reader =
         unsafe { system::openat(libc::AT_FDCWD, data_path.path.as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC, 0) };
     let before = system::read_at(reader, 0, old_length as usize);
@@ -68,7 +68,7 @@ fn record_truncate_on_open(
     record_undo(state, inner, before, |before| Record::Length { file, old_length, new_length: 0, before });
 }
 
-/// Records what stood there, or that it could not be read.
+/// Records the old contents, or counts a failure if they could not be read.
 fn record_undo(
     state: &State,
     inner: &mut crate::state::Inner,
@@ -79,7 +79,7 @@ fn record_undo(
         state.count(Counter::RecordFailures, 1);
         return;
     };
-    // Prewritten space is zeros: most of what is overwritten there need not be written down.
+    // Preallocated space is zeros, so dropping trailing zeros keeps most records small.
     before.truncate(before.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
     state.record(inner, &record(before));
 }
@@ -87,7 +87,7 @@ fn record_undo(
 /// # Safety
 /// As `pwritev` (with an offset) and `writev` (without).
 pub unsafe fn write(file: c_int, parts: *const iovec, count: c_int, offset: Option<off_t>) -> ssize_t {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough = || unsafe { system::write(file, parts, count, offset) };
     let Some((state, (inode, part))) = state().and_then(|state| Some((state, state.tracked(file)?))) else {
         return passthrough();
@@ -128,7 +128,7 @@ pub unsafe fn write(file: c_int, parts: *const iovec, count: c_int, offset: Opti
 
 /// `ftruncate`.
 pub fn set_length(file: c_int, length: off_t) -> c_int {
-    // SAFETY: no pointer is given.
+    // SAFETY: no pointers are passed.
     let passthrough = || unsafe { libc::syscall(libc::SYS_ftruncate, file, length) as c_int };
     let Some((state, (inode, part))) = state().and_then(|state| Some((state, state.tracked(file)?))) else {
         return passthrough();
@@ -147,9 +147,9 @@ pub fn set_length(file: c_int, length: off_t) -> c_int {
     passthrough()
 }
 
-/// `fallocate`, and `posix_fallocate` with mode 0. Gives -1 and `errno`.
+/// `fallocate`, and `posix_fallocate` with mode 0. On failure returns -1 and sets `errno`.
 pub fn allocate(file: c_int, mode: c_int, offset: off_t, bytes: off_t) -> c_int {
-    // SAFETY: no pointer is given.
+    // SAFETY: no pointers are passed.
     let passthrough = || unsafe { libc::syscall(libc::SYS_fallocate, file, mode, offset, bytes) as c_int };
     let Some((state, (inode, part))) = state().and_then(|state| Some((state, state.tracked(file)?))) else {
         return passthrough();
@@ -159,7 +159,7 @@ pub fn allocate(file: c_int, mode: c_int, offset: off_t, bytes: off_t) -> c_int 
     }
     let mut inner = state.lock();
     match (mode, system::stat_of(file)) {
-        // Blocks without a length: nothing of it can be seen.
+        // Allocating without changing the length has no visible effect.
         (libc::FALLOC_FL_KEEP_SIZE, _) => {}
         (0, Some(found)) => {
             let (old_length, new_length) = (found.st_size as u64, (offset + bytes) as u64);
@@ -181,16 +181,16 @@ fn inject_disk_full(state: &State, part: Part) -> bool {
     is_full
 }
 
-/// `fsync` and `fdatasync`: the call to make is given.
+/// `fsync` and `fdatasync`; `call` is the system call's number.
 pub fn sync(file: c_int, call: libc::c_long) -> c_int {
-    // SAFETY: no pointer is given.
+    // SAFETY: no pointers are passed.
     let passthrough = || unsafe { libc::syscall(call, file) as c_int };
     let Some((state, (inode, part))) = state().and_then(|state| Some((state, state.tracked(file)?))) else {
         return passthrough();
     };
     state.count_of(Counter::SyncsJournal, part);
     let number = state.next_sync();
-    // What is written from here on is not covered.
+    // This sync does not cover later writes.
     let held = {
         let mut inner = state.lock();
         state.record(&mut inner, &Record::SyncBegun { file: inode, number });

@@ -1,4 +1,4 @@
-//! The page that the harness and the shim share: words of 64 bits, in the machine's byte order.
+//! Layout of the control page shared by the harness and the shim: 64-bit words in native byte order.
 //!
 //! ```text
 //!   0 magic   1 recording   2 process   3 starts     8.. faults, four words each     40.. clock     64.. counters
@@ -6,73 +6,72 @@
 //!
 //! This file is compiled into both sides, so that they cannot disagree.
 //!
-//! **Invariant.** A fault's first word is written last: whoever sees it sees the other three. Faults are written by
-//! the harness (the shim counts `remaining` down), counters by the shim.
+//! **Invariant.** A fault's first word is written last, so a reader that sees it sees the other three. The harness
+//! writes faults (the shim only decrements `remaining`), and the shim writes counters.
 
-/// The first word: who does not find it there leaves everything alone.
+/// The first word. Without it the shim does nothing.
 pub const MAGIC: u64 = 0x4b76_6f72_756d_0001;
 
-/// Bytes of the page.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// Where control, log and held files lie.
+/// Environment variable with the directory of the control page, the undo log and the held files.
 pub const HOME_VARIABLE: &str = "KVORUM_SHIM_HOME";
 
-/// The data directory, absolute and without links.
+/// Environment variable with the data directory: an absolute path without symbolic links.
 pub const DATA_VARIABLE: &str = "KVORUM_SHIM_DATA";
 
-/// The names below home.
+/// The control page's file name.
 pub const CONTROL: &str = "control";
-/// The log of what is not synced.
+/// The undo log of unsynced changes.
 pub const LOG: &str = "log";
 /// The directory of files that were removed or replaced.
 pub const HELD: &str = "held";
 
-/// A fault that ends only when it is told to.
+/// The remaining count of a fault that lasts until it is cleared.
 pub const FOR_EVER: u64 = u64::MAX;
 
-/// Words with a place of their own.
+/// Offsets of single words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Word {
     /// [`MAGIC`].
     Magic = 0,
-    /// 1 = what is not synced is recorded.
+    /// 1 if unsynced changes are recorded.
     Recording = 1,
-    /// The process that has the shim, by its id.
+    /// The id of the process that loaded the shim.
     Process = 2,
-    /// How often it was loaded.
+    /// How many times the shim was loaded.
     Starts = 3,
-    /// Added to the time of day, nanoseconds, signed.
+    /// Added to the wall clock, in signed nanoseconds.
     ClockOffset = 40,
     /// Added on top during every other period, nanoseconds, signed.
     StrobeHeight = 41,
-    /// A period, nanoseconds; 0 = none.
+    /// The strobe period in nanoseconds; 0 disables it.
     StrobePeriod = 42,
 }
 
-/// What can be done wrong to files.
+/// Injectable disk faults. The value is the offset of the fault's first word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Fault {
-    /// A sync takes longer by the parameter, nanoseconds.
+    /// Each sync is delayed by the parameter, in nanoseconds.
     SlowSync = 8,
     /// A sync fails with EIO, and what it should have covered is never synced.
     FailSync = 12,
     /// A write fails with EIO and writes nothing.
     FailWrite = 16,
-    /// Whatever needs room fails with ENOSPC: growing a file, making one. Overwriting goes on.
+    /// Creating or growing a file fails with ENOSPC. Overwriting still works.
     DiskFull = 20,
 }
 
-/// The words of a fault, after its own.
+/// Offset, within a fault, of the mask of parts it applies to.
 pub const PARTS: u64 = 1;
-/// How often it still strikes.
+/// Offset of the number of times it still fires.
 pub const REMAINING: u64 = 2;
-/// What it needs to know.
+/// Offset of its parameter.
 pub const PARAMETER: u64 = 3;
 
-/// A part of the data directory; a fault's parts are a sum of these.
+/// A part of the data directory, as a bit in a fault's mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Part {
@@ -88,7 +87,7 @@ pub enum Part {
 pub const ALL_PARTS: u64 = 7;
 
 impl Part {
-    /// By the path below the data directory.
+    /// Classifies a path relative to the data directory.
     pub fn of(path: &[u8]) -> Part {
         match path.split(|byte| *byte == b'/').find(|name| !name.is_empty()) {
             Some(b"journal") => Part::Journal,
@@ -98,7 +97,7 @@ impl Part {
     }
 }
 
-/// What was seen.
+/// Counters written by the shim. The value is the word's offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Counter {
@@ -114,30 +113,30 @@ pub enum Counter {
     WritesEngine = 68,
     /// Other writes.
     WritesOther = 69,
-    /// Bytes that were asked to be written.
+    /// Bytes passed to writes.
     WrittenBytes = 70,
-    /// Syncs that were held up.
+    /// Syncs delayed by a fault.
     SyncsDelayed = 71,
-    /// Syncs that failed because they were told to.
+    /// Syncs failed by a fault.
     SyncsFailed = 72,
-    /// Writes that failed because they were told to.
+    /// Writes failed by a fault.
     WritesRefused = 73,
-    /// Calls that got no room because they were told so.
+    /// Calls failed with ENOSPC by a fault.
     RoomRefused = 74,
-    /// Times of day that were not true.
+    /// Wall-clock reads that were shifted.
     ClockReads = 75,
     /// Records in the log.
     Records = 76,
-    /// Records that could not be written: the log is worthless from there.
+    /// Records that could not be written. The log is unusable after one.
     RecordFailures = 77,
-    /// Calls that change files in a way nobody could undo.
+    /// Calls that change files in a way that cannot be undone.
     Unmodelled = 78,
-    /// The first of them, by [`Unmodelled`].
+    /// The kind of the first such call, as an [`Unmodelled`].
     UnmodelledKind = 79,
 }
 
 impl Counter {
-    /// The one of three that belongs to a part.
+    /// The offset of `part`'s counter, among the three that start at `first`.
     pub fn word_of(first: Counter, part: Part) -> u64 {
         first as u64
             + match part {
@@ -148,7 +147,7 @@ impl Counter {
     }
 }
 
-/// What cannot be undone.
+/// Kinds of file change that cannot be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Unmodelled {
@@ -164,7 +163,7 @@ pub enum Unmodelled {
     Holes = 5,
     /// Two names exchanged.
     Exchange = 6,
-    /// A file cut by its name.
+    /// A file truncated by path.
     TruncateByName = 7,
     /// A path with `..` in it.
     Path = 8,
@@ -173,7 +172,7 @@ pub enum Unmodelled {
 }
 
 impl Unmodelled {
-    /// For people.
+    /// A description of `kind` for messages.
     pub fn name(kind: u64) -> &'static str {
         const NAMES: [&str; 10] = [
             "nothing",

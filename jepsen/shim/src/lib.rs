@@ -1,27 +1,26 @@
-//! # Shim: a disk and a clock that misbehave, for one process
+//! # Shim: disk and clock fault injection for one process
 //!
 //! ```text
 //!   kvd ──libc──▶ shim (LD_PRELOAD) ──system call──▶ kernel
 //!                  │ ▲
-//!                  │ └─ control   what to do wrong, written by the harness; counters, written here
-//!                  └──▶ log       what would be needed to undo everything that is not synced
+//!                  │ └─ control   faults to inject, written by the harness; counters, written here
+//!                  └──▶ log       undo records for every unsynced change
 //!                       held/     files that were removed or replaced, until their directory is synced
 //! ```
 //!
-//! Loaded into `kvd` by the harness, it interposes the calls that change files below the data directory, and those
-//! that read the time of day. Two variables of the environment say where: [`layout::HOME_VARIABLE`] (with `control`,
-//! `log`, `held`) and [`layout::DATA_VARIABLE`].
+//! The harness preloads this library into `kvd`. It intercepts calls that change files in the data directory, and calls
+//! that read the wall clock. It is configured by [`layout::HOME_VARIABLE`] (the directory with `control`, `log` and
+//! `held`) and [`layout::DATA_VARIABLE`], and does nothing without them.
 //!
-//! **Invariant.** A record stands in the log before what it describes is done, in the order in which it is done: one
-//! lock holds both together. What the shim cannot undo it counts ([`layout::Counter::Unmodelled`]), so that nobody
-//! believes a rollback that is none. Without its variables it changes nothing.
+//! **Invariant.** Each change is logged before it is made, in the same order, under one lock. Changes that cannot be
+//! undone are counted ([`layout::Counter::Unmodelled`]), so that an incomplete rollback is detected.
 //!
-//! **Deliberately absent.** Rolling back: that is done when the process is gone, by the harness, in safe code. Reading
-//! (nothing is lost by it). The monotonic clock, which no machine sets.
+//! The harness does the rollback, in safe code, after the process has exited. Reads and the monotonic clock are not
+//! affected.
 //!
-//! **Unsafe.** It is what C calls, with C's pointers: each is used as the call's own contract allows, and no longer
-//! than the call. Nothing here uses the input and output of the standard library, which would come back in by the
-//! names that are exported; system calls are made directly.
+//! **Unsafe.** The exported functions take C pointers, and use them only as the call's contract allows and only during
+//! the call. The shim makes system calls directly, because the standard library's I/O would re-enter the exported
+//! symbols.
 
 pub mod layout;
 pub mod record;

@@ -1,7 +1,7 @@
-//! The names of files: made, moved, removed.
+//! Intercepts calls that change directory entries: mkdir, link, rename and unlink.
 //!
-//! **Invariant.** A file that loses its last name below the data directory keeps one in `held` until the directory is
-//! synced: its content can come back, and its number is not given to another.
+//! **Invariant.** A file that loses its last name in the data directory keeps a link in `held` until the directory is
+//! synced, so that its contents can be restored and its inode is not reused.
 
 use crate::{
     layout::{Counter, Fault, Unmodelled},
@@ -14,7 +14,7 @@ use libc::{c_char, c_int, c_uint, mode_t};
 /// # Safety
 /// As `unlinkat`.
 pub unsafe fn remove(directory: c_int, path: *const c_char, flags: c_int) -> c_int {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough = || unsafe { libc::syscall(libc::SYS_unlinkat, directory, path, flags) as c_int };
     let found = state().and_then(|state| unsafe { Some((state, state.resolve(directory, path)?)) });
     let Some((state, data_path)) = found else { return passthrough() };
@@ -28,7 +28,7 @@ pub unsafe fn remove(directory: c_int, path: *const c_char, flags: c_int) -> c_i
         state.record(&mut inner, &Record::Removed { directory: of, name: data_path.name(), file, is_directory });
         let done = passthrough();
         if done == 0 && is_directory {
-            // The next directory may get its number, and must not let go what was held for this one.
+            // A new directory may reuse the inode, and its sync must not release the files held for this one.
             State::reassign_held(&mut inner, file, of);
         }
         return done;
@@ -45,7 +45,7 @@ pub unsafe fn rename(
     to: *const c_char,
     flags: c_uint,
 ) -> c_int {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough =
         || unsafe { libc::syscall(libc::SYS_renameat2, from_directory, from, to_directory, to, flags) as c_int };
     let found = state().and_then(|state| unsafe {
@@ -87,7 +87,7 @@ pub unsafe fn link(
     to: *const c_char,
     flags: c_int,
 ) -> c_int {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough =
         || unsafe { libc::syscall(libc::SYS_linkat, from_directory, from, to_directory, to, flags) as c_int };
     let found = state().and_then(|state| unsafe {
@@ -105,7 +105,7 @@ pub unsafe fn link(
 /// # Safety
 /// As `mkdirat`.
 pub unsafe fn make_directory(directory: c_int, path: *const c_char, mode: mode_t) -> c_int {
-    // SAFETY: the caller's, here and below.
+    // SAFETY: guaranteed by the caller, here and below.
     let passthrough = || unsafe { libc::syscall(libc::SYS_mkdirat, directory, path, mode) as c_int };
     let found = state().and_then(|state| unsafe { Some((state, state.resolve(directory, path)?)) });
     let Some((state, data_path)) = found else { return passthrough() };
@@ -117,13 +117,13 @@ pub unsafe fn make_directory(directory: c_int, path: *const c_char, mode: mode_t
         state.count(Counter::RoomRefused, 1);
         return system::fail(libc::ENOSPC);
     }
-    // The data directory itself stands in a directory that nobody here may undo.
+    // The data directory's own entry is in a parent that is never rolled back.
     if data_path.directory() != 0 && !state.is_data(&data_path) {
         let (directory, name) = (data_path.directory(), data_path.name());
         state.record(&mut inner, &Record::Created { directory, name, is_directory: true });
         let done = passthrough();
         if let Some(created) = system::stat_at(&data_path.path).filter(|_| done == 0) {
-            // From here on its number is this directory's, whatever had it before.
+            // From here on the inode refers to this directory, whatever used it before.
             state.record(&mut inner, &Record::Born { file: created.st_ino });
         }
         return done;

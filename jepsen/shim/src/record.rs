@@ -1,4 +1,4 @@
-//! What the shim writes down of files, so that everything that is not synced can be undone.
+//! Format of the undo log, from which unsynced file changes are rolled back.
 //!
 //! ```text
 //!   length of the rest (4 bytes) · kind (1) · numbers (8 each) · names and bytes (length in 4 bytes, then themselves)
@@ -6,110 +6,110 @@
 //!
 //! All numbers big-endian, kinds append-only. The log begins with [`VERSION`]. This file is compiled into both sides.
 //!
-//! **Invariant.** A record is written before what it describes is done. So an incomplete one at the end describes
-//! nothing, and the last complete one may describe what did not happen any more.
+//! **Invariant.** A record is written before its change is made. So a truncated last record describes nothing, and the
+//! last complete one may describe a change that never happened.
 
 /// The first byte of a log.
 pub const VERSION: u8 = 1;
 
-/// Longer ones are never written.
+/// Maximum size of a record.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// A file or directory, by its number in the file system. Numbers are used again: see [`Record::Born`].
+/// An inode number. Inodes are reused: see [`Record::Born`].
 pub type Inode = u64;
 
-/// One thing that is about to be done.
+/// A change that is about to be made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// Bytes are written.
     Write {
-        /// To which file.
+        /// The file.
         file: Inode,
-        /// From which byte.
+        /// The offset of the write.
         offset: u64,
-        /// How many.
+        /// The length of the write.
         bytes: u64,
-        /// How long the file was.
+        /// The file's previous length.
         old_length: u64,
-        /// What stood there, as far as the file reached; zeros at the end are left out.
+        /// The overwritten bytes, without trailing zeros.
         before: Vec<u8>,
     },
-    /// A file is cut or made longer.
+    /// A file is truncated or extended.
     Length {
-        /// Which.
+        /// The file.
         file: Inode,
-        /// How long it was.
+        /// Its previous length.
         old_length: u64,
-        /// How long it becomes.
+        /// Its new length.
         new_length: u64,
-        /// What is cut off; zeros at the end are left out.
+        /// The truncated bytes, without trailing zeros.
         before: Vec<u8>,
     },
-    /// A sync begins: of a file's content, or of a directory's names.
+    /// A sync of a file's contents or a directory's entries begins.
     SyncBegun {
-        /// Which.
+        /// The file or directory.
         file: Inode,
-        /// Which sync.
+        /// Identifies the sync.
         number: u64,
     },
-    /// It ended.
+    /// A sync ends.
     SyncEnded {
-        /// Which file.
+        /// The file or directory.
         file: Inode,
-        /// Which sync.
+        /// Identifies the sync.
         number: u64,
-        /// Whether it promised anything.
+        /// Whether it succeeded.
         is_ok: bool,
     },
-    /// A name that is not there comes into being.
+    /// A file or directory is created.
     Created {
-        /// Where.
+        /// The parent directory.
         directory: Inode,
-        /// What it is called.
+        /// The entry's name.
         name: Vec<u8>,
         /// Whether it is a directory.
         is_directory: bool,
     },
-    /// The file or directory that was just made has this number; whatever had it before is gone for good.
+    /// The inode of the file or directory just created. Whatever used it before is permanently gone.
     Born {
-        /// Which.
+        /// The inode.
         file: Inode,
     },
-    /// A name goes.
+    /// A directory entry is removed.
     Removed {
-        /// Where.
+        /// The parent directory.
         directory: Inode,
-        /// What it is called.
+        /// The entry's name.
         name: Vec<u8>,
-        /// What it names.
+        /// The entry's inode.
         file: Inode,
         /// Whether it is a directory.
         is_directory: bool,
     },
-    /// A name moves.
+    /// A directory entry is renamed.
     Renamed {
-        /// Where from.
+        /// The old directory and name.
         from: (Inode, Vec<u8>),
-        /// Where to.
+        /// The new directory and name.
         to: (Inode, Vec<u8>),
-        /// What it names.
+        /// The entry's inode.
         file: Inode,
-        /// What the new name named before; 0 = nothing.
+        /// The inode that the new name referred to before; 0 if none.
         replaced: Inode,
     },
-    /// A file gets one more name.
+    /// A hard link is created.
     Linked {
-        /// Where.
+        /// The parent directory.
         directory: Inode,
-        /// What it is called.
+        /// The link's name.
         name: Vec<u8>,
-        /// What it names.
+        /// The linked inode.
         file: Inode,
     },
 }
 
 impl Record {
-    /// Appends it to a log.
+    /// Appends the record to a log.
     pub fn encode(&self, log: &mut Vec<u8>) {
         let start = log.len();
         log.extend([0; 4]);
@@ -162,18 +162,18 @@ impl Record {
         log[start..start + 4].copy_from_slice(&length.to_be_bytes());
     }
 
-    /// The first record of what is left of a log, which moves on behind it. `Ok(None)` = nothing complete is left.
+    /// Decodes the next record and advances `log` past it. Returns `Ok(None)` if no complete record is left.
     ///
     /// # Errors
-    /// The bytes are no record.
+    /// The bytes are not a valid record.
     pub fn decode(log: &mut &[u8]) -> Result<Option<Record>, &'static str> {
         let Some(length) = log.get(..4) else { return Ok(None) };
         let length = u32::from_be_bytes([length[0], length[1], length[2], length[3]]) as usize;
         if length > RECORD_BYTES_MAX {
-            return Err("a record is longer than any");
+            return Err("a record exceeds the maximum size");
         }
         let Some(body) = log.get(4..4 + length) else { return Ok(None) };
-        let record = decode_body(body).ok_or("a record is not what its kind says")?;
+        let record = decode_body(body).ok_or("a record's body does not match its kind")?;
         *log = &log[4 + length..];
         Ok(Some(record))
     }

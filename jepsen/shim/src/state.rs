@@ -1,7 +1,7 @@
-//! What the shim knows while its process runs.
+//! The shim's per-process state: the control page, the undo log and the tracked files.
 //!
-//! **Invariant.** The lock is held from before a record is written until what it describes is done. Nothing that is no
-//! regular file below the data directory ever waits for it: signal handlers write to pipes.
+//! **Invariant.** The lock is held from before a record is written until its change is made. Pipes and sockets never
+//! wait for it, because signal handlers write to pipes.
 
 use crate::{
     layout::{
@@ -23,23 +23,23 @@ use std::{
 
 static STATE: OnceLock<State> = OnceLock::new();
 
-/// The state, if the process was started to have one.
+/// The state, if the shim is enabled in this process.
 pub fn state() -> Option<&'static State> {
     STATE.get()
 }
 
-/// Runs when the library is loaded, before the program's first line.
+/// Runs when the library is loaded, before `main`.
 extern "C" fn load() {
     if let Some(state) = State::open() {
         state.word(Word::Process as u64).store(u64::from(std::process::id()), Ordering::Release);
         state.word(Word::Starts as u64).fetch_add(1, Ordering::Relaxed);
-        // It is set once: nobody else does.
+        // This is the only place that sets it.
         let _ = STATE.set(state);
     }
     crate::clock::load();
 }
 
-// SAFETY: the section holds functions without arguments that are called once, which this is.
+// SAFETY: `.init_array` holds functions without arguments that are called once, like this one.
 #[unsafe(link_section = ".init_array")]
 #[used]
 static LOAD: extern "C" fn() = load;
@@ -54,31 +54,31 @@ pub struct State {
     syncs: AtomicU64,
 }
 
-/// Behind the lock.
+/// State guarded by the lock.
 #[derive(Default)]
 pub struct Inner {
-    /// Files and directories below the data directory that were opened, by number.
+    /// Opened files and directories in the data directory, by inode.
     tracked: BTreeMap<Inode, Part>,
-    /// Held files, with the directory whose sync lets them go.
+    /// Held files, each with the directory whose sync releases it.
     held: Vec<(Inode, Inode)>,
 }
 
-/// A name below the data directory.
+/// A path in the data directory.
 pub struct DataPath {
-    /// The whole path.
+    /// The absolute path.
     pub path: CString,
     /// Which part it belongs to.
     pub part: Part,
 }
 
 impl DataPath {
-    /// The last name in it.
+    /// The last path component.
     pub fn name(&self) -> Vec<u8> {
         let path = self.path.to_bytes();
         path.iter().rposition(|byte| *byte == b'/').map_or(path, |slash| &path[slash + 1..]).to_vec()
     }
 
-    /// The number of the directory it stands in; 0 = there is none.
+    /// The inode of the parent directory; 0 if it does not exist.
     pub fn directory(&self) -> Inode {
         let path = self.path.to_bytes();
         let end = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
@@ -88,7 +88,7 @@ impl DataPath {
 
 fn variable(name: &str) -> Option<Vec<u8>> {
     let name = CString::new(name).ok()?;
-    // SAFETY: the name ends with a zero, and so does what is found; nobody changes the environment this early.
+    // SAFETY: the name and the result are NUL-terminated, and nothing changes the environment this early.
     unsafe {
         let found = libc::getenv(name.as_ptr());
         (!found.is_null()).then(|| CStr::from_ptr(found).to_bytes().to_vec())
@@ -96,13 +96,13 @@ fn variable(name: &str) -> Option<Vec<u8>> {
 }
 
 fn join_path(directory: &[u8], name: &str) -> CString {
-    // A path from the environment has no zero inside.
+    // A path from the environment contains no NUL.
     CString::new([directory, b"/", name.as_bytes()].concat()).unwrap_or_default()
 }
 
 fn map(path: &CStr) -> Option<&'static [AtomicU64]> {
-    // SAFETY: the path ends with a zero; the mapping is shared, as long as the page, and never taken away; words in it
-    // are only used as atomics, by this process and (through its file) by the harness.
+    // SAFETY: the path is NUL-terminated. The mapping is shared, one page long and never unmapped. Its words are
+    // accessed only atomically, by this process and (through the file) by the harness.
     unsafe {
         let file = system::openat(AT_FDCWD, path.as_ptr(), libc::O_RDWR | libc::O_CLOEXEC, 0);
         if file < 0 {
@@ -126,7 +126,7 @@ impl State {
         }
         let is_recording = page[Word::Recording as usize].load(Ordering::Acquire) == 1;
         let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC;
-        // SAFETY: the path ends with a zero.
+        // SAFETY: the path is NUL-terminated.
         let log = unsafe { system::openat(AT_FDCWD, join_path(&home, LOG).as_ptr(), flags, 0o600) };
         let state = State {
             page,
@@ -147,7 +147,7 @@ impl State {
         &self.page[word as usize]
     }
 
-    /// A word that is a signed number.
+    /// Reads a word as a signed number.
     pub fn signed(&self, word: Word) -> i64 {
         self.word(word as u64).load(Ordering::Relaxed) as i64
     }
@@ -157,12 +157,12 @@ impl State {
         self.word(counter as u64).fetch_add(more, Ordering::Relaxed);
     }
 
-    /// Adds one to that of three counters which belongs to the part.
+    /// Increments `part`'s counter, among the three that start at `first`.
     pub fn count_of(&self, first: Counter, part: Part) {
         self.word(Counter::word_of(first, part)).fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes a call that nobody could undo.
+    /// Counts a call that cannot be undone.
     pub fn unmodelled(&self, kind: Unmodelled) {
         self.count(Counter::Unmodelled, 1);
         let first = self.word(Counter::UnmodelledKind as u64);
@@ -176,7 +176,7 @@ impl State {
             && self.word(first + PARTS).load(Ordering::Relaxed) & part as u64 != 0
     }
 
-    /// Whether a fault strikes now, and its parameter.
+    /// If the fault fires now, uses up one occurrence and returns its parameter.
     pub fn fires(&self, fault: Fault, part: Part) -> Option<u64> {
         if !self.is_armed(fault, part) {
             return None;
@@ -192,15 +192,15 @@ impl State {
         counted.is_ok().then_some(parameter)
     }
 
-    /// What a path means, if it lies below the data directory or is it.
+    /// Resolves a path, if it is the data directory or inside it.
     ///
     /// # Safety
-    /// `path` is null or ends with a zero.
+    /// `path` is null or NUL-terminated.
     pub unsafe fn resolve(&self, directory: c_int, path: *const c_char) -> Option<DataPath> {
         if path.is_null() {
             return None;
         }
-        // SAFETY: the caller's.
+        // SAFETY: guaranteed by the caller.
         let path = unsafe { CStr::from_ptr(path) }.to_bytes();
         let whole = match path.first() {
             Some(b'/') => path.to_vec(),
@@ -218,12 +218,12 @@ impl State {
         Some(DataPath { path: CString::new(whole).ok()?, part })
     }
 
-    /// Whether a place is the data directory itself.
+    /// Whether the path is the data directory itself.
     pub fn is_data(&self, data_path: &DataPath) -> bool {
         data_path.path.to_bytes() == self.data.as_slice()
     }
 
-    /// A file below the data directory, by its open number.
+    /// The inode and part of a file descriptor, if it is in the data directory.
     pub fn tracked(&self, file: c_int) -> Option<(Inode, Part)> {
         let found = system::stat_of(file)?;
         let kind = found.st_mode & libc::S_IFMT;
@@ -234,17 +234,17 @@ impl State {
         Some((found.st_ino, part))
     }
 
-    /// Waits for whoever does something to files.
+    /// Takes the lock that serializes file changes.
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether what is not synced is written down.
+    /// Whether unsynced changes are logged.
     pub fn is_recording(&self) -> bool {
         self.is_recording
     }
 
-    /// Writes a record. Under the lock, before what it says is done.
+    /// Writes an undo record. Call it under the lock, before making the change.
     pub fn record(&self, _inner: &mut Inner, record: &Record) {
         if self.is_recording {
             let mut bytes = Vec::new();
@@ -271,17 +271,17 @@ impl State {
         inner.held.push((file, directory));
     }
 
-    /// The files that this directory's sync, which begins now, will let go.
+    /// The held files that a sync of `directory` starting now will release.
     pub fn held_for(inner: &Inner, directory: Inode) -> Vec<Inode> {
         inner.held.iter().filter(|(_, of)| *of == directory).map(|(file, _)| *file).collect()
     }
 
-    /// A directory is gone: what was held for it is held until the sync of the one it stood in.
+    /// Moves the held files of a removed directory to its parent.
     pub fn reassign_held(inner: &mut Inner, from: Inode, to: Inode) {
         inner.held.iter_mut().filter(|(_, of)| *of == from).for_each(|(_, of)| *of = to);
     }
 
-    /// The directory is synced: these are gone for good.
+    /// Deletes held files after their directory was synced.
     pub fn release_held(&self, inner: &mut Inner, files: &[Inode]) {
         for file in files {
             system::unlink(&join_path(&self.held, &file.to_string()));
@@ -289,14 +289,14 @@ impl State {
         inner.held.retain(|(file, _)| !files.contains(file));
     }
 
-    /// The number of the next sync; no other process that wrote to this log has had it.
+    /// The next sync number, unique among all processes that write to this log.
     pub fn next_sync(&self) -> u64 {
         self.syncs.fetch_add(1, Ordering::Relaxed)
     }
 }
 
 impl Inner {
-    /// Remembers what an open file is.
+    /// Starts tracking an open file.
     pub fn track(&mut self, file: c_int, part: Part) -> Option<Inode> {
         let file = system::stat_of(file)?.st_ino;
         self.tracked.insert(file, part);

@@ -1,5 +1,5 @@
-//! `jepsen-planted`: the program `jepsen` with planted bugs, under a name of its own, so that nobody takes it for the
-//! other one and no build of the other one is replaced by it.
+//! `jepsen-planted`: `jepsen` built with planted bugs. It has its own name so that it is neither mistaken for the
+//! normal binary nor overwrites it.
 
 #[path = "../main.rs"]
 mod program;

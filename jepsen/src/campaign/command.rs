@@ -1,6 +1,6 @@
-//! `jepsen campaign` and `jepsen ledger`.
+//! The `jepsen campaign` and `jepsen ledger` commands.
 //!
-//! **Invariant.** The worst that came of anything is what the campaign ends with.
+//! A campaign's result is the worst verdict of any seed or run.
 
 use super::{
     ledger::{self, Line, LineKind, Sweep, Totals},
@@ -25,40 +25,38 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// Seeds that make one line of the ledger.
+/// Seeds per ledger line.
 const SEEDS_PER_LINE: u64 = 50;
 
-/// What to run.
+/// Arguments of `jepsen campaign`.
 #[derive(Clone, Debug)]
 pub struct Campaign {
     /// Seeds to simulate, if any.
     pub seeds: Option<RangeInclusive<u64>>,
-    /// How each is simulated.
     pub simulation: simulation::Request,
-    /// Seeds that run at once.
+    /// Seeds simulated in parallel.
     pub jobs: usize,
-    /// Runs on real nodes.
+    /// Number of runs on real nodes.
     pub runs: u64,
-    /// Their experiments, in turn; all of the library unless given.
+    /// Experiments for those runs, used round-robin; empty means all built-in ones.
     pub experiments: Vec<String>,
-    /// The first run's seed; the others count on.
+    /// Seed of the first run; each later run adds one.
     pub first_seed: u64,
-    /// Seconds of faults in each.
+    /// Seconds of faults per run.
     pub run_seconds: u64,
-    /// The program kvd, if it does not lie beside this one.
+    /// Path of `kvd`; next to this executable by default.
     pub kvd: Option<PathBuf>,
-    /// The library for faults of disks and clocks, if it does not lie beside this program.
+    /// Path of the shim library; next to this executable by default.
     pub shim: Option<PathBuf>,
-    /// Which network.
     pub network: NetworkKind,
-    /// Where every result goes.
+    /// The file that results are appended to.
     pub ledger: PathBuf,
 }
 
-/// Runs it all. Says what there was, and the worst of it; `None` = something had no verdict.
+/// Runs a campaign. Returns its summary and worst verdict, or `None` if a run had no verdict.
 ///
 /// # Errors
-/// The ledger cannot be written, an experiment is not known, or this program cannot be started again.
+/// The ledger cannot be written, an experiment is unknown, or a child process cannot be started.
 pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(String, Option<Verdict>)> {
     let experiments = chosen(&campaign.experiments)?;
     let here = Checkout::of_this_directory(campaign);
@@ -100,7 +98,7 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
     Ok((text, worst(&lines)))
 }
 
-/// The names of the experiments to run; whatever nobody knows is refused before anything runs.
+/// The experiments to run. Unknown names are rejected before anything runs.
 fn chosen(wanted: &[String]) -> Result<Vec<String>> {
     let known = || LIBRARY.iter().map(|(name, _)| *name);
     if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == *name)) {
@@ -109,7 +107,7 @@ fn chosen(wanted: &[String]) -> Result<Vec<String>> {
     Ok(if wanted.is_empty() { known().map(str::to_owned).collect() } else { wanted.to_vec() })
 }
 
-/// One run; a failure of the harness is a run without verdict, and the next one goes on.
+/// Runs one experiment. A harness failure gives a run without a verdict, and the campaign continues.
 async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
     let args = RunArgs {
         experiment: experiment.to_owned(),
@@ -141,7 +139,7 @@ fn result_of(directory: &Path) -> Result<Run> {
     Run::of(&serde_json::from_str(&text).with_context(|| path.display().to_string())?)
 }
 
-/// The worst verdict; `None` = one is missing, and nothing else is a violation.
+/// The worst verdict; `None` if one is missing and there is no violation.
 fn worst(lines: &[Line]) -> Option<Verdict> {
     let verdicts: Vec<&str> = lines
         .iter()
@@ -162,7 +160,7 @@ fn worst(lines: &[Line]) -> Option<Verdict> {
     Some(order.into_iter().find(|verdict| has(*verdict)).unwrap_or(Verdict::Ok))
 }
 
-/// What a ledger adds up to.
+/// The totals of a ledger.
 ///
 /// # Errors
 /// It cannot be read.
@@ -170,10 +168,10 @@ pub fn totals(ledger: &Path) -> Result<String> {
     Ok(ledger::format_totals(&ledger::read(ledger)?))
 }
 
-/// The checkout in which this runs, as far as git tells.
+/// The state of the git checkout in the current directory.
 struct Checkout {
     commit: String,
-    /// Nothing was changed, and the programs are younger than the newest commit of code.
+    /// Whether there are no local changes and the binaries are newer than the last code commit.
     is_clean: bool,
     processors: usize,
 }
@@ -198,7 +196,7 @@ impl Checkout {
         Checkout { commit, is_clean, processors }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "people want to know when; nothing is decided by it")]
+    #[expect(clippy::disallowed_methods, reason = "the time is only recorded; nothing depends on it")]
     fn line(&self, what: LineKind) -> Line {
         let ended = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         Line {
@@ -211,7 +209,7 @@ impl Checkout {
     }
 }
 
-/// When a program was written, seconds since 1970; 0 = nobody knows.
+/// A program's modification time in Unix seconds; 0 if unknown.
 fn built_unix_s(program: &Path) -> u64 {
     let modified = fs::metadata(program).and_then(|metadata| metadata.modified()).ok();
     modified.and_then(|moment| moment.duration_since(UNIX_EPOCH).ok()).map_or(0, |since| since.as_secs())

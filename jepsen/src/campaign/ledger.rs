@@ -1,6 +1,6 @@
-//! The ledger: one JSON line for each sweep of seeds and each run on real nodes, only ever appended to.
+//! The campaign ledger: an append-only file with one JSON line per seed sweep or real run.
 //!
-//! **Invariant.** Only lines of clean checkouts count for their commit.
+//! **Invariant.** Only lines from clean checkouts count towards a commit's totals.
 
 use super::tally::Run;
 use anyhow::{Context, Result};
@@ -13,18 +13,16 @@ use std::{
     path::Path,
 };
 
-/// One line.
+/// One line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Line {
-    /// The commit that was built, as far as the checkout tells.
+    /// The commit of the checkout.
     pub commit: String,
-    /// Whether the checkout was exactly that commit, and the programs were built since its code was written.
+    /// Whether the checkout had no local changes and the binaries were newer than its code.
     pub is_clean: bool,
-    /// When it ended, seconds since 1970.
     pub ended_unix_s: u64,
-    /// Processors of the machine.
+    /// Number of CPUs.
     pub processors: usize,
-    /// What ran.
     #[serde(flatten)]
     pub what: LineKind,
 }
@@ -33,24 +31,23 @@ pub struct Line {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum LineKind {
-    /// Simulated worlds.
+    /// A sweep of simulation seeds.
     Simulated(Sweep),
-    /// Real nodes.
+    /// A run on real nodes.
     Real(Run),
 }
 
-/// Several seeds.
+/// A range of simulated seeds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sweep {
-    /// The first seed.
     pub first: u64,
-    /// The last seed.
+    /// Inclusive.
     pub last: u64,
-    /// Simulated seconds of work in each.
+    /// Simulated seconds per seed.
     pub seconds: u64,
     /// Seeds that failed.
     pub failed: Vec<u64>,
-    /// Wall seconds for all.
+    /// Total wall-clock time.
     pub took_s: u64,
 }
 
@@ -77,7 +74,7 @@ pub fn append(path: &Path, line: &Line) -> Result<()> {
 /// Reads all lines.
 ///
 /// # Errors
-/// The file cannot be read, or a line of it, named by its number.
+/// The file cannot be read, or a line is malformed. The error gives the line number.
 pub fn read(path: &Path) -> Result<Vec<Line>> {
     let text = fs::read_to_string(path).with_context(|| format!("the ledger {} cannot be read", path.display()))?;
     let numbered = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
@@ -88,7 +85,7 @@ pub fn read(path: &Path) -> Result<Vec<Line>> {
         .collect()
 }
 
-/// What lines add up to.
+/// Totals over ledger lines.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Totals {
     seeds: u64,
@@ -105,7 +102,6 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Adds lines up.
     #[must_use]
     pub fn of<'l>(lines: impl IntoIterator<Item = &'l Line>) -> Self {
         let mut totals = Totals::default();
@@ -134,7 +130,7 @@ impl Totals {
         self.never_recovered += run.leader_kill_recoveries_ms.iter().filter(|one| one.is_none()).count() as u64;
     }
 
-    /// The time within which so many of a hundred killed leaders had a successor that acknowledged a write.
+    /// A percentile of the time from killing a leader to the next acknowledged write.
     fn recovery_ms(&self, percentile: usize) -> Option<u64> {
         let index = (self.recoveries_ms.len() * percentile).div_ceil(100).saturating_sub(1);
         self.recoveries_ms.get(index).copied()
@@ -166,7 +162,7 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Totals by commit, in the order in which commits first appear, then of all.
+/// Formats the totals of each commit, in order of first appearance, and then of all lines.
 #[must_use]
 pub fn format_totals(lines: &[Line]) -> String {
     let mut commits: Vec<&str> = Vec::new();

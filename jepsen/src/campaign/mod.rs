@@ -1,17 +1,10 @@
-//! # Campaign: many seeds and many runs, and a ledger of all there were
+//! Campaigns: many simulation seeds and real runs, recorded in a ledger.
 //!
-//! ```text
-//!   seeds ─▶ sim, one process each ──┐
-//!                                    ├─▶ one line of the ledger as soon as it is known ─▶ totals, by commit
-//!   experiments in turn ─▶ run ──────┘
-//! ```
+//! [`ledger`] is the file and its totals, [`tally`] summarizes one real run, and [`command`] runs the campaign.
+//! Verdicts come from the simulator and the experiments.
 //!
-//! [`ledger`] is the file and what it adds up to, [`tally`] what one run on real nodes counts for, [`command`] the
-//! rest.
-//!
-//! **Invariant.** What ran is written down, whatever came of it: a violation, no verdict, an interruption after it.
-//!
-//! **Deliberately absent.** Verdicts of its own: those are the simulation's and the experiments'.
+//! **Invariant.** Each result is appended as soon as it is known, whatever the verdict, so an interruption loses no
+//! earlier result.
 
 pub mod command;
 pub mod ledger;

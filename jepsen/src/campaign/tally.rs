@@ -1,31 +1,27 @@
-//! What one run on real nodes counts for, from its `result.json`.
+//! Summarizes one run on real nodes from its `result.json`.
 //!
-//! **Invariant.** Only faults that were seen to take hold are counted.
+//! Kills and power losses are counted only for faults that were observed to take effect.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 
-/// One run.
+/// The summary of one run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// Its experiment.
     pub experiment: String,
-    /// What it was drawn from.
     pub seed: u64,
-    /// How long faults happened.
+    /// Duration of the fault phase.
     pub seconds: u64,
-    /// How many nodes there were.
     pub nodes: u64,
-    /// What connected them.
     pub network: String,
     /// `ok`, `violation`, `unknown`, `vacuous`, or `none`: the harness failed.
     pub verdict: String,
     /// Why it is not ok.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Operations that were judged.
+    /// Number of client operations.
     pub operations: u64,
     /// Processes ended by `kill -9`.
     pub kills: u64,
@@ -33,26 +29,25 @@ pub struct Run {
     pub power_losses: u64,
     /// By fault: how often it was installed, skipped, indeterminate.
     pub faults: BTreeMap<String, [u64; 3]>,
-    /// By what operators were for: how many there were, were carried out, given up, called off.
+    /// Operators by purpose: total, done, failed, cancelled.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub operators: BTreeMap<String, [u64; 4]>,
     /// From each kill of a leader to the next acknowledged write on a shard it led; `null` = never.
     pub leader_kill_recoveries_ms: Vec<Option<u64>>,
-    /// The command that runs it again.
+    /// The command that repeats the run.
     pub replay: String,
 }
 
 impl Run {
-    /// Reads a result.
+    /// Parses a `result.json`.
     ///
     /// # Errors
-    /// A field that is missing, named.
+    /// A field is missing; the error names it.
     pub fn of(result: &Json) -> Result<Self> {
         let text = |name: &str| {
-            result[name].as_str().map(str::to_owned).with_context(|| format!("the result says nothing of its {name}"))
+            result[name].as_str().map(str::to_owned).with_context(|| format!("the result has no field {name}"))
         };
-        let number =
-            |name: &str| result[name].as_u64().with_context(|| format!("the result says nothing of its {name}"));
+        let number = |name: &str| result[name].as_u64().with_context(|| format!("the result has no field {name}"));
         let operations = ["ok", "fail", "unknown"].iter().filter_map(|kind| result["operations"][kind].as_u64()).sum();
         let mut run = Run {
             experiment: text("experiment")?,
@@ -68,7 +63,7 @@ impl Run {
         let reasons = result["reasons"].as_array().into_iter().flatten();
         let bad = reasons.filter(|reason| reason["verdict"] != "ok").find_map(|reason| reason["reason"].as_str());
         run.reason = bad.map(str::to_owned);
-        for fault in result["faults"].as_array().context("the result says nothing of its faults")? {
+        for fault in result["faults"].as_array().context("the result has no field faults")? {
             run.count(fault);
         }
         for ended in result["operators"].as_array().into_iter().flatten() {
@@ -128,9 +123,9 @@ mod tests {
             {"fault": "kill all", "outcome": "installed", "told": {"nodes": ["n1", "n2", "n3"]},
              "leader_of_shards": [1], "recovery_ms": null},
             {"fault": "kill one", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": []},
-            {"fault": "kill leader", "outcome": "skipped", "told": "nobody leads", "leader_of_shards": []},
+            {"fault": "kill leader", "outcome": "skipped", "told": "there is no leader", "leader_of_shards": []},
             {"fault": "power-loss all", "outcome": "installed", "told": {"nodes": ["n1", "n2", "n3"]}},
-            {"fault": "power-loss one", "outcome": "indeterminate", "told": "killed, and nothing lost"},
+            {"fault": "power-loss one", "outcome": "indeterminate", "told": "killed without discarding unsynced data"},
             {"fault": "restart-storm all", "outcome": "installed", "told": {"nodes": ["n1"], "restarts": 6}},
             {"fault": "grow-and-drain all", "outcome": "installed", "told": {"nodes": ["n3"]}, "leader_of_shards": [1],
              "recovery_ms": 1200},

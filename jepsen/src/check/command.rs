@@ -1,10 +1,8 @@
-//! `jepsen check`: any history file, from the command line.
+//! `jepsen check`: checks a history file from the command line.
 //!
-//! ```text
-//!   0 ok    1 violation    2 the file or the options are wrong    3 unknown    4 vacuous
-//! ```
+//! Exit codes: 0 ok, 1 violation, 2 invalid file or options, 3 unknown, 4 vacuous.
 //!
-//! **Invariant.** What cannot be read is never given a verdict.
+//! **Invariant.** An unreadable history never gets a verdict.
 
 use super::{
     registry::{Check, REGISTRY, detect, find},
@@ -20,38 +18,38 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Findings written out; the rest is counted.
+/// The most findings printed; the rest are only counted.
 const FINDINGS_MAX: usize = 5;
 
 /// What to check, and how.
 #[derive(Clone, Debug)]
 pub struct CheckRequest {
-    /// The history.
+    /// The history file.
     pub file: PathBuf,
-    /// By which checks; none = the one that fits.
+    /// The checks to run; if empty, the one that fits the history.
     pub models: Vec<String>,
-    /// How the file is written.
+    /// The file's format.
     pub format: Format,
-    /// Where the timeline goes.
+    /// Where to write the HTML timeline.
     pub html: Option<PathBuf>,
-    /// For what searches remember.
+    /// The memory limit of searches.
     pub memory_bytes_max: u64,
-    /// For each check.
+    /// The time limit of each check.
     pub time_max: Option<Duration>,
-    /// Whether the answer is JSON.
+    /// Whether to print JSON.
     pub is_json: bool,
 }
 
-/// What to print, and what to end with.
+/// The output and overall verdict of `jepsen check`.
 #[derive(Debug)]
 pub struct CheckOutput {
-    /// Several lines.
+    /// The text to print.
     pub text: String,
-    /// The worst of all checks.
+    /// The worst verdict of all checks.
     pub verdict: Verdict,
 }
 
-/// Reads, judges, draws.
+/// Loads the history, runs the checks and writes the timeline.
 pub fn run(request: &CheckRequest) -> Result<CheckOutput> {
     let checks = find_checks(&request.models)?;
     let name = request.file.display().to_string();
@@ -81,7 +79,7 @@ pub fn run(request: &CheckRequest) -> Result<CheckOutput> {
     Ok(CheckOutput { text, verdict })
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long a check takes is told, never judged")]
+#[expect(clippy::disallowed_methods, reason = "the duration is only reported")]
 fn now() -> Instant {
     Instant::now()
 }
@@ -189,7 +187,7 @@ pub fn parse_bytes(text: &str) -> Result<u64> {
     let bytes = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
     match bytes {
         Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => bail!("{text:?} is no amount of memory, such as 1GiB, 512MiB"),
+        _ => bail!("{text:?} is not an amount of memory, such as 1GiB, 512MiB"),
     }
 }
 

@@ -1,16 +1,10 @@
-//! Counters by their bounds: no order needed, however busy they are.
+//! Counter checker: verifies every returned value against bounds, without searching for an order.
 //!
-//! ```text
-//!   lowest possible  = all acknowledged before the read began ≤ told ≤ highest possible = all that may have
-//!                                                                      begun before it ended
-//! ```
+//! The lower bound is the sum of the increments acknowledged before the read began. The upper bound is the sum of those
+//! that may have begun before it ended. For negative increments the roles swap.
 //!
-//! Steps below zero change sides: what may have happened lowers the lower bound.
-//!
-//! **Invariant.** A number outside the bounds is a violation in every order; numbers told by increments are held to
-//! them as well, and none is told twice.
-//!
-//! **Deliberately absent.** What lies between the bounds: `linearizable-counter` searches for an order.
+//! **Invariant.** A value outside the bounds is a violation in every order. Values returned by increments are checked
+//! too, and no two may be equal. `linearizable-counter` checks values within the bounds.
 
 use super::{
     coverage::Coverage,
@@ -22,7 +16,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Sums of steps by the moment from which they count.
+/// Prefix sums of increments, by the time from which each counts.
 #[derive(Default)]
 struct PrefixSums {
     steps: Vec<(u64, i64)>,
@@ -42,7 +36,7 @@ impl PrefixSums {
         }
     }
 
-    /// Of everything before this moment.
+    /// The sum of all increments before `time_ns`.
     fn before(&self, time_ns: u64) -> i64 {
         let at = self.steps.partition_point(|(other_ns, _)| *other_ns < time_ns);
         at.checked_sub(1).map_or(0, |at| self.steps[at].1)
@@ -55,11 +49,11 @@ struct Counter<'a> {
     certain_down: PrefixSums,
     possible_up: PrefixSums,
     possible_down: PrefixSums,
-    /// Whoever was told a number, and which.
+    /// The operations that returned a value, with that value.
     observed: Vec<(&'a Operation, i64)>,
 }
 
-/// Judges every counter of a history.
+/// Checks every counter of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut counters: BTreeMap<Option<&str>, Counter<'_>> = BTreeMap::new();
     for operation in &history.operations {
@@ -124,7 +118,7 @@ fn out_of_bounds(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Fi
     }
 }
 
-/// As long as a counter only grows, every increment makes a number of its own.
+/// While a counter only grows, every increment returns a distinct value.
 fn duplicate_results(key: Option<&str>, counter: &Counter<'_>, findings: &mut Vec<Finding>) {
     if !counter.possible_down.steps.is_empty() {
         return;

@@ -1,37 +1,35 @@
-//! What there was to judge: a check of nothing must not pass.
-//!
-//! **Invariant.** Counts only; which of them a check needs is its `evidence`.
+//! Coverage of a history: counts what a check had to work with, so that a vacuous check does not pass.
 
 use crate::history::{History, Operation, Outcome};
 use std::collections::BTreeMap;
 
-/// Fewer answered operations of a kind than this in a hundred say nothing about it, once it was tried often.
+/// An operation type with a lower success rate (in percent) makes the history vacuous, given `ATTEMPTS_MIN` attempts.
 const OK_PERCENT_MIN: usize = 5;
 
-/// How often is often.
+/// The fewest attempts for which the success rate is checked.
 const ATTEMPTS_MIN: usize = 20;
 
-/// How the operations of one name ended.
+/// The outcomes of the operations with one name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// With their effect.
+    /// Took effect.
     pub ok: usize,
-    /// Proven without.
+    /// Certainly did not take effect.
     pub fail: usize,
-    /// Nobody knows.
+    /// Indeterminate.
     pub unknown: usize,
 }
 
-/// What was there.
+/// What a history contains that a check could verify.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
-    /// By name of the operation.
+    /// Outcome counts by operation name.
     pub outcomes: BTreeMap<String, OutcomeCounts>,
-    /// How many keys there are; operations without a key share one.
+    /// The number of keys. Operations without a key count as one key.
     pub keys: usize,
-    /// On how many of them two operations overlapped.
+    /// The number of keys with overlapping operations.
     pub keys_with_overlap: usize,
-    /// How many answers this check judged.
+    /// The number of results that the check verified.
     pub checked: usize,
     /// Faults in the history.
     pub faults: usize,
@@ -39,7 +37,8 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    /// Counts. `checked` answers bore on the verdict, and `evidence` says what they are, for people.
+    /// Counts a history's coverage. The check verified `checked` results; `evidence` describes one such result, for
+    /// messages.
     #[must_use]
     pub fn of(history: &History, checked: usize, evidence: &'static str) -> Self {
         let mut coverage = Coverage { checked, faults: history.faults.len(), evidence, ..Coverage::default() };
@@ -60,7 +59,7 @@ impl Coverage {
         coverage
     }
 
-    /// Why this history shows nothing; empty if it shows something.
+    /// The reasons why the history is vacuous; empty if it is not.
     #[must_use]
     pub fn vacuous(&self) -> Vec<String> {
         if self.outcomes.is_empty() {
@@ -77,7 +76,7 @@ impl Coverage {
         silent
             .map(|(name, outcomes)| {
                 let attempts = outcomes.ok + outcomes.fail + outcomes.unknown;
-                format!("only {} of {attempts} operations {name:?} ended well: too few to show anything", outcomes.ok)
+                format!("only {} of {attempts} operations {name:?} succeeded: too few to show anything", outcomes.ok)
             })
             .collect()
     }
@@ -107,7 +106,7 @@ mod tests {
         assert!(Coverage::of(&one, 1, "read").vacuous().is_empty());
         let silent: Vec<_> = (0..30).map(|client| (1, client, "invoke", "write")).collect();
         let reasons = Coverage::of(&history(&silent), 1, "read").vacuous();
-        assert_eq!(reasons, ["only 0 of 30 operations \"write\" ended well: too few to show anything"]);
+        assert_eq!(reasons, ["only 0 of 30 operations \"write\" succeeded: too few to show anything"]);
     }
 
     #[test]

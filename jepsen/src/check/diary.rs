@@ -1,15 +1,13 @@
-//! The diary: what its readers were handed, in what order.
+//! Changelog checker (`changelog`): verifies the order and completeness of the changes that readers received.
 //!
-//! ```text
-//!   read-changes → [[seq, key, version], …]      the key of the operation names the shard
-//!                  [seq, key, version, "expire"] its time had come: the version of what was there
+//! `read-changes` returns a list of `[seq, key, version]`, and its key names the shard. An expiry is `[seq, key,
+//! version, "expire"]`, with the version of the expired entry.
 //!
-//!   within one reader   seq 5, 6, 7, … without a gap; a `resync` (the operation of that name) starts anew
-//!   within one key      versions grow; what expires may be the newest, never older
-//!   between readers     the same seq of the same shard is the same change
-//! ```
+//! - Per reader, sequence numbers have no gaps. A `resync` operation starts afresh.
+//! - Per key, versions increase. An expiry may repeat the newest version but not an older one.
+//! - Across readers, the same sequence number of a shard is the same change.
 //!
-//! **Invariant.** A reader may be handed a change again after it reconnects; it may never miss one.
+//! **Invariant.** A reader may receive a change again after reconnecting, but may never miss one.
 
 use super::{
     coverage::Coverage,
@@ -28,13 +26,13 @@ struct Change {
 
 #[derive(Default)]
 struct Changelog<'a> {
-    /// Per reader: the seq it was handed last.
+    /// The last sequence number that each reader received.
     readers: BTreeMap<String, (u64, &'a Operation)>,
-    /// Per seq: the change, and who saw it first.
+    /// The change at each sequence number, and the first operation that returned it.
     changes: BTreeMap<u64, (Change, &'a Operation)>,
 }
 
-/// Judges every diary of a history.
+/// Checks the changelog of every shard in a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut changelogs: BTreeMap<Option<&str>, Changelog<'_>> = BTreeMap::new();
     let mut findings = Vec::new();
@@ -152,7 +150,7 @@ mod tests {
     #[test]
     fn changelog_without_gaps_passes() {
         let again = r#"3-4 c1 read-changes:s - [[6,"y",[1,2]],[7,"x",[2,1]]]"#;
-        assert!(findings_of(&format!("{FIRST}\n{again}")).is_empty(), "handed out again after reconnecting");
+        assert!(findings_of(&format!("{FIRST}\n{again}")).is_empty(), "redelivery after a reconnect is allowed");
         let resynced = "3-4 c1 resync:s - ok\n5-6 c1 read-changes:s - [[90,\"x\",[9,1]]]";
         assert!(findings_of(&format!("{FIRST}\n{resynced}")).is_empty());
     }

@@ -1,8 +1,7 @@
-//! Rolling hashes: replicas that stand at the same position of a shard have the same.
+//! Replica consistency checker: replicas at the same log position of a shard must have the same rolling hash.
 //!
-//! `hash` on the shard's name as key; its result is the hash, its receipt says at which position and on which node.
-//!
-//! **Invariant.** Positions are compared only within one shard.
+//! The key of a `hash` operation names the shard, its result is the hash, and its receipt has the position and the
+//! node. Positions are compared only within one shard.
 
 use super::{
     coverage::Coverage,
@@ -11,7 +10,7 @@ use super::{
 use crate::history::{History, Operation, Rank};
 use std::collections::BTreeMap;
 
-/// Judges every hash of a history.
+/// Checks every hash of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut known: BTreeMap<(Option<&str>, &Rank), &Operation> = BTreeMap::new();
     let mut findings = Vec::new();

@@ -1,13 +1,9 @@
-//! Linearizability: every key by itself, several at once, the first conviction ends the rest.
+//! Linearizability checker: checks each key separately, in parallel, and stops at the first violation.
 //!
-//! ```text
-//!   operations ──by key──▶ calls ──▶ zones   (a register whose values are all different: n log n)
-//!                                └─▶ search  (everything else, and whatever wants to compare the two)
-//! ```
+//! A register whose written values are all distinct is decided by the zone algorithm in O(n log n). Everything else is
+//! decided by search. Reads at a weaker level are skipped here; `receipts` and `sessions` check them.
 //!
-//! Reads that asked for less than linearizable are not held to it; `receipts` and `sessions` judge them.
-//!
-//! **Invariant.** A key nobody could decide makes the verdict unknown, unless another key is convicted.
+//! **Invariant.** An undecided key makes the verdict unknown, unless another key has a violation.
 
 use super::{
     coverage::Coverage,
@@ -29,32 +25,32 @@ use std::{
     thread,
 };
 
-/// How registers are decided.
+/// The algorithm used for registers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Method {
-    /// By zones where all values differ, else by search.
+    /// The zone algorithm if all values are distinct, otherwise search.
     #[default]
     Fastest,
     /// By search only.
     Search,
 }
 
-/// The calls of one key, by invocation.
+/// The calls of one key, in invocation order.
 pub struct KeyHistory<C> {
-    /// The key; operations without one share a part.
+    /// The key. Operations without one are grouped together.
     pub key: Option<String>,
-    /// What happened to it.
+    /// The calls on the key.
     pub calls: Vec<TimedCall<C>>,
 }
 
-/// What one key says.
+/// The result for one key.
 enum Decision {
     Linearizable,
     Violation(Finding),
     Undecided(Limit),
 }
 
-/// Judges a history of registers.
+/// Checks a history of registers.
 pub fn register(name: &str, history: &History, method: Method, options: &Options) -> Result<Report, InvalidHistory> {
     let model = RegisterModel::default();
     let parts = split(&model, history)?;
@@ -84,7 +80,7 @@ pub fn register(name: &str, history: &History, method: Method, options: &Options
     Ok(check_keys(name, &model, history, &parts, options, decide))
 }
 
-/// Judges a history of any objects, one per key.
+/// Checks a history against `model`, with one object per key.
 pub fn linearizable<M: Model>(
     name: &str,
     model: &M,
@@ -97,7 +93,7 @@ pub fn linearizable<M: Model>(
     Ok(check_keys(name, model, history, &parts, options, decide))
 }
 
-/// The calls of every key, longest first, so that no thread ends long after the others.
+/// Splits a history by key, longest first so that the threads finish at about the same time.
 pub fn split<M: Model>(model: &M, history: &History) -> Result<Vec<KeyHistory<M::Call>>, InvalidHistory> {
     let mut parts: BTreeMap<Option<&str>, Vec<TimedCall<M::Call>>> = BTreeMap::new();
     for operation in &history.operations {
@@ -132,7 +128,7 @@ fn decide_by_search<M: Model>(
         SearchResult::GaveUp(limit) => Decision::Undecided(limit),
         SearchResult::NoOrder(stuck) => {
             budget.cancel();
-            // Whatever began after the last moment any order reaches has nothing to do with it.
+            // Calls that began after the furthest point that any order reaches are irrelevant.
             let end_ns = part.calls[stuck.call].until_ns.unwrap_or(history.end_ns);
             let reached = part.calls[stuck.first..].iter().filter(|call| call.from_ns <= end_ns);
             let calls = reached
@@ -153,7 +149,7 @@ fn decide_by_search<M: Model>(
     }
 }
 
-/// Decides the parts with a few threads, until one is convicted.
+/// Decides the keys in parallel until one has a violation.
 fn check_keys<M: Model>(
     name: &str,
     model: &M,
@@ -196,7 +192,7 @@ fn check_keys<M: Model>(
     Report::new(name, Coverage::of(history, checked, "read that was answered"), findings, limits)
 }
 
-/// Writes whose answer says what was there: a swap, an increment that names the new number.
+/// The number of writes whose result reveals the state: a CAS, or an increment that returns the new value.
 fn observing_writes(history: &History) -> usize {
     let observes = |operation: &&Operation| {
         operation.is_ok() && (operation.name == "cas" || (operation.name == "increment" && !operation.result.is_nil()))

@@ -1,6 +1,6 @@
-//! What searches may use: memory, time, and whether anybody still wants the answer. Shared by all threads of a check.
+//! Memory, time and cancellation budget, shared by all search threads of a check.
 //!
-//! **Invariant.** A search that met a limit has no answer; it never turns into one.
+//! **Invariant.** A search that hits a limit is undecided; it never becomes a verdict.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -11,17 +11,17 @@ use tokio::time::Instant;
 /// Why a search gave up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// It would remember more than it may.
+    /// The memory limit was reached.
     Memory,
-    /// It took longer than it may.
+    /// The time limit was reached.
     Time,
-    /// It tried more than its caller wanted.
+    /// The caller's limit on explored configurations was reached.
     Tries,
-    /// Another key was convicted: nobody waits for this one.
+    /// Cancelled because another key has a violation.
     Cancelled,
 }
 
-/// What is left.
+/// The resources that the searches of one check may use.
 pub struct SearchBudget {
     used_bytes: AtomicU64,
     memory_bytes_max: u64,
@@ -42,32 +42,32 @@ impl SearchBudget {
         }
     }
 
-    /// Asks every search to end.
+    /// Cancels every search.
     pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Situations tried by searches that ended.
+    /// The number of configurations explored by finished searches.
     pub fn tried(&self) -> u64 {
         self.tried.load(Ordering::Relaxed)
     }
 
-    /// Nothing borrowed so far.
+    /// An empty reservation for one search.
     pub fn reserve(&self) -> Reservation<'_> {
         Reservation { budget: self, bytes: 0, tried: 0 }
     }
 }
 
-/// What one search has borrowed; given back when it ends.
+/// The memory that one search has reserved; released on drop.
 pub struct Reservation<'a> {
     budget: &'a SearchBudget,
     bytes: u64,
-    /// Situations tried; the search counts them.
+    /// Configurations explored; incremented by the search.
     pub tried: u64,
 }
 
 impl Reservation<'_> {
-    /// Borrows memory, and looks at the clock.
+    /// Reserves memory and checks for cancellation and the deadline.
     pub fn charge(&mut self, bytes: u64) -> Result<(), Limit> {
         let budget = self.budget;
         self.bytes += bytes;

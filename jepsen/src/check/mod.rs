@@ -1,21 +1,19 @@
-//! # Check: does a history keep the promise?
+//! History checkers: decide whether a recorded history satisfies a consistency guarantee.
 //!
-//! ```text
-//!   registry ── which check, by name
-//!      linearizable   one order per key explains every answer: search (any model), zones (registers with unique
-//! values)
-//!      set, counter, unique_ids, monotonic, sessions, diary, hashes, versions, receipts     one pass each
-//!      watch, cache, aggregate     answers compared with the writes of the history
-//!   report   verdict, reasons, coverage, findings ──▶ window (text), timeline (HTML)
-//! ```
+//! - `registry` finds a check by name.
+//! - `linearizable` looks for one order per key that explains every result.
+//! - `set`, `counter`, `unique_ids`, `monotonic`, `sessions`, `hashes`, `versions`, `receipts` and the changelog
+//!   checker take one pass each.
+//! - `watch`, `cache` and `aggregate` compare results with the history's writes.
+//! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
-//! Verdicts: **ok** (every answer is explained), **violation** (proven), **unknown** (a limit was reached first),
-//! **vacuous** (nothing was asked that could have been answered wrongly). Only ok passes.
+//! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
+//! and **vacuous** (nothing could have been answered wrongly). Only ok passes.
 //!
-//! **Invariant.** A violation is proven from the history alone: operations of unknown outcome get every benefit of the
-//! doubt. What is reported of it is itself still a violation.
+//! **Invariant.** A violation is proven from the history alone, assuming the most favourable outcome for every
+//! indeterminate operation. The reported excerpt is itself a violation.
 //!
-//! **Deliberately absent.** Transactions over several keys.
+//! Multi-key transactions are not checked.
 
 mod aggregate;
 mod cache;

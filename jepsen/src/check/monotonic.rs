@@ -1,6 +1,7 @@
-//! Reads that never go back: each client, on each key, sees versions grow; where replies have no versions, numbers.
+//! Monotonic reads checker: each client must see each key's versions (or, without versions, its numbers) never
+//! decrease.
 //!
-//! **Invariant.** Only what one client was told, one after the other, is compared: two clients may see different times.
+//! **Invariant.** Only successive reads of one client are compared; two clients may see different points in time.
 
 use super::{
     coverage::Coverage,
@@ -9,7 +10,7 @@ use super::{
 use crate::history::{History, Operation, Rank, Value};
 use std::collections::BTreeMap;
 
-/// What can be compared. Absent comes before everything; versions and numbers never meet on one key.
+/// What a read observed, in comparable form. Absent sorts first. Versions and numbers never occur on the same key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Observed {
     Absent,
@@ -17,7 +18,7 @@ enum Observed {
     Version(Rank),
 }
 
-/// Judges a history of keys that only grow.
+/// Checks a history whose keys only increase.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut seen: BTreeMap<(u64, Option<&str>), (&Operation, Observed)> = BTreeMap::new();
     let mut findings = Vec::new();
@@ -50,7 +51,7 @@ fn observed_by(operation: &Operation) -> Result<Observed, InvalidHistory> {
         Value::Nil => Ok(Observed::Absent),
         Value::Int(number) => Ok(Observed::Number(*number)),
         other => {
-            Err(InvalidHistory(format!("line {}: value: {other} has no version and is no number", operation.line)))
+            Err(InvalidHistory(format!("line {}: value: {other} has no version and is not a number", operation.line)))
         }
     }
 }

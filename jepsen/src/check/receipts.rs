@@ -1,13 +1,10 @@
-//! Receipts: does a reply deliver what it claims, and at least what was asked?
+//! Receipt checker: a read must be as fresh as its receipt claims, and at least as strong as requested.
 //!
-//! ```text
-//!   write v7 acknowledged ──┤    claimed: within 100 ms    ├── read asked       it must show v7 or newer
-//! ```
+//! A read that claims to be within 100 ms must reflect every write acknowledged more than 100 ms before it began. A
+//! claim of `linearizable` is a bound of zero. The write that a read observed is identified by its version, or else by
+//! its value if only one write wrote that.
 //!
-//! What a read shows is known by its version, or else by its value if only one write wrote that. A claim of
-//! `linearizable` is a claim of zero.
-//!
-//! **Invariant.** Judged against acknowledged writes only: what nobody was told of, no reply owes.
+//! **Invariant.** Only acknowledged writes must be visible.
 
 use super::{
     coverage::Coverage,
@@ -20,7 +17,7 @@ use std::collections::BTreeMap;
 
 const MILLISECOND_NS: u64 = 1_000_000;
 
-/// Judges every receipt of a history.
+/// Checks every receipt of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut keys: BTreeMap<Option<&str>, Vec<&Operation>> = BTreeMap::new();
     for operation in &history.operations {
@@ -36,7 +33,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
             if let Some(what) = weaker_than_requested(read, receipt) {
                 findings.push(Finding::new(key, what, &[read.id]));
             }
-            // Who asks for a bound asks at the moment the call begins, whatever is claimed of a later one.
+            // A requested bound counts from the start of the call, whatever the receipt claims for a later moment.
             let promised = [(requested_ms(read), "asked for"), (claimed_ms(receipt), "said")];
             let promised = promised.into_iter().filter_map(|(within_ms, word)| Some((within_ms?, word))).min();
             let Some((within_ms, word)) = promised else { continue };
@@ -49,12 +46,12 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     Ok(Report::new("receipts", Coverage::of(history, checked, "read with a receipt"), findings, Vec::new()))
 }
 
-/// How old the answer may be by its own word.
+/// The staleness bound that the receipt claims.
 fn claimed_ms(receipt: &Receipt) -> Option<u64> {
     if receipt.level == Some(ReadLevel::Linearizable) { Some(0) } else { receipt.within_ms }
 }
 
-/// How old the answer may be by what was asked.
+/// The staleness bound that the read requested.
 fn requested_ms(read: &Operation) -> Option<u64> {
     match read.level? {
         ReadLevel::Bounded(bound) => Some(u64::try_from(bound.as_millis()).unwrap_or(u64::MAX)),
@@ -63,8 +60,8 @@ fn requested_ms(read: &Operation) -> Option<u64> {
     }
 }
 
-/// A claim counts from the last time a node was asked, which may be as late as the answer: a call that was repeated for
-/// a while may be told a larger number for the same state.
+/// Describes how a receipt is weaker than the requested level, if it is. The claimed staleness counts from the last
+/// attempt, which may be as late as the response, so the call's duration is added to the bound.
 fn weaker_than_requested(read: &Operation, receipt: &Receipt) -> Option<String> {
     let delivered = receipt.level.map_or("nothing".to_owned(), |level| level.to_string());
     let is_weaker = match read.level? {
@@ -87,13 +84,13 @@ fn weaker_than_requested(read: &Operation, receipt: &Receipt) -> Option<String> 
 
 /// The acknowledged writes of one key.
 struct Writes<'a> {
-    /// By the moment they were acknowledged: the newest version until then.
+    /// By acknowledgement time: the write with the highest version so far.
     by_version: Vec<(u64, &'a Rank, &'a Operation)>,
-    /// By the moment they were acknowledged: the one that began last until then.
+    /// By acknowledgement time: the write with the latest invocation so far.
     by_invocation: Vec<(u64, &'a Operation)>,
-    /// The only write of each value, where there is only one.
+    /// The write of each value; `None` if several writes have that value.
     unique_writer: BTreeMap<&'a Value, Option<&'a Operation>>,
-    /// Whether "nothing there" may be news.
+    /// Whether an absent result may be due to a delete.
     has_deletes: bool,
 }
 
@@ -147,7 +144,7 @@ impl<'a> Writes<'a> {
         let (_, last) = self.by_invocation[at];
         let is_overwritten = match self.unique_writer.get(&read.result) {
             Some(Some(observed)) => observed.precedes(last),
-            // Nothing was there before the first write.
+            // The key is absent only before the first write.
             None => read.result.is_nil() && !self.has_deletes,
             Some(None) => false,
         };

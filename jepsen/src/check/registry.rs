@@ -1,6 +1,4 @@
-//! Every check by its name. A new one is a row here.
-//!
-//! **Invariant.** A name nobody knows is answered with the nearest ones that exist.
+//! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
     aggregate, cache, counter, diary, hashes,
@@ -20,13 +18,13 @@ use kvorum_api::Mode;
 pub struct Check {
     /// Its name on the command line.
     pub name: &'static str,
-    /// What it judges, for people.
+    /// A one-line description for users.
     pub about: &'static str,
-    /// Judges.
+    /// Runs the check.
     pub run: fn(&History, &Options) -> Result<Report, InvalidHistory>,
 }
 
-/// All of them.
+/// All checks.
 pub const REGISTRY: &[Check] = &[
     Check {
         name: "register",
@@ -45,7 +43,7 @@ pub const REGISTRY: &[Check] = &[
     },
     Check {
         name: "linearizable-counter",
-        about: "linearizable: increment (told the new number or nothing) and read",
+        about: "linearizable: increment (returning the new number or nothing) and read",
         run: |history, options| linearizable("linearizable-counter", &CounterModel, history, options),
     },
     Check {
@@ -62,8 +60,12 @@ pub const REGISTRY: &[Check] = &[
         about: "read your writes, monotonic reads and writes, writes follow reads",
         run: sessions::check,
     },
-    Check { name: "diary", about: "read-changes: no gap, versions grow, readers agree", run: diary::check },
-    Check { name: "hashes", about: "hash: replicas at one position have the same", run: hashes::check },
+    Check {
+        name: "diary",
+        about: "changelog (read-changes): no gaps, versions increase, readers agree",
+        run: diary::check,
+    },
+    Check { name: "hashes", about: "hash: replicas at the same position have the same hash", run: hashes::check },
     Check { name: "versions", about: "versions in receipts name writes and grow with time", run: versions::check },
     Check { name: "receipts", about: "replies deliver the level and the staleness they claim", run: receipts::check },
     Check {
@@ -84,17 +86,17 @@ pub const REGISTRY: &[Check] = &[
     },
 ];
 
-/// A name that no check has.
+/// No check has the requested name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no model {name:?}; nearest: {}; all: {}", .nearest.join(", "), names().join(", "))]
 pub struct UnknownModel {
-    /// What was asked for.
+    /// The requested name.
     pub name: String,
-    /// What may have been meant.
+    /// The most similar names.
     pub nearest: Vec<&'static str>,
 }
 
-/// The check of a name.
+/// Looks up a check by name.
 pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
     REGISTRY.iter().find(|check| check.name == name).ok_or_else(|| {
         let mut nearest = names();
@@ -104,7 +106,7 @@ pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
     })
 }
 
-/// The check that fits the operations of a history, if they leave no doubt.
+/// Infers the check from the history's operations, if they are unambiguous.
 #[must_use]
 pub fn detect(history: &History) -> Option<&'static Check> {
     let has = |name: &str| history.operations.iter().any(|operation| operation.name == name);

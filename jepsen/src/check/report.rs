@@ -1,25 +1,26 @@
-//! What a check says.
+//! The result of a check: verdict, findings and coverage.
 //!
-//! **Invariant.** A violation outweighs everything; what a limit left open is unknown, never ok; ok needs evidence.
+//! **Invariant.** A violation takes precedence over everything else. Hitting a limit gives unknown, never ok, and ok
+//! requires evidence.
 
 use super::coverage::Coverage;
 use std::{fmt, time::Duration};
 
-/// The answer to "was the promise kept?".
+/// Whether a history satisfies the checked guarantee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Every answer is explained.
+    /// Every result is explained.
     Ok,
-    /// Nothing was asked that could have been answered wrongly.
+    /// Nothing in the history could have been answered wrongly.
     Vacuous,
-    /// A limit was reached before there was an answer.
+    /// A limit was reached before a decision.
     Unknown,
-    /// Proven broken.
+    /// The guarantee is proven violated.
     Violation,
 }
 
 impl Verdict {
-    /// One word.
+    /// The verdict's name in output.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -30,7 +31,7 @@ impl Verdict {
         }
     }
 
-    /// What a program ends with; 2 is kept for histories and options that cannot be read.
+    /// The process exit code. 2 is reserved for invalid histories and options.
     #[must_use]
     pub const fn exit_code(self) -> u8 {
         match self {
@@ -48,16 +49,17 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Limits of a check. Beyond one the verdict is unknown.
+/// The limits of a check. Exceeding one makes the verdict unknown.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// For what searches remember, all together.
+    /// The memory limit of all searches together.
     pub memory_bytes_max: u64,
-    /// For the whole check; `None` = as long as it takes.
+    /// The time limit of the whole check; `None` is unlimited.
     pub time_max: Option<Duration>,
     /// How many keys are searched at once.
     pub threads: usize,
-    /// Situations to try for making a violation short, after it was found. Fewer say the same at greater length.
+    /// Configurations to explore while shrinking a violation. A lower limit gives a longer but still valid
+    /// counterexample.
     pub shrink_tries_max: u64,
 }
 
@@ -68,43 +70,43 @@ impl Default for Options {
     }
 }
 
-/// The part an operation plays in a finding.
+/// The role of an operation in a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It ended as told, and this cannot be.
+    /// Its recorded completion and result are part of the violation.
     Fact,
-    /// It began, and even if it ended at any later time or never, this cannot be.
+    /// Only its invocation matters: the violation holds whenever, and whether, it completed.
     Source,
 }
 
 /// One operation of a finding.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Its place among the operations of the history.
+    /// Its index in the history's operations.
     pub operation: usize,
-    /// Its part.
+    /// Its role in the finding.
     pub role: Role,
-    /// What the object may hold right after it.
+    /// The object's possible states right after it.
     pub states: Vec<String>,
 }
 
-/// One broken promise.
+/// One violation.
 #[derive(Clone, Debug, Default)]
 pub struct Finding {
-    /// On which key, if on one.
+    /// The key, if the violation concerns one.
     pub key: Option<String>,
     /// What is wrong, in one sentence.
     pub what: String,
-    /// What the object held before the rows, if a search says so.
+    /// The object's possible states before the rows, if known from a search.
     pub before: Vec<String>,
-    /// The operations that show it, no more than needed, by invocation.
+    /// A minimal set of operations that shows the violation, in invocation order.
     pub rows: Vec<Row>,
-    /// Why there is no way out.
+    /// Why no order explains them.
     pub because: Vec<String>,
 }
 
 impl Finding {
-    /// A finding that single operations prove.
+    /// A finding that the given operations prove without a search.
     #[must_use]
     pub fn new(key: Option<&str>, what: String, operations: &[usize]) -> Self {
         let row = |operation: &usize| Row { operation: *operation, role: Role::Fact, states: Vec::new() };
@@ -115,7 +117,7 @@ impl Finding {
     }
 }
 
-/// Why a history cannot be judged by a model: an operation it does not have, or a value it cannot read.
+/// A history does not fit a model: it has an unknown operation or a malformed value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidHistory(pub String);
@@ -126,23 +128,23 @@ impl From<String> for InvalidHistory {
     }
 }
 
-/// What a check says.
+/// The result of a check.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Which check.
+    /// The check's name.
     pub model: String,
-    /// The answer.
+    /// The verdict.
     pub verdict: Verdict,
     /// Why it is not ok, one sentence each.
     pub reasons: Vec<String>,
-    /// What was there to judge.
+    /// What the history gave the check to verify.
     pub coverage: Coverage,
-    /// Every broken promise that was found.
+    /// All violations found.
     pub findings: Vec<Finding>,
 }
 
 impl Report {
-    /// Weighs findings, limits and evidence.
+    /// Derives the verdict from the findings, the limits that were hit, and the coverage.
     #[must_use]
     pub fn new(model: &str, coverage: Coverage, findings: Vec<Finding>, limits: Vec<String>) -> Self {
         let vacuous = coverage.vacuous();

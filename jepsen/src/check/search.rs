@@ -1,24 +1,20 @@
-//! Search for an order: Wing and Gong's walk with Lowe's memory, for any model.
+//! Linearizability search for any model: the Wing and Gong algorithm with Lowe's memoization.
 //!
-//! ```text
-//!   events in time   call a ─ call b ─ return a ─ call c ─ return c ─ …
+//! The call and return events form a linked list in time order. At a call, if the model allows it and the resulting
+//! configuration (set of calls, state) is new, the call and its return are lifted out of the list and the scan restarts
+//! from the front; otherwise it moves on. Reaching a return is a dead end: the last lifted call is put back and the
+//! scan continues after it.
 //!
-//!   call:    if the model allows it next, and this set of calls in this state was never seen:
-//!            take it out of the list with its return (lift), start over from the front
-//!            else go on to the next event
-//!   return:  of a call not taken yet: a dead end. Put the last call taken back (unlift), go on behind it
-//! ```
+//! An indeterminate call has no return, so it may be taken at any time or never. An order is found once no return is
+//! left. The history is cut at quiescent points, and each part starts from the set of states in which the previous one
+//! may end.
 //!
-//! A call of unknown outcome has no return: it may be taken at any time or never, and an order is found as soon as no
-//! return is left. At moments where nothing is under way (quiescence) a history is cut: what follows starts from the
-//! set of states in which the first part may have ended.
+//! Configurations are memoized by a 128-bit fingerprint: the XOR of a random word for each call taken and one for the
+//! state. The probability of a collision among 10⁹ configurations is below 10⁻²⁰.
 //!
-//! Remembered is a fingerprint of 128 bits: random words of the calls taken, exclusive-ored, and the state's. Two
-//! different situations among 10⁹ share one with a chance below 10⁻²⁰.
+//! **Invariant.** "No order" is reported only after every order was tried; hitting a limit first leaves it undecided.
 //!
-//! **Invariant.** "No order" is only said after every order was tried; a limit met before is no answer.
-//!
-//! Wing and Gong, 1993; Lowe, "Testing for linearizability", 2017; Porcupine for the list.
+//! References: Wing and Gong, 1993; Lowe, "Testing for linearizability", 2017; Porcupine for the list.
 
 use super::meter::{Limit, Reservation, SearchBudget};
 use crate::model::Model;
@@ -30,9 +26,9 @@ use std::{
 /// A call and when it took effect: after `from_ns`, and before `until_ns` if that is known.
 #[derive(Clone, Debug)]
 pub struct TimedCall<C> {
-    /// Its place among the operations of the history.
+    /// Its index in the history's operations.
     pub operation: usize,
-    /// What was asked and told.
+    /// The call's arguments and result.
     pub call: C,
     /// When it was invoked.
     pub from_ns: u64,
@@ -40,35 +36,36 @@ pub struct TimedCall<C> {
     pub until_ns: Option<u64>,
 }
 
-/// No order, and how far any order gets.
+/// How far any order gets in a history that is not linearizable.
 #[derive(Clone, Debug)]
 pub struct DeadEnd<S> {
-    /// What the object may have held before `first`.
+    /// The object's possible states before `first`.
     pub before: BTreeSet<S>,
-    /// The first call of the part in which no order was found: everything before it is explained.
+    /// The first call of the part that has no order. Everything before it is linearizable.
     pub first: usize,
-    /// The call that every order fails at, at the latest.
+    /// The call that no order gets past.
     pub call: usize,
 }
 
-/// The answer of a search.
+/// The result of a search.
 #[derive(Clone, Debug)]
 pub enum SearchResult<S> {
-    /// There is an order.
+    /// The calls are linearizable.
     Order,
-    /// There is none.
+    /// The calls are not linearizable.
     NoOrder(DeadEnd<S>),
     /// A limit was reached.
     GaveUp(Limit),
 }
 
-/// Situations an exhaustive search of one part between cuts may try before it is searched with all that follows.
+/// The most configurations for searching one part exhaustively. Beyond that, it is searched together with all later
+/// calls.
 const TRIES_BEFORE_CUT_MAX: u64 = 4096;
 
-/// How much one remembered situation takes, with the slack of a table that grows by doubling.
+/// The memory per memoized configuration, including the slack of a hash table that doubles.
 const CONFIGURATION_BYTES: u64 = 40;
 
-/// Between two looks at the meter.
+/// Configurations between two checks of the budget.
 const CONFIGURATIONS_PER_CHARGE: u64 = 1024;
 
 /// Searches one object. `calls` are sorted by invocation.
@@ -112,7 +109,7 @@ fn stuck<S>(before: BTreeSet<S>, first: usize, call: usize) -> SearchResult<S> {
     SearchResult::NoOrder(DeadEnd { before, first, call: first + call })
 }
 
-/// How many calls lie before the first moment at which nothing is under way; all of them if there is no such moment.
+/// The number of calls before the first quiescent point, or all of them if there is none.
 fn quiescence<C>(calls: &[TimedCall<C>]) -> usize {
     let mut until_ns = 0;
     for (at, call) in calls.iter().enumerate() {
@@ -127,20 +124,20 @@ fn quiescence<C>(calls: &[TimedCall<C>]) -> usize {
     calls.len()
 }
 
-/// Why there is no order among a few calls, for people.
+/// Why a few calls have no order, for display.
 #[derive(Clone, Debug)]
 pub struct Explanation<S> {
-    /// Per call: what the object may hold right after it.
+    /// Per call, the object's possible states right after it.
     pub after: Vec<BTreeSet<S>>,
     /// The order that gets furthest: calls with the states they lead to.
     pub longest: Vec<(usize, S)>,
-    /// What the object may hold when no order gets further.
+    /// The object's possible states at the furthest dead end.
     pub last: BTreeSet<S>,
-    /// The call that fits nowhere.
+    /// The call that cannot be linearized.
     pub stuck: usize,
 }
 
-/// Tries every order of a few calls and remembers what it saw. `None` if there is an order, or too many to try.
+/// Tries every order of a few calls and records how far they get. `None` if there is an order, or too many to try.
 pub fn explain<M: Model>(
     model: &M,
     starts: &BTreeSet<M::State>,
@@ -165,7 +162,7 @@ struct Trace<S> {
     last: BTreeSet<S>,
 }
 
-/// The list begins and ends with nodes that are no events.
+/// The list has sentinel nodes at both ends.
 const HEAD: usize = 0;
 
 struct Node {
@@ -175,12 +172,12 @@ struct Node {
     previous: u32,
 }
 
-/// One walk through the orders of a few calls.
+/// A backtracking search over the orders of some calls.
 struct Searcher<'a, M: Model> {
     model: &'a M,
     calls: &'a [TimedCall<M::Call>],
     nodes: Vec<Node>,
-    /// Per call: its node, and its return's.
+    /// Per call, the nodes of its call and return events.
     node_indices: Vec<(u32, Option<u32>)>,
     returns_left: usize,
     states: States<M::State>,
@@ -230,7 +227,7 @@ impl<'a, M: Model> Searcher<'a, M> {
         }
     }
 
-    /// Whether any order leads from any of the states to an end.
+    /// Whether any order exists from any of the start states.
     fn any_end(&mut self, starts: &BTreeSet<M::State>) -> Result<bool, Limit> {
         for start in starts {
             if self.search_from(start, None)? {
@@ -297,13 +294,13 @@ impl<'a, M: Model> Searcher<'a, M> {
         }
     }
 
-    /// The state after the call, if it may come next and this was never tried.
+    /// The state after the call, if the model allows it and the configuration is new.
     fn try_call(&mut self, call: u32, state: u32, fingerprint: u128) -> Result<Option<u32>, Limit> {
         let timed = &self.calls[call as usize];
         let Some(next) = self.model.step(self.states.get(state), &timed.call) else { return Ok(None) };
         let next = self.intern(next)?;
         if timed.until_ns.is_none() && next == state {
-            return Ok(None); // Nobody misses a call of unknown outcome that changes nothing.
+            return Ok(None); // An indeterminate call that changes nothing can be left out.
         }
         if let Some(trace) = &mut self.trace {
             trace.after[call as usize].insert(self.states.get(next).clone());
@@ -397,10 +394,10 @@ fn random_word(number: u64) -> u128 {
     u128::from(mix(0x1234_5678_9ABC_DEF1)) << 64 | u128::from(mix(0xFEDC_BA98_7654_3217))
 }
 
-#[expect(clippy::disallowed_types, reason = "asked for members, never for their order")]
+#[expect(clippy::disallowed_types, reason = "never iterated, so the order does not matter")]
 type Visited = std::collections::HashSet<u128, BuildHasherDefault<FoldHasher>>;
 
-/// A fingerprint is as random as any hash of it.
+/// Fingerprints are already random, so hashing only folds them to 64 bits.
 #[derive(Default)]
 struct FoldHasher(u64);
 
@@ -420,15 +417,15 @@ impl Hasher for FoldHasher {
     }
 }
 
-/// Every state seen, by number.
-#[expect(clippy::disallowed_types, reason = "asked for members, never for their order")]
+/// Interns states as numbers.
+#[expect(clippy::disallowed_types, reason = "never iterated, so the order does not matter")]
 struct States<S> {
     known: Vec<S>,
     numbers: std::collections::HashMap<S, u32>,
 }
 
 impl<S> Default for States<S> {
-    #[expect(clippy::disallowed_types, reason = "asked for members, never for their order")]
+    #[expect(clippy::disallowed_types, reason = "never iterated, so the order does not matter")]
     fn default() -> Self {
         States { known: Vec::new(), numbers: std::collections::HashMap::new() }
     }

@@ -1,4 +1,4 @@
-//! What a session may count on, judged by versions of keys and by positions of shards.
+//! Session guarantee checker, based on key versions and shard positions.
 //!
 //! ```text
 //!   write x v7 ──▶ read x ≥ v7            read your writes
@@ -8,13 +8,11 @@
 //!   reply at position 40 ──▶ read at level session at position ≥ 40 of the same shard
 //! ```
 //!
-//! A session is named in the history; without a name it is the process. An absent key has no version: it comes before
-//! all.
+//! A session is named in the history; by default it is the process. An absent key has no version and sorts first, so
+//! deletes are not supported.
 //!
-//! **Invariant.** Only reads that promise it (`session`, `linearizable`, `quorum` and `all`, or no level at all) are
-//! held to what the session has seen; others still add to it.
-//!
-//! **Deliberately absent.** Deletes (an absent key has no version to compare).
+//! **Invariant.** Only reads whose level guarantees it (`session`, `linearizable`, `quorum`, `all`, or no level) must
+//! reflect what the session has seen. Other reads still add to it.
 
 use super::{
     coverage::Coverage,
@@ -24,16 +22,16 @@ use crate::history::{History, Operation, Rank};
 use kvorum_api::ReadLevel;
 use std::collections::BTreeMap;
 
-/// What a session has seen of one key or shard, and by which operation.
+/// The newest version or position that a session has seen, per key or shard, and the operation that saw it.
 type Seen<'a> = BTreeMap<(String, String), (Option<Rank>, &'a Operation)>;
 
-/// Judges every session of a history.
+/// Checks every session of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let (mut versions, mut positions) = (Seen::new(), Seen::new());
     let mut findings = Vec::new();
     let mut checked = 0;
     let completed = history.operations.iter().filter(|operation| operation.is_ok());
-    // A session has one operation under way, so the order of invocation is its own order.
+    // A session has one operation in flight at a time, so invocation order is session order.
     for operation in completed.filter(|operation| operation.receipt.is_some()) {
         checked += 1;
         check_versions(&mut versions, operation, &mut findings);
@@ -56,7 +54,7 @@ fn has_session_guarantee(operation: &Operation) -> bool {
 fn check_versions<'a>(seen: &mut Seen<'a>, operation: &'a Operation, findings: &mut Vec<Finding>) {
     let Some(receipt) = &operation.receipt else { return };
     let Some(key) = &operation.key else { return };
-    // A write that says no version says nothing; a read without one saw nothing there.
+    // A write without a version is skipped. A read without one found the key absent.
     if receipt.version.is_none() && !(is_read(operation) && operation.result.is_nil()) {
         return;
     }

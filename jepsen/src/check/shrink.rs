@@ -1,9 +1,10 @@
-//! The smallest window that still fails: what can be forgotten is forgotten, clients first, then single operations.
+//! Shrinks a linearizability violation to a small counterexample, removing whole clients first and then ever smaller
+//! runs of operations.
 //!
-//! Forgetting must not make up a violation. A read that is forgotten is left out. A write that is forgotten still may
-//! have happened, at any time since it began: it is left out only if nothing that stays could need it.
+//! Removing must not create a violation. A removed read is dropped. A removed write becomes indeterminate, and is
+//! dropped only if no remaining call could depend on it.
 //!
-//! **Invariant.** What is left has no order: it is convicted by the same search as the whole, from weaker evidence.
+//! **Invariant.** The result is still not linearizable: the same search rejects it on weaker evidence.
 
 use super::{
     meter::SearchBudget,
@@ -13,28 +14,27 @@ use super::{
 use crate::{history::History, model::Model};
 use std::collections::BTreeSet;
 
-/// Calls among which no order was found.
+/// A non-linearizable set of calls on one key.
 pub struct Counterexample<'a, M: Model> {
     /// The key they touch.
     pub key: Option<&'a str>,
-    /// What it may have held before them.
+    /// The object's possible states before the calls.
     pub starts: BTreeSet<M::State>,
-    /// By invocation.
+    /// In invocation order.
     pub calls: Vec<TimedCall<M::Call>>,
-    /// How many operations touched the key.
+    /// The total number of operations on the key.
     pub key_operations: usize,
-    /// Who invoked them.
+    /// The history that the calls belong to.
     pub history: &'a History,
 }
 
-/// Situations one attempt to forget something may try. An attempt that needs more fails, and nothing is lost but
-/// brevity.
+/// The most configurations per removal attempt. An attempt that needs more fails, which only makes the result longer.
 const TRIES_PER_ATTEMPT_MAX: u64 = 10_000;
 
-/// States named per operation.
+/// The most states listed per operation.
 const STATES_NAMED_MAX: usize = 6;
 
-/// Forgets all it can within `options`, and says what is left.
+/// Removes as many calls as `options` allow and describes the rest as a finding.
 pub fn shrink<M: Model>(model: &M, counterexample: Counterexample<'_, M>, options: &Options) -> Finding {
     let budget = SearchBudget::new(options.memory_bytes_max, None);
     let kept = vec![true; counterexample.calls.len()];
@@ -62,7 +62,7 @@ impl<M: Model> Shrinker<'_, M> {
         }
     }
 
-    /// Halves, quarters, … down to single calls, until no single one can go.
+    /// Tries removing halves, quarters and so on down to single calls, until no single call can be removed.
     fn remove_chunks(&mut self) {
         let calls = self.kept.len();
         let mut chunk = calls.div_ceil(2);
@@ -97,7 +97,7 @@ impl<M: Model> Shrinker<'_, M> {
         fails
     }
 
-    /// What stays: calls that are kept as they are, and forgotten ones that may have happened and might matter.
+    /// The remaining calls: the kept ones unchanged, and as indeterminate the removed writes that those may depend on.
     fn calls(&self) -> Vec<TimedCall<M::Call>> {
         let all = &self.counterexample.calls;
         let mut remaining = self.kept.clone();
@@ -151,7 +151,7 @@ impl<M: Model> Shrinker<'_, M> {
         names
     }
 
-    /// The order that gets furthest, by the places of its operations in the history.
+    /// Describes the order that gets furthest, naming operations by their index in the history.
     fn describe_longest_order(&self, calls: &[TimedCall<M::Call>], explanation: &Explanation<M::State>) -> String {
         let step = |(at, state): &(usize, M::State)| {
             format!("#{} leaves {}", calls[*at].operation, self.model.describe(state))

@@ -1,8 +1,8 @@
-//! Histories for tests, a line per operation:
+//! A compact notation for test histories, with one line per operation:
 //!
 //! ```text
 //!   1-9 c2 read:x@session - 5 version=2.7 within=20 shard=s position=3 session=a
-//!   │ │ │  │    │ │       │ └ result: JSON, `ok`, `fail`, or `?` if nobody knows
+//!   │ │ │  │    │ │       │ └ result: JSON, `ok`, `fail`, or `?` if indeterminate
 //!   │ │ │  │    │ level   └ argument: JSON, or `-`
 //!   │ │ │  name key
 //!   │ │ client
@@ -12,7 +12,7 @@
 use super::report::Report;
 use crate::history::{History, Process, Rank, Receipt, Record, RecordKind, Value, parse_level};
 
-/// Records of every line, by time.
+/// The records of all lines, in time order.
 pub fn records(lines: &str) -> Vec<Record> {
     let mut records: Vec<Record> =
         lines.lines().map(str::trim).filter(|line| !line.is_empty()).flat_map(record_pair).collect();
@@ -20,7 +20,7 @@ pub fn records(lines: &str) -> Vec<Record> {
     records
 }
 
-/// The history of some lines.
+/// Parses lines into a history.
 pub fn history(lines: &str) -> History {
     History::from_records(records(lines)).unwrap()
 }
@@ -32,7 +32,7 @@ pub fn reasons(report: Report) -> Vec<String> {
 
 fn record_pair(line: &str) -> [Record; 2] {
     let words: Vec<&str> = line.split(' ').collect();
-    let [times, client, what, argument, result] = words[..5] else { panic!("{line}: five words are due") };
+    let [times, client, what, argument, result] = words[..5] else { panic!("{line}: expected five words") };
     let (from, until) = times.split_once('-').unwrap();
     let (what, level) = what.split_once('@').map_or((what, None), |(what, level)| (what, parse_level(level)));
     let (name, key) = what.split_once(':').map_or((what, None), |(name, key)| (name, Some(key.to_owned())));

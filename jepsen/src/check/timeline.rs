@@ -1,12 +1,10 @@
-//! A finding as a page of its own: lanes per client, faults shaded, and under the pointer what each operation said.
+//! Renders findings as an HTML timeline: one lane per client, shaded faults, and operation details on hover.
 //!
-//! ```text
-//!   client 1   ▐ write 1 ▌      ▐ read → 1 ▌          red: shows the violation
-//!   client 2        ▐ write 2 ▌                       orange: a write that may have happened at any time since
-//!   partition  ░░░░░░░░░░░░                           grey: around it on the same key
-//! ```
+//! Red operations prove the violation, orange ones are writes that may have happened at any later time, and grey ones
+//! are nearby operations on the same key.
 //!
-//! **Invariant.** One file, no scripts, nothing loaded from elsewhere; every text of the history is escaped.
+//! **Invariant.** The page is a single file without scripts or external resources, and all text from the history is
+//! escaped.
 
 use super::report::{Finding, Report, Role, Row};
 use crate::history::{Fault, History, Operation};
@@ -16,10 +14,10 @@ const LANE_HEIGHT: usize = 34;
 const LEFT: usize = 110;
 const WIDTH: usize = 1180;
 
-/// Operations drawn around a finding.
+/// The most context operations drawn around a finding.
 const CONTEXT_MAX: usize = 300;
 
-/// Findings drawn; the page says how many there are.
+/// The most findings drawn; the rest are only counted.
 const FINDINGS_MAX: usize = 20;
 
 const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2rem;max-width:1320px;color:#1c1c1c}\
@@ -28,7 +26,7 @@ const STYLE: &str = "body{font:14px/1.5 system-ui,sans-serif;margin:2rem;max-wid
  .fault{fill:#7c3aed;opacity:.13}.lane{stroke:#eee}rect:hover{stroke:#000;stroke-width:1.5}\
  text{font-size:11px;pointer-events:none}.ok-verdict{color:#1a7f37}.violation-verdict{color:#cf222e}";
 
-/// The page.
+/// Renders the HTML page.
 #[must_use]
 pub fn timeline(title: &str, history: &History, reports: &[Report]) -> String {
     let mut page = String::new();
@@ -82,7 +80,7 @@ fn draw(page: &mut String, history: &History, finding: &Finding) {
     let _ = writeln!(page, "<pre>{}</pre>", escape(&super::window::window(history, finding)));
 }
 
-/// The operations of the finding, and what else touched the key meanwhile.
+/// The finding's operations and the concurrent ones on the same key.
 fn with_context<'a>(history: &'a History, finding: &Finding, rows: &BTreeMap<usize, &Row>) -> Vec<&'a Operation> {
     let facts = || rows.values().map(|row| &history.operations[row.operation]);
     let from_ns = facts().map(|operation| operation.invoked_ns).min().unwrap_or_default();
@@ -106,7 +104,7 @@ fn clients<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<u64> {
     clients
 }
 
-/// Events at equal distances, so that neither a long pause nor a burst hides anything.
+/// A time axis with evenly spaced events, so that neither a long pause nor a burst hides anything.
 struct Axis {
     events_ns: Vec<u64>,
 }

@@ -1,4 +1,4 @@
-//! Ids that nobody else ever got: `generate` tells one.
+//! Unique id checker: no two `generate` operations may return the same id.
 
 use super::{
     coverage::Coverage,
@@ -7,7 +7,7 @@ use super::{
 use crate::history::{History, Operation, Value};
 use std::collections::BTreeMap;
 
-/// Judges a history of ids.
+/// Checks a history of `generate` operations.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut owners: BTreeMap<(Option<&str>, &Value), &Operation> = BTreeMap::new();
     let mut findings = Vec::new();

@@ -1,16 +1,12 @@
-//! Versions: they name writes, and grow with time. No search: every reply says where it stands.
+//! Version checker: uses the versions in receipts to check a key's history without a search.
 //!
-//! ```text
-//!   real time   ├── write a ──┤      ├── read ──┤       a was acknowledged before the read began:
-//!   versions         v7                  v≥7            the read must show v7 or newer
-//! ```
+//! - Linearizable reads and writes respect real time: one that begins after another has completed has no older version.
+//! - No two writes share a version.
+//! - A read returns the value that the write of its version wrote.
+//! - A write that certainly failed is never read.
 //!
-//! Judged: linearizable reads and writes of one key against real time; two writes never share a version; what is read
-//! is what the write of that version wrote; nothing refused with proof is ever seen.
-//!
-//! **Invariant.** Needs versions in the receipts of writes and reads; replies without one say nothing.
-//!
-//! **Deliberately absent.** Deletes (an absent key has no version to compare).
+//! **Invariant.** Only responses with a version in their receipt are checked. Deletes are not, because an absent key
+//! has no version.
 
 use super::{
     coverage::Coverage,
@@ -20,7 +16,7 @@ use crate::history::{History, Operation, Outcome, Rank, Value};
 use kvorum_api::ReadLevel;
 use std::collections::BTreeMap;
 
-/// Judges every key of a history.
+/// Checks every key of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
     let mut keys: BTreeMap<Option<&str>, Vec<&Operation>> = BTreeMap::new();
     for operation in &history.operations {
@@ -37,7 +33,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     Ok(Report::new("versions", Coverage::of(history, checked, "read with a receipt"), findings, Vec::new()))
 }
 
-/// The version an answered operation wrote or saw.
+/// The version that a successful operation wrote or read.
 pub(super) fn version(operation: &Operation) -> Option<&Rank> {
     operation.receipt.as_ref().filter(|_| operation.is_ok()).and_then(|receipt| receipt.version.as_ref())
 }
@@ -46,12 +42,12 @@ pub(super) fn is_read(operation: &Operation) -> bool {
     ["read", "get"].contains(&operation.name.as_str())
 }
 
-/// A swap that found something else wrote nothing; its version is what it found.
+/// A CAS whose comparison failed wrote nothing; its version is the one that it read.
 fn is_write(operation: &Operation) -> bool {
     !is_read(operation) && operation.result != Value::Bool(false)
 }
 
-/// What an operation wants to write, if it says so.
+/// The value that an operation tries to write, if known.
 fn written_value(operation: &Operation) -> Option<&Value> {
     match operation.name.as_str() {
         "write" | "put" => Some(&operation.argument),
@@ -78,7 +74,7 @@ fn check_read_values(key: Option<&str>, operations: &[&Operation], findings: &mu
         .filter(|write| write.outcome == Outcome::Fail)
         .filter_map(|write| Some((written_value(write)?, *write)));
     let mut failed: BTreeMap<&Value, &Operation> = failed.collect();
-    // A value that somebody else may have written proves nothing against the refusal.
+    // A value that another write may have written does not prove that the failed one took effect.
     for write in writes().filter(|write| write.may_have_happened()) {
         written_value(write).map(|value| failed.remove(value));
     }

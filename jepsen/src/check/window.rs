@@ -1,4 +1,4 @@
-//! A finding as text: the operations that show it, as bars over time.
+//! Renders a finding as text, with its operations as bars over time.
 //!
 //! ```text
 //!   no order explains 3 of the 12 operations on x
@@ -6,16 +6,16 @@
 //!       #3 client 1  ├──────┤             write 1 on x → ok         leaves 1
 //! ```
 //!
-//! **Invariant.** Every operation is named by its number, its client and the line that invoked it.
+//! **Invariant.** Every operation is identified by its number, its client and its line in the history file.
 
 use super::report::{Finding, Role, Row};
 use crate::history::{History, Operation};
 use std::fmt::Write;
 
-/// Columns for the bars.
+/// The width of the bars, in characters.
 const COLUMNS: usize = 40;
 
-/// The finding, several lines.
+/// Renders a finding as several lines of text.
 #[must_use]
 pub fn window(history: &History, finding: &Finding) -> String {
     let mut text = format!("{}\n", finding.what);
@@ -44,7 +44,7 @@ fn line(operation: &Operation, row: &Row, scale: &Scale) -> String {
     format!("  {:>6} client {process:<4} line {at:<6} {bar} {operation}{states}{caveat}", format!("#{id}"))
 }
 
-/// Events at equal distances: a pause of a minute must not flatten what happened in a microsecond.
+/// A time axis with evenly spaced events, so that a long pause does not flatten short operations.
 struct Scale {
     events_ns: Vec<u64>,
 }

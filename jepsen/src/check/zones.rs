@@ -1,7 +1,7 @@
-//! Registers whose written values are all different: linearizability without a search.
+//! Linearizability of registers with distinct written values, by the zone algorithm instead of a search.
 //!
-//! Each read names its write. All that touches one value (its cluster) must happen without another value in between, so
-//! only the earliest end and the latest beginning in a cluster matter:
+//! Each read identifies its write. The operations on one value (its cluster) must be linearized without another value
+//! in between, so only a cluster's earliest end and latest beginning matter:
 //!
 //! ```text
 //!   write 1 ├──┤        read 1 ├──┤        forward zone: from the earliest end to the latest beginning the register
@@ -11,9 +11,8 @@
 //!              ▒▒▒▒▒▒▒▒                    not lie within a forward zone of another value
 //! ```
 //!
-//! **Invariant.** The same answer as `search`, on every history it takes on; it takes on only what it can decide.
-//!
-//! **Deliberately absent.** Swaps, and values written twice.
+//! **Invariant.** It gives the same result as `search` on every history that it accepts. It declines histories with CAS
+//! or with a value written twice.
 //!
 //! Gibbons and Korach, "Testing shared memories", 1997.
 
@@ -24,13 +23,13 @@ use std::collections::BTreeMap;
 /// Why there is no order.
 #[derive(Clone, Debug)]
 pub struct Conflict {
-    /// The calls that show it, by their place.
+    /// The indices of the calls that prove it.
     pub calls: Vec<usize>,
-    /// In a sentence.
+    /// A one-sentence explanation.
     pub because: String,
 }
 
-/// All that touches one value. Moments are ranks among the events of the history; 0 is before them all.
+/// The write and reads of one value. Times are ranks among the history's events; 0 precedes them all.
 struct ValueCluster<'a> {
     value: &'a Value,
     write: Option<usize>,
@@ -50,7 +49,7 @@ impl ValueCluster<'_> {
     }
 }
 
-/// Decides; `None` if this history is not for zones.
+/// Decides linearizability; `None` if the algorithm does not apply to these calls.
 pub fn decide(initial: &Value, calls: &[TimedCall<RegisterCall>]) -> Option<Result<(), Conflict>> {
     let mut clusters: BTreeMap<&Value, ValueCluster<'_>> = BTreeMap::new();
     clusters.insert(initial, initial_cluster(initial));
@@ -73,12 +72,12 @@ pub fn decide(initial: &Value, calls: &[TimedCall<RegisterCall>]) -> Option<Resu
             return Some(Err(conflict));
         }
     }
-    // A write nobody read fits right before the next one, and one of unknown outcome need not have happened.
+    // An indeterminate write that was never read need not have happened, so it is ignored.
     let is_seen = |cluster: &ValueCluster<'_>| cluster.has_read || cluster.earliest_end.0 != u64::MAX;
     Some(check_zones(clusters.into_values().filter(is_seen).collect()))
 }
 
-/// Begin and end of each call, no two the same: at the same instant calls come before returns.
+/// The distinct ranks of each call's beginning and end. At the same instant, calls precede returns.
 fn ranks<C>(calls: &[TimedCall<C>]) -> Vec<(u64, u64)> {
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(calls.len() * 2);
     for (at, timed) in calls.iter().enumerate() {
@@ -97,7 +96,7 @@ fn ranks<C>(calls: &[TimedCall<C>]) -> Vec<(u64, u64)> {
     ranks_of_calls
 }
 
-/// What the register holds at first, as if it had been written before everything.
+/// The cluster of the initial value, treated as written before everything else.
 fn initial_cluster(value: &Value) -> ValueCluster<'_> {
     ValueCluster {
         value,
@@ -127,7 +126,7 @@ fn add_read<'a>(
     (begin, end): (u64, u64),
 ) -> Result<(), Conflict> {
     let Some(cluster) = clusters.get_mut(value) else {
-        return Err(Conflict { calls: vec![at], because: format!("nobody wrote {value}") });
+        return Err(Conflict { calls: vec![at], because: format!("{value} was never written") });
     };
     if end < cluster.write_begin {
         let calls = cluster.write.into_iter().chain([at]).collect();
@@ -151,7 +150,7 @@ fn check_zones(clusters: Vec<ValueCluster<'_>>) -> Result<(), Conflict> {
         }
     }
     for cluster in backward {
-        // Forward zones do not overlap any more: only the last that begins before can hold this one.
+        // Forward zones are now known to be disjoint, so only the last one that begins earlier can contain this zone.
         let after = forward.partition_point(|zone| zone.earliest_end.0 < cluster.latest_begin.0);
         let Some(zone) = after.checked_sub(1).map(|at| &forward[at]) else { continue };
         if cluster.earliest_end.0 < zone.latest_begin.0 {
@@ -202,7 +201,7 @@ mod tests {
         let torn =
             [write(1, 1, Some(9)), write(2, 1, Some(9)), read(1, 2, 3), read(2, 4, 5), read(1, 6, 7), read(2, 8, 9)];
         assert!(because(&torn).contains("at the same time"));
-        assert_eq!(because(&[read(7, 1, 2)]), "nobody wrote 7");
+        assert_eq!(because(&[read(7, 1, 2)]), "7 was never written");
         assert_eq!(because(&[read(7, 1, 2), write(7, 3, Some(4))]), "7 was read before its write began");
         let lost = [write(1, 1, Some(2)), read(Value::Nil, 3, 4)];
         assert!(because(&lost).contains("1 fits only where nil was there all the time"));
@@ -216,6 +215,6 @@ mod tests {
             decide(&Value::Nil, &[TimedCall { operation: 0, call: swap, from_ns: 1, until_ns: Some(2) }]).is_none()
         );
         let delete = TimedCall { operation: 0, call: RegisterCall::Write(Value::Nil), from_ns: 1, until_ns: Some(2) };
-        assert!(decide(&Value::Nil, &[delete]).is_none(), "nothing there at first, and again");
+        assert!(decide(&Value::Nil, &[delete]).is_none(), "the delete repeats the initial value");
     }
 }

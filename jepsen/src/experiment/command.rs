@@ -1,11 +1,8 @@
-//! `jepsen run`, `list`, `clean`.
+//! The `jepsen run`, `list` and `clean` commands.
 //!
-//! ```text
-//!   0 ok    1 violation    2 the harness, the machine or the request is at fault    3 unknown    4 vacuous
-//! ```
+//! Exit codes: 0 ok, 1 violation, 2 harness, machine or usage error, 3 unknown, 4 vacuous.
 //!
-//! **Invariant.** Only a run that went through has a verdict. Data directories are kept if there is something to find
-//! in them.
+//! **Invariant.** Only a completed run has a verdict. Data directories are kept unless the verdict is ok.
 
 use super::{
     judge::evaluate,
@@ -34,42 +31,40 @@ use std::{
     time::Duration,
 };
 
-/// What the command line says.
+/// Arguments of `jepsen run`.
 #[derive(Clone, Debug, Default)]
 pub struct RunArgs {
-    /// A name of the library, or a file.
+    /// The name of a built-in experiment, or a file.
     pub experiment: String,
-    /// Seconds of faults instead of the experiment's.
+    /// Overrides the experiment's seconds of faults.
     pub seconds: Option<u64>,
-    /// What everything is drawn from; any, unless given.
+    /// Random by default.
     pub seed: Option<u64>,
-    /// Nodes instead of the experiment's.
+    /// Overrides the experiment's number of nodes.
     pub nodes: Option<u64>,
-    /// The program.
+    /// Path of `kvd`.
     pub kvd: Option<PathBuf>,
-    /// The library that faults of disks and clocks need.
+    /// Path of the shim library, which disk and clock faults need.
     pub shim: Option<PathBuf>,
-    /// Where the run lies.
+    /// The run directory.
     pub out: Option<PathBuf>,
-    /// Which network.
     pub network: NetworkKind,
 }
 
-/// What to print, and what to end with.
+/// The result of `jepsen run`.
 #[derive(Debug)]
 pub struct RunSummary {
-    /// Several lines.
+    /// The summary to print.
     pub text: String,
-    /// The verdict.
     pub verdict: Verdict,
-    /// Where the run lies.
+    /// The run directory.
     pub directory: PathBuf,
 }
 
-/// Runs an experiment, judges it, writes the report.
+/// Runs an experiment, checks it and writes the report.
 ///
 /// # Errors
-/// Whatever is not a verdict.
+/// Any failure that prevents a verdict.
 pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     let mut experiment = find(&args.experiment)?;
     if let Some(nodes) = args.nodes {
@@ -80,7 +75,7 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     }
     let kvd = find_kvd(args.kvd.as_deref())?;
     clean_up_directories(Path::new(HOME))?;
-    // Somebody else's leftovers that we may not remove are no reason not to run.
+    // Leftovers that this user cannot remove do not prevent the run.
     if let Err(refused) = clean_up_namespaces() {
         progress::line(&format!("{refused:#}"));
     }
@@ -93,8 +88,8 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
         Request { experiment, seed, kvd, shim: args.shim.clone(), network: args.network, prints_progress: true };
     progress::line(&format!("{}: {}", request.experiment.name, request.experiment.about));
     progress::line(&format!("seed {seed}, in {}; again: {}", directory.path().display(), replay(&request)));
-    // Listened for before anything is started that would have to be stopped.
-    let interrupted = interruption().context("signals cannot be listened for")?;
+    // Install the signal handlers before starting anything that needs cleanup.
+    let interrupted = interruption().context("cannot install signal handlers")?;
     let mut data = tokio::select! {
         biased;
         data = run(&request, directory) => data?,
@@ -135,7 +130,7 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     Ok(RunSummary { text, verdict, directory })
 }
 
-/// A name of the library, or a file.
+/// Loads a built-in experiment by name, or a file.
 fn find(name: &str) -> Result<Experiment> {
     if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == name) {
         return Experiment::parse(text);
@@ -148,7 +143,7 @@ fn find(name: &str) -> Result<Experiment> {
     Experiment::parse(&text).with_context(|| name.to_owned())
 }
 
-/// Listens from now on for somebody who wants it to end; what it gives waits for that.
+/// Installs handlers for SIGINT and SIGTERM now, and returns a future that waits for either.
 fn interruption() -> std::io::Result<impl Future<Output = &'static str>> {
     use tokio::signal::unix::{SignalKind, signal};
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -160,7 +155,7 @@ fn interruption() -> std::io::Result<impl Future<Output = &'static str>> {
     })
 }
 
-/// What there is to run.
+/// Lists the experiments, workloads, faults and probes.
 #[must_use]
 pub fn list() -> String {
     let mut text = String::from("experiments (jepsen run NAME):\n");
@@ -180,7 +175,7 @@ pub fn list() -> String {
     text
 }
 
-/// Ends what killed runs left, and removes their networks.
+/// Kills the leftover processes of killed runs and removes their namespaces.
 ///
 /// # Errors
 /// Something cannot be removed.

@@ -1,13 +1,11 @@
-//! The verdict on a run.
+//! Computes the verdict of a run.
 //!
-//! ```text
-//!   violation   a check found a broken promise, a node panicked, ended by itself or promised nothing more without a
-//!               reason on its disk, the cluster did not come back, a claim does not hold
-//!   unknown     a check met a limit, or there was no steady state to begin with
-//!   vacuous     a fault never took hold, a claim had nothing to measure, a check had nothing to judge
-//! ```
+//! - Violation: a checker found one, a node panicked, a node exited or became poisoned without a disk fault, the
+//!   cluster did not recover, or a claim failed.
+//! - Unknown: a checker hit a limit, or there was no steady state before the faults.
+//! - Vacuous: a fault never took effect, a claim had nothing to measure, or a checker had nothing to check.
 //!
-//! **Invariant.** The worst decides, and every reason is given.
+//! The worst verdict wins, and every reason is reported.
 
 use super::{
     measure::{Window, has_writes},
@@ -33,40 +31,37 @@ use std::{
 const CHECK_MAX: Duration = Duration::from_secs(60);
 const CHECK_BYTES_MAX: u64 = 512 << 20;
 
-/// The fault that loses a node that leads.
+/// The fault that permanently kills a leader.
 const LIFECYCLE_FAULT: &str = "grow-and-drain";
 
-/// Whatever was written to that long before a loss is in use.
+/// A shard counts as in use if it was written within this time before a node loss.
 const IN_USE_WINDOW_NS: u64 = 5_000_000_000;
 
-/// One history and what the checks say of it.
+/// One history with its checker reports.
 pub struct CheckedHistory {
     /// The workload, or `hashes`.
     pub name: String,
-    /// The history's file.
     pub path: PathBuf,
-    /// The history.
     pub history: History,
-    /// By check.
+    /// One per checker.
     pub reports: Vec<Report>,
 }
 
-/// The answer.
+/// The verdict of a run and its evidence.
 pub struct Evaluation {
-    /// The worst of all.
+    /// The worst verdict among `reasons`.
     pub verdict: Verdict,
     /// Why it is not ok.
     pub reasons: Vec<(Verdict, String)>,
-    /// By history.
     pub checked: Vec<CheckedHistory>,
     /// Steady state before and after the faults, and the hypothesis.
     pub claims: [Vec<ClaimResult>; 3],
 }
 
-/// Judges.
+/// Runs the checkers and evaluates the claims.
 ///
 /// # Errors
-/// A history that cannot be judged: the harness wrote it.
+/// A history is malformed, which is a harness bug.
 pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluation> {
     let mut checked = Vec::new();
     for WorkloadHistory { load, path, records } in &mut data.histories {
@@ -76,7 +71,7 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
     let mut reasons = Vec::new();
     for CheckedHistory { name, reports, .. } in &checked {
         for report in reports.iter().filter(|report| report.verdict != Verdict::Ok) {
-            let reason = report.reasons.first().map_or("it does not say why", String::as_str);
+            let reason = report.reasons.first().map_or("no reason given", String::as_str);
             reasons.push((report.verdict, format!("{name}, by {}: {reason}", report.model)));
         }
     }
@@ -99,32 +94,32 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
     Ok(Evaluation { verdict, reasons, checked, claims })
 }
 
-/// Nodes that fell although nothing that was done to them lets them.
+/// Crashes that no injected fault justifies.
 fn unexpected_crashes(crashes: &[Crash]) -> impl Iterator<Item = (Verdict, String)> {
     let unexpected_crashes = crashes.iter().filter(|crash| crash.expected_because.is_none());
     unexpected_crashes.map(|crash| (Verdict::Violation, crash.describe()))
 }
 
-/// Faults of the experiment, by their names, that never took hold. Each by its place: two may be of one name.
+/// The faults that never took effect. They are matched by index, because two may have the same name.
 fn ineffective_faults(names: &[String], attempts: &[FaultAttempt]) -> Vec<(Verdict, String)> {
     let took_effect = |index: usize| attempts.iter().any(|attempts| attempts.fault == index && attempts.is_installed());
     let ineffective = names.iter().enumerate().filter(|(index, _)| !took_effect(*index));
     let describe = |(index, name)| match names.iter().filter(|other| *other == name).count() {
-        1 => format!("the fault {name} never took hold"),
-        _ => format!("the fault {name}, number {} of the experiment, never took hold", index + 1),
+        1 => format!("the fault {name} never took effect"),
+        _ => format!("the fault {name}, number {} of the experiment, never took effect", index + 1),
     };
     ineffective.map(|fault| (Verdict::Vacuous, describe(fault))).collect()
 }
 
-/// What people asked for, and were never given.
+/// Kinds of requested operators of which none completed.
 fn unfinished_operators(operators: &BTreeMap<String, OperatorOutcomes>) -> impl Iterator<Item = (Verdict, String)> {
     let unfinished_operators = operators.iter().filter(|(_, outcomes)| outcomes.is_requested && outcomes.done == 0);
     unfinished_operators
         .map(|(what, outcomes)| (Verdict::Vacuous, format!("{what}, asked for: {}", outcomes.summary())))
 }
 
-/// The loss of a node that leads nothing anybody writes to costs nobody anything: what few operations a trial lost then
-/// says nothing.
+/// Lifecycle runs whose killed node led no shard in use. Such a loss affects no client, so a low error count proves
+/// nothing.
 fn harmless_losses(attempts: &[FaultAttempt], samples: &[Sample]) -> Vec<(Verdict, String)> {
     let lifecycles =
         attempts.iter().filter(|attempts| attempts.name.starts_with(LIFECYCLE_FAULT) && attempts.is_installed());
@@ -135,9 +130,7 @@ fn harmless_losses(attempts: &[FaultAttempt], samples: &[Sample]) -> Vec<(Verdic
     let harmless_losses = lifecycles.filter(|attempts| !had_impact(attempts));
     let describe = |attempts: &FaultAttempt| {
         let led = attempts.shards.len();
-        format!(
-            "{LIFECYCLE_FAULT}: the node killed for good led {led} shards, none that clients wrote to: its loss was not felt"
-        )
+        format!("{LIFECYCLE_FAULT}: the permanently killed node led {led} shards, none of which clients wrote to")
     };
     harmless_losses.map(|attempts| (Verdict::Vacuous, describe(attempts))).collect()
 }
@@ -190,7 +183,7 @@ mod tests {
         let tries = [attempt(0, &installed), attempt(1, &installed), attempt(2, &skipped)];
         let ineffective: Vec<String> =
             ineffective_faults(&names, &tries).into_iter().map(|(_, reason)| reason).collect();
-        assert_eq!(ineffective, ["the fault kill one, number 3 of the experiment, never took hold"]);
+        assert_eq!(ineffective, ["the fault kill one, number 3 of the experiment, never took effect"]);
         assert!(ineffective_faults(&names, &[&tries[..], &[attempt(2, &installed)]].concat()).is_empty());
     }
 
@@ -210,10 +203,13 @@ mod tests {
         let samples = [write(9_000_000_000)];
         let had_impact = |shards, struck_s| harmless_losses(&[attempt(shards, struck_s)], &samples).is_empty();
         assert!(had_impact(&[1, 2], 10));
-        assert!(!had_impact(&[2], 10), "nobody writes there");
+        assert!(!had_impact(&[2], 10), "no writes to that shard");
         assert!(!had_impact(&[], 10), "it led nothing");
-        assert!(!had_impact(&[1], 20), "nobody wrote there any more");
-        let skipped = FaultAttempt { outcome: Outcome::Skipped("it was done already".to_owned()), ..attempt(&[], 10) };
+        assert!(!had_impact(&[1], 20), "no recent writes to that shard");
+        let skipped = FaultAttempt {
+            outcome: Outcome::Skipped("the lifecycle script has already run".to_owned()),
+            ..attempt(&[], 10)
+        };
         assert!(harmless_losses(&[skipped], &samples).is_empty());
     }
 
@@ -236,11 +232,11 @@ mod tests {
     fn unjustified_crash_is_a_violation() {
         let crash_with = |cause: Option<&str>| Crash {
             node: 2,
-            how: "ended by itself (signal: 6): kvd: why".to_owned(),
+            how: "exited unexpectedly (signal: 6): kvd: why".to_owned(),
             expected_because: cause.map(str::to_owned),
         };
         let reasons: Vec<_> = unexpected_crashes(&[crash_with(Some("its syncs failed")), crash_with(None)]).collect();
-        assert_eq!(reasons, [(Verdict::Violation, "n2 ended by itself (signal: 6): kvd: why".to_owned())]);
+        assert_eq!(reasons, [(Verdict::Violation, "n2 exited unexpectedly (signal: 6): kvd: why".to_owned())]);
     }
 
     #[test]

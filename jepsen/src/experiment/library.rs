@@ -1,8 +1,8 @@
-//! Experiments that come with the program.
+//! The built-in experiments.
 //!
-//! **Invariant.** Every file of `jepsen/experiments` is here, under the name it has inside.
+//! **Invariant.** Every file in `jepsen/experiments` is listed, under the name that it declares.
 
-/// By name: the texts of the files.
+/// The name and YAML text of each experiment.
 pub const LIBRARY: &[(&str, &str)] = &[
     ("all-killed", include_str!("../../experiments/all-killed.yaml")),
     ("astray", include_str!("../../experiments/astray.yaml")),

@@ -1,38 +1,35 @@
-//! What a stretch of time was like for clients.
+//! Client-side latency, error and availability statistics over a time window.
 
 use crate::{history::RecordKind, workload::Sample};
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// Operations that ended within a stretch of time.
+/// The operations that completed within a time window.
 #[derive(Clone, Debug, Default)]
 pub struct Window {
-    /// When it began.
     pub from_ns: u64,
-    /// When it ended.
     pub until_ns: u64,
-    /// How operations went.
     pub samples: Vec<Sample>,
-    /// From faults that stopped leaders to the next acknowledged write on one of their shards, ascending. Never again =
-    /// infinite.
+    /// Times from each leader fault to the next acknowledged write on one of its shards, ascending. Infinite if there
+    /// was none.
     pub recoveries_ms: Vec<f64>,
 }
 
 impl Window {
-    /// Picks what ended between two moments.
+    /// Selects the samples that completed in `from_ns..until_ns`.
     #[must_use]
     pub fn of(samples: &[Sample], from_ns: u64, until_ns: u64) -> Self {
         let within = samples.iter().filter(|sample| (from_ns..until_ns).contains(&sample.ended_ns));
         Window { from_ns, until_ns, samples: within.copied().collect(), recoveries_ms: Vec::new() }
     }
 
-    /// How many ended in a way.
+    /// Number of operations with this outcome.
     #[must_use]
     pub fn count(&self, kind: RecordKind) -> usize {
         self.samples.iter().filter(|sample| sample.kind == kind).count()
     }
 
-    /// Latency of what was answered, at a percentile.
+    /// A latency percentile of the successful operations that `counts` selects.
     #[must_use]
     pub fn latency_ms(&self, percentile: usize, counts: impl Fn(&Sample) -> bool) -> Option<f64> {
         let succeeded = self.samples.iter().filter(|sample| sample.kind == RecordKind::Ok && counts(sample));
@@ -42,13 +39,13 @@ impl Window {
         latencies.get(index).map(|latency_ns| *latency_ns as f64 / 1e6)
     }
 
-    /// Of a hundred operations so many were not answered.
+    /// Share of operations that did not succeed.
     #[must_use]
     pub fn error_percent(&self) -> Option<f64> {
         self.percent(self.samples.len() - self.count(RecordKind::Ok))
     }
 
-    /// Of a hundred operations so many are of unknown outcome.
+    /// Share of operations with an unknown outcome.
     #[must_use]
     pub fn unknown_percent(&self) -> Option<f64> {
         self.percent(self.count(RecordKind::Info))
@@ -58,14 +55,14 @@ impl Window {
         (!self.samples.is_empty()).then(|| part as f64 * 100.0 / self.samples.len() as f64)
     }
 
-    /// Answered operations a second.
+    /// Successful operations per second.
     #[must_use]
     pub fn throughput(&self) -> Option<f64> {
         let seconds = self.until_ns.saturating_sub(self.from_ns) as f64 / 1e9;
         (seconds > 0.0).then(|| self.count(RecordKind::Ok) as f64 / seconds)
     }
 
-    /// Of a hundred whole seconds so many had an acknowledged write.
+    /// Share of whole seconds with an acknowledged write.
     #[must_use]
     pub fn availability_percent(&self) -> Option<f64> {
         let seconds = (self.until_ns.saturating_sub(self.from_ns) / SECOND_NS) as usize;
@@ -79,14 +76,14 @@ impl Window {
     }
 }
 
-/// Whether anybody writes to one of these shards at all: of a shard that nobody uses no recovery can be seen.
+/// Whether any of these shards acknowledged a write. Recovery cannot be measured on an unused shard.
 #[must_use]
 pub fn has_writes(samples: &[Sample], shards: &[u64]) -> bool {
     let mut written = samples.iter().filter(|sample| sample.is_write && sample.kind == RecordKind::Ok);
     written.any(|sample| sample.shard.is_some_and(|shard| shards.contains(&shard)))
 }
 
-/// From a moment to the next acknowledged write on one of some shards that was asked for after it.
+/// Time from `from_ns` until a write invoked after it is acknowledged on one of `shards`.
 #[must_use]
 pub fn recovery_ms(samples: &[Sample], from_ns: u64, shards: &[u64]) -> Option<f64> {
     let next = samples.iter().filter(|sample| {

@@ -1,13 +1,10 @@
-//! # Experiments: a claim about a cluster under attack, and whether it holds
+//! Chaos experiments: run workloads against a real cluster under faults, and test a hypothesis.
 //!
-//! ```text
-//!   file ─▶ spec ─▶ run: start · prepare · warm up · faults · heal · quiet · last reads ─▶ histories
-//!           (checked)            │ steady state?                │ steady state again?        │
-//!                                └────────── probe ─────────────┘                            ▼
-//!                                                          judge: checks, coverage, hypothesis ─▶ result, report
-//! ```
+//! A run starts the cluster, warms up, injects the faults, heals, waits for a quiet period and makes the final reads.
+//! Probes measure the steady state before and after the faults, and the hypothesis during them. The verdict combines
+//! these with the checkers' results.
 //!
-//! **Invariant.** What goes wrong in the harness is an error and never a verdict. What was not shown is never ok.
+//! **Invariant.** A harness failure is an error, never a verdict. A run that tested nothing is never ok.
 
 pub mod command;
 mod judge;

@@ -1,7 +1,7 @@
-//! Carries out a schedule, and writes down what became of each fault.
+//! Executes a fault schedule and records the outcome of each fault.
 //!
-//! **Invariant.** Everything that was begun is ended, also when a later fault cannot be tried. No fault lasts shorter
-//! than drawn because another one took long to begin: the rest of the schedule waits with it.
+//! **Invariant.** Every fault that was started is ended, even if a later one is skipped. If a step is slow, the rest of
+//! the schedule is postponed, so no fault is cut short.
 
 use super::run::RunLog;
 use crate::{
@@ -17,56 +17,54 @@ use rand::{SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
-/// One fault that was tried.
+/// One attempted injection.
 #[derive(Clone, Debug)]
 pub struct FaultAttempt {
-    /// Its place among the faults of the experiment.
+    /// Index into the experiment's faults.
     pub fault: usize,
     /// `kill leader`.
     pub name: String,
-    /// When it began.
     pub from_ns: u64,
-    /// When it struck: of a fault in several steps, when the one began that ended nodes for good.
+    /// When it took effect. For a multi-step fault, when a node was permanently killed.
     pub effective_ns: u64,
-    /// When it had been undone.
+    /// When it had been ended.
     pub until_ns: u64,
-    /// What became of it.
     pub outcome: Outcome,
-    /// What was seen while it held.
+    /// What the nemesis observed while the fault was active.
     pub seen: Value,
-    /// Shards that were led by those it hit.
+    /// The shards that the affected nodes led.
     pub shards: Vec<u64>,
 }
 
 impl FaultAttempt {
-    /// Whether it took hold.
+    /// Whether the fault took effect.
     #[must_use]
     pub fn is_installed(&self) -> bool {
         matches!(self.outcome, Outcome::Installed(_))
     }
 
-    /// What was seen until the end decides what became of it.
+    /// Records the final observation, which may downgrade the outcome to indeterminate.
     fn end(&mut self, seen: Observation) {
         self.seen = seen.value;
         if let (Some(inconclusive), Outcome::Installed(_)) = (seen.inconclusive, &self.outcome) {
             self.outcome = Outcome::Indeterminate(inconclusive);
-            // What nobody can say took hold has nothing to recover from.
+            // No recovery time is measured for an unconfirmed fault.
             self.shards.clear();
         }
     }
 }
 
-/// Begins or ends.
+/// The start or the end of a scheduled event.
 struct Step {
     at: Duration,
     event: usize,
     begins: bool,
 }
 
-/// What a fault may take to begin or to end without the rest of the schedule being put off.
+/// A step that takes longer than this postpones the rest of the schedule.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
-/// Carries the whole schedule out, counting from `begun`.
+/// Executes the schedule, with times counted from `begun`.
 pub async fn run_schedule(
     cluster: &mut Cluster,
     faults: &[RecurringFault],
@@ -96,7 +94,7 @@ pub async fn run_schedule(
             let from_ns = log.record_fault(&name, phase("start", []));
             let outcome = nemesis.start(cluster).await.with_context(|| format!("{name} cannot begin"))?;
             let shards = leaders.iter().filter(|(_, leader)| is_hit(&outcome, **leader)).map(|(shard, _)| *shard);
-            // Whoever was lost for good is hit, and then: people ask and wait before.
+            // For a permanent node loss, use the time of the kill: admin requests precede it.
             let (effective_ns, shards) = match std::mem::take(&mut cluster.pending_ops.losses).pop() {
                 Some(loss) => (log.at_ns(loss.at), loss.shards),
                 None => (from_ns, shards.collect()),
@@ -131,7 +129,7 @@ fn phase<const N: usize>(word: &str, more: [(&str, Value); N]) -> Value {
     Value::Map(fields.chain([("phase".to_owned(), Value::from(word))]).collect())
 }
 
-/// Installed, skipped, indeterminate.
+/// The outcome's name in histories and reports.
 #[must_use]
 pub fn outcome_name(outcome: &Outcome) -> &'static str {
     match outcome {
@@ -181,7 +179,7 @@ mod tests {
         assert_eq!(end(&installed, None), installed);
         assert_eq!(end(&installed, Some("bytes passed")), Outcome::Indeterminate("bytes passed".to_owned()));
         let skipped = Outcome::Skipped("no node is up".to_owned());
-        assert_eq!(end(&skipped, Some("nobody met it")), skipped);
+        assert_eq!(end(&skipped, Some("no traffic")), skipped);
     }
 
     #[test]
@@ -189,6 +187,6 @@ mod tests {
         let nodes = Value::Map([("nodes".to_owned(), Value::List(vec!["n2".into()]))].into());
         assert!(is_hit(&Outcome::Installed(nodes.clone()), 2));
         assert!(!is_hit(&Outcome::Installed(nodes), 1));
-        assert!(!is_hit(&Outcome::Skipped("nobody leads".to_owned()), 2));
+        assert!(!is_hit(&Outcome::Skipped("there is no leader".to_owned()), 2));
     }
 }

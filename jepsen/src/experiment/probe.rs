@@ -1,39 +1,38 @@
-//! Probes: what can be measured of a stretch of time, and claims about it.
+//! Probes (metrics of a time window) and claims (thresholds on them).
 //!
-//! **Invariant.** A probe without anything to measure has no value: its claim is neither kept nor broken.
+//! A probe without data has no value, and its claim neither holds nor fails.
 
 use super::measure::Window;
 use crate::real::names;
 use anyhow::{Result, bail};
 use serde::Deserialize;
 
-/// Something that can be measured.
+/// A metric of a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Median latency of what was answered, milliseconds.
+    /// Median latency of successful operations.
     P50Ms,
-    /// 99th percentile of the same.
+    /// 99th percentile latency of successful operations.
     P99Ms,
-    /// The same of writes.
+    /// The same for writes.
     WriteP99Ms,
-    /// The same of reads.
+    /// The same for reads.
     ReadP99Ms,
-    /// Of a hundred operations so many were not answered.
+    /// Share of operations that did not succeed.
     ErrorPercent,
-    /// Of a hundred operations so many are of unknown outcome.
+    /// Share of operations with an unknown outcome.
     UnknownPercent,
-    /// Answered operations a second.
+    /// Successful operations per second.
     Throughput,
-    /// Of a hundred seconds so many had an acknowledged write.
+    /// Share of seconds with an acknowledged write.
     AvailabilityPercent,
-    /// From a leader's fault to the next acknowledged write on one of its shards, the longest, milliseconds.
+    /// Longest time from a leader fault to the next acknowledged write on one of its shards.
     RecoveryMaxMs,
-    /// The same, the median.
+    /// The median of those times.
     RecoveryMedianMs,
 }
 
 impl Probe {
-    /// All of them.
     pub const ALL: [Probe; 10] = [
         Probe::P50Ms,
         Probe::P99Ms,
@@ -64,13 +63,12 @@ impl Probe {
         }
     }
 
-    /// Whether it measures what a fault did.
+    /// Whether it can only be measured during faults.
     #[must_use]
     pub const fn needs_faults(self) -> bool {
         matches!(self, Probe::RecoveryMaxMs | Probe::RecoveryMedianMs)
     }
 
-    /// Measures.
     #[must_use]
     pub fn value(self, window: &Window) -> Option<f64> {
         match self {
@@ -88,7 +86,7 @@ impl Probe {
     }
 }
 
-/// A claim as an experiment writes it.
+/// A claim as written in an experiment file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClaimSpec {
@@ -97,34 +95,32 @@ pub struct ClaimSpec {
     above: Option<f64>,
 }
 
-/// On which side of a number a measurement must be.
+/// A threshold and its direction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Threshold {
     Below(f64),
     Above(f64),
 }
 
-/// Something that is said to hold.
+/// A threshold on a probe.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// What is measured.
     pub probe: Probe,
     threshold: Threshold,
 }
 
-/// A claim and what was measured.
+/// A claim with its measured value.
 #[derive(Clone, Debug)]
 pub struct ClaimResult {
-    /// The claim, for people.
+    /// The claim as text.
     pub claim: String,
-    /// What was measured, if there was anything.
     pub value: Option<f64>,
-    /// Whether the claim was kept; `None` = there was nothing to measure.
+    /// Whether the claim holds; `None` if there was no data.
     pub holds: Option<bool>,
 }
 
 impl Claim {
-    /// Refuses what cannot be probed.
+    /// Validates a claim.
     pub fn of(spec: &ClaimSpec) -> Result<Self> {
         let Some(probe) = Probe::ALL.into_iter().find(|probe| probe.name() == spec.probe) else {
             bail!(names::unknown("probe", &spec.probe, Probe::ALL.iter().map(|probe| probe.name())));
@@ -132,12 +128,12 @@ impl Claim {
         let threshold = match (spec.below, spec.above) {
             (Some(below), None) => Threshold::Below(below),
             (None, Some(above)) => Threshold::Above(above),
-            _ => bail!("{}: say below or above, one of them", spec.probe),
+            _ => bail!("{}: give exactly one of below or above", spec.probe),
         };
         Ok(Claim { probe, threshold })
     }
 
-    /// Holds a stretch of time against it.
+    /// Evaluates the claim on a window.
     #[must_use]
     pub fn measure(&self, window: &Window) -> ClaimResult {
         let value = self.probe.value(window);
@@ -154,7 +150,7 @@ impl Claim {
 }
 
 impl ClaimResult {
-    /// For people: `p99_ms below 100: 41.2`.
+    /// For example `p99_ms below 100: 41.2`.
     #[must_use]
     pub fn describe(&self) -> String {
         let value = self.value.map_or("nothing to measure".to_owned(), |value| format!("{value:.1}"));

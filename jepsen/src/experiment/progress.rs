@@ -1,4 +1,4 @@
-//! What is told on stderr while an experiment runs: a line a second.
+//! Progress output on stderr during an experiment.
 
 use super::measure::Window;
 use crate::{history::RecordKind, workload::Recorder};
@@ -9,12 +9,12 @@ use tokio::{
 };
 
 /// One line on stderr.
-#[expect(clippy::print_stderr, reason = "progress is told where results are not")]
+#[expect(clippy::print_stderr, reason = "progress goes to stderr, results to stdout")]
 pub fn line(text: &str) {
     eprintln!("{text}");
 }
 
-/// Tells how operations go, every second, until it is over. Only to people: a log of a pipeline needs no heartbeat.
+/// Prints operation counts every second until the run ends, if stderr is a terminal.
 pub async fn watch(recorders: Vec<Arc<Recorder>>, begun: Instant, mut is_over: watch::Receiver<bool>) {
     if !std::io::stderr().is_terminal() {
         return;
@@ -22,7 +22,7 @@ pub async fn watch(recorders: Vec<Arc<Recorder>>, begun: Instant, mut is_over: w
     let mut seconds = interval(Duration::from_secs(1));
     let mut known = vec![0; recorders.len()];
     loop {
-        // The end first: nobody waits for a line that says nothing new.
+        // Check for the end first, to avoid printing a stale line.
         tokio::select! {
             biased;
             _ = is_over.wait_for(|is_over| *is_over) => return,

@@ -1,8 +1,4 @@
-//! The report: one HTML file that needs nothing else.
-//!
-//! ```text
-//!   verdict and reasons · claims · throughput, latency, unanswered over time, faults shaded · faults · checks
-//! ```
+//! The self-contained HTML report of a run: verdict, claims, plots over time, faults and checks.
 
 use super::{
     judge::Evaluation,
@@ -23,7 +19,7 @@ const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:1040px;margin
     color:#fff;background:#777}.ok{background:#2a7d2a}.violation{background:#b22}.unknown,.vacuous{background:#b70}\
     pre{background:#f6f6f6;padding:.6em;overflow:auto}";
 
-/// Writes it.
+/// Renders the report.
 #[must_use]
 pub fn page(request: &Request, data: &RunData, evaluation: &Evaluation) -> String {
     let experiment = &request.experiment;
@@ -111,9 +107,9 @@ fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {
     let recoveries: Vec<String> = faulty.recoveries_ms.iter().map(|ms| format!("{ms:.0}")).collect();
     let _ = write!(
         page,
-        "<h2>Faults</h2><p>Seconds with an acknowledged write while faults happened: {availability}. From a leader's \
-         fault to the next acknowledged write on one of its shards, ms: {}. From healing to the end of a while \
-         in which every write was acknowledged: {} ms.</p>",
+        "<h2>Faults</h2><p>Seconds with an acknowledged write during the faults: {availability}. From a leader's \
+         fault to the next acknowledged write on one of its shards, ms: {}. From healing to the end of the first \
+         period in which every write was acknowledged: {} ms.</p>",
         if recoveries.is_empty() { "no leader was hit".to_owned() } else { recoveries.join(", ") },
         data.stable_after_ms,
     );
@@ -136,14 +132,14 @@ fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {
     }
     page.push_str("</table>");
     if !data.operators.is_empty() {
-        page.push_str("<p>Operators, by what they were for:</p><ul>");
+        page.push_str("<p>Operators by purpose:</p><ul>");
         for (what, outcomes) in &data.operators {
             let _ = write!(page, "<li>{}: {}</li>", escape(what), escape(&outcomes.summary()));
         }
         page.push_str("</ul>");
     }
     if !data.crashes.is_empty() {
-        page.push_str("<p>Nodes that ended although nobody ended them, or promised nothing more:</p><ul>");
+        page.push_str("<p>Nodes that exited unexpectedly or became poisoned:</p><ul>");
         for crash in &data.crashes {
             let _ = write!(page, "<li>{}</li>", escape(&crash.describe()));
         }

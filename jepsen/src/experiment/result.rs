@@ -1,4 +1,4 @@
-//! `result.json`: the verdict and everything it rests on, for programs.
+//! `result.json`: the machine-readable verdict of a run, with its evidence.
 
 use super::{
     judge::{CheckedHistory, Evaluation},
@@ -14,7 +14,6 @@ use crate::{
 };
 use serde_json::{Value as Json, json};
 
-/// All of it.
 #[must_use]
 pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Json {
     let experiment = &request.experiment;
@@ -57,7 +56,7 @@ pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Js
     })
 }
 
-/// The command that runs it again.
+/// The command that repeats the run.
 #[must_use]
 pub fn replay(request: &Request) -> String {
     let experiment = &request.experiment;

@@ -1,12 +1,8 @@
-//! One run of an experiment, from the first process to the last read.
+//! One run of an experiment, from starting the cluster to the final reads.
 //!
-//! ```text
-//!   start · prepare ├ warm-up ┤├ faults ┤ heal ├ quiet ┤ last reads · hashes
-//!                   └──────── callers at work ─────────┘
-//! ```
+//! The callers run from the warm-up, through the faults and healing, to the end of the quiet period.
 //!
-//! **Invariant.** Everything this starts ends with it, however it ends: callers, proxies and nodes are owned by the
-//! future of the run.
+//! **Invariant.** The run's future owns all callers, proxies and nodes, so they stop however it ends.
 
 use super::{
     measure::{Window, has_writes, recovery_ms},
@@ -44,41 +40,37 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// How long replicas have, once nobody writes any more, to show their hashes at one position.
+/// Time after the last write for the replicas to report their hashes at the same position.
 const HASH_SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// So much longer than an operation may take is calm: none that began in trouble is still to end.
+/// Added to the operation timeout to get the stable period, so that no operation from before it is still pending.
 const STABLE_MARGIN: Duration = Duration::from_millis(500);
 
-/// What to run.
+/// The parameters of a run.
 pub struct Request {
-    /// The experiment.
     pub experiment: Experiment,
-    /// What everything is drawn from.
     pub seed: u64,
-    /// The program.
+    /// Path of `kvd`.
     pub kvd: PathBuf,
-    /// Which network.
     pub network: NetworkKind,
-    /// The library that faults of disks and clocks need; the one beside this program, unless given.
+    /// Path of the shim library; next to this executable by default.
     pub shim: Option<PathBuf>,
-    /// Whether what happens is told on stderr.
+    /// Whether to print progress to stderr.
     pub prints_progress: bool,
 }
 
-/// The network a run had.
+/// The network that a run used.
 #[derive(Clone, Debug)]
 pub struct NetworkInfo {
-    /// The fabric's name.
     pub name: String,
-    /// What a real network does that it cannot, if anything.
+    /// How it falls short of a real network, if at all.
     pub limitations: Option<String>,
-    /// Why it is not the stronger one, although that would have been taken.
+    /// Why it was used instead of namespaces.
     pub fallback_reason: Option<String>,
 }
 
 impl NetworkInfo {
-    /// `loopback proxies, because …; weaker than a network: …`.
+    /// A one-line description for reports.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut description = self.name.clone();
@@ -92,49 +84,43 @@ impl NetworkInfo {
     }
 }
 
-/// One workload, done.
+/// A finished workload.
 pub struct WorkloadHistory {
-    /// What clients did.
     pub load: Load,
-    /// The file with the history.
+    /// The history file.
     pub path: PathBuf,
-    /// The history.
     pub records: Vec<Record>,
 }
 
-/// What a run has to show.
+/// Everything that a run recorded.
 pub struct RunData {
-    /// Where it lies.
     pub directory: PathBuf,
-    /// What connected nodes and clients.
     pub network: NetworkInfo,
-    /// The schedule as drawn.
+    /// The fault schedule.
     pub events: Vec<Event>,
-    /// By workload.
     pub histories: Vec<WorkloadHistory>,
-    /// Of all workloads, by end.
+    /// The samples of all workloads, by completion time.
     pub samples: Vec<Sample>,
-    /// Every fault that was tried.
     pub attempts: Vec<FaultAttempt>,
-    /// What the shim stood before, if faults needed it.
+    /// What the shim covered, if any fault needed it.
     pub shim: Option<String>,
     /// Before, during and after the faults.
     pub phases: [Window; 3],
-    /// The history of hashes, and its file.
+    /// The file and records of the replica hash history.
     pub hashes: (PathBuf, Vec<Record>),
-    /// From healing to the end of a while, longer than any operation takes, in which every write was acknowledged.
+    /// Time from healing to the end of the first stable period, in which every write was acknowledged.
     pub stable_after_ms: u64,
-    /// How operators ended, by what they were for; none if nobody asked anything of the cluster.
+    /// Operator outcomes by purpose; empty without admin operations.
     pub operators: BTreeMap<String, OperatorOutcomes>,
-    /// Nodes that ended although nobody ended them, or promised nothing more.
+    /// Nodes that exited unexpectedly or became poisoned.
     pub crashes: Vec<Crash>,
-    /// What nodes and clients could not do although everything was whole again.
+    /// Failures of nodes and clients after healing.
     pub failures: Vec<String>,
-    /// Lines of logs that no node should ever write.
+    /// Panic lines from the node logs.
     pub panics: Vec<String>,
 }
 
-/// The one clock of a run, and all its histories.
+/// The clock of a run, with its histories and progress output.
 pub struct RunLog {
     begun: Instant,
     recorders: Vec<Arc<Recorder>>,
@@ -142,20 +128,20 @@ pub struct RunLog {
 }
 
 impl RunLog {
-    /// Writes what the nemesis did into every history; says when.
+    /// Records a nemesis event in every history and returns its time.
     pub fn record_fault(&self, name: &str, value: Value) -> u64 {
         let times = self.recorders.iter().map(|recorder| recorder.record_fault(name, value.clone()));
         times.min().unwrap_or_else(|| self.now_ns())
     }
 
-    /// Tells whoever watches.
+    /// Prints a timestamped progress line, if enabled.
     pub fn progress(&self, text: &str) {
         if self.prints_progress {
             progress::line(&format!("{:5.1} s  {text}", self.begun.elapsed().as_secs_f64()));
         }
     }
 
-    /// When a moment was.
+    /// Converts an instant to run time.
     #[must_use]
     pub fn at_ns(&self, moment: Instant) -> u64 {
         u64::try_from(moment.saturating_duration_since(self.begun).as_nanos()).unwrap_or(u64::MAX)
@@ -172,10 +158,10 @@ impl RunLog {
     }
 }
 
-/// Runs it.
+/// Runs an experiment.
 ///
 /// # Errors
-/// Something in the harness, the machine or the programs; nothing of it is a verdict.
+/// A failure of the harness or the machine, which is not a verdict.
 pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> {
     let Request { experiment, seed, .. } = request;
     let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
@@ -217,7 +203,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         clients.log.progress(&format!("operators, {what}: {}", outcomes.summary()));
     }
     clients.log.progress(&format!("healed, quiet for {} s", experiment.quiet.as_secs()));
-    // Elections and reconnections that healing caused come to an end, and how soon is a figure of its own.
+    // Wait for the elections and reconnections that healing caused. The time this takes is reported separately.
     failures.extend(clients.wait_until_stable(healed_ns).await);
     let quiet_ns = clients.log.now_ns();
     clients.log.progress(&format!("calm after {} ms", (quiet_ns - healed_ns) / 1_000_000));
@@ -250,7 +236,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     })
 }
 
-/// How nodes are started, so that every fault of the experiment can happen.
+/// The shim configuration that the experiment's faults need.
 fn preload(request: &Request) -> Preload {
     let needs = request.experiment.faults.iter().map(|fault| fault.plan.kind.needs).max();
     match needs.unwrap_or(Requirement::Nothing) {
@@ -259,7 +245,7 @@ fn preload(request: &Request) -> Preload {
     }
 }
 
-/// Which parts of nodes the shim stood before, for the report.
+/// Describes which I/O the shim intercepted, for the report.
 fn shim_coverage(cluster: &Cluster, preload: &Preload) -> Option<String> {
     match preload {
         Preload::NotWanted => None,
@@ -276,7 +262,7 @@ fn shim_coverage(cluster: &Cluster, preload: &Preload) -> Option<String> {
             let parts = [("journal", Part::Journal), ("engine", Part::Engine), ("other files", Part::Other)];
             let parts = parts.map(|(name, of)| part(name, of)).join(", ");
             let gap = shims.iter().find_map(|shim| shim.coverage_gap()).map(|why| format!("; not covered: {why}"));
-            let recorded = if *is_recording { ", whatever was not synced written down" } else { "" };
+            let recorded = if *is_recording { ", recording unsynced changes" } else { "" };
             Some(format!(
                 "in {} of {} nodes{recorded}; {parts}{}",
                 shims.len(),
@@ -296,7 +282,7 @@ fn recoveries(samples: &[Sample], attempts: &[FaultAttempt]) -> Vec<f64> {
     recoveries
 }
 
-/// Rolling hashes as a history: no operation, only what was told.
+/// Writes the observed rolling hashes as a history of completions without invocations.
 fn hashes(directory: &Path, observer: &Observer) -> Result<(PathBuf, Vec<Record>)> {
     let record = |(time, hash): (usize, ReplicaHash)| {
         let receipt = Receipt {
@@ -319,15 +305,15 @@ struct ClientGroup {
     load: Load,
     workload: Arc<dyn Workload>,
     recorder: Arc<Recorder>,
-    /// Who prepares and reads last.
+    /// Runs the preparation and the final reads.
     first: Caller,
     others: Vec<Caller>,
 }
 
-/// Everybody who works.
+/// The clients of all workloads.
 struct Clients {
     groups: Vec<ClientGroup>,
-    /// Longest wait for one operation.
+    /// Timeout of one operation.
     deadline: Duration,
     log: RunLog,
     tasks: JoinSet<()>,
@@ -347,7 +333,7 @@ impl Clients {
             let recorder = Arc::new(Recorder::create(&cluster.path().join(name), begun)?);
             let config = CallerConfig {
                 endpoints: cluster.endpoints(),
-                // Where nodes go for good, nobody lives by one address.
+                // Nodes may be lost permanently, so clients need more than one address.
                 knows_all: experiment.joiners > 0,
                 routing: experiment.routing,
                 deadline: experiment.deadline,
@@ -398,7 +384,8 @@ impl Clients {
         }
     }
 
-    /// Waits for a while after a moment in which writes were acknowledged, and all of them; says so if there is none.
+    /// Waits for a stable period after `from_ns`: one with writes, all of them acknowledged. Returns a failure on
+    /// timeout.
     async fn wait_until_stable(&self, from_ns: u64) -> Option<String> {
         let until = Instant::now() + NODE_TIMEOUT;
         let period = self.deadline + STABLE_MARGIN;
@@ -417,7 +404,7 @@ impl Clients {
         Some(format!("within {seconds} s of healing there were no {period} s in which every write was acknowledged"))
     }
 
-    /// Sends everybody home; then the last reads. What was not answered is told.
+    /// Stops the clients and runs the final reads. Returns those that failed.
     async fn stop(&mut self) -> Result<Vec<String>> {
         self.is_over.send_replace(true);
         while let Some(ended) = self.tasks.join_next().await {
@@ -426,7 +413,7 @@ impl Clients {
         let mut failures = Vec::new();
         for group in &mut self.groups {
             if let Err(error) = group.workload.final_reads(&mut group.first).await {
-                failures.push(format!("{}: after everything was whole again: {error:#}", group.load.kind.name));
+                failures.push(format!("{}: after healing: {error:#}", group.load.kind.name));
             }
         }
         Ok(failures)
@@ -441,7 +428,7 @@ impl Clients {
     }
 }
 
-/// One client: an operation about every `interval`, however long the last one took.
+/// One client's loop: starts an operation about every `interval`, if the previous one has finished.
 async fn client_loop(
     workload: Arc<dyn Workload>,
     mut caller: Caller,
@@ -452,7 +439,7 @@ async fn client_loop(
     while !*is_over.borrow() {
         sleep_until(next).await;
         workload.step(&mut caller).await;
-        // Who was held up does not catch up in a burst.
+        // A delayed client does not catch up in a burst.
         next = (next + interval.mul_f64(caller.rng.random_range(0.5..1.5))).max(Instant::now());
     }
 }

@@ -1,7 +1,7 @@
-//! An experiment as its file says it, checked before anything is started.
+//! Parses and validates an experiment file.
 //!
-//! **Invariant.** An [`Experiment`] can be run: every name in it is known, every quantity has been read, and what it
-//! claims can be measured.
+//! **Invariant.** An [`Experiment`] is runnable: all its names are known, its quantities parsed and its claims
+//! measurable.
 
 use super::probe::{Claim, ClaimSpec, Probe};
 use crate::{
@@ -18,13 +18,13 @@ use kvorum_client::Routing;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// Nodes that can be asked for: fewer have no minority, more do not fit one machine.
+/// Allowed cluster sizes: fewer nodes have no minority, and more do not fit on one machine.
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
-/// Faults after which a leader still leads.
+/// Faults that do not stop a leader.
 const LEADER_SAFE_FAULTS: [&str; 7] = ["weather", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
 
-/// Operations a second of one workload, unless the experiment says otherwise.
+/// Default operations per second of a workload.
 const RATE: f64 = 100.0;
 
 #[derive(Debug, Deserialize)]
@@ -78,66 +78,61 @@ fn five_seconds() -> String {
     "5s".to_owned()
 }
 
-/// Some clients doing the same.
+/// A workload with its clients and rate.
 #[derive(Clone)]
 pub struct Load {
-    /// What they do.
     pub kind: &'static workload::WorkloadKind,
-    /// How many.
     pub clients: u64,
-    /// Operations a second, all of them together.
+    /// Operations per second of all its clients together.
     pub rate: f64,
 }
 
-/// An experiment that can be run.
+/// A validated experiment.
 #[derive(Clone)]
 pub struct Experiment {
-    /// Its name.
     pub name: String,
-    /// What it is about.
+    /// Description for the user.
     pub about: String,
-    /// Nodes that found the cluster.
+    /// Number of initial members.
     pub nodes: u64,
-    /// Machines that wait to be let in.
+    /// Number of machines that can join later.
     pub joiners: u64,
-    /// How long faults happen.
+    /// Duration of the fault phase.
     pub length: Duration,
-    /// How long nothing happens before.
+    /// Duration of the fault-free phase before it.
     pub warm_up: Duration,
-    /// How long nothing happens after.
+    /// Duration of the fault-free phase after it.
     pub quiet: Duration,
-    /// How long clients wait for an operation.
+    /// Timeout of one client operation.
     pub deadline: Duration,
-    /// Whether a fault may begin during another.
+    /// Whether faults may overlap.
     pub may_overlap: bool,
-    /// Whether leaders answer reads by their lease.
+    /// Whether leaders serve reads under a lease.
     pub has_leases: bool,
-    /// Whether clients route by themselves, or have their node forward.
+    /// Whether clients route requests themselves or have their node forward them.
     pub routing: Routing,
-    /// What clients do.
     pub loads: Vec<Load>,
-    /// What is done to nodes and links.
     pub faults: Vec<RecurringFault>,
-    /// What holds while nothing bad happens.
+    /// Claims that must hold before and after the faults.
     pub steady_state: Vec<Claim>,
-    /// What holds nevertheless.
+    /// Claims that must hold during the faults.
     pub hypothesis: Vec<Claim>,
 }
 
 impl Experiment {
-    /// Reads and checks one.
+    /// Parses and validates YAML.
     ///
     /// # Errors
-    /// What is wrong, and what would be right.
+    /// The message names the invalid field and what it accepts.
     pub fn parse(text: &str) -> Result<Self> {
         let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{error}"))?;
         if file.name.is_empty()
             || !file.name.bytes().all(|byte| byte.is_ascii_lowercase() || b"-0123456789".contains(&byte))
         {
-            bail!("name: {:?} is no name: write a-z 0-9 -", file.name);
+            bail!("name: {:?} is invalid: use only a-z, 0-9 and -", file.name);
         }
         if file.workloads.is_empty() {
-            bail!("workloads: none: nothing would be shown");
+            bail!("workloads: at least one is required");
         }
         let mut experiment = Experiment {
             name: file.name,
@@ -161,7 +156,7 @@ impl Experiment {
         Ok(experiment)
     }
 
-    /// As many nodes instead.
+    /// Overrides the number of nodes.
     ///
     /// # Errors
     /// Too few or too many, or too few for a fault.
@@ -173,16 +168,16 @@ impl Experiment {
             bail!("joiners: {} beside {nodes} nodes: at most {} fit one machine", self.joiners, NODES.end());
         }
         if nodes < 5 && self.faults.iter().any(|fault| fault.plan.target == "ring") {
-            bail!("nodes: {nodes}: a partition in a ring needs 5 nodes, or everybody keeps everybody");
+            bail!("nodes: {nodes}: a ring partition needs 5 nodes");
         }
         self.nodes = nodes;
         Ok(())
     }
 
-    /// Faults for as long instead.
+    /// Overrides the duration of the fault phase.
     ///
     /// # Errors
-    /// No time at all.
+    /// The duration is zero or too short for a fault.
     pub fn set_length(&mut self, length: Duration) -> Result<()> {
         if length.is_zero() && !self.faults.is_empty() {
             bail!("seconds: 0: no fault would happen");
@@ -198,15 +193,15 @@ impl Experiment {
             bail!("workloads: {} is named twice: give it more clients instead", twice[0]);
         }
         if !(Duration::from_millis(100)..=Duration::from_secs(10)).contains(&self.deadline) {
-            bail!("deadline: write 100ms to 10s: who waits longer hides what happens");
+            bail!("deadline: write 100ms to 10s: a longer one would hide outages");
         }
         if self.warm_up < Duration::from_secs(1) {
-            bail!("warm_up: at least 1s: without it there is no steady state to come from");
+            bail!("warm_up: at least 1s is needed to measure the steady state");
         }
         for fault in &self.faults {
             let needs_joiners = ["join", "replace", "grow-and-drain"].contains(&fault.plan.kind.name);
             if needs_joiners && self.joiners == 0 {
-                bail!("faults: {} needs machines that wait: write joiners: 1 or 2", fault.plan.name());
+                bail!("faults: {} needs spare machines: write joiners: 1 or 2", fault.plan.name());
             }
             if *fault.hold.start() > self.length {
                 bail!("faults: {} holds longer than the experiment: lengthen seconds", fault.plan.name());
@@ -248,7 +243,7 @@ fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {
     Ok(RecurringFault { plan, every, hold })
 }
 
-/// Whether a claim is about something an experiment can measure; for people.
+/// The names of all probes.
 pub fn probes() -> Vec<&'static str> {
     Probe::ALL.iter().map(|probe| probe.name()).collect()
 }

@@ -1,6 +1,6 @@
-//! Plots over time, as SVG without anything from elsewhere.
+//! Time-series plots as self-contained SVG.
 //!
-//! **Invariant.** Every plot of a report has the same width and the same time axis, so that faults line up.
+//! All plots of a report share one width and time axis, so that faults line up.
 
 use std::fmt::Write as _;
 
@@ -9,27 +9,23 @@ const HEIGHT: f64 = 140.0;
 const LEFT: f64 = 60.0;
 const RIGHT: f64 = 10.0;
 
-/// A stretch of time that is shaded, and what it says.
+/// A shaded time interval.
 pub struct Shade {
-    /// From which second.
     pub from_s: f64,
-    /// Until which.
     pub until_s: f64,
-    /// When pointed at.
+    /// The tooltip.
     pub text: String,
 }
 
 /// One line of a plot.
 pub struct Series {
-    /// Its name.
     pub name: &'static str,
-    /// Its colour.
     pub colour: &'static str,
-    /// A value a second; `None` = a gap.
+    /// One value per second; `None` is a gap.
     pub values: Vec<Option<f64>>,
 }
 
-/// A plot of so many seconds.
+/// Renders a plot that spans `seconds`.
 #[must_use]
 pub fn plot(title: &str, unit: &str, seconds: f64, series: &[Series], shades: &[Shade]) -> String {
     let values = series.iter().flat_map(|series| series.values.iter().flatten());
@@ -67,7 +63,7 @@ pub fn plot(title: &str, unit: &str, seconds: f64, series: &[Series], shades: &[
     svg
 }
 
-/// A line with gaps; a value that stands alone is a short dash.
+/// The SVG path of a series with gaps. An isolated value is a short dash.
 fn path(values: &[Option<f64>], x: impl Fn(f64) -> f64, y: impl Fn(f64) -> f64) -> String {
     let mut path = String::new();
     let mut is_drawing = false;
@@ -85,7 +81,7 @@ fn path(values: &[Option<f64>], x: impl Fn(f64) -> f64, y: impl Fn(f64) -> f64) 
     path
 }
 
-/// Text that is only text.
+/// Escapes text for HTML.
 #[must_use]
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")

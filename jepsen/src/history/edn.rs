@@ -1,17 +1,16 @@
-//! EDN, the notation of Clojure: enough of it to read any history of Jepsen's, and to write one.
+//! Parser and printer for EDN, Clojure's data notation: the subset needed for Jepsen histories.
 //!
-//! **Invariant.** Reads what it writes. Any text is answered with forms or with a line and a reason, never with a
-//! panic; nesting has a limit.
+//! Tags are kept but not interpreted, and numbers other than 64-bit integers are kept as text.
 //!
-//! **Deliberately absent.** The meaning of tags (the form behind a tag is read in its place, its tag kept), exact
-//! fractions (read as the text they are).
+//! **Invariant.** Printed forms parse back unchanged. Any input yields forms or an error with a line number, never a
+//! panic, and nesting is limited.
 
 use super::error::Malformed;
 use std::fmt::{self, Write};
 
 const DEPTH_MAX: usize = 100;
 
-/// A form.
+/// An EDN form.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Edn {
     Nil,
@@ -20,16 +19,16 @@ pub enum Edn {
     Text(String),
     /// Without its colon.
     Keyword(String),
-    /// A name, or a number that is not a whole one of 64 bits.
+    /// A symbol, or a number that is not a 64-bit integer.
     Symbol(String),
-    /// Lists, vectors and sets: the difference says nothing about histories.
+    /// A list, vector or set; histories do not depend on the difference.
     List(Vec<Edn>),
     Map(Vec<(Edn, Edn)>),
     Tagged(String, Box<Edn>),
 }
 
 impl Edn {
-    /// The member of a map under a keyword.
+    /// The value of a map under the keyword `name`.
     pub fn field(&self, name: &str) -> Option<&Edn> {
         match self {
             Edn::Map(members) => members
@@ -88,7 +87,7 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_char('"')
 }
 
-/// The maps of a history with their lines: one after another, or all in one list.
+/// Parses the records of a history with their line numbers. They may be top-level forms or elements of one list.
 pub fn read_forms(text: &str) -> Result<Vec<(usize, Edn)>, Malformed> {
     let mut parser = Parser { chars: text.chars().collect(), at: 0, line: 1 };
     let mut forms = Vec::new();
@@ -117,7 +116,7 @@ struct Parser {
 }
 
 impl Parser {
-    /// The next letter that means something; it is not taken.
+    /// Skips whitespace and comments and returns the next character without consuming it.
     fn peek(&mut self) -> Result<Option<char>, Malformed> {
         loop {
             match self.chars.get(self.at) {
@@ -169,7 +168,7 @@ impl Parser {
         }
     }
 
-    /// What stands between the bracket here and the one that closes it.
+    /// Parses the forms between the current bracket and its closing one.
     fn members(&mut self, depth: usize) -> Result<Vec<Edn>, Malformed> {
         let closing = match self.chars[self.at] {
             '[' => ']',
@@ -228,14 +227,14 @@ impl Parser {
                 let digits: String = self.chars.iter().skip(self.at).take(4).collect();
                 self.at += digits.chars().count();
                 let ch = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
-                ch.ok_or_else(|| self.error(format!("\\u{digits} is no letter")))
+                ch.ok_or_else(|| self.error(format!("\\u{digits} is not a valid character")))
             }
             '"' | '\\' => Ok(ch),
             other => Err(self.error(format!("\\{other} in a text"))),
         }
     }
 
-    /// Letters up to the next delimiter.
+    /// Consumes characters up to the next delimiter.
     fn word(&mut self) -> String {
         let ends = |ch: &char| ch.is_whitespace() || ",\"[](){};".contains(*ch);
         let word: String = self.chars[self.at..].iter().take_while(|ch| !ends(ch)).collect();
@@ -303,7 +302,7 @@ mod tests {
         assert!(error_of(&"{".repeat(10_000)).contains("nested deeper"));
     }
 
-    /// Letters of the notation and of nothing else get further than any letters.
+    /// Input drawn from EDN's own characters reaches more of the parser than random bytes.
     const ALPHABET: &[u8] = b"[]{}()#:;\"\\abcu0123456789_-^@, \n";
 
     #[test]

@@ -1,12 +1,10 @@
-//! Histories that perfect registers would leave: for tests of the checks, and for measuring them.
+//! Generates synthetic register histories for testing and benchmarking the checkers.
 //!
-//! ```text
-//!   each client:  idle ──▶ invoked ──▶ took effect ──▶ told        which client goes next is drawn
-//!                             └───────────┴──▶ nobody was told: the client goes on as another process
-//! ```
+//! At each step a random client invokes an operation, applies it or completes it. A client that loses its request or
+//! response continues as a new process.
 //!
-//! **Invariant.** Every operation takes effect at one moment between its two records, or later or never if nobody was
-//! told: such a history is linearizable by construction. The same seed, the same history.
+//! **Invariant.** Every operation takes effect at one point between its two records, or possibly never if it is
+//! indeterminate, so the history is linearizable by construction. The same seed gives the same history.
 
 use super::{
     record::{Process, Record, RecordKind},
@@ -14,20 +12,20 @@ use super::{
 };
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-/// What kind of history.
+/// The parameters of a generated history.
 #[derive(Clone, Copy, Debug)]
 pub struct HistorySpec {
-    /// How many operations are invoked.
+    /// The number of operations.
     pub operations: usize,
-    /// On how many registers.
+    /// The number of registers.
     pub keys: usize,
-    /// By how many clients at once.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Of a hundred operations, how many compare and swap.
+    /// The percentage of CAS operations.
     pub swaps_percent: u32,
-    /// Of a hundred operations, how many nobody is told about.
+    /// The approximate percentage of indeterminate operations.
     pub unknown_percent: u32,
-    /// Written values are below this; without a limit no value is written twice.
+    /// Written values are below this; without a limit, all are distinct.
     pub values_max: Option<i64>,
 }
 
@@ -48,7 +46,7 @@ struct Generator {
     records: Vec<Record>,
 }
 
-/// Invents a history.
+/// Generates a history.
 #[must_use]
 pub fn generate(seed: u64, spec: HistorySpec) -> Vec<Record> {
     let mut generator = Generator {
@@ -86,7 +84,7 @@ impl Generator {
         };
         let argument = match name {
             "cas" => {
-                // Mostly what is there now, so that some swaps succeed.
+                // Expect the current value, so that some swaps succeed.
                 let from = self.registers[key].clone();
                 Value::List(vec![from, self.value()])
             }

@@ -1,16 +1,15 @@
-//! Histories of Jepsen's, in EDN: read what others recorded, and let other checkers read ours.
+//! Reads and writes histories in Jepsen's EDN format, for interoperability with other checkers.
 //!
 //! ```text
-//!   {:process 0, :type :invoke, :f :cas, :value [1 2], :time 10}        ours in the same words:
+//!   {:process 0, :type :invoke, :f :cas, :value [1 2], :time 10}        the fields of a `Record`:
 //!   {:process 0, :type :ok,     :f :cas, :value [1 2], :time 15}        process, kind, operation, value, time_ns
 //! ```
 //!
-//! Without `:time`, or where it goes back (Jepsen's threads read the clock before they append to the history), the
-//! order of the lines counts.
-//! A value tagged as independent (`#jepsen.independent/tuple [key
-//! value]`) is a value on that key. Without `:f` an operation is a transaction, as in Elle's tests.
+//! If `:time` is missing or goes backwards (Jepsen's threads read the clock before they append to the history), line
+//! order decides. A value tagged `#jepsen.independent/tuple [key value]` is a value on that key. An operation without
+//! `:f` is a transaction, as in Elle's tests.
 //!
-//! **Invariant.** Records that were read from EDN and written as EDN are read as the same records.
+//! **Invariant.** Records read from EDN survive a round trip through EDN unchanged.
 
 use super::{
     edn::{Edn, read_forms},
@@ -24,7 +23,7 @@ use std::{collections::BTreeMap, io::Write};
 
 const TRANSACTION: &str = "txn";
 
-/// Every record of a text, with its line.
+/// Parses every record of a text, with its line number.
 pub fn read_edn(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
     let forms = read_forms(text)?;
     let time_of = |form: &Edn| if let Some(Edn::Int(time)) = form.field("time") { Some(*time) } else { None };
@@ -119,7 +118,7 @@ impl RecordForm<'_> {
 
     fn level(&self, name: &str) -> Result<Option<ReadLevel>, Malformed> {
         let Some(word) = self.word(name)? else { return Ok(None) };
-        parse_level(&word).map(Some).ok_or_else(|| self.error(name, format!("{word:?} is no level")))
+        parse_level(&word).map(Some).ok_or_else(|| self.error(name, format!("{word:?} is not a read level")))
     }
 
     fn rank(&self, name: &str) -> Result<Option<Rank>, Malformed> {
@@ -158,7 +157,7 @@ impl RecordForm<'_> {
     }
 }
 
-/// A form as text: what is text already without its quotes.
+/// A form as text, without quotes if it is a string.
 fn plain_text(form: &Edn) -> String {
     match form {
         Edn::Text(word) | Edn::Keyword(word) | Edn::Symbol(word) => word.clone(),
@@ -180,7 +179,7 @@ fn value_of(form: &Edn) -> Value {
     }
 }
 
-/// Writes records as Jepsen does, one map a line.
+/// Writes records in Jepsen's format, one map per line.
 pub fn write_edn<'a>(writer: &mut impl Write, records: impl IntoIterator<Item = &'a Record>) -> std::io::Result<()> {
     for (index, record) in records.into_iter().enumerate() {
         writeln!(writer, "{}", form_of(index, record))?;
@@ -232,14 +231,14 @@ fn receipt_form(receipt: &Receipt) -> Edn {
     map_form(members)
 }
 
-/// A word that can be a keyword is one, as other checkers expect of names.
+/// Writes a name as a keyword where possible, as other checkers expect.
 fn word_form(word: &str) -> Edn {
     let is_plain = |ch: char| ch.is_ascii_alphanumeric() || "-_.?!*+".contains(ch);
     let is_keyword = word.starts_with(|ch: char| ch.is_ascii_alphabetic()) && word.chars().all(is_plain);
     if is_keyword { Edn::Keyword(word.to_owned()) } else { Edn::Text(word.to_owned()) }
 }
 
-/// `[[:append :x 1] [:r :x nil]]`: names of steps and keys as keywords, which is how Elle knows them.
+/// Writes a transaction as Elle expects it, with keywords for step names and keys: `[[:append :x 1] [:r :x nil]]`.
 fn transaction_form(value: &Value) -> Edn {
     let step = |member: &Value| match member {
         Value::List(parts) => Edn::List(

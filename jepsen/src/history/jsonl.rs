@@ -1,10 +1,10 @@
-//! JSON Lines: our own format, one record a line. Fields that say nothing are left out.
+//! The native history format: JSON Lines with one record per line and empty fields omitted.
 //!
-//! **Invariant.** Reading what was written gives the same records. A field nobody knows is refused: a typing error must
-//! not silently weaken a check.
+//! A file that ends in the middle of a line is rejected. One that ends between lines is a shorter history whose open
+//! operations are indeterminate.
 //!
-//! **Deliberately absent.** Anything after the last record: a history that stops in the middle of a line is refused,
-//! one that stops between two lines is a shorter history, whose open operations are of unknown outcome.
+//! **Invariant.** Records round-trip unchanged. Unknown fields are rejected, so that a typo cannot silently weaken a
+//! check.
 
 use super::{
     error::{HistoryError, Malformed},
@@ -17,10 +17,10 @@ use std::io::{BufRead, Write};
 
 type Json = serde_json::Value;
 
-/// A longer line is no record.
+/// Longer lines are rejected.
 const LINE_BYTES_MAX: usize = 64 << 20;
 
-/// Records of a reader, with their lines, as they come.
+/// A streaming iterator over records and their line numbers.
 pub struct JsonLines<R> {
     reader: R,
     line: usize,
@@ -28,7 +28,6 @@ pub struct JsonLines<R> {
 }
 
 impl<R: BufRead> JsonLines<R> {
-    /// Reads nothing yet.
     pub fn new(reader: R) -> Self {
         JsonLines { reader, line: 0, buffer: Vec::new() }
     }
@@ -77,10 +76,10 @@ fn parse_line(line: usize, text: &str, has_newline: bool) -> Result<Record, Malf
     }
 }
 
-/// The fields of an object that nobody has asked for so far.
+/// The fields of an object that have not been consumed yet.
 struct Fields {
     line: usize,
-    /// The object's own name with a dot, if it lies in another.
+    /// The path prefix of a nested object in error messages, such as `receipt.`.
     prefix: &'static str,
     fields: Map<String, Json>,
 }
@@ -142,9 +141,9 @@ impl Fields {
     fn level(&mut self) -> Result<Option<ReadLevel>, Malformed> {
         let Some(word) = self.text("level")? else { return Ok(None) };
         let level = parse_level(&word);
-        level
-            .map(Some)
-            .ok_or_else(|| self.error("level", format!("{word:?} is no level, such as session, bounded(250ms)")))
+        level.map(Some).ok_or_else(|| {
+            self.error("level", format!("{word:?} is not a read level, such as session, bounded(250ms)"))
+        })
     }
 
     fn effect(&mut self) -> Result<Option<Effect>, Malformed> {
@@ -203,7 +202,7 @@ impl Fields {
     }
 }
 
-/// Writes records, one a line.
+/// Writes records, one per line.
 pub fn write_jsonl<'a>(writer: &mut impl Write, records: impl IntoIterator<Item = &'a Record>) -> std::io::Result<()> {
     for record in records {
         writeln!(writer, "{}", to_json(record))?;
@@ -211,7 +210,7 @@ pub fn write_jsonl<'a>(writer: &mut impl Write, records: impl IntoIterator<Item 
     Ok(())
 }
 
-/// One record as a line of a file, without its end.
+/// One record as a line, without the newline.
 #[must_use]
 pub fn to_json(record: &Record) -> String {
     let mut fields = Map::new();
@@ -250,7 +249,7 @@ fn set(fields: &mut Map<String, Json>, name: &str, value: Option<impl Into<Json>
     }
 }
 
-/// The word for an effect in every format.
+/// The name of an effect in every format.
 pub(super) const fn effect_word(effect: Effect) -> &'static str {
     match effect {
         Effect::None => "none",

@@ -1,6 +1,6 @@
-//! Histories from files, in whatever format.
+//! Loads a history from a file in any supported format.
 //!
-//! **Invariant.** The format is named or plain from the first line that is not empty; it is never tried out.
+//! **Invariant.** The format is either given or detected from the first non-empty line, never by trying each parser.
 
 use super::{
     error::HistoryError,
@@ -16,23 +16,23 @@ use std::{
     path::Path,
 };
 
-/// How a history is written.
+/// A history file format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
-    /// Told by the first line.
+    /// Detected from the first line.
     #[default]
     Auto,
-    /// Our own: a JSON object a line.
+    /// The native format: one JSON object per line.
     Jsonl,
-    /// Jepsen's.
+    /// Jepsen's EDN.
     Edn,
-    /// etcd's logs as Porcupine's test data keeps them.
+    /// The etcd logs of Porcupine's test data.
     PorcupineEtcd,
     /// Porcupine's key-value logs: EDN with keys.
     PorcupineKv,
 }
 
-/// Reads a file. JSON Lines stream; the other formats are read whole.
+/// Loads a file. JSON Lines are streamed; the other formats are read into memory first.
 pub fn load(path: &Path, format: Format) -> Result<History, HistoryError> {
     read(BufReader::new(File::open(path)?), format)
 }
@@ -64,7 +64,7 @@ fn read(mut reader: impl BufRead, format: Format) -> Result<History, HistoryErro
     Ok(pairing.finish())
 }
 
-/// Takes lines from the reader into `start` until one says what this is. An empty file is an empty history of ours.
+/// Reads lines into `start` until one identifies the format. An empty file is an empty JSON Lines history.
 fn detect_format(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<Format, HistoryError> {
     let mut line = 0;
     loop {
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use kvorum_storage::spoil::raw_and_mutated;
 
-    /// What one format reads, as a file of that format or as a file that says itself what it is.
+    /// Fuzzes every format's parser, both with an explicit format and with detection.
     #[test]
     fn fuzz_load_never_panics() {
         let edn = "[{:process 1, :type :invoke, :f :cas, :value [1 2], :time 5}\n{:process 1, :type :ok, :f :cas}\n\

@@ -1,19 +1,13 @@
-//! # History: what clients asked, when, and what they were told
+//! Operation histories: what clients invoked, when, and with what result.
 //!
-//! ```text
-//!   file ──▶ records ──▶ validator ──▶ pairing ──▶ History { operations, faults } ──▶ check
-//!            jsonl        one operation under way per process,
-//!            jepsen (EDN) completions match invocations,
-//!            porcupine    the clock does not go back
-//! ```
+//! Records are parsed from JSON Lines, Jepsen's EDN or Porcupine's logs, validated, and paired into a `History` of
+//! operations and faults, which [`crate::check`] checks.
 //!
-//! A [`Record`] is one event: a process invokes an operation, or learns how it ended. An [`Operation`] is the pair. An
-//! operation of unknown outcome never ends: it may take effect at any time after it was invoked, or never.
+//! A [`Record`] is one event: an invocation or a completion. An [`Operation`] is the pair. An indeterminate operation
+//! never ends: it may take effect at any time after its invocation, or never.
 //!
-//! **Invariant.** Nothing is guessed: what is malformed is refused with its line and its field, and only a proof that
-//! nothing happened makes a failure out of an error.
-//!
-//! **Deliberately absent.** Opinions: what must be true of a history is for [`crate::check`] to say.
+//! **Invariant.** Nothing is guessed. Malformed input is rejected with its line and field, and an error counts as a
+//! failure only if it proves that nothing happened.
 
 mod edn;
 mod error;

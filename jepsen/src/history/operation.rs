@@ -1,12 +1,11 @@
-//! Operations: invocations joined with what became of them.
+//! Pairs invocations with their completions to form operations.
 //!
-//! ```text
-//!   invoke ──── ok      took effect once, somewhere in between
-//!   invoke ──── fail    never happened
-//!   invoke ──── …       (info, or the history ends): may happen at any later time, or never
-//! ```
+//! - `ok`: took effect once, between invocation and completion.
+//! - `fail`: did not take effect.
+//! - `info`, or no completion: may take effect at any later time, or never.
 //!
-//! **Invariant.** An operation of unknown outcome is never closed; the effect of an error decides, not its kind.
+//! **Invariant.** An indeterminate operation is never closed. An error's `Effect`, not the record's kind, decides the
+//! outcome.
 
 use super::{
     error::Malformed,
@@ -17,47 +16,47 @@ use super::{
 use kvorum_api::{Effect, ReadLevel};
 use std::{collections::BTreeMap, fmt};
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect between its two ends.
+    /// It took effect between invocation and completion.
     Ok,
     /// It had no effect and never will.
     Fail,
-    /// Nobody knows.
+    /// Indeterminate: it may or may not take effect.
     Unknown,
 }
 
 /// An invocation and its completion.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Its place among the operations of the history, by invocation.
+    /// Its index in the history, in invocation order.
     pub id: usize,
-    /// The line that invoked it.
+    /// The line of its invocation.
     pub line: usize,
-    /// Which client.
+    /// The client process.
     pub process: u64,
-    /// Whose session.
+    /// The session, if named.
     pub session: Option<String>,
-    /// What was done.
+    /// The operation name: `read`, `write`, `cas`, …
     pub name: String,
-    /// To which key.
+    /// The key, if any.
     pub key: Option<String>,
     /// The arguments.
     pub argument: Value,
-    /// The level asked for.
+    /// The requested read level.
     pub level: Option<ReadLevel>,
     /// When it was invoked.
     pub invoked_ns: u64,
-    /// When the client stopped waiting, if it did. Says when it took effect only if the outcome is known.
+    /// When the client stopped waiting, if it did. Bounds the time of effect only if the outcome is known.
     pub ended_ns: Option<u64>,
-    /// What became of it.
+    /// The outcome.
     pub outcome: Outcome,
-    /// What the client was told.
+    /// The result that the client received.
     pub result: Value,
-    /// What went wrong.
+    /// The error, if any.
     pub error: Option<String>,
-    /// What the reply said about itself.
+    /// The response's receipt.
     pub receipt: Option<Receipt>,
 }
 
@@ -80,20 +79,20 @@ impl Operation {
         self.outcome != Outcome::Fail
     }
 
-    /// Whether it had ended, with its effect, before the other was invoked.
+    /// Whether it completed successfully before `other` was invoked.
     #[must_use]
     pub fn precedes(&self, other: &Operation) -> bool {
         self.completed_ns().is_some_and(|completed_ns| completed_ns < other.invoked_ns)
     }
 
-    /// Who remembers what this operation showed: the session, or else the process.
+    /// The name of its session, which defaults to the process.
     #[must_use]
     pub fn session_name(&self) -> String {
         self.session.clone().unwrap_or_else(|| format!("client {}", self.process))
     }
 }
 
-/// For people: `write 3 on x → ok`.
+/// Formats as `write 3 on x → ok`.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
@@ -114,32 +113,32 @@ impl fmt::Display for Operation {
     }
 }
 
-/// What the nemesis did, from when to when.
+/// A fault injected by the nemesis, with its time interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Its name: `partition`, `kill`, …
     pub name: String,
-    /// What it said about it.
+    /// Details recorded by the nemesis.
     pub value: Value,
-    /// Since when.
+    /// When it started.
     pub from_ns: u64,
-    /// Until when; `None` = to the end of the history.
+    /// When it ended; `None` if it lasts to the end of the history.
     pub until_ns: Option<u64>,
 }
 
-/// A whole history, ready to be judged.
+/// A complete history, ready to be checked.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// By invocation.
+    /// In invocation order.
     pub operations: Vec<Operation>,
-    /// By beginning.
+    /// In order of their start.
     pub faults: Vec<Fault>,
     /// The time of the last record.
     pub end_ns: u64,
 }
 
 impl History {
-    /// From records in the order they were written; the line of each is its place, counted from 1.
+    /// Builds a history from records in order, numbering their lines from 1.
     pub fn from_records(records: impl IntoIterator<Item = Record>) -> Result<History, Malformed> {
         let mut builder = HistoryBuilder::default();
         for (at, record) in records.into_iter().enumerate() {
@@ -149,7 +148,7 @@ impl History {
     }
 }
 
-/// Joins records as they come.
+/// Builds a history incrementally by pairing invocations and completions.
 #[derive(Default)]
 pub struct HistoryBuilder {
     validator: Validator,
@@ -158,7 +157,7 @@ pub struct HistoryBuilder {
 }
 
 impl HistoryBuilder {
-    /// Takes the next record, or refuses it.
+    /// Validates and adds the next record.
     pub fn push(&mut self, line: usize, record: Record) -> Result<(), Malformed> {
         self.validator.validate(line, &record)?;
         self.history.end_ns = record.time_ns;
@@ -169,7 +168,7 @@ impl HistoryBuilder {
                 self.begin(line, process, record);
             }
             (Process::Client(process), _) => {
-                // A history of completions alone: each is an operation that took no time.
+                // In a history of completions only, each is an instantaneous operation.
                 let at = self.open.remove(&process).unwrap_or_else(|| {
                     self.begin(line, process, record.clone());
                     self.history.operations.len() - 1
@@ -180,7 +179,7 @@ impl HistoryBuilder {
         Ok(())
     }
 
-    /// What is under way at the end stays of unknown outcome.
+    /// Returns the history. Operations still in flight remain indeterminate.
     #[must_use]
     pub fn finish(self) -> History {
         self.history
@@ -205,7 +204,7 @@ impl HistoryBuilder {
         });
     }
 
-    /// `start` and `stop` of the same name make an interval; anything else is a moment.
+    /// A `start` and a `stop` with the same name form an interval; any other fault is instantaneous.
     fn record_fault(&mut self, record: Record) {
         let (name, phase) = fault_phase(&record);
         let (from_ns, value) = (record.time_ns, record.value);
@@ -226,7 +225,8 @@ enum Phase {
     Instant,
 }
 
-/// Ours say `"value": {"phase": "start"}`; Jepsen's say `:start-partition`, or plain `:start` and `:stop`.
+/// Native records have `"value": {"phase": "start"}`; Jepsen's are named `:start-partition`, or just `:start` and
+/// `:stop`.
 fn fault_phase(record: &Record) -> (String, Phase) {
     match record.value.field("phase").and_then(Value::as_text) {
         Some("start") => return (record.operation.clone(), Phase::Start),

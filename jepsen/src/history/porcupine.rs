@@ -1,15 +1,15 @@
-//! Logs of etcd recorded with Jepsen, as Porcupine's test data keeps them.
+//! Parses the Jepsen etcd logs in Porcupine's test data.
 //!
 //! ```text
 //!   INFO  jepsen.util - 3    :invoke  :cas    [1 2]
-//!   INFO  jepsen.util - 3    :fail    :cas    [1 2]         the comparison failed: an answer, not an error
-//!   INFO  jepsen.util - 4    :fail    :read   :timed-out    says nothing
+//!   INFO  jepsen.util - 3    :fail    :cas    [1 2]         the comparison failed: a result, not an error
+//!   INFO  jepsen.util - 4    :fail    :read   :timed-out    no information
 //!   INFO  jepsen.util - 5    :info    :write  :timed-out    may happen at any later time
 //! ```
 //!
-//! Its key-value logs are EDN already: [`read_edn`](super::read_edn) reads them.
+//! Porcupine's key-value logs are EDN, which [`read_edn`](super::read_edn) reads.
 //!
-//! **Invariant.** A failed comparison is kept as an answer: it says what the register did not hold.
+//! **Invariant.** A failed comparison is kept as a result, because it shows which value the register did not hold.
 
 use super::{
     error::Malformed,
@@ -17,7 +17,7 @@ use super::{
     value::Value,
 };
 
-/// Every record of a log; the order of the lines is the time.
+/// Parses every record of a log, using line numbers as time.
 pub fn read_etcd_log(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     lines.map(|(at, line)| Ok((at + 1, parse_line(at + 1, line)?))).collect()
@@ -49,7 +49,7 @@ fn parse_line(line: usize, text: &str) -> Result<Record, Malformed> {
         record.kind = if kind == RecordKind::Fail { RecordKind::Info } else { kind };
         return Ok(record);
     }
-    record.value = parse_value(&value).ok_or_else(|| error("value", format!("{value:?} is no value")))?;
+    record.value = parse_value(&value).ok_or_else(|| error("value", format!("{value:?} is not a valid value")))?;
     if kind == RecordKind::Fail && operation == "cas" {
         record.kind = RecordKind::Ok;
         record.value = Value::Bool(false);
@@ -57,7 +57,7 @@ fn parse_line(line: usize, text: &str) -> Result<Record, Malformed> {
     Ok(record)
 }
 
-/// `nil`, `3`, `[1 2]`; of the nemesis anything.
+/// Parses `nil`, `3`, `[1 2]`, or a keyword as the nemesis logs them.
 fn parse_value(text: &str) -> Option<Value> {
     if text == "nil" {
         return Some(Value::Nil);
@@ -93,6 +93,6 @@ mod tests {
         assert!(error_of("hello").starts_with("line 1: record: not a line of the log"));
         assert_eq!(error_of("INFO jepsen.util - 3 :invoke"), "line 1: f: truncated: missing");
         assert_eq!(error_of("INFO jepsen.util - x :invoke :read nil"), "line 1: process: \"x\" is not a number");
-        assert_eq!(error_of("INFO jepsen.util - 1 :ok :read [1"), "line 1: value: \"[1\" is no value");
+        assert_eq!(error_of("INFO jepsen.util - 1 :ok :read [1"), "line 1: value: \"[1\" is not a valid value");
     }
 }

@@ -1,4 +1,4 @@
-//! One event of a history.
+//! A history record: one invocation, completion or nemesis event.
 //!
 //! ```text
 //!   {"time_ns":12,"process":3,"kind":"invoke","operation":"read","key":"x","level":"session"}
@@ -7,27 +7,28 @@
 //!   {"time_ns":30,"process":"nemesis","kind":"info","operation":"partition","value":{"phase":"start"}}
 //! ```
 //!
-//! **Invariant.** `fail` says that nothing happened and never will; whoever cannot prove it says `info`.
+//! **Invariant.** `fail` means that the operation did not and never will take effect. A client that cannot prove that
+//! records `info`.
 
 use super::value::Value;
 use kvorum_api::{Effect, ReadLevel};
 use std::{fmt, time::Duration};
 
-/// What kind of event.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecordKind {
     /// An operation begins.
     Invoke,
-    /// It ended, and had its effect.
+    /// It completed and took effect.
     Ok,
-    /// It ended, and has no effect: proven.
+    /// It completed and certainly did not take effect.
     Fail,
-    /// Nobody knows: it may take effect at any later time, or never. Of the nemesis: something it did.
+    /// Indeterminate: it may take effect at any later time, or never. For the nemesis, an action that it took.
     Info,
 }
 
 impl RecordKind {
-    /// The word in files.
+    /// The kind's name in files.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -38,7 +39,7 @@ impl RecordKind {
         }
     }
 
-    /// The kind that a word names.
+    /// Parses a kind's name.
     #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         [RecordKind::Invoke, RecordKind::Ok, RecordKind::Fail, RecordKind::Info]
@@ -47,12 +48,12 @@ impl RecordKind {
     }
 }
 
-/// Who.
+/// The process that a record belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Process {
     /// A client: one operation at a time.
     Client(u64),
-    /// Whoever breaks things.
+    /// The fault injector.
     Nemesis,
 }
 
@@ -65,7 +66,7 @@ impl fmt::Display for Process {
     }
 }
 
-/// Something that grows: a version, or a position in a log. Compared number by number.
+/// A version or a log position, compared lexicographically.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank(pub Vec<u64>);
 
@@ -76,52 +77,52 @@ impl fmt::Display for Rank {
     }
 }
 
-/// What a reply said about itself.
+/// The guarantees that a response reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Receipt {
     /// Reads: the level delivered.
     pub level: Option<ReadLevel>,
-    /// Reads: the answer is no older than this; absent = unknown, never "fresh".
+    /// Reads: the staleness bound. Absent means unknown, never fresh.
     pub within_ms: Option<u64>,
     /// Version of the entry read or written, if there is one.
     pub version: Option<Rank>,
-    /// Which shard answered.
+    /// The shard that responded.
     pub shard: Option<String>,
-    /// Where the answering replica stood.
+    /// The log position of the responding replica.
     pub position: Option<Rank>,
-    /// Who answered.
+    /// The node that responded.
     pub node: Option<String>,
 }
 
 /// One event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// When, by one monotonic clock for all processes.
+    /// The time, from one monotonic clock shared by all processes.
     pub time_ns: u64,
-    /// Who.
+    /// The client or the nemesis.
     pub process: Process,
-    /// Which kind of event.
+    /// The type of event.
     pub kind: RecordKind,
-    /// What is done: `read`, `write`, `cas`, …
+    /// The operation name: `read`, `write`, `cas`, …
     pub operation: String,
-    /// To which key, if to one.
+    /// The key, if any.
     pub key: Option<String>,
-    /// Of an invocation the arguments, of a completion the result.
+    /// The arguments of an invocation, or the result of a completion.
     pub value: Value,
-    /// Of an invocation: the level asked for.
+    /// The read level that an invocation requests.
     pub level: Option<ReadLevel>,
-    /// What went wrong.
+    /// The error, if any.
     pub error: Option<String>,
-    /// What the error says about the effect. It decides: `fail` with an unknown effect is read as `info`.
+    /// The error's effect, which overrides `kind`: `fail` with an unknown effect is treated as `info`.
     pub effect: Option<Effect>,
-    /// What the reply said about itself.
+    /// The response's receipt.
     pub receipt: Option<Receipt>,
-    /// Whose session: a client that goes on as another process keeps it.
+    /// The session name. A client that continues as a new process keeps it.
     pub session: Option<String>,
 }
 
 impl Record {
-    /// A record with nothing but what every record has.
+    /// A record with only the required fields.
     #[must_use]
     pub fn new(time_ns: u64, process: Process, kind: RecordKind, operation: &str) -> Self {
         Record {
@@ -139,20 +140,20 @@ impl Record {
         }
     }
 
-    /// The same on a key.
+    /// Sets the key.
     #[must_use]
     pub fn with_key(self, key: &str) -> Self {
         Record { key: Some(key.to_owned()), ..self }
     }
 
-    /// The same with arguments or a result.
+    /// Sets the arguments or result.
     #[must_use]
     pub fn with_value(self, value: impl Into<Value>) -> Self {
         Record { value: value.into(), ..self }
     }
 }
 
-/// A level as receipts and the command line write it: `session`, `bounded(250ms)`.
+/// Parses a read level as written in receipts and on the command line: `session`, `bounded(250ms)`.
 #[must_use]
 pub fn parse_level(word: &str) -> Option<ReadLevel> {
     let plain = [

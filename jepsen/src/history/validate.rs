@@ -1,6 +1,7 @@
-//! What every history must obey before anybody judges it.
+//! Well-formedness checks of a history: time never goes backwards, each process has one operation in flight, and
+//! completions match their invocations.
 //!
-//! **Invariant.** Holds one small state per process under way, so a history of any length streams through it.
+//! It keeps state only for operations in flight, so a history of any length can be streamed.
 
 use super::{
     error::Malformed,
@@ -8,25 +9,25 @@ use super::{
 };
 use std::collections::BTreeMap;
 
-/// An operation under way.
+/// An operation in flight.
 struct InFlight {
     line: usize,
     operation: String,
     key: Option<String>,
 }
 
-/// Refuses records that contradict what came before.
+/// Rejects records that contradict earlier ones.
 #[derive(Default)]
 pub struct Validator {
     open: BTreeMap<u64, InFlight>,
     time_ns: u64,
-    /// Others' histories may hold completions only; then there is nothing to match them with.
+    /// Histories from other tools may have only completions, with nothing to match them against.
     has_invocations: bool,
     records: usize,
 }
 
 impl Validator {
-    /// Judges the next record.
+    /// Validates the next record.
     pub fn validate(&mut self, line: usize, record: &Record) -> Result<(), Malformed> {
         if record.time_ns < self.time_ns {
             let reason = format!("{} is before {}, the time of an earlier line", record.time_ns, self.time_ns);
@@ -51,7 +52,7 @@ impl Validator {
         match self.open.insert(process, open) {
             None => Ok(()),
             Some(open) => {
-                let reason = format!("{process} has {} of line {} under way", open.operation, open.line);
+                let reason = format!("{process} has {} of line {} in flight", open.operation, open.line);
                 Err(Malformed::new(line, "process", reason))
             }
         }
@@ -59,7 +60,7 @@ impl Validator {
 
     fn end(&mut self, line: usize, process: u64, record: &Record) -> Result<(), Malformed> {
         let Some(open) = self.open.remove(&process) else {
-            let reason = format!("{process} completes {} and has nothing under way", record.operation);
+            let reason = format!("{process} completes {} and has nothing in flight", record.operation);
             return Err(Malformed::new(line, "process", reason));
         };
         if open.operation != record.operation {
@@ -97,7 +98,7 @@ mod tests {
     #[test]
     fn process_has_one_operation_in_flight() {
         let twice = [record(1, RecordKind::Invoke, "read"), record(2, RecordKind::Invoke, "write")];
-        assert_eq!(error_of(&twice), "line 2: process: 1 has read of line 1 under way");
+        assert_eq!(error_of(&twice), "line 2: process: 1 has read of line 1 in flight");
     }
 
     #[test]
@@ -109,7 +110,7 @@ mod tests {
         let elsewhere = end.clone().with_key("y");
         assert_eq!(error_of(&[begin.clone(), elsewhere]), "line 2: key: y completes line 1 on x");
         let again = error_of(&[begin, end.clone(), end]);
-        assert_eq!(again, "line 3: process: 1 completes read and has nothing under way");
+        assert_eq!(again, "line 3: process: 1 completes read and has nothing in flight");
     }
 
     #[test]

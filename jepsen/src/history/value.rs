@@ -1,9 +1,8 @@
-//! Values: what operations carry, in whatever language the history was written.
+//! Arguments and results of operations, independent of the file format.
 //!
-//! **Invariant.** Every value goes to JSON and back unchanged, and to EDN and back unchanged.
+//! There are no floats: no checker needs them, and their equality is unreliable.
 //!
-//! **Deliberately absent.** Fractions: nothing that is checked here counts in them, and equality of fractions is a
-//! trap.
+//! **Invariant.** Every value round-trips unchanged through JSON and through EDN.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -13,11 +12,11 @@ pub enum Value {
     /// Nothing: an absent key, or no argument.
     #[default]
     Nil,
-    /// Yes or no.
+    /// A boolean.
     Bool(bool),
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// Text; keywords and symbols of EDN too.
+    /// A string, or an EDN keyword or symbol.
     Text(String),
     /// Values in order.
     List(Vec<Value>),
@@ -26,7 +25,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Whether there is nothing.
+    /// Whether the value is nil.
     #[must_use]
     pub const fn is_nil(&self) -> bool {
         matches!(self, Value::Nil)
@@ -59,7 +58,7 @@ impl Value {
         }
     }
 
-    /// A member of a map; `None` also if this is no map.
+    /// A member of a map; `None` if it is absent or this is not a map.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&Value> {
         match self {
@@ -68,7 +67,7 @@ impl Value {
         }
     }
 
-    /// From JSON. Fails with a reason on fractions and on numbers beyond 64 bits.
+    /// Converts from JSON. Fails on floats and on integers outside the i64 range.
     pub fn from_json(json: serde_json::Value) -> Result<Self, String> {
         Ok(match json {
             serde_json::Value::Null => Value::Nil,
@@ -118,7 +117,7 @@ impl From<&str> for Value {
     }
 }
 
-/// For people: `nil`, `3`, `"text"`, `[1 2]`.
+/// Formats as `nil`, `3`, `"text"` or `[1 2]`.
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,24 +1,25 @@
-//! A counter: `increment` (by one, or by its argument; told the new number, or nothing) and `read`.
+//! Sequential model of a counter: `increment` (by one or by its argument, optionally returning the new value) and
+//! `read`.
 //!
-//! **Deliberately absent.** Bounds without an order: `check/counter.rs` has those, for counters too busy to search.
+//! For histories too concurrent to search, `check/counter.rs` checks bounds instead.
 
 use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
-/// A number that grows and shrinks.
+/// An integer counter that starts at 0.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CounterModel;
 
-/// What happens to the number.
+/// A call on a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterCall {
-    /// It was this.
+    /// A read that returned this value.
     Read(i64),
-    /// It grew by the first; somebody was told that it is the second.
+    /// An increment, and the new value if it was returned.
     Add(i64, Option<i64>),
 }
 
-/// By how much an `increment` grows a counter.
+/// The amount of an `increment`.
 pub fn step_of(operation: &Operation) -> Result<i64, String> {
     match &operation.argument {
         Value::Nil => Ok(1),
@@ -27,7 +28,7 @@ pub fn step_of(operation: &Operation) -> Result<i64, String> {
     }
 }
 
-/// The number a reply names; nil is 0 to a read.
+/// The number in an operation's result; `None` for nil, which a read treats as 0.
 pub fn number_of(operation: &Operation) -> Result<Option<i64>, String> {
     match &operation.result {
         Value::Nil => Ok(None),
@@ -49,7 +50,7 @@ impl Model for CounterModel {
         Ok(match (operation.name.as_str(), operation.outcome) {
             (_, Outcome::Fail) | ("read" | "get", Outcome::Unknown) => None,
             ("read" | "get", Outcome::Ok) => Some(CounterCall::Read(number_of(operation)?.unwrap_or(0))),
-            // Jepsen's counters echo the step of an `add`; only an `increment` tells the new number.
+            // Jepsen's `add` echoes its argument; only `increment` returns the new value.
             ("add", _) => Some(CounterCall::Add(step_of(operation)?, None)),
             ("increment", _) => {
                 let returned = if is_known { number_of(operation)? } else { None };

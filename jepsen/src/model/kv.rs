@@ -1,23 +1,23 @@
-//! A text under a key: `get` (`read`), `put` (`write`), `append`, `delete`. A key that was never written holds the
-//! empty text, and a read that was told nil saw it.
+//! Sequential model of one string value: `get` (`read`), `put` (`write`), `append` and `delete`.
 //!
-//! **Deliberately absent.** Several keys in one state: keys are independent, so each is judged by itself.
+//! An unwritten key holds the empty string, which a read may return as nil. Keys are independent and checked
+//! separately.
 
 use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
-/// A text that grows.
+/// A string that can be replaced or appended to.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KvModel;
 
-/// What happens to the text.
+/// A call on a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvCall {
-    /// It was this.
+    /// A read that returned this string.
     Get(String),
-    /// It is this.
+    /// Replaces the string.
     Put(String),
-    /// It has this at its end.
+    /// Appends to the string.
     Append(String),
 }
 

@@ -1,15 +1,10 @@
-//! # Models: what one object does when operations happen one after another
+//! Sequential models: the specifications that linearizability is checked against.
 //!
-//! ```text
-//!   operation ──call()──▶ call ──step(state)──▶ the next state, or "this cannot have happened here"
-//! ```
+//! `call` converts an operation to a call, and `step` applies it to a state or rejects it. A model has no notion of
+//! time, clients or keys: [`crate::check`] splits a history by key and searches for an order that the model allows. To
+//! add a model, implement [`Model`] and add it to the registry of checks.
 //!
-//! A model knows nothing of time, clients or keys: [`crate::check`] splits a history by key and searches for an order
-//! that the model allows. A new model is a file with a type that implements [`Model`] and a row in the registry of
-//! checks.
-//!
-//! **Invariant.** `step` is pure. A call of unknown outcome steps as if it had happened; whether it did is for the
-//! search to decide.
+//! **Invariant.** `step` is pure. An indeterminate call steps as if it happened; the search decides whether it did.
 
 mod counter;
 mod kv;
@@ -26,16 +21,16 @@ use std::hash::Hash;
 
 /// A sequential object.
 pub trait Model: Sync {
-    /// What it holds.
+    /// The object's state.
     type State: Clone + Eq + Ord + Hash + Send + Sync;
     /// An operation, as far as it matters to the state.
     type Call: Clone + Send + Sync;
 
-    /// What it holds before anything happened.
+    /// The initial state.
     fn initial(&self) -> Self::State;
 
-    /// What an operation asks and was told. `None` says nothing about the state: a read without an answer, an operation
-    /// that failed. Fails with a reason on what this object cannot do.
+    /// Converts an operation to a call. `None` if it carries no information: a failed operation, or a read without a
+    /// result. Fails if the model does not support the operation.
     fn call(&self, operation: &Operation) -> Result<Option<Self::Call>, String>;
 
     /// The state after the call; `None` if the call cannot have happened in this state.
@@ -44,27 +39,27 @@ pub trait Model: Sync {
     /// Whether the call never changes the state.
     fn is_read(&self, call: &Self::Call) -> bool;
 
-    /// Whether an optional `call` could help to explain one of `kept`. Saying yes is always right, no makes
-    /// explanations short.
+    /// Whether the indeterminate `call` could help to explain one of `kept`. Returning true is always safe; returning
+    /// false gives shorter counterexamples.
     fn may_explain(&self, _call: &Self::Call, _kept: &[Self::Call]) -> bool {
         true
     }
 
-    /// About how much memory a state takes that a search remembers.
+    /// The approximate memory of a memoized state, in bytes.
     fn state_bytes(&self, _state: &Self::State) -> u64 {
         128
     }
 
-    /// A state for people.
+    /// Formats a state for reports.
     fn describe(&self, state: &Self::State) -> String;
 }
 
-/// Complains about an operation that an object does not have.
+/// The error message for an operation that the model does not support.
 fn unknown_operation(operation: &Operation, known: &str) -> String {
     format!("line {}: operation: {:?} is none of {known}", operation.line, operation.name)
 }
 
-/// Complains about arguments or a result.
+/// The error message for an invalid argument or result.
 fn invalid_value(operation: &Operation, value: &Value, expected: &str) -> String {
     format!("line {}: value: {value} of {} is not {expected}", operation.line, operation.name)
 }

@@ -1,32 +1,32 @@
-//! A register: `read` (`get`), `write` (`put`), `delete`, and `cas` with `[from to]`.
+//! Sequential model of a register: `read` (`get`), `write` (`put`), `delete`, and `cas` with `[from to]`.
 //!
-//! A `cas` that ended well swapped, unless its result is `false`: then the comparison failed, and the register did not
-//! hold `from`. A key that was never written holds nil.
+//! A completed `cas` swapped unless its result is `false`, which shows that the register did not hold `from`. An
+//! unwritten key holds nil.
 //!
-//! **Invariant.** A nil that a read was told is the answer "nothing there"; a read without an answer says nothing.
+//! **Invariant.** A read that returns nil observed an absent key; a read without a result carries no information.
 
 use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
-/// One value, read, written and compared.
+/// A compare-and-swap register.
 #[derive(Clone, Debug, Default)]
 pub struct RegisterModel {
-    /// What it holds at first.
+    /// The initial value.
     pub initial: Value,
 }
 
-/// What happens to a register.
+/// A call on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterCall {
-    /// It held this.
+    /// A read that returned this value.
     Read(Value),
-    /// It holds this.
+    /// A write of this value.
     Write(Value),
-    /// It held the first and holds the second.
+    /// A successful CAS from the first value to the second.
     Swap(Value, Value),
-    /// It did not hold this.
+    /// A failed CAS: the register did not hold this value.
     Differs(Value),
-    /// If it held the first it holds the second; nobody was told.
+    /// An indeterminate CAS: swaps if the register holds the first value.
     MaybeSwap(Value, Value),
 }
 

@@ -1,27 +1,27 @@
-//! A set: `add`, `remove`, and `read` that shows every element.
+//! Sequential model of a set: `add`, `remove`, and a `read` of all elements.
 //!
-//! **Deliberately absent.** Speed: a state is a whole set. `check/set.rs` judges sets that only grow, of any size.
+//! Each state is a whole set, so this is slow. `check/set.rs` checks grow-only sets of any size.
 
 use super::{Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 use std::collections::BTreeSet;
 
-/// Elements.
+/// A set of values.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SetModel;
 
-/// What happens to the set.
+/// A call on a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetCall {
-    /// It was this.
+    /// A read that returned these elements.
     Read(BTreeSet<Value>),
-    /// It has this.
+    /// Adds an element.
     Add(Value),
-    /// It has this no more.
+    /// Removes an element.
     Remove(Value),
 }
 
-/// The elements a read was told.
+/// The elements that a read returned.
 pub fn elements(operation: &Operation) -> Result<&[Value], String> {
     match &operation.result {
         Value::Nil => Ok(&[]),

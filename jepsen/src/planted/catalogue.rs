@@ -1,57 +1,53 @@
-//! Catalogue: every planted bug, and what is wrong with it.
+//! The list of planted bugs, with a description of each.
 //!
-//! **Deliberately absent.** Where each is planted: look for `planted!("bug-…")`.
+//! To find a bug's code, search for `planted!("bug-…")`.
 
 /// One planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bug {
-    /// Its name, which is that of its feature without the prefix.
+    /// Its Cargo feature without the `bug-` prefix.
     pub name: &'static str,
-    /// What is wrong.
+    /// Description of the defect.
     pub what: &'static str,
 }
 
-/// All of them.
 pub const CATALOGUE: &[Bug] = &[
-    Bug { name: "ack-before-durable", what: "answers before a sync" },
-    Bug { name: "vote-not-kept", what: "a vote is forgotten with the power" },
-    Bug { name: "vote-recycled", what: "marks leave with their segment" },
-    Bug { name: "open-restores-always", what: "a leader restores itself without an election" },
-    Bug { name: "former-instance", what: "a former Raft instance still applies" },
-    Bug { name: "engine-ahead", what: "applied before it is synced here" },
-    Bug { name: "purge-past-flushed", what: "forgets log that is not flushed" },
-    Bug { name: "position-outside-batch", what: "the state is written a batch late" },
-    Bug { name: "install-not-atomic", what: "an installation without its begin" },
-    Bug { name: "snapshot-one-off", what: "a snapshot says one index less" },
-    Bug { name: "rot-is-cut", what: "rot in the middle taken for a torn tail" },
-    Bug { name: "reads-unconfirmed", what: "a deposed leader answers" },
-    Bug { name: "lease-too-long", what: "a lease trusted for six elections" },
-    Bug { name: "session-not-awaited", what: "a session read waits for nothing" },
-    Bug { name: "request-ids-ignored", what: "a request id is not looked at" },
-    Bug { name: "retry-applied-twice", what: "outcomes forgotten with a life" },
-    Bug { name: "stale-swap", what: "a swap on a version that has passed" },
-    Bug { name: "replica-id-reused", what: "a newcomer gets the id of an earlier one" },
-    Bug { name: "learner-counted", what: "a learner counts for a lease" },
-    Bug { name: "joint-left-open", what: "a change is called done while it is joint" },
-    Bug { name: "dropped-too-early", what: "what goes is erased before the others are agreed on" },
-    Bug { name: "tie-left-open", what: "of two entries with one stamp the first one stays" },
-    Bug { name: "dot-issued-twice", what: "a new life counts its dots as the first one did" },
-    Bug { name: "debt-forgotten", what: "a start owes nothing of what may not have arrived" },
-    Bug { name: "owed-log-purged", what: "forgets log that says what is owed" },
-    Bug { name: "dirty-key-cleared", what: "an answer clears a key that was written again" },
-    Bug { name: "last-come-wins", what: "what comes last wins, not what is newer" },
-    Bug { name: "all-handed-over", what: "hands over dots that others owe" },
-    Bug { name: "own-copy-not-awaited", what: "answers before the coordinator has it" },
-    Bug { name: "token-ignored", what: "a session reads whatever is there" },
-    Bug { name: "read-leaves-behind", what: "a quorum read brings nobody up to date" },
-    Bug { name: "epochs-mixed", what: "a write or an answer counts whatever replicas its replica knows" },
-    Bug {
-        name: "newcomer-too-early",
-        what: "a newcomer of a leaderless shard is called ready before it has everything",
-    },
-    Bug { name: "floor-not-agreed", what: "the floor is raised although a replica lacks what lies below it" },
-    Bug { name: "digest-ignores-deletes", what: "a walk passes over tombstones" },
-    Bug { name: "joined-by-sum", what: "of two joined states all items stay, those that one has seen go among them" },
+    Bug { name: "ack-before-durable", what: "a write is acknowledged before its sync" },
+    Bug { name: "vote-not-kept", what: "a vote is lost in a power failure" },
+    Bug { name: "vote-recycled", what: "meta records are lost when their segment is recycled" },
+    Bug { name: "open-restores-always", what: "a leader resumes without an election" },
+    Bug { name: "former-instance", what: "an old Raft instance still applies entries" },
+    Bug { name: "engine-ahead", what: "an entry is applied before it is synced locally" },
+    Bug { name: "purge-past-flushed", what: "the log is purged beyond the flushed state" },
+    Bug { name: "position-outside-batch", what: "the applied state is written one batch late" },
+    Bug { name: "install-not-atomic", what: "a snapshot install does not record its start" },
+    Bug { name: "snapshot-one-off", what: "a snapshot reports an index one too low" },
+    Bug { name: "rot-is-cut", what: "corruption in mid-log is treated as a torn tail" },
+    Bug { name: "reads-unconfirmed", what: "a deposed leader serves reads" },
+    Bug { name: "lease-too-long", what: "a lease lasts six election timeouts" },
+    Bug { name: "session-not-awaited", what: "a session read does not wait for its token" },
+    Bug { name: "request-ids-ignored", what: "request ids are not deduplicated" },
+    Bug { name: "retry-applied-twice", what: "deduplication results are lost on restart" },
+    Bug { name: "stale-swap", what: "a compare-and-set accepts a stale version" },
+    Bug { name: "replica-id-reused", what: "a new replica reuses an earlier replica's id" },
+    Bug { name: "learner-counted", what: "a learner counts towards a lease" },
+    Bug { name: "joint-left-open", what: "a membership change finishes in joint consensus" },
+    Bug { name: "dropped-too-early", what: "a replica is erased before its removal is committed" },
+    Bug { name: "tie-left-open", what: "of two entries with equal stamps, the first to arrive wins" },
+    Bug { name: "dot-issued-twice", what: "dots are reused after a restart" },
+    Bug { name: "debt-forgotten", what: "pending hints are lost on restart" },
+    Bug { name: "owed-log-purged", what: "log records with pending hints are purged" },
+    Bug { name: "dirty-key-cleared", what: "an acknowledgement clears the hint of a rewritten key" },
+    Bug { name: "last-come-wins", what: "the last write to arrive wins, not the newest" },
+    Bug { name: "all-handed-over", what: "a replica hands over dots that other nodes coordinated" },
+    Bug { name: "own-copy-not-awaited", what: "a write is acknowledged before the coordinator has it" },
+    Bug { name: "token-ignored", what: "an AP session read ignores its token" },
+    Bug { name: "read-leaves-behind", what: "a quorum read does no read repair" },
+    Bug { name: "epochs-mixed", what: "a quorum counts responses from another epoch" },
+    Bug { name: "newcomer-too-early", what: "a new AP replica is reported ready before it has all data" },
+    Bug { name: "floor-not-agreed", what: "the GC watermark advances although a replica lacks writes below it" },
+    Bug { name: "digest-ignores-deletes", what: "a full repair skips tombstones" },
+    Bug { name: "joined-by-sum", what: "a CRDT merge keeps items that one side has removed" },
     Bug { name: "watch-skips-replay", what: "a resumed watch continues at the newest change" },
     Bug { name: "watch-position-behind", what: "a CP position points at the last change that was delivered" },
     Bug { name: "watch-resumes-anywhere", what: "an AP watch resumes on a replica that is behind it" },
@@ -63,7 +59,7 @@ pub const CATALOGUE: &[Bug] = &[
     Bug { name: "mirror-not-caught-up", what: "the mirror answers before it applies pending changes" },
 ];
 
-/// The bugs of a build: those of the catalogue whose names are compiled in, in its order.
+/// The bugs that are compiled in, in catalogue order.
 #[must_use]
 pub fn of_build(compiled_in: &[&str]) -> Vec<Bug> {
     CATALOGUE.iter().copied().filter(|bug| compiled_in.contains(&bug.name)).collect()
@@ -84,11 +80,11 @@ mod tests {
         features.keys().filter_map(|name| name.strip_prefix("bug-")).collect()
     }
 
-    /// One list of bugs is in five manifests and files: a bug missing in one of them would quietly not be there.
+    /// The list of bugs is repeated in five manifests and files. A bug missing from one would silently be disabled.
     #[test]
     fn manifests_and_lists_contain_every_bug() {
         let known: BTreeSet<&str> = CATALOGUE.iter().map(|bug| bug.name).collect();
-        assert_eq!(known.len(), CATALOGUE.len(), "a name stands twice");
+        assert_eq!(known.len(), CATALOGUE.len(), "duplicate bug name");
         let jepsen = features(include_str!("../../Cargo.toml"));
         let server = features(include_str!("../../../server/Cargo.toml"));
         let storage = features(include_str!("../../../storage/Cargo.toml"));

@@ -1,10 +1,6 @@
-//! Command: `jepsen planted`, in a build with planted bugs.
+//! The `jepsen planted` command: searches each range of seeds for each planted bug, in parallel, and prints a table.
 //!
-//! ```text
-//!   bugs × ranges of seeds ─▶ a hunt each, several at a time ─▶ a line each as soon as known ─▶ table
-//! ```
-//!
-//! **Invariant.** A build without bugs is no harness that finds none: it is refused.
+//! A build without planted bugs is an error, so that it cannot be mistaken for a harness that finds none.
 
 use super::{
     catalogue::{self, Bug},
@@ -20,29 +16,29 @@ use std::{
     thread,
 };
 
-/// The seeds that are run unless others are named.
+/// Default seed ranges.
 pub const RANGES: &str = "1..201,1001..1201,2001..2201";
 
-/// What to hunt, and how.
+/// Arguments of `jepsen planted`.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Names of bugs; empty = all of this build.
+    /// Bug names; empty means all in this build.
     pub bugs: Vec<String>,
-    /// In each of these ranges of seeds.
+    /// Each bug is searched for in each range.
     pub ranges: Vec<RangeInclusive<u64>>,
-    /// How seeds are run.
     pub simulation: Simulation,
-    /// How many run at the same time.
+    /// Number of parallel searches.
     pub jobs: usize,
 }
 
-/// Hunts each bug in each range. Says whether each was found in most of them, and no seed fails without them.
+/// Searches each range for each bug. Returns whether every bug was found in most ranges and no seed fails without a
+/// bug.
 ///
 /// # Errors
 /// The build has no bug of that name, or a seed could not be run.
 pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync)) -> Result<bool> {
     let bugs = select_bugs(&request.bugs, compiled_in)?;
-    let program = std::env::current_exe().context("this program does not know where it lies")?;
+    let program = std::env::current_exe().context("cannot determine the path of this executable")?;
     let (ranges, next) = (request.ranges.len(), AtomicUsize::new(0));
     let (results, first_error) = (Mutex::new(Vec::new()), Mutex::new(None));
     let work = || {
@@ -84,11 +80,11 @@ pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync
     Ok(missed.is_empty() && passes_without_bugs)
 }
 
-/// The bugs of these names; without names, all there are.
+/// Resolves bug names; no names means all.
 fn select_bugs(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
     let available = catalogue::of_build(compiled_in);
     if available.is_empty() {
-        bail!("no bug is compiled in: `jepsen/planted.sh` builds a program that has them and asks that");
+        bail!("this build has no planted bugs: run `jepsen/planted.sh`, which builds and runs one that has");
     }
     if names.is_empty() {
         return Ok(available);
@@ -103,7 +99,7 @@ fn select_bugs(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
     names.iter().map(find).collect()
 }
 
-/// One hunt, as soon as it is over.
+/// The progress line for one finished search.
 fn describe(bug: Bug, result: &HuntResult) -> String {
     let (name, took) = (bug.name, result.took.as_secs());
     let mut text = match &result.found {
@@ -115,7 +111,7 @@ fn describe(bug: Bug, result: &HuntResult) -> String {
     };
     for seed in &result.failing_without {
         text.push_str(&format!(
-            "\n{name}: seed {seed} fails without any bug, too: that is no proof, and a fault of ours"
+            "\n{name}: seed {seed} also fails without any planted bug: investigate it as a real failure"
         ));
     }
     text

@@ -1,12 +1,8 @@
-//! Hunt: one bug, one range of seeds, one process a seed.
+//! Searches one range of seeds for one planted bug, with one process per seed.
 //!
-//! ```text
-//!   seed with the bug ─▶ ok: the next seed
-//!                     └▶ violation, or died ─▶ the same seed without any bug ─▶ ok: found
-//!                                                                            └▶ fails, too: no proof, the next seed
-//! ```
+//! A seed finds the bug if it fails with the bug and passes without it.
 //!
-//! **Invariant.** A process that ends without a verdict and did not die is a failure of the harness, never a find.
+//! **Invariant.** A process that exits without a verdict and without crashing is a harness error, never a detection.
 
 use super::{catalogue::Bug, table::HuntResult};
 use crate::sim::command::{self as simulation, Limits, Request};
@@ -20,24 +16,24 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Processor seconds of one run: one that does not end by then has been convicted. Others take a few.
+/// CPU limit of one run. A normal run takes a few seconds, so exceeding this counts as a violation.
 pub const CPU_SECONDS_MAX: u64 = 60;
 
-/// What a process ends with when a thread of it panicked.
+/// Exit code of a Rust panic.
 const EXIT_PANIC: i32 = 101;
 
-/// What one seed said.
+/// The verdict of one seed.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Ok,
-    /// By what it was convicted.
+    /// The first violation's message.
     Violation(String),
 }
 
-/// Looks for the first seed of a range that finds a bug.
+/// Finds the first seed in a range that detects a bug.
 ///
 /// # Errors
-/// A process cannot be started, or ends with neither a verdict nor a death.
+/// A process cannot be started, or exits with neither a verdict nor a crash.
 pub fn hunt(program: &Path, bug: Bug, range: RangeInclusive<u64>, request: &Request) -> Result<HuntResult> {
     let began = Instant::now();
     let mut result =
@@ -55,7 +51,7 @@ pub fn hunt(program: &Path, bug: Bug, range: RangeInclusive<u64>, request: &Requ
     Ok(HuntResult { took: began.elapsed(), ..result })
 }
 
-/// Runs one seed while the bug of this name acts; without a name, none.
+/// Runs one seed with the named bug enabled; an empty name enables none.
 fn run(program: &Path, bug: &str, seed: u64, request: &Request) -> Result<Verdict> {
     let mut child = simulation::child(program, seed, request, Limits { cpu_s_max: CPU_SECONDS_MAX });
     let output = child.env(VARIABLE, bug).output().context("a process for a seed cannot be started")?;
@@ -74,18 +70,18 @@ fn parse_verdict(output: &Output) -> Result<Verdict> {
     let text = String::from_utf8_lossy(&output.stderr);
     match crash_reason(output.status) {
         Some(how) => Ok(Verdict::Violation(strip_registry_path(&format!("{how}{}", last_line(&text))))),
-        None => bail!("it ended with neither a verdict nor a death ({}): {}", output.status, text.trim_end()),
+        None => bail!("the process exited with neither a verdict nor a crash ({}): {}", output.status, text.trim_end()),
     }
 }
 
-/// How a process died, if it did.
+/// Describes how a process crashed, if it did.
 fn crash_reason(status: ExitStatus) -> Option<String> {
     use rustix::process::Signal;
     match (status.signal(), status.code()) {
         (Some(signal), _) if signal == Signal::XCPU.as_raw() => {
             Some(format!("a run without end: more than {CPU_SECONDS_MAX} s of processor time"))
         }
-        // Somebody else did that.
+        // Killed from outside.
         (Some(signal), _) if [Signal::KILL, Signal::TERM, Signal::INT].map(Signal::as_raw).contains(&signal) => None,
         (Some(_), _) => Some(format!("its process died ({status})")),
         (None, Some(EXIT_PANIC)) => Some("its process panicked".to_owned()),
@@ -93,7 +89,7 @@ fn crash_reason(status: ExitStatus) -> Option<String> {
     }
 }
 
-/// The same words on any machine: a crate from the registry lies elsewhere on each.
+/// Strips the machine-specific part of a Cargo registry path.
 fn strip_registry_path(text: &str) -> String {
     const REGISTRY: &str = "/registry/src/";
     let Some(at) = text.find(REGISTRY) else { return text.to_owned() };
@@ -102,7 +98,7 @@ fn strip_registry_path(text: &str) -> String {
     format!("{}{}", &text[..begin], rest.split_once('/').map_or(rest, |(_, path)| path))
 }
 
-/// What it said in the end, which mostly says why.
+/// The last relevant line of stderr, which usually gives the cause.
 fn last_line(text: &str) -> String {
     let last = text.lines().rev().find(|line| !line.trim().is_empty() && !line.starts_with("note:"));
     last.map_or_else(String::new, |last| format!(": {}", last.trim()))
@@ -148,8 +144,8 @@ mod tests {
     fn harness_failure_is_not_a_detection() {
         let refused =
             parse_verdict(&output(2 << 8, "", "error: KVORUM_PLANTED names \"x\"\n")).unwrap_err().to_string();
-        assert!(refused.contains("neither a verdict nor a death") && refused.contains("KVORUM_PLANTED"), "{refused}");
+        assert!(refused.contains("neither a verdict nor a crash") && refused.contains("KVORUM_PLANTED"), "{refused}");
         assert!(parse_verdict(&output(1 << 8, "", "Error: memory cannot be limited\n")).is_err());
-        assert!(parse_verdict(&output(9, "", "")).is_err(), "killed by somebody");
+        assert!(parse_verdict(&output(9, "", "")).is_err(), "killed from outside");
     }
 }

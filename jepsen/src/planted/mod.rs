@@ -1,13 +1,9 @@
-//! # Planted bugs: does the harness find what is there to be found?
+//! Planted bugs: checks that the simulator detects deliberately injected defects.
 //!
-//! ```text
-//!   catalogue  what each bug is
-//!   hunt       one bug, one range of seeds: the first seed that fails with it and passes without it
-//!   table      how many runs that took
-//!   command    all of this, several hunts at a time
-//! ```
+//! [`catalogue`] lists the bugs, `hunt` searches a range of seeds for one, `table` formats the results, and [`command`]
+//! runs the searches in parallel.
 //!
-//! **Invariant.** A bug counts as found by a seed only if the same program passes the same seed when no bug acts.
+//! **Invariant.** A seed counts as finding a bug only if the same program passes that seed with no bug enabled.
 
 pub mod catalogue;
 pub mod command;

@@ -1,40 +1,38 @@
-//! Table: a row for each planted bug.
+//! The result table of `jepsen planted`, with one row per bug.
 //!
-//! **Invariant.** A range in which a bug was not found counts as more runs than it has seeds.
+//! For the median, a range that did not find the bug counts as more runs than any that did.
 
 use super::catalogue::Bug;
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
-/// Letters of a verdict that are shown in a row.
+/// Characters of a verdict shown in a row.
 const VERDICT_CHARS_MAX: usize = 110;
 
-/// One bug in one range of seeds.
+/// The result of searching one range of seeds for one bug.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HuntResult {
-    /// Which seeds were to be run.
     pub range: RangeInclusive<u64>,
-    /// The first one that found it, and the line that says by what.
+    /// The first seed that detected the bug, and its violation.
     pub found: Option<(u64, String)>,
-    /// How long all runs took together.
+    /// Total time of all runs.
     pub took: Duration,
-    /// Seeds that fail although no bug acts.
+    /// Seeds that also fail with no bug enabled.
     pub failing_without: Vec<u64>,
 }
 
 impl HuntResult {
-    /// Runs until it was found, that one included.
+    /// Number of runs up to and including the detection.
     #[must_use]
     pub fn runs(&self) -> Option<u64> {
         self.found.as_ref().map(|(seed, _)| seed - self.range.start() + 1)
     }
 }
 
-/// One bug in all ranges.
+/// The results of one bug in all ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The bug.
     pub bug: Bug,
-    /// What came of it, range by range.
+    /// One result per range.
     pub hunts: Vec<HuntResult>,
 }
 
@@ -46,8 +44,8 @@ impl Row {
         2 * found > self.hunts.len()
     }
 
-    /// The median of the runs it took; `None` = it was mostly not found. Of an even number of ranges the greater of
-    /// the two in the middle.
+    /// The median number of runs until detection (the upper one for an even count). `None` if most ranges missed the
+    /// bug.
     #[must_use]
     pub fn median_runs(&self) -> Option<u64> {
         let mut runs: Vec<u64> = self.hunts.iter().map(|hunt| hunt.runs().unwrap_or(u64::MAX)).collect();
@@ -55,7 +53,7 @@ impl Row {
         runs.get(runs.len() / 2).copied().filter(|median| *median != u64::MAX)
     }
 
-    /// By what it was found in the range whose runs are the median, or in the first range where it was.
+    /// The violation of the median range, or else of the first range that found the bug.
     fn violation(&self) -> &str {
         let is_median = |hunt: &&HuntResult| hunt.runs().is_some() && hunt.runs() == self.median_runs();
         let found = self.hunts.iter().find(is_median).or_else(|| self.hunts.iter().find(|one| one.found.is_some()));
@@ -63,7 +61,7 @@ impl Row {
     }
 }
 
-/// The head of the table; each [`Row`] shows itself as a line of it.
+/// The table header. Each [`Row`] displays as one line below it.
 pub const HEAD: &str = "\
 | bug | what is wrong | found by seeds | runs, median | seconds | by what |
 |---|---|---|---|---|---|";
@@ -83,7 +81,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// On one line, and in one cell of a table.
+/// Truncates and escapes a verdict for a table cell.
 #[must_use]
 pub fn shortened(verdict: &str) -> String {
     let kept: String = verdict.chars().take(VERDICT_CHARS_MAX).collect();

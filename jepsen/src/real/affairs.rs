@@ -1,57 +1,52 @@
-//! Affairs: what people have asked of a cluster and are still owed, whom they lost, and how it all ended.
+//! Tracks admin operations on a real cluster: what is pending, which nodes were lost, and how operators ended.
 //!
-//! **Invariant.** An operator is counted once, and ended as the cluster says at the very end. Where it does not say, it
-//! is not counted as ended.
+//! **Invariant.** Each operator is counted once, in the state that the cluster reports at the end. One that is not
+//! listed does not count as ended.
 
 use kvorum_api::proto::OperatorDescription;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// All of it.
+/// The admin operations of one run.
 #[derive(Default)]
 pub struct PendingOps {
-    /// Whether people changed anything.
+    /// Whether any admin operation changed the cluster.
     pub is_changed: bool,
-    /// What they still want of nodes, and could not have yet: `(2, "forgotten")`.
+    /// Node states that are requested but not yet accepted, such as `(2, "forgotten")`.
     pub pending_states: Vec<(u64, &'static str)>,
-    /// What they were not given although it was due.
+    /// Admin operations that failed to finish in time.
     pub failures: Vec<String>,
-    /// Operators they asked for, and what for.
+    /// Purpose and id of each requested operator.
     pub requested: Vec<(&'static str, u64)>,
-    /// Nodes that were lost for good since anybody last took note.
+    /// Permanent node losses not yet collected by the experiment.
     pub losses: Vec<Loss>,
-    /// How operators ended, by what they were for.
+    /// Operator outcomes by purpose.
     pub outcomes: BTreeMap<String, OperatorOutcomes>,
 }
 
-/// A node lost for good.
+/// A permanent node loss.
 #[derive(Clone, Debug)]
 pub struct Loss {
-    /// When.
     pub at: Instant,
-    /// What it led until then.
+    /// The shards that the node led.
     pub shards: Vec<u64>,
 }
 
-/// How operators of one purpose ended.
+/// Outcomes of the operators with one purpose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorOutcomes {
-    /// Whether people asked for them; else the cluster did by itself.
+    /// Whether the harness requested them, rather than the cluster itself.
     pub is_requested: bool,
-    /// How many there were.
     pub count: u64,
-    /// Those that were carried out.
     pub done: u64,
-    /// Those that were given up.
     pub failed: u64,
-    /// Those that were called off.
     pub cancelled: u64,
-    /// Why the first was given up that was.
+    /// The reason of the first failure.
     pub why: String,
 }
 
 impl OperatorOutcomes {
-    /// How many have ended, in whatever way.
+    /// Number of operators in any final state.
     #[must_use]
     pub fn ended(&self) -> u64 {
         self.done + self.failed + self.cancelled
@@ -66,7 +61,7 @@ impl OperatorOutcomes {
     }
 }
 
-/// Counts operators: those people asked for by what for, the others by their origin.
+/// Counts outcomes: requested operators by purpose, the others by origin.
 #[must_use]
 pub fn count_outcomes(
     requested: &[(&'static str, u64)],

@@ -1,13 +1,9 @@
-//! A cluster of real nodes, from the first start to the last word.
+//! A test cluster of real `kvd` processes.
 //!
-//! ```text
-//!   Cluster ── Node 1 ─ n1/ ─ node.toml ─ data ─ kvd.log ─ process ┐
-//!           ├─ Node 2 …                                            ├─ all links through the fabric
-//!           └─ Node 3 …                                            ┘
-//! ```
+//! Each node has a directory `n<number>/` with its `node.toml`, `data` and `kvd.log`.
 //!
-//! **Invariant.** What a node is told of the others is what the fabric says, so that every byte between them can be
-//! stopped.
+//! **Invariant.** Nodes know only the peer addresses that the test network provides, so all traffic between them can be
+//! blocked.
 
 use super::{
     affairs::{PendingOps, count_outcomes},
@@ -29,47 +25,45 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// What only a broken node needs longer for.
+/// A timeout that only a broken node exceeds.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long what people asked for may still take once everything is whole.
+/// Time allowed for admin operations to finish after healing.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A keyspace of one shard, keys in order.
+/// A CP keyspace with one range shard.
 pub const ORDERED: &str = "ordered";
 
-/// A keyspace of several shards.
+/// A hash-sharded CP keyspace.
 pub const SPREAD: &str = "spread";
 
-/// How many.
+/// Its shard count.
 pub const SPREAD_SHARDS: u32 = 4;
 
-/// A keyspace without leaders, in which the last writer wins.
+/// An AP keyspace with last-writer-wins.
 pub const CARTS: &str = "carts";
 
-/// One without leaders, of sets.
+/// An AP keyspace of sets.
 pub const TAGS: &str = "tags";
 
-/// One without leaders, of counters.
+/// An AP keyspace of counters.
 pub const LIKES: &str = "likes";
 
-/// Nodes that know each other.
+/// The nodes of one run and their network.
 pub struct Cluster {
-    /// By number, from 1.
+    /// Ordered by node number, from 1.
     pub nodes: Vec<Node>,
-    /// What connects them.
     pub network: Arc<dyn Network>,
-    /// Who leads.
+    /// Tracks shard leaders.
     pub observer: Observer,
-    /// What people asked of it.
     pub pending_ops: PendingOps,
     kvd: PathBuf,
     directory: RunDirectory,
 }
 
 impl Cluster {
-    /// Starts the founders, and waits until all are ready and every shard is led; those who join wait until they are
-    /// started. The fabric was made for both.
+    /// Starts the initial members and waits until they are ready and every CP shard has a leader. Joining nodes are
+    /// configured but not started. The network must have addresses for both.
     pub async fn start(
         directory: RunDirectory,
         network: Arc<dyn Network>,
@@ -83,7 +77,7 @@ impl Cluster {
         let made = Command::new(&kvd).arg("--new-cluster-key").arg(&key).output();
         let made = made.with_context(|| format!("{} cannot be started", kvd.display()))?;
         if !made.status.success() {
-            bail!("{} makes no cluster key: {}", kvd.display(), String::from_utf8_lossy(&made.stderr).trim());
+            bail!("{} --new-cluster-key failed: {}", kvd.display(), String::from_utf8_lossy(&made.stderr).trim());
         }
         let place = |number: u64| directory.path().join(format!("n{number}"));
         let nodes =
@@ -104,41 +98,39 @@ impl Cluster {
         for number in 1..=initial_members {
             match cluster.node(number).readiness(NODE_TIMEOUT).await {
                 Readiness::Ready => {}
-                Readiness::NotReady(why) => bail!("n{number} does not get ready: {why}"),
-                Readiness::Exited(log_tail) => bail!("n{number} ended instead of getting ready: {log_tail}"),
+                Readiness::NotReady(why) => bail!("n{number} did not become ready: {why}"),
+                Readiness::Exited(log_tail) => bail!("n{number} exited before it became ready: {log_tail}"),
             }
         }
         cluster.wait_for_leaders().await?;
         Ok(cluster)
     }
 
-    /// The node of that number.
     pub fn node(&mut self, number: u64) -> &mut Node {
         &mut self.nodes[number as usize - 1]
     }
 
-    /// All numbers.
+    /// The numbers of all nodes.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
         self.nodes.iter().map(|node| node.number).collect()
     }
 
-    /// Those that take part.
+    /// The numbers of the current members.
     #[must_use]
     pub fn members(&self) -> Vec<u64> {
         let members = self.nodes.iter().filter(|node| node.member_state() == MemberState::Member);
         members.map(|node| node.number).collect()
     }
 
-    /// Where clients dial each node.
+    /// Client addresses of all nodes except those still waiting to join.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
         there.map(|node| node.addresses.client.to_string()).collect()
     }
 
-    /// Starts a node's process, unless it runs (another fault that ended meanwhile may have started it), or a fault
-    /// holds it down.
+    /// Starts a member's process, unless it is running (another fault may have restarted it) or a fault holds it down.
     pub fn launch(&mut self, number: u64) -> Result<()> {
         let (network, kvd) = (self.network.clone(), self.kvd.clone());
         let node = self.node(number);
@@ -153,8 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Kills these as the failure of one machine's power would: all, before any of them is waited for, so that none
-    /// hears of another's end. They stay down until brought back. Gives those that ran.
+    /// Kills these nodes at once, like a shared power failure: all are signalled before any is reaped, so none sees
+    /// another exit. They stay down until `bring_back`. Returns those that were running.
     pub fn bring_down(&mut self, numbers: &[u64]) -> Result<Vec<u64>> {
         let mut killed = Vec::new();
         for number in numbers {
@@ -170,7 +162,7 @@ impl Cluster {
         Ok(killed)
     }
 
-    /// Starts those that were brought down.
+    /// Restarts nodes stopped by `bring_down`.
     pub fn bring_back(&mut self, numbers: &[u64]) -> Result<()> {
         for number in numbers {
             self.node(*number).hold_down(false);
@@ -179,10 +171,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes the same of all these nodes, or of none: then why.
+    /// Acquires a fault lock on all of these nodes, or on none.
     ///
     /// # Errors
-    /// `n2's clock is already wrong`.
+    /// Says which node already has the fault.
     pub fn lock_fault(&mut self, numbers: &[u64], fault: FaultLock) -> Result<(), String> {
         for number in numbers {
             self.node(*number).check_fault_lock(fault)?;
@@ -191,23 +183,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Notes who ended by itself or promises nothing more.
+    /// Records nodes that have exited unexpectedly or are poisoned.
     pub async fn check_nodes(&mut self) -> Result<()> {
         for node in &mut self.nodes {
             node.check_exit()?;
-            // What it says is noted; nobody starts it again.
+            // Only record the state; do not restart the node.
             let _ = node.is_poisoned().await;
         }
         Ok(())
     }
 
-    /// The node that leads the one shard of [`ORDERED`], as last heard.
+    /// The last observed leader of the shard of [`ORDERED`].
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.observer.leaders().get(&1).copied()
     }
 
-    /// Where the run lies.
+    /// The run directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.directory.path()
@@ -226,8 +218,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node anew if it ended or promises nothing more, as its operator would once the disk is well again,
-    /// unless a fault holds it down. Says whether it had to.
+    /// Restarts a node that has exited or is poisoned, as an administrator would after fixing the disk, unless a fault
+    /// holds it down. Returns whether it did.
     pub async fn revive(&mut self, number: u64) -> Result<bool> {
         let node = self.node(number);
         let is_out = node.is_held_down() || node.member_state() != MemberState::Member;
@@ -239,8 +231,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Undoes everything: links whole, disks and clocks well, time running, processes up. Says which nodes do not come
-    /// back, and why.
+    /// Heals all network, disk, clock, pause and kill faults. Returns a message for each node or admin operation that
+    /// does not recover.
     pub async fn heal(&mut self) -> Result<Vec<String>> {
         self.network.heal();
         let mut failures = Vec::new();
@@ -258,7 +250,7 @@ impl Cluster {
         for number in self.members() {
             match self.node(number).readiness(NODE_TIMEOUT).await {
                 Readiness::Ready => {}
-                Readiness::NotReady(why) => failures.push(format!("n{number} does not get ready again: {why}")),
+                Readiness::NotReady(why) => failures.push(format!("n{number} did not become ready again: {why}")),
                 Readiness::Exited(log_tail) => failures.push(format!("n{number} ended: {log_tail}")),
             }
         }
@@ -269,15 +261,15 @@ impl Cluster {
             }
             match people::all_operators(self, ADMIN_TIMEOUT).await {
                 Ok(listed) => self.pending_ops.outcomes = count_outcomes(&self.pending_ops.requested, &listed),
-                Err(why) => failures.push(format!("nobody says how the operators ended: {why}")),
+                Err(why) => failures.push(format!("cannot list the operators: {why}")),
             }
         }
         Ok(failures)
     }
 
-    /// People get what they wanted, and all that was asked for comes to its end.
+    /// Applies the pending node states and waits for all operators to end.
     async fn finish_admin_ops(&mut self) -> Result<(), String> {
-        // Who is taken back makes room for what a lost one held.
+        // Recommission first, to make room for the replicas of lost nodes.
         self.pending_ops.pending_states.sort_by_key(|(node, state)| (*state, *node));
         for (node, state) in std::mem::take(&mut self.pending_ops.pending_states) {
             let given = people::change_node_with_retry(self, node, state, ADMIN_TIMEOUT).await;
@@ -287,10 +279,10 @@ impl Cluster {
     }
 }
 
-/// Everything but `[node]`, of founders and of those who join: small files, shards that stay open so that they have a
-/// leader to attack, and a lost node is replaced while the experiment lasts.
+/// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, disables
+/// hibernation so that every shard has a leader to target, and replaces a lost node within the experiment.
 fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, String) {
-    // Any number that other runs do not have at the same time.
+    // Unique among concurrent runs.
     let cluster = u128::from(std::process::id()) << 64 | u128::from(nodes[0].addresses.peer.port());
     let mut text = format!(
         "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n\n[raft]\n\
@@ -315,12 +307,12 @@ fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, Stri
     (text, join_config)
 }
 
-/// The program `kvd`: as told, or beside this one.
+/// Locates `kvd`: at the given path, or next to this executable.
 pub fn find_kvd(explicit: Option<&Path>) -> Result<PathBuf> {
     let (path, how) = match explicit {
         Some(path) => (path.to_owned(), "name the program with --kvd"),
         None => {
-            let here = std::env::current_exe().context("this program cannot tell where it lies")?;
+            let here = std::env::current_exe().context("cannot determine the path of this executable")?;
             let here = here.canonicalize().unwrap_or(here);
             (
                 here.with_file_name("kvd"),

@@ -1,14 +1,10 @@
-//! The directory of one run, and what a killed run left in it.
+//! The directory of one run, and cleanup after killed runs.
 //!
-//! ```text
-//!   leader-killed-7/
-//!     running           who runs it and which nodes it started, while it runs
-//!     n1/ n2/ n3/       configuration, data, log of each node
-//!     history*.jsonl    result.json   report.html
-//! ```
+//! It holds `running` (the harness and node processes, while the run lasts), one directory per node (`n1/`, ...),
+//! `history*.jsonl`, `result.json` and `report.html`.
 //!
-//! **Invariant.** A process is ended only if it is the one that was noted, by its id and the moment it was started:
-//! ids are used again.
+//! **Invariant.** Process ids are reused, so a process is killed only if both its id and its start time match the
+//! record.
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,43 +14,42 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where runs lie unless told otherwise.
+/// Default parent directory of runs.
 pub const HOME: &str = ".local/jepsen";
 
 const RUNNING: &str = "running";
 
-/// A process that cannot be mistaken for another.
+/// Identifies a process even if its id is reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessIdentity {
-    /// Its id.
     pub id: u32,
-    /// When it was started, in ticks since the machine was.
+    /// Start time, in clock ticks since the machine booted.
     pub started_ticks: u64,
 }
 
 impl ProcessIdentity {
-    /// Of a process that runs.
+    /// `None` if no such process is running.
     #[must_use]
     pub fn of(id: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
         Some(ProcessIdentity { id, started_ticks: started_ticks(&stat)? })
     }
 
-    /// Whether it is there, stopped or not.
+    /// Whether the process still exists, even if stopped.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         ProcessIdentity::of(self.id) == Some(*self)
     }
 
-    /// Ends it, if it is there.
+    /// Kills the process if it still exists.
     fn kill(&self) -> bool {
         let process = i32::try_from(self.id).ok().and_then(Pid::from_raw).filter(|_| self.is_alive());
         process.is_some_and(|process| kill_process(process, Signal::KILL).is_ok())
     }
 }
 
-/// The 22nd field; the second is a name in parentheses that may hold anything. A process that has ended and was not
-/// waited for counts as gone.
+/// Parses field 22 of `/proc/<pid>/stat`. Field 2 is a parenthesised name that may contain anything. A zombie counts as
+/// gone.
 fn started_ticks(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     if fields.next()? == "Z" {
@@ -63,21 +58,21 @@ fn started_ticks(stat: &str) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-/// What `running` says.
+/// Contents of the `running` file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Running {
     harness: ProcessIdentity,
     nodes: Vec<ProcessIdentity>,
 }
 
-/// A run's directory, held by this process.
+/// A run directory owned by this process.
 pub struct RunDirectory {
     path: PathBuf,
     running: Running,
 }
 
 impl RunDirectory {
-    /// Takes a directory that nobody uses.
+    /// Claims an unused directory.
     pub fn claim(path: &Path) -> Result<Self> {
         if let Some(running) = running(path) {
             let how = if running.harness.is_alive() { "is used by a run" } else { "was left by a killed run" };
@@ -86,7 +81,7 @@ impl RunDirectory {
         if path.join("n1").exists() || path.join("result.json").exists() {
             bail!("{} holds an earlier run: choose another --out, or remove it", path.display());
         }
-        fs::create_dir_all(path).with_context(|| format!("{} cannot be made", path.display()))?;
+        fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let path = path.canonicalize().with_context(|| path.display().to_string())?;
         let harness = ProcessIdentity::of(std::process::id()).context("/proc does not show this process")?;
         let directory = RunDirectory { path, running: Running { harness, nodes: Vec::new() } };
@@ -94,7 +89,7 @@ impl RunDirectory {
         Ok(directory)
     }
 
-    /// A directory of its own for a run of that name.
+    /// Claims a new directory under `home`, adding a numeric suffix to `name` if needed.
     pub fn claim_new(home: &Path, name: &str) -> Result<Self> {
         const ATTEMPTS_MAX: usize = 10_000;
         for attempt in 1..=ATTEMPTS_MAX {
@@ -106,13 +101,12 @@ impl RunDirectory {
         bail!("{} holds {ATTEMPTS_MAX} runs of {name}: remove some", home.display())
     }
 
-    /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Notes a node's process before anything else is done with it.
+    /// Records a node's process. Call this right after spawning it.
     pub fn register(&mut self, process: ProcessIdentity) -> Result<()> {
         self.running.nodes.retain(ProcessIdentity::is_alive);
         self.running.nodes.push(process);
@@ -131,7 +125,7 @@ impl Drop for RunDirectory {
         self.running.nodes.iter().for_each(|process| {
             process.kill();
         });
-        // What cannot be removed is found by `jepsen clean`.
+        // If this fails, `jepsen clean` removes the file later.
         let _ = fs::remove_file(self.path.join(RUNNING));
     }
 }
@@ -143,13 +137,13 @@ fn running(path: &Path) -> Option<Running> {
 /// What was cleaned up in one directory.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Cleaned {
-    /// The run.
+    /// The run directory.
     pub path: PathBuf,
-    /// Processes that were ended.
+    /// Number of processes killed.
     pub killed: usize,
 }
 
-/// Ends what killed runs under `home` left running, and removes their nodes' data. Runs that go on are left alone.
+/// Kills the leftover processes of killed runs under `home` and removes their data. Live runs are not touched.
 pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
     let Ok(entries) = fs::read_dir(home) else { return Ok(Vec::new()) };
     let mut cleaned = Vec::new();
@@ -163,7 +157,7 @@ pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
     Ok(cleaned)
 }
 
-/// Removes what the nodes stored; configurations and logs stay.
+/// Removes the nodes' data but keeps their configurations and logs.
 pub fn remove_data(run: &Path) -> Result<()> {
     for node in fs::read_dir(run).with_context(|| run.display().to_string())?.flatten() {
         for stored in [node.path().join("data"), node.path().join(super::node::SHIM)] {
@@ -184,7 +178,7 @@ mod tests {
     fn start_time_is_parsed_despite_odd_process_name() {
         let rest = "S 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 777 20";
         assert_eq!(started_ticks(&format!("12 (a) b (c)) {rest}")), Some(777));
-        assert_eq!(started_ticks(&format!("12 (a) {}", rest.replace('S', "Z"))), None, "ended, not waited for");
+        assert_eq!(started_ticks(&format!("12 (a) {}", rest.replace('S', "Z"))), None, "a zombie");
         assert!(ProcessIdentity::of(std::process::id()).unwrap().is_alive());
     }
 

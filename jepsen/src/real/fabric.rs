@@ -1,13 +1,8 @@
-//! What connects real nodes and clients, and may be broken.
+//! The test network between real nodes and clients, with fault injection per directed link.
 //!
-//! ```text
-//!   Clients ──▶ Node 1 ◀──▶ Node 2          a link has a direction: End ─▶ End
-//!      └──────▶ Node 3 ◀──────┘             each is open, cut, or has weather
-//! ```
+//! **Invariant.** [`Network::heal`] undoes every link fault, and the statistics count only what really happened.
 //!
-//! **Invariant.** Whatever a fabric did to a link is undone by [`Network::heal`], and what it counts really happened.
-//!
-//! **Deliberately absent.** Processes: who starts and stops nodes is [`super::cluster`].
+//! Processes are managed by [`super::cluster`].
 
 use super::{
     loopback::LoopbackProxies,
@@ -17,10 +12,10 @@ use anyhow::{Result, bail};
 use clap::ValueEnum;
 use std::{collections::BTreeMap, fmt, net::SocketAddr, path::Path, process::Command, sync::Arc, time::Duration};
 
-/// Who sends or receives.
+/// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    /// All clients, and whoever looks at the nodes from outside.
+    /// All clients and the harness.
     Clients,
     /// A node, by its number.
     Node(u64),
@@ -38,9 +33,7 @@ impl fmt::Display for End {
 /// One direction between two ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    /// Who sends.
     pub from: End,
-    /// Who receives.
     pub to: End,
 }
 
@@ -58,25 +51,23 @@ impl fmt::Display for Link {
     }
 }
 
-/// What a link does to what it carries.
+/// Faults that a link applies to its traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LinkFaults {
     /// Added to every message.
     pub delay: Duration,
-    /// Added on top, between nothing and this.
+    /// Maximum random extra delay.
     pub jitter: Duration,
-    /// Of a hundred messages so many are lost.
     pub loss_percent: f64,
-    /// Of a hundred messages so many arrive twice.
     pub duplicate_percent: f64,
-    /// Of a hundred messages so many are held back, so that later ones overtake them.
+    /// Share of messages held back so that later ones overtake them.
     pub reorder_percent: f64,
-    /// The most it carries, in Mbit/s; 0 = no limit.
+    /// Bandwidth limit in Mbit/s; 0 is unlimited.
     pub bandwidth_mbit: f64,
 }
 
 impl LinkFaults {
-    /// How long the link is busy with so many bytes.
+    /// Time to send this many bytes under the bandwidth limit.
     #[must_use]
     pub fn transfer_time(&self, bytes: usize) -> Duration {
         match self.bandwidth_mbit > 0.0 {
@@ -86,44 +77,42 @@ impl LinkFaults {
     }
 }
 
-/// Where a node listens, and where others find it.
+/// A node's listen addresses and advertised addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Addresses {
-    /// Where its client door listens.
     pub listen_client: SocketAddr,
-    /// Where its peer door listens.
     pub listen_peer: SocketAddr,
-    /// Where its admin door listens. Its readiness is asked here, past every fault.
+    /// The admin listener, used for readiness checks. Not subject to faults.
     pub listen_admin: SocketAddr,
-    /// Where clients dial it.
+    /// The address that clients connect to.
     pub client: SocketAddr,
-    /// Where nodes dial it.
+    /// The address that peers connect to.
     pub peer: SocketAddr,
-    /// Its client door for whoever looks at it from outside, past every fault.
+    /// The client listener as the harness reaches it. Not subject to faults.
     pub watch: SocketAddr,
 }
 
-/// What a link has carried and what was done to it, since the fabric was made.
+/// Traffic and fault counters of one link since the network was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
-    /// Bytes that arrived.
+    /// Bytes delivered.
     pub passed_bytes: u64,
-    /// Bytes that were held back by a cut; they may have gone on later.
+    /// Bytes held back by a cut; they may have been delivered later.
     pub held_bytes: u64,
-    /// Bytes that never arrived.
+    /// Bytes dropped.
     pub dropped_bytes: u64,
-    /// Messages delayed or lost by weather.
+    /// Messages delayed or lost by link faults.
     pub disturbed: u64,
-    /// Connections that were broken: by the fabric, or by a reset that it carried.
+    /// Connections reset, by the network or by an endpoint.
     pub resets: u64,
-    /// Messages that were made two.
+    /// Messages duplicated.
     pub duplicated: u64,
-    /// Messages that arrived after one that was sent later.
+    /// Messages that arrived out of order.
     pub overtaken: u64,
 }
 
 impl LinkStats {
-    /// What was added since an earlier look.
+    /// The difference from an earlier sample.
     #[must_use]
     pub fn since(&self, earlier: &LinkStats) -> LinkStats {
         LinkStats {
@@ -137,7 +126,6 @@ impl LinkStats {
         }
     }
 
-    /// Adds another link's.
     pub fn add(&mut self, other: &LinkStats) {
         self.passed_bytes += other.passed_bytes;
         self.held_bytes += other.held_bytes;
@@ -149,70 +137,68 @@ impl LinkStats {
     }
 }
 
-/// What is known of every link, by link.
+/// The counters of every link.
 pub type NetworkStats = BTreeMap<Link, LinkStats>;
 
-/// A network between nodes and clients that can be broken link by link.
+/// A network whose directed links can be cut or degraded individually.
 pub trait Network: Send + Sync {
-    /// What it is called in reports.
+    /// The name shown in reports.
     fn name(&self) -> &'static str;
 
-    /// What a real network does that this one cannot, for the report; `None` = nothing that matters.
+    /// How this network falls short of a real one, if it matters for the report.
     fn limitations(&self) -> Option<String>;
 
-    /// Why there can be no such weather here; `None` = there can.
+    /// Why these faults cannot be injected here; `None` if they can.
     fn unsupported_reason(&self, faults: &LinkFaults) -> Option<String>;
 
-    /// Where a node listens and is found. Only asked for nodes the fabric was made for.
+    /// A node's addresses. The node must be one that the network was created for.
     fn addresses(&self, node: u64) -> Addresses;
 
-    /// How to start a program in a node's place.
+    /// A command that runs `program` in a node's network environment.
     fn command(&self, node: u64, program: &Path) -> Command;
 
-    /// A node's process runs now under this id.
+    /// Registers a node's current process id.
     fn started(&self, node: u64, process_id: u32);
 
-    /// Nothing gets through from one end to the other, until mended as often as it was cut: faults may overlap. The
-    /// other direction is left as it is.
+    /// Blocks one direction. Faults may overlap, so cuts are counted and each must be undone.
     fn cut(&self, link: Link);
 
     /// Undoes one cut.
     fn uncut(&self, link: Link);
 
-    /// What gets through does so with this weather from now on.
+    /// Sets the faults of a link.
     fn degrade(&self, link: Link, faults: LinkFaults);
 
-    /// Every link is as it was at the beginning.
+    /// Removes all cuts and faults.
     fn heal(&self);
 
-    /// What every link has carried so far.
+    /// The current counters of every link.
     fn stats(&self) -> NetworkStats;
 }
 
 /// Which network an experiment asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum NetworkKind {
-    /// Namespaces if this machine lets us, proxies otherwise, and the report says why.
+    /// Use namespaces if this machine allows it, otherwise proxies; the report gives the reason.
     #[default]
     Auto,
-    /// Network namespaces, or no run at all.
+    /// Use network namespaces, or fail.
     Namespaces,
-    /// Proxies on loopback.
+    /// Use proxies on loopback.
     Proxies,
 }
 
-/// A fabric, and why it is not the stronger one.
+/// A network, and the reason if it is the fallback.
 pub struct CreatedNetwork {
-    /// The fabric.
     pub network: Arc<dyn Network>,
-    /// Why it is proxies although namespaces would have been taken.
+    /// Why proxies were used instead of namespaces.
     pub fallback_reason: Option<String>,
 }
 
-/// Makes a fabric for nodes numbered from 1.
+/// Creates a network for nodes numbered from 1.
 ///
 /// # Errors
-/// What was asked for cannot be had here: what is missing, and what to do.
+/// The requested kind is unavailable. The message says what is missing.
 pub async fn create(choice: NetworkKind, nodes: u64, seed: u64) -> Result<CreatedNetwork> {
     create_on(&Host::here(), choice, nodes, seed).await
 }
@@ -226,7 +212,7 @@ async fn create_on(host: &Host, choice: NetworkKind, nodes: u64, seed: u64) -> R
         },
     };
     if let (NetworkKind::Namespaces, Some(refused)) = (choice, &refused) {
-        bail!("no network of namespaces: {refused:#}; or take `--network proxies`, a weaker network");
+        bail!("cannot use network namespaces: {refused:#}; or use `--network proxies`, a less realistic network");
     }
     let network = Arc::new(LoopbackProxies::start(nodes, seed).await?);
     Ok(CreatedNetwork { network, fallback_reason: refused.map(|refused| format!("{refused:#}")) })
@@ -253,6 +239,6 @@ mod tests {
         let refused = create_on(&host, NetworkKind::Namespaces, 3, 1).await.err().unwrap().to_string();
         assert!(refused.contains("need root") && refused.contains("--network proxies"), "{refused}");
         let created = create_on(&host, NetworkKind::Proxies, 3, 1).await.unwrap();
-        assert_eq!(created.fallback_reason, None, "that is what was asked for");
+        assert_eq!(created.fallback_reason, None, "proxies were requested");
     }
 }

@@ -1,20 +1,16 @@
-//! # Real: real nodes, as processes, attacked
+//! Fault injection against real `kvd` processes.
 //!
-//! ```text
-//!   cluster  nodes as processes: started, killed, paused, looked at
-//!     fabric   links between nodes and clients, each direction by itself ◀── namespace: packets through a switch
-//!     │        (or, weaker, loopback: connections through proxies)
-//!     shim     a disk and a clock that misbehave, per process        power: what is left when it fails
-//!     observer who leads which shard, since when
-//!   nemesis  faults, each in its file        schedule  when they happen, drawn from a seed
-//!   seats      what of a node only one fault at a time can use
-//!   people     what they ask through the admin door       affairs  what they are still owed, and how it ended
-//!   directory  where a run lies, and what a killed run left behind
-//! ```
+//! - Cluster and node: start, kill, pause and monitor the processes.
+//! - Network: faults per directed link, through network namespaces or, less realistically, loopback proxies.
+//! - Shim and power: per-process disk and clock faults, and simulated power loss.
+//! - Nemesis and schedule: the faults, and when a seed injects them. Fault locks keep conflicting faults apart.
+//! - Observer: tracks shard leaders.
+//! - Admin client and pending operations: membership changes and their outcomes.
+//! - Directory: the files of a run, and cleanup after a killed one.
 //!
-//! **Invariant.** Whatever was started is stopped, also after a run that was killed.
+//! **Invariant.** Everything that was started is stopped, even after a killed run.
 //!
-//! **Deliberately absent.** What clients do ([`crate::workload`]), and what must be true of it ([`crate::check`]).
+//! Clients are in [`crate::workload`] and checkers in [`crate::check`].
 
 pub mod affairs;
 pub mod cluster;

@@ -1,4 +1,4 @@
-//! Names nobody knows, answered with the nearest that exist.
+//! Error messages for unknown names, with the closest known name as a suggestion.
 
 use crate::spelling::distance;
 

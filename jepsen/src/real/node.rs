@@ -1,7 +1,7 @@
-//! One real node: its place on disk, its process if it runs, what it says of itself.
+//! One real node: its directory, its process and its reported status.
 //!
-//! **Invariant.** No process outlives this. One that ended although nobody ended it, or that promised nothing more, is
-//! noted as a [`Crash`], whoever starts it again.
+//! **Invariant.** The process never outlives this value. An unexpected exit or a poisoned node is recorded as a
+//! [`Crash`], even if it is restarted.
 
 use super::{
     directory::ProcessIdentity,
@@ -28,97 +28,90 @@ use tokio::{
 };
 use tonic::transport::{Channel, Endpoint};
 
-/// Where the shim of a node has its files, beside its data.
+/// Directory of the shim's files, next to the node's data.
 pub const SHIM: &str = "shim";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// What it writes into its log when it promises nothing more.
+/// Logged by a node when its journal becomes poisoned.
 const POISONED: &str = "the journal is poisoned";
 
-/// What a node that is well never needs to answer its readiness.
+/// Timeout of a readiness request; a healthy node is much faster.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a node is, as its process shows.
+/// The state of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// It serves.
     Ready,
-    /// It runs and does not serve; the reason it gives.
+    /// Running but not ready, with the reason it gives.
     NotReady(String),
-    /// Its process ended; its last sentence.
+    /// Exited, with its last log message.
     Exited(String),
 }
 
-/// A process that ended although nobody ended it, or promised nothing more until it was started again.
+/// An unexpected exit, or a node that became poisoned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Crash {
-    /// Whose.
     pub node: u64,
-    /// How it ended, and its last words.
+    /// What happened, with the last log message.
     pub how: String,
-    /// What was done to it since its last start that lets it; `None` = nothing does.
+    /// The faults since the last start that make this acceptable; `None` makes it a violation.
     pub expected_because: Option<String>,
 }
 
 impl Crash {
-    /// For people.
     #[must_use]
     pub fn describe(&self) -> String {
         let expected_because = self
             .expected_because
             .as_ref()
-            .map(|expected_because| format!("; as it may: {expected_because}"))
+            .map(|expected_because| format!("; expected because {expected_because}"))
             .unwrap_or_default();
         format!("n{} {}{expected_because}", self.node, self.how)
     }
 }
 
-/// Whether a node takes part.
+/// A node's membership in the test cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// Its machine waits to be let in.
+    /// Has not joined yet.
     Waiting,
-    /// It takes part.
     Member,
-    /// It is gone for good.
+    /// Permanently lost.
     Gone,
 }
 
-/// One node.
 pub struct Node {
-    /// The program it is started with, if not the cluster's.
+    /// Overrides the cluster's `kvd` binary.
     pub program: Option<PathBuf>,
-    /// Its number.
     pub number: u64,
-    /// Where it listens and is found.
     pub addresses: Addresses,
     directory: PathBuf,
     member_state: MemberState,
-    /// Whom it asks to be let in; nobody = it is a founder.
+    /// Peer addresses to join through; empty for an initial member.
     seeds: Vec<SocketAddr>,
     child: Option<Child>,
     is_paused: bool,
     is_held_down: bool,
     fault_locks: FaultLocks,
-    /// What was done to it since its last start that lets it end by itself.
+    /// Faults since the last start that allow the process to exit.
     exit_causes: BTreeSet<&'static str>,
-    /// What was done to its disk since it went down.
+    /// Corruption applied to its disk while it was down.
     corruption: Option<&'static str>,
     crashes: Vec<Crash>,
-    /// Whether one of them is of its present process.
+    /// Whether a crash of the current process has been recorded.
     is_crash_recorded: bool,
-    /// How long its log was when it was last started.
+    /// Length of the log at the last start.
     log_bytes: usize,
     shim: Result<Shim, String>,
     admin: AdminClient<Channel>,
 }
 
 impl Node {
-    /// A node that lives in a directory and does not run yet.
+    /// Creates the node's directory without starting it.
     pub fn new(number: u64, directory: PathBuf, addresses: Addresses) -> Result<Self> {
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
-        // Past every fault: what it says of itself must reach us.
+        // Status requests bypass network faults.
         let endpoint = Endpoint::from_shared(format!("http://{}", addresses.watch))?;
         let channel = endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy();
         let shim = Err("the experiment was started without the shim".to_owned());
@@ -144,23 +137,21 @@ impl Node {
         })
     }
 
-    /// It waits until it is started, and then asks these nodes to be let in.
+    /// Marks the node as waiting. Once started, it joins through `seeds`.
     pub fn join_via(&mut self, seeds: Vec<SocketAddr>) {
         (self.member_state, self.seeds) = (MemberState::Waiting, seeds);
     }
 
-    /// Whether it takes part.
     #[must_use]
     pub fn member_state(&self) -> MemberState {
         self.member_state
     }
 
-    /// From now on it takes part, or never again.
     pub fn set_member_state(&mut self, member_state: MemberState) {
         self.member_state = member_state;
     }
 
-    /// Has it started with the shim from now on, if there is one.
+    /// Configures the shim, if any, for future starts.
     pub fn preload(&mut self, preload: &Preload) -> Result<()> {
         match preload {
             Preload::NotWanted => {}
@@ -172,10 +163,10 @@ impl Node {
         Ok(())
     }
 
-    /// Its shim, or why it has none.
+    /// The node's shim.
     ///
     /// # Errors
-    /// The reason.
+    /// The reason why it is unavailable.
     pub fn shim(&self) -> Result<&Shim, String> {
         let shim = self.shim.as_ref().map_err(Clone::clone)?;
         match shim.check() {
@@ -184,37 +175,35 @@ impl Node {
         }
     }
 
-    /// Whether no fault uses that of it; otherwise `n2's clock is already wrong`.
+    /// Checks that no fault holds this lock.
     ///
     /// # Errors
-    /// That sentence.
+    /// A message such as `n2's clock is already wrong`.
     pub fn check_fault_lock(&self, fault: FaultLock) -> Result<(), String> {
         self.fault_locks.check_free(fault).map_err(|taken| format!("n{}'s {taken}", self.number))
     }
 
-    /// Takes what is free.
+    /// Acquires a fault lock, which must be free.
     pub fn lock_fault(&mut self, fault: FaultLock) {
         self.fault_locks.acquire(fault);
         self.exit_causes.extend(fault.exit_cause());
     }
 
-    /// Gives it back.
     pub fn unlock_fault(&mut self, fault: FaultLock) {
         self.fault_locks.release(fault);
     }
 
-    /// Something was done to what it has on disk while it was down: once started, it may end for that.
+    /// Records that the disk was corrupted while the node was down, so its next process may exit.
     pub fn expect_exit(&mut self, reason: &'static str) {
         self.corruption = Some(reason);
     }
 
-    /// Ends whatever its shim does wrong, whoever wanted it.
+    /// Clears all shim faults and fault locks.
     pub fn heal_shim(&mut self) -> Result<()> {
         self.fault_locks.clear();
         self.shim.as_ref().map_or(Ok(()), Shim::heal)
     }
 
-    /// Its data directory.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         self.directory.join("data")
@@ -227,7 +216,7 @@ impl Node {
         let text = format!(
             "[node]\n{}data = \"{}\"\nlisten_client = \"{listen_client}\"\nlisten_peer = \"{listen_peer}\"\n\
              listen_admin = \"{listen_admin}\"\ninsecure = {}\n\n{rest}",
-            // Who is let in is given its number, and must say itself where it is found.
+            // A joining node is assigned its id and must advertise its addresses itself.
             match self.seeds.is_empty() {
                 true => format!("id = {}\n", self.number),
                 false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
@@ -238,7 +227,7 @@ impl Node {
         Ok(fs::write(self.directory.join("node.toml"), text)?)
     }
 
-    /// Starts its process and gives its name; `None` = it ended at once, which is noted.
+    /// Starts the process and returns its identity. `None` if it exited at once, which is recorded.
     pub fn start(&mut self, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         assert!(self.child.is_none(), "a node has one process");
         let log = File::options().create(true).append(true).open(self.log())?;
@@ -264,14 +253,14 @@ impl Node {
         Ok(name)
     }
 
-    /// Ends its process as a crash would, and sees that it is gone. `false` = it did not run.
+    /// Sends `SIGKILL` and reaps the process. Returns false if it was not running.
     pub fn kill(&mut self) -> Result<bool> {
         let was_running = self.send_kill()?;
         self.reap()?;
         Ok(was_running)
     }
 
-    /// Ends its process as a crash would, without waiting until it is gone. `false` = it did not run.
+    /// Sends `SIGKILL` without waiting. Returns false if the process was not running.
     pub fn send_kill(&mut self) -> Result<bool> {
         self.check_exit()?;
         let Some(child) = &mut self.child else { return Ok(false) };
@@ -279,7 +268,7 @@ impl Node {
         Ok(true)
     }
 
-    /// Waits until the process that was struck is gone.
+    /// Waits for a killed process to exit.
     pub fn reap(&mut self) -> Result<()> {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         self.is_paused = false;
@@ -287,13 +276,13 @@ impl Node {
         if status.signal() != Some(Signal::KILL.as_raw()) {
             self.record_exit(status);
         } else if let Some(line) = self.find_log_line(POISONED).filter(|_| !self.is_crash_recorded) {
-            // Nobody had asked it yet.
-            self.record_crash(format!("promised nothing more when it was killed: {line}"));
+            // It became poisoned before any readiness check noticed.
+            self.record_crash(format!("was poisoned when it was killed: {line}"));
         }
         Ok(())
     }
 
-    /// Ends its process as an operator would, who has only so much patience. `false` = that ended first: it was killed.
+    /// Sends `SIGTERM` and waits. After `time_limit`, kills the process and returns false.
     pub async fn stop_gracefully(&mut self, time_limit: Duration) -> Result<bool> {
         self.check_exit()?;
         let Some(child) = self.child.as_mut() else { return Ok(true) };
@@ -312,7 +301,7 @@ impl Node {
         self.kill().map(|_| false)
     }
 
-    /// Notes its process if it ended and nobody ended it.
+    /// Records a crash if the process has exited on its own.
     pub fn check_exit(&mut self) -> Result<()> {
         let Some(child) = &mut self.child else { return Ok(()) };
         if let Some(status) = child.try_wait()? {
@@ -324,15 +313,15 @@ impl Node {
     }
 
     fn record_exit(&mut self, status: ExitStatus) {
-        let how = format!("ended by itself ({status}): {}", self.last_message());
-        // Whatever was done to it lets it end with a sentence, not crash.
+        let how = format!("exited unexpectedly ({status}): {}", self.last_message());
+        // A fault may justify an exit with an error, but never death by a signal.
         match status.signal() {
             Some(_) => self.record_violation(how),
             None => self.record_crash(how),
         }
     }
 
-    /// Notes something that nothing lets it do.
+    /// Records a crash that no fault justifies.
     pub fn record_violation(&mut self, how: String) {
         self.is_crash_recorded = true;
         self.crashes.push(Crash { node: self.number, how, expected_because: None });
@@ -345,24 +334,22 @@ impl Node {
         self.crashes.push(Crash { node: self.number, how, expected_because });
     }
 
-    /// How its processes fell, so far.
     #[must_use]
     pub fn crashes(&self) -> &[Crash] {
         &self.crashes
     }
 
-    /// A fault wants it to stay down, or no longer.
+    /// Sets whether a fault keeps the node from being restarted.
     pub fn hold_down(&mut self, is_held_down: bool) {
         self.is_held_down = is_held_down;
     }
 
-    /// Whether a fault wants it to stay down.
     #[must_use]
     pub fn is_held_down(&self) -> bool {
         self.is_held_down
     }
 
-    /// Stops its time, or lets it go on. `false` = it does not run.
+    /// Pauses or resumes the process. Returns false if it is not running.
     pub fn pause(&mut self, is_paused: bool) -> Result<bool> {
         let Some(child) = self.child.as_ref().filter(|_| self.is_running()) else { return Ok(false) };
         kill_process(Pid::from_child(child), if is_paused { Signal::STOP } else { Signal::CONT })?;
@@ -370,19 +357,17 @@ impl Node {
         Ok(true)
     }
 
-    /// Whether its process is there.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.child.as_ref().is_some_and(|child| ProcessIdentity::of(child.id()).is_some())
     }
 
-    /// Whether its time stands still.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.is_paused
     }
 
-    /// Waits until it serves or ends, at most this long.
+    /// Waits up to `time_limit` for the node to become ready or exit.
     pub async fn readiness(&mut self, time_limit: Duration) -> Readiness {
         let until = Instant::now() + time_limit;
         loop {
@@ -402,18 +387,18 @@ impl Node {
         }
     }
 
-    /// Whether it says that it promises nothing more until it is started again; that is noted.
+    /// Whether the node reports being poisoned; if so, records a crash.
     pub async fn is_poisoned(&mut self) -> bool {
         match self.readiness(Duration::ZERO).await {
             Readiness::NotReady(why) if why.contains("poisoned") => {
-                self.record_crash(format!("promises nothing more: {}", why.trim()));
+                self.record_crash(format!("is poisoned: {}", why.trim()));
                 true
             }
             Readiness::NotReady(_) | Readiness::Ready | Readiness::Exited(_) => false,
         }
     }
 
-    /// Asks it how it is, without waiting for this borrow.
+    /// An admin client that does not borrow the node.
     #[must_use]
     pub fn admin_client(&self) -> AdminClient<Channel> {
         self.admin.clone()
@@ -423,12 +408,12 @@ impl Node {
         self.directory.join("kvd.log")
     }
 
-    /// The sentence it ended with, or its last line, since it was last started.
+    /// The fatal error message, or else the last log line, since the last start.
     #[must_use]
     pub fn last_message(&self) -> String {
         let log = self.log_since_start();
         let text = log.lines().rev().find(|line| line.starts_with("kvd: "));
-        text.or_else(|| log.lines().last()).unwrap_or("it said nothing").to_owned()
+        text.or_else(|| log.lines().last()).unwrap_or("no log output").to_owned()
     }
 
     fn log_since_start(&self) -> String {
@@ -436,13 +421,13 @@ impl Node {
         String::from_utf8_lossy(log.get(self.log_bytes..).unwrap_or_default()).into_owned()
     }
 
-    /// The first line with these words since it was last started.
+    /// The first log line since the last start that contains `text`.
     #[must_use]
     pub fn find_log_line(&self, text: &str) -> Option<String> {
         self.log_since_start().lines().find(|line| line.contains(text)).map(str::to_owned)
     }
 
-    /// Lines of its log that no node should ever write.
+    /// The panic lines of the whole log.
     #[must_use]
     pub fn panics(&self) -> Vec<String> {
         let log = fs::read(self.log()).unwrap_or_default();
@@ -453,18 +438,18 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.kill();
     }
 }
 
-/// Asks a node how it is; `None` = it does not say in time.
+/// Fetches a node's status; `None` on error or timeout.
 pub async fn status(mut admin: AdminClient<Channel>, time_limit: Duration) -> Option<NodeStatusReply> {
     let response = timeout(time_limit, admin.node_status(NodeStatusRequest {})).await.ok()?;
     response.ok().map(tonic::Response::into_inner)
 }
 
-/// One HTTP request; `None` = nobody answers.
+/// One HTTP GET; `None` on error or timeout.
 async fn http_get(address: SocketAddr, page: &str) -> Option<(u16, String)> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await.ok()?;

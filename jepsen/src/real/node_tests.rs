@@ -1,4 +1,4 @@
-//! Processes that are no nodes: scripts that run, end, and say something.
+//! Tests of process handling, with shell scripts in place of nodes.
 
 use super::*;
 use std::process::Command;
@@ -31,13 +31,13 @@ async fn unexpected_exit_is_recorded_but_kill_is_not() {
     fs::write(directory.path().join("kvd.log"), "kvd: said at an earlier start\n").unwrap();
     let mut node = running(directory.path(), "echo 'kvd: out of luck'; echo more; exit 3");
     until_down(&node).await;
-    assert!(!node.kill().unwrap(), "there was nobody to kill");
-    assert_eq!(crashes(&node), [("ended by itself (exit status: 3): kvd: out of luck", None)]);
+    assert!(!node.kill().unwrap(), "the process had already exited");
+    assert_eq!(crashes(&node), [("exited unexpectedly (exit status: 3): kvd: out of luck", None)]);
     let mut node = running(directory.path(), "kill -SEGV $$");
     until_down(&node).await;
     node.check_exit().unwrap();
-    assert!(crashes(&node)[0].0.starts_with("ended by itself (signal: 11"), "{:?}", crashes(&node));
-    assert!(crashes(&node)[0].0.ends_with("it said nothing"), "not what it said before");
+    assert!(crashes(&node)[0].0.starts_with("exited unexpectedly (signal: 11"), "{:?}", crashes(&node));
+    assert!(crashes(&node)[0].0.ends_with("no log output"), "earlier log lines are ignored");
     let mut node = running(directory.path(), "exec sleep 100");
     assert!(node.kill().unwrap());
     assert_eq!((crashes(&node), node.is_running()), (Vec::new(), false));
@@ -51,7 +51,7 @@ async fn poisoning_is_recorded_when_node_is_killed() {
         sleep(Duration::from_millis(2)).await;
     }
     assert!(node.kill().unwrap());
-    let how = "promised nothing more when it was killed: ERROR the journal is poisoned why=x";
+    let how = "was poisoned when it was killed: ERROR the journal is poisoned why=x";
     assert_eq!(crashes(&node), [(how, None)]);
 }
 
@@ -84,9 +84,9 @@ async fn death_by_signal_is_never_justified() {
 async fn graceful_stop_is_no_crash_and_times_out_to_kill() {
     let directory = tempfile::tempdir().unwrap();
     let mut node = running(directory.path(), "exec sleep 100");
-    // The system's own end by this signal is no orderly one.
+    // Death by an unhandled SIGTERM is not a graceful stop.
     assert!(node.stop_gracefully(Duration::from_secs(10)).await.unwrap());
-    assert!(crashes(&node)[0].0.starts_with("ended by itself (signal: 15"), "{:?}", crashes(&node));
+    assert!(crashes(&node)[0].0.starts_with("exited unexpectedly (signal: 15"), "{:?}", crashes(&node));
     let mut node = running(directory.path(), "trap 'exit 0' TERM; echo set; while :; do sleep 0.01; done");
     while node.find_log_line("set").is_none() {
         sleep(Duration::from_millis(2)).await;

@@ -1,6 +1,6 @@
-//! Who leads which shard, from when on: asked of every node, again and again.
+//! Polls every node's status to track shard leaders and replica hashes.
 //!
-//! **Invariant.** Asking never waits for a node that keeps silent longer than `STATUS_TIMEOUT`, and never delays a fault.
+//! **Invariant.** Each request is bounded by `STATUS_TIMEOUT`, and polling never delays a fault.
 
 use super::node::status;
 use kvorum_api::proto::{NodeStatusReply, admin_client::AdminClient};
@@ -16,22 +16,18 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-/// Between two rounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long one node may take to answer.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// A shard of a keyspace of data got a leader.
+/// A data shard got a new leader.
 #[derive(Clone, Debug)]
 pub struct LeaderChange {
-    /// When it was seen.
+    /// When it was observed.
     pub at: Instant,
-    /// The shard.
     pub shard: u64,
     /// The new leader.
     pub node: u64,
-    /// Its term.
     pub term: u64,
 }
 
@@ -45,17 +41,13 @@ struct Observations {
 /// A replica's rolling hash at one position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaHash {
-    /// The shard.
     pub shard: u64,
-    /// How far the replica has applied.
     pub applied_index: u64,
-    /// Whose replica.
     pub node: u64,
-    /// The hash.
     pub hash: String,
 }
 
-/// Looks at nodes until dropped. Cheap to clone.
+/// Polls the nodes until dropped. Cheap to clone.
 #[derive(Clone)]
 pub struct Observer {
     seen: Arc<Mutex<Observations>>,
@@ -63,7 +55,6 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Begins.
     #[must_use]
     pub fn start(nodes: Vec<AdminClient<Channel>>) -> Self {
         let seen = Arc::new(Mutex::new(Observations::default()));
@@ -74,13 +65,13 @@ impl Observer {
         Observer { seen, _rounds: Arc::new(rounds) }
     }
 
-    /// Who leads each shard of data, as last heard.
+    /// The last observed leader of each data shard.
     #[must_use]
     pub fn leaders(&self) -> BTreeMap<u64, u64> {
         self.seen.lock().leaders.iter().map(|(shard, (_, node))| (*shard, *node)).collect()
     }
 
-    /// Changes of leadership seen since a moment.
+    /// The leader changes observed since `moment`.
     #[must_use]
     pub fn changes_since(&self, moment: Instant) -> Vec<LeaderChange> {
         self.seen.lock().changes.iter().filter(|change| change.at >= moment).cloned().collect()
@@ -105,7 +96,7 @@ async fn poll(node: AdminClient<Channel>, seen: Arc<Mutex<Observations>>) {
 }
 
 impl Observations {
-    /// A higher term decides who leads.
+    /// Records a status. The leader with the highest term counts.
     fn record(&mut self, status: &NodeStatusReply, at: Instant) {
         for replica in status.replicas.iter().filter(|replica| replica.shard != 0) {
             if !replica.rolling_hash.is_empty() && !replica.installing {

@@ -1,7 +1,7 @@
-//! People: what an operator asks of a cluster through its admin door, and waits for.
+//! Admin requests to a real cluster, and waits for their effects.
 //!
-//! **Invariant.** Asks any node that runs, past every fault, until one answers or the patience ends; a refusal is an
-//! answer.
+//! A request bypasses network faults and tries every running node until one responds or the timeout expires. A
+//! rejection counts as a response.
 
 use super::{
     cluster::Cluster,
@@ -15,26 +15,26 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, transport::Channel};
 
-/// How long one node may take to answer.
+/// Maximum timeout per node.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// What each gets at least, also when the patience has ended: longer than the metadata takes to say that it cannot
-/// decide.
+/// Minimum timeout per node, even after the overall deadline: longer than the metadata service needs to report that it
+/// is unavailable.
 const NODE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// So many nodes vote on the metadata where there are as many.
+/// Expected number of metadata voters.
 const METADATA_VOTERS: usize = 3;
 
-/// For how long nothing must be under way before it counts as over.
+/// How long the cluster must be idle to count as settled.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
-/// Asks nodes in turn until one answers.
+/// Sends a request to each node in turn until one responds.
 ///
 /// # Errors
-/// The refusal, or what the last of them said when the patience ended.
+/// The rejection, or the last error before the timeout.
 pub async fn call<T, F>(
     cluster: &Cluster,
     time_limit: Duration,
@@ -47,7 +47,7 @@ where
     let mut last = "no node runs".to_owned();
     loop {
         for node in cluster.nodes.iter().filter(|node| node.is_running() && !node.is_paused()) {
-            // A pass over nodes that keep silent must not outlast the patience many times over.
+            // Keep one pass over unresponsive nodes from far exceeding the deadline.
             let left = until.saturating_duration_since(Instant::now());
             match timeout(left.clamp(NODE_TIMEOUT_MIN, NODE_TIMEOUT_MAX), send(node.admin_client())).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -67,10 +67,10 @@ fn is_final(code: Code) -> bool {
     matches!(code, Code::InvalidArgument | Code::FailedPrecondition | Code::NotFound | Code::Unimplemented)
 }
 
-/// Drains a node, takes it back, or forgets it.
+/// Drains, recommissions or removes a node.
 ///
 /// # Errors
-/// The refusal, or why nobody could say.
+/// The rejection, or the last error before the timeout.
 pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: Duration) -> Result<(), String> {
     let request = ChangeNodeRequest { node, state: state.to_owned(), dry_run: false };
     let changed = call(cluster, time_limit, |mut admin| {
@@ -78,13 +78,13 @@ pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: 
         async move { admin.change_node(request).await }
     });
     match changed.await {
-        // Asked before, and nobody had heard the answer.
+        // An earlier attempt succeeded, but its response was lost.
         Err(why) if state == "forgotten" && why.contains("it was forgotten") => Ok(()),
         result => result.map(drop),
     }
 }
 
-/// The same, again and again until it is done: who is alive a moment ago may not be forgotten yet.
+/// Retries `change_node` until it succeeds: a node that was alive recently cannot be removed yet.
 ///
 /// # Errors
 /// The last refusal.
@@ -103,7 +103,7 @@ pub async fn change_node_with_retry(
     }
 }
 
-/// Moves a replica; the operator that does it.
+/// Moves a replica and returns the operator id.
 ///
 /// # Errors
 /// As [`change_node`].
@@ -113,7 +113,7 @@ pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64))
     Ok(reply.operator.map_or(0, |operator| operator.id))
 }
 
-/// Lets another replica lead; the operator that does it.
+/// Transfers leadership and returns the operator id.
 ///
 /// # Errors
 /// As [`change_node`].
@@ -124,7 +124,7 @@ pub async fn transfer_leader(cluster: &Cluster, shard: u64, to: u64) -> Result<u
     Ok(reply.operator.map_or(0, |operator| operator.id))
 }
 
-/// Operators that have not ended, or those of these ids.
+/// The operators with these ids, or all open ones if `ids` is empty.
 ///
 /// # Errors
 /// As [`change_node`].
@@ -154,32 +154,31 @@ pub async fn all_operators(cluster: &Cluster, time_limit: Duration) -> Result<Ve
     Ok(reply.await?.operators)
 }
 
-/// What a node says of itself.
 pub async fn status_of(cluster: &Cluster, node: u64) -> Option<NodeStatusReply> {
     let admin = cluster.nodes.iter().find(|known| known.number == node)?.admin_client();
     status(admin, NODE_TIMEOUT_MAX).await
 }
 
-/// Refuses while a node is listed that is gone for good: another one must not go yet.
+/// Checks that all permanently lost nodes have been removed, so that another may be lost.
 ///
 /// # Errors
-/// `the cluster has not got over n2 yet`.
+/// Names a lost node that is still listed.
 pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
     let listed = listed(cluster, time_limit).await?;
     match listed.iter().find(|node| is_gone(cluster, node.id)) {
-        Some(node) => Err(format!("the cluster has not got over n{} yet", node.id)),
+        Some(node) => Err(format!("lost node n{} has not been removed yet", node.id)),
         None => Ok(()),
     }
 }
 
-/// Refuses while a machine that asks is not let in.
+/// Checks that all started machines have joined.
 ///
 /// # Errors
-/// `n4 is not let in yet`.
+/// Names a machine that is not listed yet.
 pub async fn check_all_joined(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
     let listed = listed(cluster, time_limit).await?;
     match cluster.members().into_iter().find(|member| listed.iter().all(|node| node.id != *member)) {
-        Some(node) => Err(format!("n{node} is not let in yet")),
+        Some(node) => Err(format!("n{node} has not joined yet")),
         None => Ok(()),
     }
 }
@@ -193,11 +192,11 @@ fn is_gone(cluster: &Cluster, node: u64) -> bool {
     cluster.nodes.iter().any(|known| known.number == node && known.member_state() == MemberState::Gone)
 }
 
-/// Waits until every node that takes part is active and well, none that is gone is listed, every shard has its
-/// replicas, and nothing has been under way for a while.
+/// Waits until all members are active and healthy, lost nodes are removed, every shard is fully replicated, and no
+/// operator has been open for a while.
 ///
 /// # Errors
-/// What still is when the patience ends.
+/// What is still outstanding at the timeout.
 pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
     let until = Instant::now() + time_limit;
     let mut quiet_since = None;
@@ -219,7 +218,7 @@ pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<()
     }
 }
 
-/// What is still under way.
+/// The first reason why the cluster is not settled.
 async fn unsettled(cluster: &Cluster) -> Option<String> {
     match operators(cluster, Vec::new(), NODE_TIMEOUT_MAX).await {
         Ok(open) if open.is_empty() => {}
@@ -247,7 +246,7 @@ async fn unsettled(cluster: &Cluster) -> Option<String> {
     statuses.into_iter().find_map(|(node, status)| health_problem(node, status.as_ref()))
 }
 
-/// What keeps a node from being well, as it says itself.
+/// Why a node is unhealthy, according to its own status.
 fn health_problem(node: u64, status: Option<&NodeStatusReply>) -> Option<String> {
     let Some(status) = status else { return Some(format!("n{node} does not answer")) };
     let installing = status.replicas.iter().find(|replica| replica.installing);
@@ -266,10 +265,10 @@ pub fn describe_operator(operator: &OperatorDescription) -> String {
     format!("operator {id} ({task} of shard {shard}) is {state}{why}")
 }
 
-/// Waits until a node holds nothing any more.
+/// Waits until a node has no replicas.
 ///
 /// # Errors
-/// What it still holds when the patience ends.
+/// It still has some at the timeout.
 pub async fn until_empty(cluster: &Cluster, node: u64, time_limit: Duration) -> Result<(), String> {
     let until = Instant::now() + time_limit;
     loop {

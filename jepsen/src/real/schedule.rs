@@ -1,54 +1,46 @@
-//! When faults happen: drawn from the seed before anything is started.
+//! The fault schedule of an experiment, generated from the seed before the run.
 //!
-//! ```text
-//!   ├ warm-up ┤├──────────── faults ────────────┤├ quiet ┤
-//!              ▏pause▕   ▏kill▕     ▏partition ▕
-//! ```
+//! Each fault is an independent renewal process: exponential gaps and uniform hold times. Unless overlap is allowed, a
+//! fault that would start during another starts one second after it.
 //!
-//! Each fault of an experiment is a renewal process of its own: the time to its next beginning is exponential, how long
-//! it holds is uniform. Unless the experiment lets them overlap, one that would begin during another begins a second
-//! after it.
-//!
-//! **Invariant.** The same experiment and the same seed give the same schedule. Whom a fault hits may still differ: it
-//! is drawn when it begins, from what is then.
+//! **Invariant.** The same experiment and seed give the same schedule. Targets may still differ, because they are
+//! chosen from the cluster's state when a fault starts.
 
 use super::nemesis::FaultPlan;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{ops::RangeInclusive, time::Duration};
 
-/// Between two faults that must not overlap.
+/// Minimum gap between faults that must not overlap.
 const GAP: Duration = Duration::from_secs(1);
 
-/// One fault, when and for how long; times count from the end of the warm-up.
+/// One scheduled injection. Times count from the end of the warm-up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Its place among the faults of the experiment.
+    /// Index into the experiment's faults.
     pub fault: usize,
-    /// When it begins.
     pub begin: Duration,
-    /// How long it holds.
+    /// How long the fault lasts.
     pub hold: Duration,
-    /// What it draws from.
+    /// Seed of the nemesis's random choices.
     pub seed: u64,
 }
 
-/// How one fault recurs.
+/// A fault with its recurrence.
 #[derive(Clone)]
 pub struct RecurringFault {
-    /// What.
     pub plan: FaultPlan,
-    /// Mean time from an end to the next beginning.
+    /// Mean time from the end of one injection to the start of the next.
     pub every: Duration,
-    /// How long it holds.
+    /// Range of an injection's duration.
     pub hold: RangeInclusive<Duration>,
 }
 
-/// Draws a schedule that ends within `length`. Every fault has at least one event if it fits.
+/// Generates a schedule that ends within `length`. Every fault gets at least one event if it fits.
 #[must_use]
 pub fn draw(seed: u64, faults: &[RecurringFault], length: Duration, may_overlap: bool) -> Vec<Event> {
     let mut events = Vec::new();
     for (index, fault) in faults.iter().enumerate() {
-        // Each from a sequence of its own: a fault that is added does not change the others.
+        // One random stream per fault, so that adding a fault does not change the others.
         let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(index as u64));
         let mut begin = fault.every.mul_f64(exponential(&mut rng)).min(length / 3);
         while begin < length {
@@ -69,7 +61,7 @@ pub fn draw(seed: u64, faults: &[RecurringFault], length: Duration, may_overlap:
     events
 }
 
-/// With mean one, and no longer than three.
+/// An exponential sample with mean 1, capped at 3.
 fn exponential(rng: &mut SmallRng) -> f64 {
     (-(1.0 - rng.random::<f64>()).ln()).min(3.0)
 }

@@ -1,24 +1,19 @@
-//! What of a node only one fault at a time can use: faults may overlap, and the shim has one word for each.
+//! Per-node fault locks: faults may overlap, but the shim has only one setting for each kind.
 //!
-//! **Invariant.** Who has taken a seat is the only one who ends what happens there.
+//! **Invariant.** Only the holder of a lock ends the fault that it guards.
 
 use super::shim::layout::Fault;
 use std::collections::BTreeSet;
 
-/// One of them.
+/// A node resource that only one fault may use at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultLock {
-    /// How long syncs take.
     SlowSync,
-    /// Whether syncs succeed.
     FailSync,
-    /// Whether writes succeed.
     FailWrite,
-    /// Whether there is room.
     DiskFull,
-    /// The time of day.
     Clock,
-    /// The files of its engine.
+    /// The engine's files.
     Engine,
 }
 
@@ -41,11 +36,11 @@ impl FaultLock {
             FaultLock::FailWrite => "writes already fail",
             FaultLock::DiskFull => "disk is already full",
             FaultLock::Clock => "clock is already wrong",
-            FaultLock::Engine => "engine already rots",
+            FaultLock::Engine => "engine is already corrupted",
         }
     }
 
-    /// Why a node may end or promise nothing more while this is taken; `None` = it must not.
+    /// Why a node may exit or become poisoned under this fault; `None` if it must not.
     #[must_use]
     pub fn exit_cause(self) -> Option<&'static str> {
         match self {
@@ -58,32 +53,30 @@ impl FaultLock {
     }
 }
 
-/// The seats of one node.
+/// The held locks of one node.
 #[derive(Debug, Default)]
 pub struct FaultLocks(BTreeSet<FaultLock>);
 
 impl FaultLocks {
-    /// Whether it is free; otherwise what is in the way, for people.
+    /// Fails with a description of the conflict if the lock is held.
     pub fn check_free(&self, lock: FaultLock) -> Result<(), &'static str> {
         if self.0.contains(&lock) { Err(lock.conflict()) } else { Ok(()) }
     }
 
-    /// Takes a free one.
+    /// Acquires a lock, which must be free.
     pub fn acquire(&mut self, lock: FaultLock) {
-        assert!(self.0.insert(lock), "a seat is taken once");
+        assert!(self.0.insert(lock), "the fault lock is already held");
     }
 
-    /// Gives one back.
     pub fn release(&mut self, lock: FaultLock) {
         self.0.remove(&lock);
     }
 
-    /// Gives all back.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 
-    /// Why a node may end while things are as they are.
+    /// The reasons why the node may exit under the held locks.
     pub fn exit_causes(&self) -> impl Iterator<Item = &'static str> {
         self.0.iter().filter_map(|lock| lock.exit_cause())
     }

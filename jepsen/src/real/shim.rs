@@ -1,10 +1,9 @@
-//! The shim in one node: what it is told, what it has seen.
+//! Controls the `LD_PRELOAD` fault-injection shim of one node and reads its counters.
 //!
-//! ```text
-//!   n1/shim/control   a page both sides know        log · held/   for power loss (power)
-//! ```
+//! `shim/control` is a page shared with the process. `shim/log` and `shim/held/` record unsynced changes for power
+//! loss.
 //!
-//! **Invariant.** Whoever has a [`Shim`] has a program that can load it; whether it did is asked ([`Shim::check`]).
+//! **Invariant.** A [`Shim`] exists only for a program that can load it. [`Shim::check`] verifies that it did.
 
 #[path = "../../shim/src/layout.rs"]
 pub mod layout;
@@ -29,34 +28,33 @@ use std::{
     process::Command,
 };
 
-/// What the linker calls it.
+/// File name of the shim library.
 const LIBRARY: &str = "libkvorum_jepsen_shim.so";
 
-/// How nodes are started.
+/// Whether nodes are started with the shim.
 #[derive(Clone, Debug)]
 pub enum Preload {
-    /// As they are.
+    /// No fault needs the shim.
     NotWanted,
-    /// Faults want the shim, and it cannot be had: why, and what to do.
+    /// The shim is needed but unavailable. The message says why and what to do.
     Missing(String),
-    /// With it.
+    /// Preload this library.
     Library {
-        /// Where it is.
         path: PathBuf,
-        /// Whether power may be lost.
+        /// Whether to record unsynced changes for power loss.
         is_recording: bool,
     },
 }
 
 impl Preload {
-    /// Looks for the library: as told, or beside this program.
+    /// Locates the library: at the given path, or next to this executable.
     #[must_use]
     pub fn find(explicit: Option<&Path>, kvd: &Path, is_recording: bool) -> Self {
         let here = std::env::current_exe().and_then(|here| here.canonicalize()).unwrap_or_default();
         let beside = here.parent().unwrap_or(Path::new("."));
         let places = match explicit {
             Some(path) => vec![path.to_owned()],
-            // Cargo puts it there along with this program; beside it may lie one of an earlier build.
+            // Prefer `deps/`, where Cargo builds it with this program; a copy next to the executable may be stale.
             None => vec![beside.join("deps").join(LIBRARY), beside.join(LIBRARY)],
         };
         let Some(path) = places.iter().find(|path| path.is_file()) else {
@@ -72,19 +70,19 @@ impl Preload {
                 "{} is linked statically, and no shim can be loaded into it: link it with the system's C library",
                 kvd.display()
             )),
-            Err(error) => Preload::Missing(format!("{} is no program for Linux: {error}", kvd.display())),
+            Err(error) => Preload::Missing(format!("{} is not a Linux executable: {error}", kvd.display())),
         }
     }
 }
 
-/// Whether a program asks for a loader, which is who loads a shim.
+/// Whether a program uses the dynamic loader, which `LD_PRELOAD` requires.
 fn is_dynamic(program: &Path) -> io::Result<bool> {
     const INTERPRETER: u32 = 3;
     let file = File::open(program)?;
     let mut header = [0; 64];
     file.read_exact_at(&mut header, 0)?;
     if header[..5] != *b"\x7fELF\x02" {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no ELF file of 64 bits"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a 64-bit ELF file"));
     }
     let short = |at: usize| u64::from(u16::from_le_bytes([header[at], header[at + 1]]));
     let table = u64::from_le_bytes(header[32..40].try_into().expect("eight bytes"));
@@ -107,7 +105,7 @@ pub struct Shim {
 }
 
 impl Shim {
-    /// Makes its files.
+    /// Creates the shim's files.
     pub fn prepare(library: &Path, home: PathBuf, data: PathBuf, is_recording: bool) -> Result<Self> {
         fs::create_dir_all(home.join(HELD)).with_context(|| home.display().to_string())?;
         let shim = Shim { library: library.to_owned(), home, data };
@@ -117,14 +115,14 @@ impl Shim {
         Ok(shim)
     }
 
-    /// Starts a program with it. Nobody else that has it may run meanwhile: what the last one left is put right.
+    /// Makes `command` preload the shim. Also repairs the log, so no other process may be using this shim.
     pub fn apply_to(&self, command: &mut Command) -> Result<()> {
         power::truncate_torn_record(&self.home)?;
         command.env("LD_PRELOAD", &self.library).env(HOME_VARIABLE, &self.home).env(DATA_VARIABLE, &self.data);
         Ok(())
     }
 
-    /// What is in the way of believing it: it was not loaded, or saw something that it cannot undo.
+    /// Why the shim cannot be relied on: it was never loaded, or the recorded process no longer has it mapped.
     #[must_use]
     pub fn check(&self) -> Option<String> {
         if self.word(Word::Starts as u64) == 0 {
@@ -134,17 +132,17 @@ impl Shim {
         let maps = fs::read_to_string(format!("/proc/{process}/maps")).unwrap_or_default();
         let is_loaded = maps.contains(&self.library.display().to_string());
         if ProcessIdentity::of(process).is_some() && !maps.is_empty() && !is_loaded {
-            return Some("the process that loaded the shim is another one by now".to_owned());
+            return Some("the recorded process no longer has the shim loaded".to_owned());
         }
         None
     }
 
-    /// What the shim saw and cannot undo, if there is any: a rollback would be none.
+    /// Describes changes that the shim could not record or undo, which would make a power loss incomplete.
     #[must_use]
     pub fn coverage_gap(&self) -> Option<String> {
         let failures = self.count(Counter::RecordFailures);
         if failures > 0 {
-            return Some(format!("{failures} changes could not be written down"));
+            return Some(format!("{failures} changes could not be recorded"));
         }
         let first = Unmodelled::name(self.word(Counter::UnmodelledKind as u64));
         match self.count(Counter::Unmodelled) {
@@ -153,17 +151,17 @@ impl Shim {
         }
     }
 
-    /// Why the loss of power would show nothing, if it would not: nothing is written down, or no sync of the journal
-    /// was ever seen, so that a write-ahead log that bypasses the shim would survive whole.
+    /// Why a power loss would test nothing: recording is off, or no journal sync was ever seen, which suggests that the
+    /// write-ahead log bypasses the shim.
     #[must_use]
     pub fn power_loss_blocker(&self) -> Option<&'static str> {
         if self.word(Word::Recording as u64) != 1 {
-            return Some("what is not synced is not written down");
+            return Some("unsynced changes are not recorded");
         }
         (self.io_counts(Part::Journal).0 == 0).then_some("no sync of the journal was ever seen")
     }
 
-    /// Sets a fault: for which parts (a sum of [`Part`]), how often, with which parameter.
+    /// Enables a fault for `parts` (a bit mask of [`Part`]), at most `times` times.
     pub fn arm(&self, fault: Fault, parts: u64, times: Option<u64>, parameter: u64) -> Result<()> {
         let first = fault as u64;
         self.set(first, 0)?;
@@ -178,7 +176,7 @@ impl Shim {
         self.set(fault as u64, 0)
     }
 
-    /// The clock is off by `offset_ns`, and during every other period by `height_ns` more; 0 = no strobe.
+    /// Shifts the clock by `offset_ns`, plus `height_ns` during every other period. A period of 0 disables the strobe.
     pub fn set_clock(&self, offset_ns: i64, height_ns: i64, period_ns: i64) -> Result<()> {
         self.set(Word::StrobePeriod as u64, 0)?;
         self.set(Word::StrobeHeight as u64, height_ns as u64)?;
@@ -186,7 +184,7 @@ impl Shim {
         self.set(Word::StrobePeriod as u64, period_ns as u64)
     }
 
-    /// Ends everything.
+    /// Ends all faults.
     pub fn heal(&self) -> Result<()> {
         for fault in [Fault::SlowSync, Fault::FailSync, Fault::FailWrite, Fault::DiskFull] {
             self.disarm(fault)?;
@@ -194,13 +192,12 @@ impl Shim {
         self.set_clock(0, 0, 0)
     }
 
-    /// A counter.
     #[must_use]
     pub fn count(&self, counter: Counter) -> u64 {
         self.word(counter as u64)
     }
 
-    /// Syncs and writes of a part.
+    /// The numbers of syncs and writes seen for a part.
     #[must_use]
     pub fn io_counts(&self, part: Part) -> (u64, u64) {
         (
@@ -209,7 +206,7 @@ impl Shim {
         )
     }
 
-    /// The power of a node that does not run fails: nothing unsynced survives, or what is drawn of it.
+    /// Applies a power loss to a stopped node: discards all or a random part of its unsynced data.
     pub fn lose_power(&self, loses_all: bool, rng: &mut SmallRng) -> Result<LossStats> {
         power::lose(&self.data, &self.home, loses_all, rng)
     }
@@ -242,7 +239,7 @@ mod tests {
         assert!(matches!(&missing, Preload::Missing(why) if why.contains("cargo build -p kvorum-jepsen-shim")));
         fs::write(&library, b"").unwrap();
         assert!(matches!(Preload::find(Some(&library), &here, true), Preload::Library { .. }));
-        // The smallest header of a program that asks for nobody.
+        // A minimal ELF header without an interpreter.
         let mut program = vec![0; 64 + 56];
         program[..5].copy_from_slice(b"\x7fELF\x02");
         (program[32], program[54], program[56], program[64]) = (64, 56, 1, 1);
@@ -276,7 +273,7 @@ mod tests {
         };
         let shim = prepare(false).unwrap();
         shim.set(Counter::SyncsJournal as u64, 5).unwrap();
-        assert_eq!(shim.power_loss_blocker(), Some("what is not synced is not written down"));
+        assert_eq!(shim.power_loss_blocker(), Some("unsynced changes are not recorded"));
         let shim = prepare(true).unwrap();
         assert_eq!(shim.power_loss_blocker(), Some("no sync of the journal was ever seen"));
         shim.set(Counter::SyncsJournal as u64, 5).unwrap();

@@ -1,4 +1,4 @@
-//! Quantities as experiments write them: a number and a unit.
+//! Parses the durations in experiment files.
 
 use anyhow::{Context, Result, bail};
 use std::{ops::RangeInclusive, time::Duration};
@@ -10,7 +10,7 @@ pub fn duration(text: &str) -> Result<Duration> {
         let number = text.strip_suffix(unit)?.parse::<f64>().ok()?;
         (number >= 0.0 && number * seconds <= 86_400.0).then(|| Duration::from_secs_f64(number * seconds))
     });
-    read.with_context(|| format!("{text:?} is no time: write 250ms, 2s or 1m"))
+    read.with_context(|| format!("{text:?} is not a duration: write 250ms, 2s or 1m"))
 }
 
 /// `2s`, or `1s..5s`.
@@ -21,7 +21,7 @@ pub fn duration_range(text: &str) -> Result<RangeInclusive<Duration>> {
     };
     let (least, most) = (duration(least)?, duration(most)?);
     if least > most {
-        bail!("{text:?}: the second time is the longer one");
+        bail!("{text:?}: the start of the range exceeds its end");
     }
     Ok(least..=most)
 }

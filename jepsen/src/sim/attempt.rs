@@ -1,6 +1,6 @@
-//! Attempt: one request of a client to one node, routed by that node's own map.
+//! One request attempt from a simulated client to one node, routed by that node's cluster map.
 //!
-//! **Invariant.** Nothing is heard of a life that has ended, and nothing that was lost on the way.
+//! **Invariant.** A client never sees a response from a crashed process, or one that was lost in transit.
 
 use super::{
     history::{Completion, Invocation, Key},
@@ -14,36 +14,35 @@ use kvorum_storage::{Condition, Operation, Outcome, RequestId, WriteCommand};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long one attempt may take.
+/// Timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How long what is lent is there.
+/// TTL of the values written by `Lend`.
 const TTL_MS: u64 = 1_500;
 
-/// How one attempt ended.
+/// Outcome of one attempt.
 pub enum Attempt {
-    /// With an outcome, and what the reply said about itself.
+    /// A definite result, with its receipt.
     Decided(Completion, Box<Receipt>),
-    /// With proof that nothing happened.
+    /// The request definitely had no effect.
     NotApplied,
-    /// It may have happened.
+    /// The request may have been applied.
     Indeterminate,
-    /// It may have happened, and asking again will not tell.
+    /// The request may have been applied, and a retry cannot find out.
     Unrecoverable,
 }
 
-/// Whom an attempt has reached.
+/// The replica that an attempt is sent to.
 pub(super) struct Target {
     pub(super) node: NodeId,
     pub(super) boot: Boot,
     pub(super) replicator: Arc<dyn Replicator>,
-    /// The key as the shard knows it.
+    /// The placement key.
     pub(super) placement: Bytes,
     pub(super) context: RequestContext,
 }
 
 impl Client {
-    /// One attempt at a write.
     pub(super) async fn write(&mut self, key: &Key, op: &Invocation) -> Attempt {
         let Some(Target { node, boot, replicator, placement, context }) = self.pick_target(key, true).await else {
             return Attempt::NotApplied;
@@ -61,7 +60,7 @@ impl Client {
         };
         let command = WriteCommand { request: Some(request), operations: vec![operation] };
         if self.rng.hits(10) {
-            // Lost on the way there; the client cannot know.
+            // Simulates a lost request, which the client cannot tell from a lost response.
             return Attempt::Indeterminate;
         }
         let outcome = tokio::select! {
@@ -70,7 +69,7 @@ impl Client {
             outcome = replicator.write(command, context) => outcome,
         };
         if self.rng.hits(10) || !self.response_arrives(node, &boot).await {
-            // Lost on the way back.
+            // Simulates a lost response.
             return Attempt::Indeterminate;
         }
         match outcome {
@@ -105,7 +104,7 @@ impl Client {
         }
     }
 
-    /// One attempt at a read, and how old the answer may be at most, if that was said.
+    /// Attempts a read. Also returns the staleness bound from the receipt, if it has one.
     pub(super) async fn read(&mut self, key: &Key, level: ReadLevel) -> (Attempt, Option<Duration>) {
         let needs_leader = level == ReadLevel::Linearizable;
         let Some(Target { node, boot, replicator, placement, context }) = self.pick_target(key, needs_leader).await
@@ -141,8 +140,9 @@ impl Client {
         }
     }
 
-    /// A replica of the key's shard on some node, if that is up, knows the shard, and takes the client's stamp, as its
-    /// door would. A stamp that is refused came from a node with a wrong clock: the client shakes hands again.
+    /// Picks a node and returns its replica of the key's shard. Like the real frontend, this requires that the node is
+    /// up, knows the shard and accepts the client's stamp. A rejected stamp came from a node with a skewed clock, so
+    /// the client drops it and repeats the handshake.
     pub(super) async fn pick_target(&mut self, key: &Key, needs_leader: bool) -> Option<Target> {
         sleep(self.rng.millis(0..3)).await;
         let random_node = *self.rng.pick(&self.ctx.nodes());
@@ -151,7 +151,7 @@ impl Client {
             _ if needs_leader => self.default_node,
             _ => random_node,
         };
-        // A machine that gets no turns answers nobody: the client tries its luck elsewhere.
+        // A paused machine does not respond: try another node.
         if timeout(ATTEMPT_TIMEOUT, self.ctx.network.wait_unpaused(node_id)).await.is_err() {
             self.forget_leader(key);
             return None;
@@ -169,7 +169,7 @@ impl Client {
             return None;
         };
         let Some(replicator) = replicator else {
-            // Every node says where the replicas are.
+            // Any node can redirect the client to a replica.
             let holder = *self.rng.pick(&holders);
             self.forget_leader(key);
             self.remember_leader(key, holder);
@@ -188,7 +188,7 @@ impl Client {
         Some(Target { node: node_id, boot, replicator, placement, context })
     }
 
-    /// Whether an answer of a node arrives: a paused one is heard later, or too late.
+    /// Whether the node's response arrives. A pause delays it, possibly past the timeout.
     pub(super) async fn response_arrives(&self, node: NodeId, boot: &Boot) -> bool {
         timeout(ATTEMPT_TIMEOUT, self.ctx.network.wait_unpaused(node)).await.is_ok() && boot.is_running()
     }
@@ -210,7 +210,7 @@ impl Client {
         self.switch_node();
     }
 
-    /// Takes in what every answer carries: the server's stamp, and how far the session has seen.
+    /// Advances the session token and the client's stamp from a receipt.
     pub(super) fn apply_receipt(&mut self, key: &Key, receipt: &Receipt) {
         let seen = SessionToken::of(key.keyspace, receipt);
         let session = self.sessions.entry(key.keyspace);

@@ -1,17 +1,17 @@
-//! # Audit: every event of a run, hashed and told
+//! Determinism trace: hashes and optionally prints every event of a run.
 //!
-//! **Invariant.** Two runs of one seed hash the same events in the same order, or the simulation is not deterministic.
-//! What is hashed is exactly what is told, so that two listings can be compared line by line.
+//! **Invariant.** Two runs of one seed hash the same events in the same order. The printed lines are exactly the hashed
+//! ones, so two listings can be diffed.
 
 use parking_lot::Mutex;
 use std::{collections::VecDeque, fmt, sync::Arc};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Events kept for the report of a failure.
+/// Number of recent events kept for a failure report.
 const EVENTS_KEPT: usize = 400;
 
-/// Where events go. Clones share one trace.
+/// The event sink of a run. Clones share one trace.
 #[derive(Clone)]
 pub struct EventTrace {
     state: Arc<Mutex<TraceState>>,
@@ -25,12 +25,12 @@ struct TraceState {
     newest: VecDeque<String>,
 }
 
-/// What a whole run hashed to.
+/// Digest of a whole run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TraceHash {
-    /// How many events there were.
+    /// Number of events.
     pub events: u64,
-    /// The hash of all of them, in order.
+    /// Hash of all events, in order.
     pub hash: u128,
 }
 
@@ -47,13 +47,13 @@ impl fmt::Debug for TraceHash {
 }
 
 impl EventTrace {
-    /// An empty trace that begins now; `prints` tells every event on stderr as it happens.
+    /// Starts an empty trace. With `prints`, every event also goes to stderr.
     pub fn new(prints: bool) -> Self {
         let trace = TraceState { hash: Xxh3::new(), events: 0, newest: VecDeque::new() };
         EventTrace { state: Arc::new(Mutex::new(trace)), began: Instant::now(), prints }
     }
 
-    /// Something happened.
+    /// Records an event with the current simulated time.
     pub fn event(&self, what: impl fmt::Display) {
         let at = self.began.elapsed();
         let line = format!("{:>7}.{:03} {what}", at.as_secs(), at.subsec_millis());
@@ -82,7 +82,7 @@ impl EventTrace {
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the trace of a simulation is told while it happens")]
+#[expect(clippy::print_stderr, reason = "`--trace` prints events as they happen")]
 fn print_event(line: &str) {
     eprintln!("{line}");
 }

@@ -1,41 +1,38 @@
-//! Chance: one seed, one stream of numbers per purpose.
+//! Seeded random number streams, one per purpose.
 //!
-//! **Invariant.** A purpose never draws from another one's stream: a client that asks once more does not change which
-//! node crashes next.
+//! **Invariant.** Streams are independent: an extra client request does not change which node crashes next.
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::{ops::Range, time::Duration};
 
-/// One stream of numbers.
+/// One random stream.
 pub struct SimRng(SmallRng);
 
 impl SimRng {
-    /// The stream of `purpose` under `seed`.
+    /// The stream for `purpose` under `seed`. Changing a `purpose` string changes the run of every seed.
     pub fn new(seed: u64, purpose: &str) -> Self {
         SimRng(SmallRng::seed_from_u64(xxhash_rust::xxh3::xxh3_64_with_seed(purpose.as_bytes(), seed)))
     }
 
-    /// True in `per_mille` of a thousand cases.
+    /// True with probability `per_mille` / 1000.
     pub fn hits(&mut self, per_mille: u32) -> bool {
         self.0.random_range(0..1_000) < per_mille
     }
 
-    /// A number of a range that is not empty.
+    /// A uniform number from a non-empty range.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         self.0.random_range(range)
     }
 
-    /// A duration, in whole milliseconds.
+    /// A uniform duration in whole milliseconds.
     pub fn millis(&mut self, range: Range<u64>) -> Duration {
         Duration::from_millis(self.within(range))
     }
 
-    /// One of several.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.0.random_range(0..choices.len())]
     }
 
-    /// Any number.
     pub fn any(&mut self) -> u64 {
         self.0.random()
     }

@@ -1,28 +1,27 @@
-//! Wall clocks that disagree, jump and drift, while monotonic time is one for all.
+//! Simulated wall clocks with skew, jumps and drift. Monotonic time is shared by all machines.
 
 use kvorum_consensus::Clock;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// What the true clock shows when a simulation begins, Unix milliseconds.
+/// True time at the start of a simulation, in Unix milliseconds.
 pub const BEGIN_MS: u64 = 1_700_000_000_000;
 
-/// The clock of one machine: it survives its node's crashes.
+/// The wall clock of one machine. It survives node crashes.
 #[derive(Clone)]
 pub struct SimClock {
     began: Instant,
     error: Arc<Mutex<ClockError>>,
 }
 
-/// How wrong a clock is.
+/// Offset and drift relative to true time.
 #[derive(Clone, Copy)]
 struct ClockError {
-    /// It was this far ahead ...
+    /// The offset at `since`.
     ahead_ms: i64,
-    /// ... then,
     since: Instant,
-    /// and gains this much in a thousand.
+    /// Drift, in parts per thousand.
     drift_per_mille: i64,
 }
 
@@ -33,24 +32,23 @@ impl ClockError {
 }
 
 impl SimClock {
-    /// A clock that is right.
+    /// A clock without error.
     pub fn new(began: Instant) -> Self {
         let error = ClockError { ahead_ms: 0, since: began, drift_per_mille: 0 };
         SimClock { began, error: Arc::new(Mutex::new(error)) }
     }
 
-    /// Sets it ahead of the truth, or behind.
+    /// Sets the offset from true time (negative is behind) and clears the drift.
     pub fn set_ahead_ms(&self, ahead_ms: i64) {
         *self.error.lock() = ClockError { ahead_ms, since: Instant::now(), drift_per_mille: 0 };
     }
 
-    /// From now on it gains, or loses.
+    /// Sets the drift from now on (negative is slow).
     pub fn set_drift(&self, drift_per_mille: i64) {
         let mut error = self.error.lock();
         *error = ClockError { ahead_ms: error.ahead_ms(), since: Instant::now(), drift_per_mille };
     }
 
-    /// For the node.
     pub fn as_clock(&self) -> Clock {
         let this = self.clone();
         Clock::new(move || {

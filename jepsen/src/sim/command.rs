@@ -1,12 +1,9 @@
-//! Command: `jepsen sim`.
+//! The `jepsen sim` command.
 //!
-//! ```text
-//!   --seed N        one run (or two, to compare the traces) in this process
-//!   --seeds A..B    one process per seed, several at a time ─▶ a line each, then what failed and how to replay it
-//! ```
+//! - `--seed N` runs one seed in this process, twice by default to compare the traces.
+//! - `--seeds A..B` runs one process per seed in parallel, then lists the failures and how to replay them.
 //!
-//! **Invariant.** Whatever ends the process of a seed (a panic, a signal, too much memory, no end) is that seed's
-//! failure, and the others go on.
+//! **Invariant.** Whatever kills a seed's process (panic, signal, memory limit, hang) fails that seed only.
 
 use super::{
     replay::{self, Options},
@@ -28,45 +25,44 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Memory of the process of one seed.
+/// Memory limit of one seed's process.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
-/// Processor seconds of the process of one seed, and more for each second it simulates.
+/// Base CPU limit of one seed's process. One second is added per simulated second.
 const CPU_SECONDS_MAX: u64 = 240;
 
-/// Wall seconds of the process of one seed for each of its processor seconds: one that waits for ever ends, too.
+/// Wall-clock limit as a multiple of the CPU limit, so that a blocked process also ends.
 const WALL_PER_CPU_MAX: u64 = 20;
 
-/// Lines of its complaints that are repeated when a process died.
+/// Lines of stderr shown when a process dies.
 const LAST_LINES: usize = 12;
 
-/// What to run, and how.
+/// Arguments of `jepsen sim`.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// How runs are made.
     pub options: Options,
     /// Whether each seed runs once, instead of twice to compare the traces.
     pub is_once: bool,
-    /// Where histories go.
+    /// Directory for history files.
     pub out: Option<PathBuf>,
 }
 
-/// What the process of one seed may use up.
+/// Resource limits of one seed's process.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Processor seconds.
+    /// CPU time, in seconds.
     pub cpu_s_max: u64,
 }
 
 impl Limits {
-    /// Those of one of many.
+    /// Limits for a child process of a seed sweep.
     fn of(request: &Request) -> Self {
         let runs = if request.is_once { 1 } else { 2 };
         Limits { cpu_s_max: CPU_SECONDS_MAX + runs * request.options.length.as_secs() }
     }
 }
 
-/// Runs one seed in this process, within limits if it is one of many. Says whether it passed.
+/// Runs one seed in this process, under `limits` if given. Returns whether it passed.
 ///
 /// # Errors
 /// The history cannot be written, or the limits cannot be set.
@@ -74,7 +70,7 @@ pub fn run_seed(seed: u64, request: &Request, limits: Option<Limits>, print: &dy
     if let Some(Limits { cpu_s_max }) = limits {
         let limit = |most| Rlimit { current: Some(most), maximum: Some(most) };
         setrlimit(Resource::As, limit(MEMORY_BYTES_MAX)).context("memory cannot be limited")?;
-        // Below the last limit the signal says which limit it was.
+        // A soft limit below the hard one raises SIGXCPU, which identifies the cause.
         let cpu = Rlimit { current: Some(cpu_s_max), maximum: Some(cpu_s_max + 1) };
         setrlimit(Resource::Cpu, cpu).context("processor time cannot be limited")?;
         abort_after(Duration::from_secs(cpu_s_max * WALL_PER_CPU_MAX));
@@ -88,8 +84,8 @@ pub fn run_seed(seed: u64, request: &Request, limits: Option<Limits>, print: &dy
     Ok(report.violations.is_empty())
 }
 
-/// Ends this process if it is still there then.
-#[expect(clippy::disallowed_methods, reason = "what it watches is stuck: only a thread of its own still runs")]
+/// Aborts this process after `timeout`.
+#[expect(clippy::disallowed_methods, reason = "a watchdog needs its own thread: the runtime may be stuck")]
 fn abort_after(timeout: Duration) {
     thread::spawn(move || {
         thread::sleep(timeout);
@@ -108,26 +104,26 @@ fn write(directory: &Path, report: &Report) -> Result<()> {
     Ok(())
 }
 
-/// What came of many seeds.
+/// Result of a seed sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SweepResult {
-    /// Those that failed, ascending.
+    /// Failed seeds, ascending.
     pub failed: Vec<u64>,
-    /// Wall time of all.
+    /// Total wall time.
     pub took: Duration,
 }
 
-/// Runs many seeds, each in a process of its own, `jobs` at a time.
+/// Runs each seed in its own process, `jobs` at a time.
 ///
 /// # Errors
-/// This program cannot be started again.
+/// A child process cannot be started.
 pub fn run_seeds(
     seeds: RangeInclusive<u64>,
     request: &Request,
     jobs: usize,
     print: &(dyn Fn(&str) + Sync),
 ) -> Result<SweepResult> {
-    let program = std::env::current_exe().context("this program does not know where it lies")?;
+    let program = std::env::current_exe().context("cannot determine the path of this executable")?;
     let (began, count) = (Instant::now(), seeds.end() - seeds.start() + 1);
     let next = AtomicU64::new(*seeds.start());
     let (failed, spawn_error) = (Mutex::new(Vec::new()), Mutex::new(None));
@@ -174,7 +170,7 @@ pub fn run_seeds(
     Ok(SweepResult { failed, took })
 }
 
-/// The process of one seed.
+/// The command that runs one seed in a child process.
 pub(crate) fn child(program: &Path, seed: u64, request: &Request, limits: Limits) -> Command {
     let mut command = Command::new(program);
     command.args(["sim", "--seed", &seed.to_string(), "--cpu-seconds-max", &limits.cpu_s_max.to_string()]);
@@ -189,7 +185,7 @@ pub(crate) fn child(program: &Path, seed: u64, request: &Request, limits: Limits
     command
 }
 
-/// What a process printed; of one that died without a verdict, how, and its last words.
+/// A child's stdout. If it died without a verdict, adds its exit status and the end of its stderr.
 fn describe_output(seed: u64, output: &Output) -> String {
     let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
     if output.status.success() || printed.contains("VIOLATION") {
@@ -201,7 +197,7 @@ fn describe_output(seed: u64, output: &Output) -> String {
     format!("seed {seed}: VIOLATION: its process died ({})\n{printed}\n  {last}", output.status)
 }
 
-/// How many seeds run at once unless somebody says otherwise.
+/// Default number of parallel seeds.
 #[must_use]
 pub fn jobs() -> usize {
     thread::available_parallelism().map_or(1, usize::from)

@@ -1,6 +1,7 @@
-//! Crew: people who move replicas and leaders, drain nodes and take them back, and change their minds.
+//! Simulated administrator: moves replicas and leaders, cancels operators, drains and recommissions nodes.
 //!
-//! **Invariant.** No two operators have one id. What is refused is no violation: much of what they ask for cannot be.
+//! **Invariant.** Operator ids are unique. A rejected command is not a violation: many of the random commands are
+//! invalid.
 
 use super::{chance::SimRng, network::Boot, workload::WorkloadContext};
 use kvorum_api::{AdminError, NodeId, OperatorId, ShardId};
@@ -11,13 +12,13 @@ use kvorum_consensus::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// How long one wish may take to be taken down.
+/// Timeout of one metadata command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Of a thousand wishes about replicas, those about the metadata's own.
+/// Share of replica operations that target the metadata shard.
 const METADATA_PER_MILLE: u32 = 200;
 
-/// People who move things.
+/// Issues random admin commands.
 pub struct AdminActor {
     ctx: WorkloadContext,
     rng: SimRng,
@@ -25,12 +26,11 @@ pub struct AdminActor {
 }
 
 impl AdminActor {
-    /// They have asked for nothing yet.
     pub fn new(seed: u64, ctx: WorkloadContext) -> Self {
         AdminActor { ctx, rng: SimRng::new(seed, "crew"), operator_ids: BTreeSet::new() }
     }
 
-    /// Asks until the desk closes, in worlds whose members change.
+    /// Runs until the workload ends. Does nothing unless the scenario has membership changes.
     pub async fn run(mut self) {
         let Some(pace_ms) = self.ctx.scenario.membership.as_ref().map(|membership| membership.admin_interval_ms) else {
             return;

@@ -1,6 +1,6 @@
-//! Crowd: a world of many hurried clients and many shards on scarce processors, so that entries leave in convoys.
+//! High-load scenario: many fast clients and many shards on busy CPUs, which triggers cross-shard batching.
 //!
-//! **Invariant.** A function of the seed, with a stream of its own: the other worlds are what they would be without it.
+//! **Invariant.** Derived from the seed with its own random stream, so it does not affect other scenarios.
 
 use super::chance::SimRng;
 use kvorum_consensus::IdleProbe;
@@ -15,31 +15,31 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// Clients of a crowded world.
+/// Number of clients under high load.
 pub const CLIENTS: u64 = 20;
 
-/// Milliseconds that they think at most.
+/// Maximum think time of a client.
 pub const THINK_MS_MAX: u64 = 3;
 
-/// Registers for each first letter: enough for every shard to have some.
+/// Registers per first letter: enough that every shard has some.
 pub const REGISTERS: u64 = 16;
 
-/// They hurry for the first milliseconds of every period, and keep still for the rest of it: that is cheaper to
-/// simulate, and convoys begin and end again and again.
+/// Clients are active only for this long at the start of each period. That is cheaper to simulate, and makes
+/// cross-shard batching start and stop repeatedly.
 const BURST_MS: u64 = 150;
 const PERIOD_MS: u64 = 700;
 
-/// What makes a world crowded.
+/// Parameters of the high-load scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct HighLoad {
-    /// Of the keyspace that is sharded by hash.
+    /// Shard count of the hash-sharded keyspace.
     pub shards: u32,
-    /// A lull comes after fewer milliseconds.
+    /// Upper bound on the time until the CPU becomes idle.
     idle_after_ms: u64,
 }
 
 impl HighLoad {
-    /// Of a seed that ends in 8; `None` for the others.
+    /// `Some` for seeds that end in 8.
     #[must_use]
     pub fn new(seed: u64) -> Option<Self> {
         let mut rng = SimRng::new(seed, "crowd");
@@ -47,14 +47,14 @@ impl HighLoad {
     }
 }
 
-/// How long a client that has worked for `elapsed` waits for the next rush.
+/// Time from `elapsed` to the next burst; zero during a burst.
 #[must_use]
 pub fn until_burst(elapsed: Duration) -> Duration {
     let at_ms = elapsed.as_millis() as u64 % PERIOD_MS;
     Duration::from_millis(if at_ms < BURST_MS { 0 } else { PERIOD_MS - at_ms })
 }
 
-/// The processor of one life of a node; `idle_waits` counts how often it was asked for one.
+/// The CPU idle probe for one boot of a node. `idle_waits` counts the waits on it.
 pub fn idle_probe(high_load: Option<HighLoad>, seed: u64, idle_waits: &Arc<AtomicUsize>) -> IdleProbe {
     let Some(HighLoad { idle_after_ms, .. }) = high_load else { return IdleProbe::idle() };
     let (rng, idle_waits) = (Mutex::new(SimRng::new(seed, "lulls")), Arc::clone(idle_waits));

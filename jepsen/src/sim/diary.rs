@@ -1,11 +1,11 @@
-//! Diary: what readers of diaries were handed, as any history is written down and judged.
+//! Converts what changelog readers received into a standard history and checks it.
 //!
-//! ```text
-//!   changes ─▶ read-changes  [[seq, key, version], [seq, key, version, "expire"], …]
-//!   the whole map ─▶ resync  seq of the first change that is not in it               key: the shard
-//! ```
+//! The key of each operation is the shard:
 //!
-//! **Invariant.** What is judged here is what `jepsen check --model diary` judges in the file.
+//! - `read-changes` returns `[[seq, key, version], [seq, key, version, "expire"], …]`.
+//! - `resync` returns the seq of the first change that its snapshot does not contain.
+//!
+//! **Invariant.** The verdict equals that of `jepsen check --model diary` on the written file.
 
 use super::verdict::{PROCESSES, run_checks_on_events, time_ns};
 use crate::history::{self, Process, RecordKind, Value};
@@ -13,34 +13,31 @@ use kvorum_api::{ShardId, Version};
 use kvorum_storage::changelog::{Change, ChangeKind};
 use std::time::Duration;
 
-/// Readers are processes above all clients.
+/// Reader ids start above all client ids.
 const FIRST_READER: u64 = 1_000;
 
-/// One thing that a reader was handed.
+/// One completed read of a changelog reader.
 #[derive(Clone, Debug)]
 pub struct ChangelogRead {
-    /// Which reader.
     pub reader: u64,
-    /// Whose diary.
     pub shard: ShardId,
-    /// When it asked, and when it was answered: counted moments.
+    /// Logical times of the invocation and the completion.
     pub moments: (u64, u64),
-    /// The same two, by the clock on the wall of the world.
+    /// The same two in simulated time.
     pub at: (Duration, Duration),
-    /// What it was.
     pub delivery: Delivery,
 }
 
-/// What a reader may be handed.
+/// What a changelog read returned.
 #[derive(Clone, Debug)]
 pub enum Delivery {
     /// The next changes.
     Changes(Vec<Change>),
-    /// The whole map, and the seq to go on from.
+    /// A full snapshot of the shard, and the seq to continue from.
     Resync(u64),
 }
 
-/// How many changes were handed out, and how often a reader took the whole map.
+/// Returns the number of changes delivered and the number of resyncs.
 #[must_use]
 pub fn count(reads: &[ChangelogRead]) -> (usize, usize) {
     reads.iter().fold((0, 0), |(changes, resyncs), reads| match &reads.delivery {
@@ -49,7 +46,7 @@ pub fn count(reads: &[ChangelogRead]) -> (usize, usize) {
     })
 }
 
-/// What the check convicts.
+/// Runs the changelog checker and returns its violations.
 #[must_use]
 pub fn check(reads: &[ChangelogRead]) -> Vec<String> {
     let mut found = Vec::new();
@@ -57,7 +54,7 @@ pub fn check(reads: &[ChangelogRead]) -> Vec<String> {
     found
 }
 
-/// A history as it is written to a file.
+/// Converts the reads to history records.
 #[must_use]
 pub fn to_history(reads: &[ChangelogRead]) -> Vec<history::Record> {
     let mut events = Vec::new();
@@ -92,7 +89,7 @@ fn encode_change(change: &Change) -> Value {
 }
 
 fn int(number: u64) -> Value {
-    Value::Int(i64::try_from(number).expect("nothing that is counted here comes this far"))
+    Value::Int(i64::try_from(number).expect("simulated counters fit in i64"))
 }
 
 #[cfg(test)]
@@ -139,7 +136,7 @@ mod tests {
         assert_eq!(count(&[first, resync]), (2, 1));
     }
 
-    /// What a loss of power takes back after it was shown comes again as something else.
+    /// If a delivered change is lost in a power failure, its seq is reused for another change.
     #[test]
     fn delivered_then_lost_change_is_detected() {
         let first = read(1, 0, Delivery::Changes(vec![change(1, ChangeKind::Insert, 5)]));

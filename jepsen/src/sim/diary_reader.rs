@@ -1,17 +1,12 @@
-//! Diary reader: follows the diary of a shard at a replica, and goes on with the seq it has reached at another one.
+//! Simulated changelog reader: follows one shard's changelog and resumes from its seq at another replica.
 //!
-//! ```text
-//!   node 1  ── read ── read ── wait ── read ─┐ crash, pause, or a whim
-//!   node 3                                   └─ Truncated ─▶ the pinned map, in portions ── read ── wait …
-//!   at the end: what it has folded is what the shard holds
-//! ```
+//! The reader switches replicas after a crash, after a pause, or at random. If its seq has been trimmed, it resyncs
+//! from a pinned snapshot, page by page. It also crashes at random and restarts from its last checkpoint, so it
+//! receives some changes again. At the end its state must equal the shard's contents.
 //!
-//! Now and then the reader itself crashes, and goes on from what it had kept: it is handed changes again.
+//! **Invariant.** A reader sees only what a real client could: nothing from a crashed process or a paused machine.
 //!
-//! **Invariant.** What a reader takes in is what a user would have heard: nothing of a life that has ended, nothing of
-//! a machine that gets no turns.
-//!
-//! **Deliberately absent.** Whether what was handed out is right: `diary`. This complains only of what it cannot fold.
+//! This module reports only changes that it cannot apply. The changelog invariant checks the delivered sequence.
 
 use super::{
     chance::SimRng,
@@ -29,63 +24,62 @@ use kvorum_storage::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// How long a reader waits for a machine that gets no turns.
+/// How long a reader waits for a paused machine.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Rows of one portion of a map: few, so that the map changes between two portions.
+/// Rows per resync page. Small, so that the shard changes between pages.
 const PAGE_ROWS: usize = 3;
 
-/// Bytes of one portion of a map.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Of a thousand reads, those that take the whole map though nothing is amiss.
+/// Share of reads that resync without need.
 const RANDOM_RESYNCS_PER_MILLE: u32 = 20;
 
-/// Of a thousand stays, those after which the reader has lost what it did not keep.
+/// Share of connections after which the reader crashes and returns to its checkpoint.
 const CRASHES_PER_MILLE: u32 = 150;
 
-/// Rows by placement key: the version, and the value where the diary tells it.
+/// Rows by placement key: the version, and the value if the changelog carries it.
 type Content = BTreeMap<Bytes, (Version, Option<Bytes>)>;
 
-/// How far a reader has come, and what it knows.
+/// A reader's position and the state it has built up to there.
 #[derive(Clone, Default)]
 struct ReaderState {
     next_seq: u64,
     content: Content,
 }
 
-/// Where a reader reads.
+/// The replica that a reader is connected to.
 struct Connection {
     node: NodeId,
     boot: Boot,
     replica: Arc<CpReplica>,
 }
 
-/// What one read came to.
+/// Outcome of one read.
 enum ReadOutcome {
-    /// It was handed something.
+    /// Changes or a snapshot were delivered.
     Progress,
-    /// There is nothing more at this replica.
+    /// The reader has reached the end of this replica's changelog.
     AtEnd,
-    /// This replica answers no more.
+    /// The replica no longer responds.
     Unavailable,
 }
 
-/// One reader of one diary.
+/// Follows the changelog of one shard.
 pub struct ChangelogReader {
     id: u64,
     ctx: WorkloadContext,
     rng: SimRng,
-    /// Which shard, among those that are there from the beginning.
+    /// Selects the shard, among those of the initial keyspaces and the metadata shard.
     shard_choice: u64,
     shard: Option<ShardId>,
     state: ReaderState,
-    /// What it goes on from after it has crashed.
+    /// The state restored after a reader crash.
     checkpoint: ReaderState,
 }
 
 impl ChangelogReader {
-    /// One that has read nothing. The readers of a world share two diaries.
+    /// All readers of a run choose between the same two shards.
     pub fn new(id: u64, seed: u64, ctx: WorkloadContext) -> Self {
         let mut shared = SimRng::new(seed, "diaries that are read");
         let shard_choices = [shared.any(), shared.any()];
@@ -102,7 +96,7 @@ impl ChangelogReader {
         }
     }
 
-    /// Reads until the desk closes; `settle` finds it there.
+    /// Reads until the workload ends, then registers itself for the final checks.
     pub async fn run(mut self) {
         while Instant::now() < self.ctx.until {
             if let Some(conn) = self.connect() {
@@ -120,10 +114,11 @@ impl ChangelogReader {
         readers.lock().push(self);
     }
 
-    /// Reads to the end of the diary, and compares what it has folded with what the shard holds. For a whole world.
+    /// Reads to the end of the changelog and compares the result with the shard's contents. Call after all faults are
+    /// healed.
     ///
     /// # Errors
-    /// A sentence.
+    /// A description of the violation.
     pub async fn finish(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut differs = "nobody holds it".to_owned();
@@ -143,7 +138,7 @@ impl ChangelogReader {
         ))
     }
 
-    /// A replica of its shard, if the node that it tries has one.
+    /// Picks a random node and returns its replica of the shard, if it has one.
     fn connect(&mut self) -> Option<Connection> {
         let id = *self.rng.pick(&self.ctx.nodes());
         let (node, boot) = self.ctx.network.node(id)?;
@@ -179,7 +174,7 @@ impl ChangelogReader {
         }
     }
 
-    /// One read. `force_resync`: of the whole map.
+    /// One read, or a resync if `force_resync` is set.
     async fn read(&mut self, conn: &Connection, reader: &mut ChangeReader, force_resync: bool) -> ReadOutcome {
         if !self.response_arrives(conn).await {
             return ReadOutcome::Unavailable;
@@ -208,7 +203,7 @@ impl ChangelogReader {
         }
     }
 
-    /// Takes the map as it is pinned, while it changes.
+    /// Reads a pinned snapshot of the shard while writes continue.
     async fn resync(&mut self, conn: &Connection, reader: &mut ChangeReader, began: (u64, Duration)) -> ReadOutcome {
         let Resync { mut scan, next_seq, .. } = match reader.resync() {
             Ok(resync) => resync,
@@ -234,19 +229,20 @@ impl ChangelogReader {
         ReadOutcome::Progress
     }
 
-    /// Folds changes into what it knows.
+    /// Applies changes to the reader's state.
     fn apply(&mut self, changes: &[Change]) {
         for Change { seq, kind, key, version, new, .. } in changes {
             let exists = self.state.content.contains_key(key);
             let is_consistent = match kind {
                 ChangeKind::Insert => !exists,
                 ChangeKind::Modify | ChangeKind::Remove => exists,
-                // A map leaves out what is gone by the shard's time, and the diary may tell so later.
+                // A snapshot omits keys that have expired by the shard's time, and their expiry records may follow
+                // later.
                 ChangeKind::Expire => true,
                 ChangeKind::RemoveAbsent => false,
             };
             if !is_consistent {
-                let (id, shard) = (self.id, self.shard.expect("it has read there"));
+                let (id, shard) = (self.id, self.shard.expect("the shard is chosen before the first read"));
                 let key = key.escape_ascii();
                 self.ctx.report_violation(format!(
                     "reader {id} of shard {shard} is told {kind:?} of {key} at seq {seq}, and {key} is there: {exists}"
@@ -288,7 +284,7 @@ impl ChangelogReader {
         first_difference(&self.state.content, &held).map_or(Ok(()), Err)
     }
 
-    /// Whether an answer of the machine arrives.
+    /// Whether the machine's response arrives.
     async fn response_arrives(&self, conn: &Connection) -> bool {
         timeout(PAUSE_TIMEOUT, self.ctx.network.wait_unpaused(conn.node)).await.is_ok() && conn.boot.is_running()
     }
@@ -299,7 +295,7 @@ impl ChangelogReader {
     }
 
     fn record(&self, (moment, at): (u64, Duration), what: Delivery) {
-        let shard = self.shard.expect("it has read there");
+        let shard = self.shard.expect("the shard is chosen before the first read");
         match &what {
             Delivery::Changes(changes) => {
                 let versions = changes.iter().map(|change| (change.seq, change.version.stamp));
@@ -316,7 +312,7 @@ impl ChangelogReader {
     }
 }
 
-/// The first row that a reader knows otherwise than it is held.
+/// Describes the first row in which the reader's state differs from the shard's.
 fn first_difference(known: &Content, held: &Content) -> Option<String> {
     let keys = known.keys().chain(held.keys());
     let mut differing = keys.filter(|key| match (known.get(*key), held.get(*key)) {
@@ -341,7 +337,7 @@ mod tests {
         };
         let held = row(5, Some("v"));
         assert_eq!(first_difference(&row(5, Some("v")), &held), None);
-        assert_eq!(first_difference(&row(5, None), &held), None, "a diary without images tells no values");
+        assert_eq!(first_difference(&row(5, None), &held), None, "a changelog without images carries no values");
         for other in [row(4, Some("v")), row(5, Some("w")), Content::new()] {
             assert!(first_difference(&other, &held).is_some_and(|what| what.starts_with("k is")), "{other:?}");
         }

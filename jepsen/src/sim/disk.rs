@@ -1,18 +1,15 @@
-//! # Disk: what one machine keeps, and how it fails
+//! Simulated disk of one machine, with fault injection.
 //!
-//! ```text
-//!   node ──▶ journal ──▶ sectors          power lost ──▶ every unsynced sector keeps its new bytes or falls back
-//!        └─▶ engine  ──▶ what is flushed              ──▶ everything else is gone
+//! On power loss each unsynced journal sector keeps either its new or its old bytes, and the engine keeps only what was
+//! flushed. Other faults: power failure at the n-th durable operation; a failed sync, write or flush; a full disk; bit
+//! flips in the journal.
 //!
-//!   also: power that fails at the n-th durable step, a failing sync, write or flush, no room, rot
-//! ```
+//! A corrupted journal is compared with a copy taken before the corruption. If it opens, its contents must match the
+//! copy. If it refuses to open, the copy is restored, as an administrator would do.
 //!
-//! Rot is told from what was there before: a journal that opens all the same must say what the sound one says, one
-//! that refuses is repaired by hand, as an operator would from a copy.
+//! **Invariant.** Data reported as durable survives every crash; other data may or may not.
 //!
-//! **Invariant.** What a life was told is durable survives every crash; what it was not told may, or may not.
-//!
-//! **Deliberately absent.** Rot in the engine: its files carry the checksums of RocksDB, which stands elsewhere.
+//! Engine corruption is not simulated: RocksDB's checksums cover it, and RocksDB does not run here.
 
 use super::{chance::SimRng, journal::SlowJournal, network::Boot};
 use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
@@ -28,25 +25,23 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-/// Where a failure is asked for.
+/// The kind of disk operation to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskOp {
-    /// A write of the journal.
     JournalWrite,
-    /// A sync of the journal.
     JournalSync,
     /// A flush or an ingestion of the engine.
     EngineFlush,
 }
 
-/// Whose durable steps are counted.
+/// Which durable operations count down to a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Store {
-    /// The journal's writing operations.
+    /// Journal writes.
     Journal,
     /// Flushes, ingestions and stages of the engine.
     Engine,
-    /// The same, from the beginning of the next installation of a snapshot.
+    /// As `Engine`, counted from the start of the next snapshot install.
     Installation,
 }
 
@@ -55,33 +50,32 @@ pub struct SimDisk {
     engine: engine::mem::MemDisk,
     journal: journal::MemDisk,
     options: JournalOptions,
-    /// How often a node was started on it; synced before the node serves.
+    /// The start count; durable before the node serves.
     starts: u64,
     sync_ms: Arc<AtomicU64>,
-    /// The last batch that an earlier life was told is durable.
+    /// The last batch reported as durable to an earlier boot.
     last_durable: BatchNumber,
-    /// Whether something of it was made to fail in this life: a node on it may say so.
+    /// Whether a failure was injected during this boot, in which case the node may report one.
     has_failed: Arc<AtomicBool>,
-    /// Whether there is room for nothing more.
     is_full: Arc<AtomicBool>,
-    /// The journal as it was before it rotted.
+    /// The journal before it was corrupted.
     intact: Option<journal::MemDisk>,
-    /// After how many operations of the journal the power fails in the next start, and of the engine from then on.
+    /// Journal operations until the power fails during the next start. The next field counts engine operations from
+    /// that start on.
     fails_in_start: Option<u64>,
     fails_from_start: Option<u64>,
 }
 
-/// What a new life finds.
+/// The storage that a node finds when it boots.
 pub struct OpenedDisk {
-    /// The engine as it was flushed.
+    /// The engine with its flushed contents.
     pub engine: Arc<dyn Engine>,
-    /// The journal as it was synced, at least.
+    /// The journal with at least its synced contents.
     pub journal: Arc<SlowJournal>,
-    /// Which life this is.
     pub start: StartCount,
-    /// What is worth telling.
+    /// Events for the trace.
     pub events: Vec<String>,
-    /// What should never be found on a disk.
+    /// Invariant violations found on the disk.
     pub violations: Vec<String>,
 }
 
@@ -103,7 +97,7 @@ impl SimDisk {
         }
     }
 
-    /// A copy of what is on it now, as somebody makes one while the machine runs.
+    /// Copies the current contents, like a backup of a running machine.
     pub fn image(&self) -> SimDisk {
         SimDisk {
             engine: self.engine.duplicate(),
@@ -115,22 +109,22 @@ impl SimDisk {
         }
     }
 
-    /// The last life that began on it.
+    /// The start count of the last boot.
     pub fn start(&self) -> StartCount {
         StartCount(self.starts)
     }
 
-    /// Everything on it is gone.
+    /// Erases the disk.
     pub fn wipe(&mut self) {
         *self = SimDisk::new(self.options.clone());
     }
 
-    /// From now on a sync takes this long.
     pub fn set_sync_ms(&self, sync_ms: u64) {
         self.sync_ms.store(sync_ms, Ordering::SeqCst);
     }
 
-    /// The power fails after this many durable operations; of a machine that is down, in its next start.
+    /// Schedules a power failure after this many durable operations. If the machine is down, counting begins with its
+    /// next start.
     pub fn fail_power_after(&mut self, store: Store, operations: u64, is_running: bool) {
         match store {
             Store::Installation => self.engine.fail_in_installation(operations),
@@ -141,19 +135,19 @@ impl SimDisk {
         }
     }
 
-    /// The power lasts.
+    /// Cancels any scheduled power failure.
     pub fn cancel_power_failure(&mut self) {
         (self.fails_in_start, self.fails_from_start) = (None, None);
         self.journal.cancel_power_loss();
         self.engine.cancel_power_loss();
     }
 
-    /// Whether the power has failed by itself.
+    /// Whether a scheduled power failure has happened.
     pub fn is_out_of_power(&self) -> bool {
         self.journal.is_out_of_power() || self.engine.is_out_of_power()
     }
 
-    /// The next operation of this kind fails.
+    /// Makes the next operation of this kind fail.
     pub fn fail_next(&mut self, part: DiskOp) {
         self.has_failed.store(true, Ordering::SeqCst);
         match part {
@@ -163,40 +157,39 @@ impl SimDisk {
         }
     }
 
-    /// Whether something was made to fail in this life.
+    /// Whether a failure was injected during this boot.
     pub fn has_failed(&self) -> bool {
         self.failure_probe()()
     }
 
-    /// The same question, for who cannot hold the disk.
+    /// `has_failed` as a closure, for tasks that cannot borrow the disk.
     pub fn failure_probe(&self) -> impl Fn() -> bool + Send + 'static {
         let (has_failed, journal, engine) = (Arc::clone(&self.has_failed), self.journal.clone(), self.engine.clone());
         move || has_failed.load(Ordering::SeqCst) || journal.is_out_of_power() || engine.is_out_of_power()
     }
 
-    /// Whether there is room for nothing more.
     pub fn is_full(&self) -> bool {
         self.full_probe()()
     }
 
-    /// The same question, for who cannot hold the disk.
+    /// `is_full` as a closure, for tasks that cannot borrow the disk.
     pub fn full_probe(&self) -> impl Fn() -> bool + Send + 'static {
         let is_full = Arc::clone(&self.is_full);
         move || is_full.load(Ordering::SeqCst)
     }
 
-    /// There is room for nothing more, or for everything.
+    /// Caps the journal at its current size, or removes the cap.
     pub fn set_full(&mut self, is_full: bool) {
         self.is_full.store(is_full, Ordering::SeqCst);
         self.journal.set_capacity_bytes(is_full.then(|| self.journal.used_bytes()));
     }
 
-    /// Flips bits of the journal of a machine that is down. Says where.
+    /// Flips one bit in the journal of a stopped machine and returns its location.
     pub fn corrupt_journal(&mut self, rng: &mut SimRng) -> Option<String> {
         let files = self.journal.files();
         let name = files.get(rng.within(0..files.len().max(1) as u64) as usize)?;
         let bytes = self.journal.read(name)?;
-        // Bytes that nobody has written yet say nothing.
+        // Skip bytes that were never written.
         let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         let at = *written.get(rng.within(0..written.len().max(1) as u64) as usize)?;
         let flipped = 1u8 << rng.within(0..8);
@@ -207,11 +200,11 @@ impl SimDisk {
         Some(format!("{name} rots at byte {at}"))
     }
 
-    /// Begins a new life on what survived. `shards`: every shard that ever was. `is_on_map`: whether the newest map
-    /// knows this replica of it, or without one, any here.
+    /// Opens the surviving data for a new boot. `shards` lists every shard that ever existed. `is_on_map` returns
+    /// whether the newest map has the given replica of a shard or, for `None`, any replica on this node.
     ///
     /// # Errors
-    /// What is found on the disk cannot be read. An honest node never sees this.
+    /// The disk cannot be read. This never happens to a correct node.
     pub fn open(
         &mut self,
         shards: &[ShardSpec],
@@ -222,7 +215,7 @@ impl SimDisk {
         self.starts = StartCount(self.starts).next(now_ms).0;
         self.has_failed.store(false, Ordering::SeqCst);
         let (mut events, mut violations) = (Vec::new(), Vec::new());
-        // With layers of any size, from one for every batch to one that never fills.
+        // Vary the memtable size, from one per batch to one that never fills.
         let options =
             BufferOptions { memtable_bytes: (seed % 6) as usize * 3_000, row_bytes: (seed % 2) as usize * 20_000 };
         let engine: Arc<dyn Engine> = Arc::new(Buffer::inline(self.engine.open(), options));
@@ -256,7 +249,7 @@ impl SimDisk {
         }
         for (shard, applied) in applied_by_shard {
             let group = journal.group(GroupId::from(shard));
-            // What went is erased before its log is forgotten, and power may be lost in between.
+            // A removed replica's data is erased before its log, and the power may fail in between.
             let found = match is_on_map(shard, group.replica.map(ReplicaId)) {
                 true => check_cp_recovery(&group, &applied),
                 false => check_dropped_shard(&group, &applied),
@@ -272,7 +265,7 @@ impl SimDisk {
         Ok(OpenedDisk { engine, journal, start: StartCount(self.starts), events, violations })
     }
 
-    /// Power may be lost while a journal recovers; then it recovers once more.
+    /// Opens the journal. If the power fails during recovery, recovers a second time.
     fn open_journal(
         &mut self,
         options: &JournalOptions,
@@ -288,13 +281,13 @@ impl SimDisk {
         MemJournal::open_stepped(self.journal.clone(), options.clone())
     }
 
-    /// Compares what a journal that has rotted says with what the sound one says.
+    /// Compares the corrupted journal with the intact copy.
     fn check_corruption(
         &mut self,
         intact: &journal::MemDisk,
         options: &JournalOptions,
     ) -> Result<CorruptionOutcome, StorageError> {
-        // What a journal says has nothing to do with whether there is room for more.
+        // Use copies without a size cap: free space must not affect the comparison.
         let expected = MemJournal::open_stepped(uncapped_copy(intact), options.clone())?;
         let corrupted = MemJournal::open_stepped(uncapped_copy(&self.journal), options.clone());
         let outcome = match corrupted {
@@ -302,7 +295,7 @@ impl SimDisk {
             Err(other) => return Ok(CorruptionOutcome::Undetected(format!("it is answered with {other}"))),
             Ok(corrupted) if journal_contents(&corrupted)? == journal_contents(&expected)? => {
                 match corrupted.last_synced() {
-                    // Peers would take it for an older copy (rule J7): the number that a start counts on from is gone.
+                    // The batch counter went back, so peers would reject the node as restored from an older copy.
                     synced if synced < self.last_durable => {
                         CorruptionOutcome::Repaired(format!("it counts its batches from {}", synced.0))
                     }
@@ -310,12 +303,12 @@ impl SimDisk {
                 }
             }
             Ok(corrupted) => {
-                // Entries and marks alike: what counts is the batch that held them.
+                // Compare whole batches, which covers both entries and meta records.
                 let kept = journal::contents(&corrupted.disk().image())?;
                 let held = journal::contents(&expected.disk().image())?;
                 let mut lost = held.into_iter().filter(|(batch, records)| kept.get(batch) != Some(records));
                 match lost.next() {
-                    // Rule J1: rot inside the very last batch that was synced looks like a torn tail.
+                    // Corruption is indistinguishable from a torn tail only in the last synced batch.
                     Some((batch, groups)) if batch < self.last_durable => CorruptionOutcome::Undetected(format!(
                         "batch {} is gone with what it held of groups {groups:?}, of {} that were told to be durable",
                         batch.0, self.last_durable.0
@@ -332,8 +325,8 @@ impl SimDisk {
         Ok(outcome)
     }
 
-    /// The machine crashes. Sometimes only the process does, sometimes nothing that was not synced survives, mostly
-    /// some sectors do and some do not. `told`: the last batch that the life was told is durable.
+    /// Crashes the machine. At random, only the process dies, or all unsynced sectors are lost, or (most often) some of
+    /// them. `last_durable` is the last batch reported as durable to this boot.
     pub fn lose_power(&mut self, seed: u64, last_durable: BatchNumber) {
         self.last_durable = self.last_durable.max(last_durable);
         self.engine.lose_power();
@@ -349,14 +342,14 @@ impl SimDisk {
     }
 }
 
-/// A copy of a disk, with room for more.
+/// A copy of a disk without a size cap.
 fn uncapped_copy(disk: &journal::MemDisk) -> journal::MemDisk {
     let copy = disk.image();
     copy.set_capacity_bytes(None);
     copy
 }
 
-/// Everything that a journal says of its groups: marks, bounds, and every entry.
+/// The state and all entries of every group in a journal.
 fn journal_contents(journal: &MemJournal) -> Result<Vec<(GroupId, GroupState, Vec<LogRecord>)>, StorageError> {
     let of_group = |group| {
         let state = journal.group(group);
@@ -367,17 +360,18 @@ fn journal_contents(journal: &MemJournal) -> Result<Vec<(GroupId, GroupState, Ve
     journal.groups().into_iter().map(of_group).collect()
 }
 
-/// What became of rot.
+/// Outcome of a journal corruption.
 enum CorruptionOutcome {
-    /// Nothing that counts was there.
+    /// No live data was affected.
     Harmless,
-    /// The journal refused, or cut no more than its last batch; the sound one is back.
+    /// The journal refused to open or dropped only its last batch. The intact copy was restored.
     Repaired(String),
-    /// It was believed. The sound one is back.
+    /// The corruption went undetected. The intact copy was restored.
     Undetected(String),
 }
 
-/// What journal and engine must agree on after any crash (rules J2, S2), unless an installation is to be repeated.
+/// Checks after a crash that the log is not purged beyond the flushed state and that the engine is not ahead of the
+/// log. Skipped if a snapshot install will be repeated.
 fn check_cp_recovery(journal: &GroupState, applied: &Applied) -> Option<String> {
     if journal.installing.is_some() {
         return None;
@@ -391,7 +385,7 @@ fn check_cp_recovery(journal: &GroupState, applied: &Applied) -> Option<String> 
     (applied > last).then(|| format!("the engine is at {applied}, ahead of the journal, which ends at {last}"))
 }
 
-/// The same of a shard without a leader, whose log is also what it owes.
+/// The same check for an AP shard, whose log also holds its pending hints.
 fn check_ap_recovery(journal: &GroupState, merged: u64, flushed: u64) -> Option<String> {
     let purged = journal.purged.as_ref().map_or(0, |(index, _)| *index);
     let last = journal.entries.map_or(purged, |(_, last)| last);
@@ -401,7 +395,7 @@ fn check_ap_recovery(journal: &GroupState, merged: u64, flushed: u64) -> Option<
     (merged > last).then(|| format!("the rows are at {merged}, ahead of the log, which ends at {last}"))
 }
 
-/// What must not be of a shard that was dropped: without its log nobody would ever find the rest.
+/// Checks that a dropped shard's data does not outlive its log: without the log it would never be cleaned up.
 fn check_dropped_shard(journal: &GroupState, applied: &Applied) -> Option<String> {
     let is_left = *journal == GroupState::default() && applied.position.is_some();
     is_left.then(|| format!("its log is forgotten, and the engine still holds it at {:?}", applied.position))
@@ -412,7 +406,7 @@ mod tests {
     use super::*;
     use kvorum_storage::journal::{Completion, MetaRecord};
 
-    /// A disk whose journal was told that these marks are durable, one batch each, and its copy after each.
+    /// A disk with one durable batch per vote, and a copy of its journal after each.
     fn disk_with_votes(votes: &[&'static str]) -> (SimDisk, Vec<journal::MemDisk>) {
         let mut disk = SimDisk::new(JournalOptions::small());
         let journal = MemJournal::open(disk.journal.clone(), disk.options.clone()).unwrap();
@@ -428,7 +422,7 @@ mod tests {
         (disk, copies)
     }
 
-    /// What becomes of a journal that, after rot, believes to be an earlier one of itself.
+    /// The outcome if corruption makes the journal look like its earlier copy `believed`.
     fn outcome_of(votes: &[&'static str], believed: usize) -> CorruptionOutcome {
         let (mut disk, copies) = disk_with_votes(votes);
         let intact = disk.journal.image();
@@ -437,14 +431,14 @@ mod tests {
         disk.check_corruption(&intact, &options).unwrap()
     }
 
-    /// Rule J1: the very last batch may be taken for a torn tail, no other.
+    /// Only the last batch may be mistaken for a torn tail.
     #[test]
     fn corruption_that_loses_only_votes_is_detected() {
         let votes = ["a", "b", "c"];
         assert!(matches!(outcome_of(&votes, 2), CorruptionOutcome::Harmless));
         assert!(matches!(outcome_of(&votes, 1), CorruptionOutcome::Repaired(_)), "the last batch");
         let CorruptionOutcome::Undetected(what) = outcome_of(&votes, 0) else {
-            panic!("two votes that were told to be durable are gone")
+            panic!("the loss of two durable votes was not reported")
         };
         assert!(what.contains("is gone with what it held of groups"), "{what}");
     }
@@ -461,7 +455,7 @@ mod tests {
         assert!(check_ap_recovery(&journal(3, 4), 5, 3).unwrap().contains("ahead of the log"));
     }
 
-    /// A disk without room for more still has a journal to judge, and to put back.
+    /// The comparison and the restore must also work on a full disk.
     #[test]
     fn corruption_is_checked_on_full_disk() {
         let (mut disk, copies) = disk_with_votes(&["a", "b", "c"]);
@@ -481,7 +475,7 @@ mod tests {
         disk.journal.kill();
         let mut corrupted = 0;
         for draw in 0..40 {
-            // It may fall on a file in which nothing was ever written.
+            // The chosen file may be empty.
             corrupted += usize::from(disk.corrupt_journal(&mut SimRng::new(draw, "rot")).is_some());
             let opened = disk.open(&[], &|_, _| true, Boot::begin(), (draw, 0)).unwrap();
             assert_eq!(opened.violations, Vec::<String>::new());

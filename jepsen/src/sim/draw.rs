@@ -1,6 +1,6 @@
-//! Draw: what kind of world a seed gets, before anything happens in it.
+//! Scenario generation: derives the cluster size, keyspaces and workload parameters from a seed.
 //!
-//! **Invariant.** A function of the seed, told with every run.
+//! **Invariant.** The scenario is a pure function of the seed and is printed with every run.
 
 use super::{
     chance::SimRng,
@@ -19,59 +19,57 @@ use kvorum_consensus::{
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use std::{fmt, time::Duration};
 
-/// First letters of keys: a range keyspace is cut between them.
+/// First letters of keys. Range split points lie between them.
 pub const LETTERS: [char; 3] = ['b', 'm', 't'];
 
-/// Where a range keyspace may be cut.
+/// Possible split points of a range keyspace.
 const SPLIT_POINTS: [&str; 2] = ["h", "p"];
 
-/// Of a thousand worlds, those with more than three nodes.
+/// Share of scenarios with more than three nodes.
 const LARGE_PER_MILLE: u32 = 250;
 
-/// Clients at work, unless the world is crowded.
+/// Number of clients, except under high load.
 const CLIENTS: u64 = 5;
 
-/// What was drawn.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// How many nodes found the cluster.
+    /// Number of initial members.
     pub nodes: u64,
-    /// Who comes and goes, if anybody does.
+    /// Membership changes, if any.
     pub membership: Option<MembershipScenario>,
-    /// How the keyspace without leaders is used, if there is one.
+    /// The AP workload, if any.
     pub leaderless: Option<ApScenario>,
     /// The watch, cache and aggregate workloads that run.
     pub feed: Vec<&'static feed::Spec>,
-    /// What makes it crowded, if it is.
+    /// High-load parameters, if any.
     pub high_load: Option<HighLoad>,
-    /// Clients at work.
+    /// Number of CP clients.
     pub clients: u64,
-    /// Registers that they use, for each first letter.
+    /// Registers per first letter.
     pub registers: u64,
-    /// Readers of diaries.
     pub changelog_readers: u64,
-    /// Changes that replicas keep in their diaries when they trim them; `None` = they never do.
+    /// Size that changelogs are trimmed to; `None` disables trimming.
     pub changelog_bytes: Option<u64>,
-    /// Bytes of log kept: little, so that logs are purged and snapshots travel, or much.
+    /// Retained log size. A small value forces log purges and snapshot transfers.
     pub log_bytes: u64,
-    /// After how much silence a group closes; 0 = never.
+    /// Idle time after which a group hibernates; 0 disables hibernation.
     pub idle_close_after: Duration,
-    /// The first keyspaces.
+    /// The initial keyspaces.
     pub keyspaces: Vec<(String, KeyspaceSpec)>,
-    /// How long a client thinks between two requests, milliseconds, at most.
+    /// Maximum think time between two requests of a client.
     pub think_ms_max: u64,
-    /// For how long all clients keep to one keyspace, milliseconds.
+    /// Length of a phase, during which clients mostly use one keyspace.
     pub phase_ms: u64,
-    /// Clients that read, and hardly write.
+    /// Number of read-mostly clients.
     pub readers: u64,
-    /// How the journals of the nodes are laid out: small segments are recycled, small caches ask the disk.
+    /// Small segments exercise recycling, and small caches exercise disk reads.
     pub journal: JournalOptions,
-    /// How fast the monotonic clock of each node runs, of a thousand: what it waits for takes longer or shorter.
+    /// Rate of each node's monotonic clock (1000 is nominal). It scales the node's timeouts.
     pub rates_per_mille: Vec<u32>,
 }
 
 impl Scenario {
-    /// What `seed` draws.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let membership = MembershipScenario::new(seed);
@@ -114,7 +112,7 @@ impl Scenario {
     }
 }
 
-/// How many nodes there are, and how many replicas the first keyspaces ask for.
+/// The number of nodes and the replication factors of the initial keyspaces.
 fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32>; 2]) {
     let mut rng = SimRng::new(seed, "size");
     if let Some(membership) = membership {
@@ -142,13 +140,12 @@ impl Scenario {
         self.leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_some())
     }
 
-    /// The zone of a node.
     #[must_use]
     pub fn zone(&self, node: NodeId) -> &'static str {
         self.leaderless.as_ref().map_or("", |scenario| scenario.zones[node.0 as usize % scenario.zones.len()])
     }
 
-    /// What a node keeps to when it moves replicas.
+    /// A node's limits for moving replicas.
     #[must_use]
     pub fn size_limits(&self) -> SizeLimits {
         let Some(MembershipScenario { balancer: rules, move_bytes_per_second, .. }) = self.membership else {
@@ -158,7 +155,7 @@ impl Scenario {
         SizeLimits { balance: rules, move_bytes_per_second, erased_wait_max, ..SizeLimits::default() }
     }
 
-    /// What a node waits for, by its own clock.
+    /// A node's timeouts, scaled by its clock rate.
     #[must_use]
     pub fn timing(&self, id: NodeId, timing: Timing) -> Timing {
         let rate = self.rates_per_mille[(id.0 - 1) as usize % self.rates_per_mille.len()];

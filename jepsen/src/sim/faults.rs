@@ -1,8 +1,6 @@
-//! # Faults: what goes wrong in a simulated world
+//! The faults that the simulator can inject.
 //!
-//! **Invariant.** A fault is a value, and says itself in one line: it is printed before it happens, and when it does.
-//!
-//! **Deliberately absent.** When each happens: that is the `plan`.
+//! **Invariant.** A fault is a plain value that prints as one line, once in the schedule and once when it is injected.
 
 use super::{
     disk::{DiskOp, Store},
@@ -12,73 +10,73 @@ use super::{
 use kvorum_api::NodeId;
 use std::{collections::BTreeSet, fmt};
 
-/// Links from a node to another one.
+/// A set of directed links, as (from, to).
 pub type Links = BTreeSet<(NodeId, NodeId)>;
 
-/// Which of several cuts that are in force at the same time.
+/// Identifies one of several simultaneous partitions.
 pub type CutId = u32;
 
-/// One change of the world.
+/// One fault, or the end of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The node's machine loses power: what was not synced survives by chance, sector by sector.
+    /// The machine loses power. Each unsynced sector survives at random.
     Crash(NodeId),
-    /// Power is back: the node starts from what its disk holds.
+    /// The node restarts from its disk.
     Restart(NodeId),
-    /// These directed links are cut until they are mended, besides those that others have cut.
+    /// Cuts these directed links until healed, in addition to other cuts.
     Cut(CutId, Links),
-    /// Whoever leads some shard is cut off from its peers, not from clients; the number says which shard.
+    /// Isolates a shard leader from its peers but not from clients. The number selects the shard.
     CutLeader(CutId, u64),
-    /// What was cut under this number is whole again.
+    /// Heals one cut.
     Heal(CutId),
-    /// All links are whole.
+    /// Heals all cuts.
     HealAll,
-    /// How the network treats messages from now on.
+    /// Sets message loss, duplication and delay.
     SetLinkFaults(LinkFaults),
-    /// The machine's clock is this far ahead of the truth from now on.
+    /// Sets the machine's clock offset, in milliseconds.
     Clock(NodeId, i64),
-    /// The machine's clock gains this much in a thousand from now on.
+    /// Sets the machine's clock drift, in parts per thousand.
     ClockDrift(NodeId, i64),
-    /// The machine's power fails after so many durable operations; if it is down, in the middle of its next start.
+    /// The power fails after this many durable operations; during the next start if the machine is down.
     FailPowerAfter(NodeId, Store, u64),
-    /// The power of the machine lasts.
+    /// Cancels a scheduled power failure.
     CancelPowerFailure(NodeId),
     /// The next operation of this kind on the machine's disk fails.
     FailDisk(NodeId, DiskOp),
-    /// If something of the machine's disk was made to fail, it loses power: the next life finds it sound.
+    /// Crashes the machine if a disk failure was injected. The next boot finds a working disk.
     ReplaceDisk(NodeId),
-    /// The machine's disk has no room for another segment, or has room again.
+    /// Sets whether the disk is too full for another segment.
     DiskFull(NodeId, bool),
-    /// The machine loses power, and bits of its journal flip; the number says which.
+    /// Crashes the machine and flips a bit in its journal. The number seeds the position.
     CorruptJournal(NodeId, u64),
-    /// The machine gets no turns, or its turns again.
+    /// Pauses or resumes the machine.
     Pause(NodeId, bool),
-    /// A sync of the machine's disk takes this long from now on, milliseconds.
+    /// Sets the disk's sync latency, in milliseconds.
     SlowDisk(NodeId, u64),
-    /// An operator moves the leader of some shard to this node; the number says of which.
+    /// Transfers a shard's leadership to this node. The number selects the shard.
     TransferLeader(u64, NodeId),
-    /// Somebody asks for a change of the metadata right now.
+    /// Triggers a metadata change now.
     ChangeMetadata,
-    /// Whoever leads the metadata loses power.
+    /// The metadata leader loses power.
     CrashMetadataLeader,
-    /// Power is back wherever it was lost.
+    /// Restarts every node that is down.
     RestartAll,
-    /// A new machine asks to be let in.
+    /// A new machine joins.
     Join,
-    /// Somebody copies the disk of a machine as it is now.
+    /// Takes an image of the machine's disk.
     TakeImage(NodeId),
-    /// A machine loses what it had.
+    /// The machine loses its data.
     LoseData(NodeId, Loss),
-    /// Whoever leads a shard that is being changed loses power; the number says which shard.
+    /// Crashes the leader of a shard during a membership change. The number selects the stage.
     CrashLeaderInChange(u64),
-    /// Whoever is to hold a new replica loses power; the number says of which shard.
+    /// Crashes the node of the new replica during a membership change. The number selects the stage.
     CrashNewReplica(u64),
-    /// Whoever leads a shard that is being changed is cut off from its peers, alone or with the newcomer.
+    /// Isolates the leader of a shard during a membership change, alone or with the new replica.
     CutLeaderInChange(CutId, u64),
 }
 
 impl Fault {
-    /// The machine it happens to, if it is one that it names.
+    /// The node that the fault names, if any.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {
@@ -165,18 +163,19 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Both directions between a node and all others.
+/// The links, in both directions, between a node and all others.
 pub fn around(node: NodeId, nodes: &[NodeId]) -> Links {
     between(&[node], nodes)
 }
 
-/// Both directions between one side and all others.
+/// The links, in both directions, between `side` and all other nodes.
 pub fn between(side: &[NodeId], nodes: &[NodeId]) -> Links {
     let others = || nodes.iter().filter(|other| !side.contains(other));
     side.iter().flat_map(|node| others().flat_map(|other| [(*node, *other), (*other, *node)])).collect()
 }
 
-/// A leader and, where there are more than three nodes, every other time a companion: still a minority.
+/// Isolates a leader. With more than three nodes, an odd `draw` adds a second node to its side, which is still a
+/// minority.
 pub fn around_leader(leader: NodeId, nodes: &[NodeId], draw: u64) -> Links {
     let others: Vec<NodeId> = nodes.iter().copied().filter(|other| *other != leader).collect();
     if nodes.len() > 3 && draw % 2 == 1 {

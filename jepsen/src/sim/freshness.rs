@@ -1,16 +1,14 @@
-//! Freshness: what reads below linearizable promise, judged against everything that is known to have happened.
+//! Checks the guarantees of session and bounded-staleness reads.
 //!
-//! ```text
-//!   write v7 acknowledged ──┤        bound        ├── read asked      the read must show v7 or newer
-//!   session has seen v7 of the key, anywhere ───────── read asked      likewise, whatever the time between
-//! ```
+//! - A read must reflect every write that was acknowledged more than its staleness bound before the read began.
+//! - A session read must return at least the newest version that the session has seen.
 //!
-//! **Invariant.** Pure, and knows more than any node: the true time, and what everybody was told.
+//! The check is pure. Unlike any node, it knows the true time and all responses.
 
 use super::history::{Completion, Invocation, Record};
 use kvorum_api::{ReadLevel, Version};
 
-/// Judges the reads of one key.
+/// Checks the reads of one key.
 pub fn check(records: &[&Record], violations: &mut Vec<String>) {
     check_monotonic_sessions(records, violations);
     check_staleness_bounds(records, violations);
@@ -25,8 +23,8 @@ fn check_monotonic_sessions(records: &[&Record], violations: &mut Vec<String>) {
     }
 }
 
-/// Whatever says how old it may be at most must hold everything that was acknowledged before (rule R2). What a session
-/// or a local read has shown need not be acknowledged yet: a follower may apply a write before the leader does.
+/// A read that reports a staleness bound must reflect everything acknowledged before that bound. A version seen by a
+/// session or local read does not count as acknowledged: a follower may apply a write before the leader does.
 fn check_staleness_bounds(records: &[&Record], violations: &mut Vec<String>) {
     let is_acknowledged = |record: &&&Record| match record.op {
         Invocation::Read(level) => level == ReadLevel::Linearizable,
@@ -36,7 +34,7 @@ fn check_staleness_bounds(records: &[&Record], violations: &mut Vec<String>) {
     let mut proofs: Vec<(&Record, Version)> =
         acknowledged.filter_map(|record| Some((*record, record.observed_version()?))).collect();
     proofs.sort_by_key(|(record, _)| record.at.1);
-    // The newest version that anybody knew of at each moment.
+    // The newest acknowledged version over time.
     let mut newest: Vec<(&Record, Version)> = Vec::new();
     for (record, version) in proofs {
         if newest.last().is_none_or(|(_, known)| version > *known) {

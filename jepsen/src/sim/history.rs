@@ -1,17 +1,16 @@
-//! # History: what the clients asked, what they were told, and what must be true of it
+//! The operation history of CP clients, and its per-key version checks.
 //!
-//! Every applied write has a version, and versions of one key grow in the order in which writes took effect. So each
-//! key can be judged by itself, without searching for an order:
+//! Every applied write has a version, and the versions of a key grow in the order in which the writes took effect. So
+//! each key can be checked on its own, without searching for an order:
 //!
 //! ```text
 //!   real time   ├── put a ──┤      ├── read ──┤            a was acknowledged before the read began:
 //!   versions        v7                  v≥7                the read must show v7 or newer
 //! ```
 //!
-//! **Invariant.** Pure: a history in, sentences out. No sentence, no violation.
-//!
-//! **Deliberately absent.** Operations over several keys, deletes (a deleted key has no version to compare), what reads
-//! below linearizable promise (`freshness`), and whatever the checks of [`crate::check`] say (`verdict`).
+//! The check is pure and returns one message per violation. It does not cover multi-key operations or deletes (a
+//! deleted key has no version). The staleness invariant checks weaker reads, and `verdict` runs the checkers of
+//! [`crate::check`].
 
 use super::freshness;
 use bytes::Bytes;
@@ -19,12 +18,10 @@ use kvorum_api::{KeyspaceId, ReadLevel, Receipt, Version};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// One key of one keyspace. The number of a dropped keyspace never comes back.
+/// A key in a keyspace. Ids of dropped keyspaces are never reused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// The keyspace.
     pub keyspace: KeyspaceId,
-    /// The key in it.
     pub name: Bytes,
 }
 
@@ -34,68 +31,61 @@ impl fmt::Display for Key {
     }
 }
 
-/// What all clients asked and were told.
+/// The shared history of all clients.
 pub type Records = Arc<Mutex<Vec<Record>>>;
 
-/// What a client asked.
+/// An operation that a client invokes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invocation {
-    /// Set the key to a value that nobody else writes.
+    /// Writes a unique value.
     Put(Bytes),
-    /// The same, for a little while only.
+    /// A `Put` with a short TTL.
     Lend(Bytes),
-    /// Add one.
+    /// Adds one.
     Increment,
-    /// Set the key if it is in the version that was seen with this value (`None`: if it is absent).
+    /// Compare-and-set on the version that was read with this value; `None` requires an absent key.
     Swap(Option<(Version, Bytes)>, Bytes),
-    /// A read.
     Read(ReadLevel),
 }
 
-/// What the client was told.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// The write happened: its version, and of an increment the new number.
+    /// The write was applied: its version and, for an increment, the new value.
     Applied(Version, Option<i64>),
-    /// The condition failed: nothing happened.
+    /// The condition failed, so nothing was written.
     Failed,
-    /// The read found this.
+    /// The result of a read.
     Found(Option<(Version, Bytes)>),
-    /// Every attempt was refused with proof that nothing happened.
+    /// Every attempt definitely had no effect.
     NotDone,
-    /// It may have happened, at most once.
+    /// The write was applied at most once.
     Unknown,
 }
 
-/// One operation of one client. Moments are counted, not timed: two events never share one.
+/// One operation of one client. Logical times come from a counter, so no two events share one.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Whose.
     pub client: u64,
-    /// Which key.
     pub key: Key,
-    /// What was asked.
     pub op: Invocation,
-    /// When the first attempt of a write began, or the attempt of a read that was answered.
+    /// Logical time of a write's first attempt, or of a read's successful attempt.
     pub invoked: u64,
-    /// When the answer came.
+    /// Logical time of the response.
     pub completed: u64,
-    /// The same two, by the clock on the wall of the world.
+    /// The same two in simulated time.
     pub at: (Duration, Duration),
-    /// What was told.
     pub result: Completion,
-    /// Reads that say how old their answer may be: this old.
+    /// The staleness bound that the read reported, if any.
     pub staleness: Option<Duration>,
-    /// Session reads: the newest version of the key that the session had seen.
+    /// For session reads: the newest version of the key that the session had seen.
     pub session_version: Option<Version>,
-    /// What the reply said about itself.
     pub receipt: Option<Receipt>,
-    /// The name of the session.
     pub session: Option<String>,
 }
 
 impl Record {
-    /// What everybody has: who asked what, from which moment to which, by which clock, and what was told.
+    /// A record without the staleness and session fields.
     #[must_use]
     pub fn new(
         (client, key, op): (u64, Key, Invocation),
@@ -107,7 +97,7 @@ impl Record {
         Record { client, key, op, invoked, completed, at, result, staleness, session_version, receipt, session }
     }
 
-    /// The version it wrote, if it is known to have written.
+    /// The version written, if the write is known to be applied.
     fn written(&self) -> Option<Version> {
         match self.result {
             Completion::Applied(version, _) => Some(version),
@@ -115,7 +105,7 @@ impl Record {
         }
     }
 
-    /// The newest version it proves to have existed when it completed.
+    /// The version that this operation shows to have existed at its completion.
     pub(super) fn observed_version(&self) -> Option<Version> {
         match &self.result {
             Completion::Found(Some((version, _))) => Some(*version),
@@ -132,7 +122,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// What cannot be true of an honest store. `final_reads`: linearizable reads of every key at the end.
+/// Checks a history. `final_reads` are linearizable reads of every key at the end of the run.
 #[must_use]
 pub fn violations(history: &[Record], final_reads: &[Record]) -> Vec<String> {
     let mut keys: BTreeMap<&Key, Vec<&Record>> = BTreeMap::new();
@@ -151,7 +141,7 @@ pub fn violations(history: &[Record], final_reads: &[Record]) -> Vec<String> {
     found
 }
 
-/// What completed before something else began must not be newer than it.
+/// An operation must not be ordered before one that completed before it began.
 fn check_real_time_order(records: &[&Record], found: &mut Vec<String>) {
     let mut by_end: Vec<&&Record> = records.iter().filter(|record| record.observed_version().is_some()).collect();
     by_end.sort_by_key(|record| record.completed);

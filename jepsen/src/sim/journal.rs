@@ -1,7 +1,7 @@
-//! Journal: syncs that take time, on a disk whose power may fail at any step.
+//! A write-ahead log with simulated sync latency, on a disk that can lose power at any step.
 //!
-//! **Invariant.** The moment the power fails the life ends: whatever the node makes of the errors that follow, nobody
-//! hears of it.
+//! **Invariant.** The boot ends the moment the power fails, so the node's reaction to the resulting errors is never
+//! observed.
 
 use super::network::{Boot, Network};
 use kvorum_api::{GroupId, NodeId};
@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::{sync::Notify, time::sleep};
 
-/// The journal of one life of a node.
+/// The journal of one boot of a node.
 pub struct SlowJournal {
     journal: Arc<MemJournal>,
     boot: Boot,
@@ -28,12 +28,12 @@ pub struct SlowJournal {
 }
 
 impl SlowJournal {
-    /// Over a journal that waits for its steps.
+    /// Wraps a journal opened in stepped mode.
     pub fn new(journal: Arc<MemJournal>, boot: Boot, sync_ms: Arc<AtomicU64>) -> Self {
         SlowJournal { journal, boot, wake: Notify::new(), sync_ms }
     }
 
-    /// Writes and syncs what is queued, batch by batch, until the life ends; not while its machine is paused.
+    /// Writes and syncs queued batches until the boot ends. Waits while the machine is paused.
     pub async fn run(self: Arc<Self>, id: NodeId, network: Arc<Network>) {
         tokio::select! {
             biased;
@@ -55,7 +55,7 @@ impl SlowJournal {
         }
     }
 
-    /// Ends the life if the power has just failed.
+    /// Ends the boot if the power has failed.
     fn check_power(&self) {
         if self.journal.disk().is_out_of_power() {
             self.boot.end();

@@ -1,6 +1,6 @@
-//! Leaders: who leads what, and people who ask one of them to hand over.
+//! Finds shard leaders and triggers leader transfers in the simulator.
 //!
-//! **Invariant.** Looks at what nodes say of themselves; several may say that they lead.
+//! Roles are self-reported, so several replicas may claim to lead one shard.
 
 use super::{network::Boot, world::World};
 use kvorum_api::{NodeId, ShardId};
@@ -10,11 +10,11 @@ use kvorum_consensus::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// How long moving a leader may take.
+/// Timeout of a leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    /// An operator asks whoever leads a shard to hand leadership to a node.
+    /// Transfers the leadership of the shard selected by `draw` to a node.
     pub(super) fn transfer_leader(&mut self, draw: u64, to: NodeId) {
         let Some((_, replica, boot)) = self.leader(draw) else { return };
         let shard = replica.shard_id();
@@ -30,7 +30,7 @@ impl World {
         });
     }
 
-    /// Some replica that leads, the node it is on, and the life of that.
+    /// The leader replica selected by `draw`, with its node and boot.
     pub(super) fn leader(&self, draw: u64) -> Option<(NodeId, Arc<CpReplica>, Boot)> {
         let running = || self.machines.iter().filter_map(|(id, machine)| Some((*id, machine.running.as_ref()?)));
         let leaders = running().flat_map(|(id, running)| {

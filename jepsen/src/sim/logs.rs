@@ -1,34 +1,34 @@
-//! Logs: entries of one index and term are one entry, and so are all before them (log matching).
+//! Raft's log matching invariant: entries with the same index and term are identical, and so are all before them.
 //!
-//! **Invariant.** Reads journals from outside; keeps what it saw in all lives. An entry is looked at once, and again
-//! only after something before it was cut off.
+//! Reads the journals directly and keeps its observations across restarts. An entry is read once, and again only after
+//! a truncation before it.
 
 use kvorum_api::{GroupId, NodeId};
 use kvorum_storage::{Journal, journal::NODE_GROUP};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What an entry was when it was seen first.
+/// An entry as first observed.
 #[derive(Clone, Copy)]
 struct Entry {
     hash: u64,
-    /// The term of the entry before it, if that was there.
+    /// Term of the preceding entry, if it was present.
     before: Option<u64>,
     node: NodeId,
 }
 
-/// What was ever seen of logs.
+/// All log entries observed so far.
 #[derive(Default)]
 pub struct LogMatchingChecker {
     /// By group, index and term.
     entries: BTreeMap<(GroupId, u64, u64), Entry>,
-    /// The terms of the entries that a node holds.
+    /// Term by index of the entries that each node holds.
     held: BTreeMap<(NodeId, GroupId), BTreeMap<u64, u64>>,
-    /// Groups in which every replica has a log of its own.
+    /// AP groups, whose replicas have independent logs.
     ignored: BTreeSet<GroupId>,
 }
 
 impl LogMatchingChecker {
-    /// Looks at what is new in a journal; every sentence is a violation.
+    /// Checks the new entries of a journal and returns the violations.
     pub fn check(&mut self, node: NodeId, journal: &dyn Journal) -> Vec<String> {
         let mut violations = Vec::new();
         for group in journal.groups().into_iter().filter(|group| *group != NODE_GROUP) {
@@ -40,12 +40,12 @@ impl LogMatchingChecker {
         violations
     }
 
-    /// The replicas of this group have nothing in common but what they merge.
+    /// Excludes an AP group from the check.
     pub fn ignore(&mut self, group: GroupId) {
         self.ignored.insert(group);
     }
 
-    /// A life has ended: what was not synced may come back as something else.
+    /// Resets a crashed node: its unsynced entries may be replaced by others.
     pub fn on_crash(&mut self, id: NodeId) {
         self.held.retain(|(node, _), _| *node != id);
     }
@@ -53,12 +53,12 @@ impl LogMatchingChecker {
     fn check_group(&mut self, node: NodeId, group: GroupId, journal: &dyn Journal, violations: &mut Vec<String>) {
         let held = self.held.entry((node, group)).or_default();
         let Some((first, last)) = journal.group(group).entries else { return held.clear() };
-        // What is gone says nothing: a snapshot may have come in its place.
+        // Drop entries that are gone: a snapshot may have replaced them.
         *held = held.split_off(&first);
         held.split_off(&(last + 1));
         let mut fresh = Vec::new();
         for index in (first..=last).rev() {
-            // What cannot be read is for the node to say.
+            // Read errors are left to the node to report.
             let Ok(records) = journal.entries(group, index..index + 1, usize::MAX) else { return };
             let Some(record) = records.into_iter().next() else { return };
             if held.get(&index) == Some(&record.term) {
@@ -105,10 +105,10 @@ mod tests {
         append(&right, 1, 1, "a");
         assert!(logs.check(NodeId(1), &*left).is_empty() && logs.check(NodeId(2), &*right).is_empty());
         append(&right, 2, 2, "c");
-        assert_eq!(logs.check(NodeId(2), &*right).len(), 1, "one name, two entries");
+        assert_eq!(logs.check(NodeId(2), &*right).len(), 1, "two entries with one index and term");
         let other = journal();
         append(&other, 1, 2, "x");
         append(&other, 2, 2, "b");
-        assert_eq!(logs.check(NodeId(3), &*other).len(), 1, "the same entry behind another one");
+        assert_eq!(logs.check(NodeId(3), &*other).len(), 1, "the same entry with a different predecessor");
     }
 }

@@ -1,7 +1,7 @@
-//! Machine: what of a node outlives its processes, and one process on it.
+//! A simulated machine: the state that survives restarts, and the running node.
 //!
-//! **Invariant.** A machine hands a new process only what an earlier one was told is kept; the copy of the map may be
-//! older, or gone.
+//! **Invariant.** A new process gets only what an earlier one persisted. The cached cluster map may be stale or
+//! missing.
 
 use super::{
     chance::SimRng,
@@ -26,87 +26,81 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Copies of the map that a machine remembers.
+/// Number of cluster map revisions that a machine keeps.
 const MAPS_KEPT: usize = 20;
 
-/// One machine: it outlives its node's processes.
+/// One machine, across all boots of its node.
 pub struct Machine {
-    /// Its clock.
     pub clock: SimClock,
-    /// Its disk.
     pub disk: SimDisk,
-    /// The node on it, while it lives.
+    /// `None` while the node is down.
     pub running: Option<Running>,
-    /// What its node is told that it founds, or in whose company it joined.
+    /// The node's bootstrap configuration.
     pub bootstrap: BootstrapConfig,
-    /// Copies of the map, the oldest first.
+    /// Cached cluster maps, oldest first.
     maps: Vec<Arc<ClusterMap>>,
-    /// Copies of the map that are never gone: who joined asks for another one before it starts.
+    /// Number of cached maps that always survive: a joined node would fetch one before it starts.
     maps_min: usize,
 }
 
-/// What was copied of a machine.
+/// A backup of a machine's disk and cached maps.
 pub struct Image {
     disk: SimDisk,
     maps: Vec<Arc<ClusterMap>>,
-    /// How far it had lived.
+    /// The machine's progress when the image was taken.
     progress: Progress,
 }
 
 impl Image {
-    /// Whether others surely know of something that the copy does not have. If none of them was reached after it was
-    /// made, nobody can tell that it is one. It may have the batch that was being synced.
+    /// Whether peers have certainly seen progress that the image lacks. If they have not, a restore is undetectable.
+    /// The image may include the batch that was being synced.
     pub fn is_outdated(&self, seen_by_peers: Option<Progress>) -> bool {
         let (start, synced) = self.progress;
         seen_by_peers.is_some_and(|seen_by_peers| seen_by_peers > (start, BatchNumber(synced.0.saturating_add(1))))
     }
 }
 
-/// One life of a node.
+/// One boot of a node.
 pub struct Running {
-    /// The node.
     pub node: Arc<Node>,
-    /// Whether it goes on.
     pub boot: Boot,
-    /// Its engine.
     pub engine: Arc<dyn Engine>,
-    /// Its journal.
     pub journal: Arc<SlowJournal>,
-    /// Whether its process has ended by itself.
+    /// Whether the process has exited on its own.
     pub has_exited: Arc<AtomicBool>,
 }
 
 impl Machine {
-    /// A founder's, nobody has run on it.
+    /// A fresh machine for an initial member.
     pub fn new(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig) -> Self {
         let (clock, disk) = (SimClock::new(began), SimDisk::new(journal));
         Machine { clock, disk, running: None, bootstrap, maps: Vec::new(), maps_min: 0 }
     }
 
-    /// One that was let in and handed a map.
+    /// A fresh machine for a node that has joined and received `map`.
     pub fn joined(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig, map: Arc<ClusterMap>) -> Self {
         Machine { maps: vec![map], maps_min: 1, ..Machine::new(began, journal, bootstrap) }
     }
 
-    /// Its disk as it is now.
+    /// Takes an image of the machine.
     pub fn image(&self) -> Image {
-        // Who is down has all on its disk that it has told.
+        // A stopped machine's disk has every batch that it ever reported.
         let synced = self.running.as_ref().map_or(BatchNumber(u64::MAX), |running| running.journal.last_synced());
         Image { disk: self.disk.image(), maps: self.maps.clone(), progress: (self.disk.start(), synced) }
     }
 
-    /// Of a machine that is down: what it had is gone.
+    /// Erases a stopped machine.
     pub fn wipe(&mut self) {
         self.disk.wipe();
         self.maps.clear();
     }
 
-    /// Of a machine that is down: an older image of its disk is put back.
+    /// Restores a stopped machine from an image.
     pub fn restore(&mut self, image: Image) {
         (self.disk, self.maps) = (image.disk, image.maps);
     }
 
-    /// Keeps a copy of the map if it is another one than the last.
+    /// Caches the map if its revision differs from the last one.
     pub fn cache_map(&mut self, map: &Arc<ClusterMap>) {
         let is_other = self.maps.last().is_none_or(|last| last.revision != map.revision);
         if map.is_bootstrapped() && is_other {
@@ -116,7 +110,7 @@ impl Machine {
         }
     }
 
-    /// The copy that a new life finds: mostly the last one, sometimes an older one, sometimes none.
+    /// The cached map that a new boot finds: usually the latest, sometimes an older one or none.
     pub fn cached_map(&mut self, rng: &mut SimRng) -> Option<ClusterMap> {
         let (choice, draw) = (rng.within(0..10), rng.any() as usize);
         let survived = match choice {
@@ -129,7 +123,7 @@ impl Machine {
     }
 }
 
-/// What a node waits for, by a clock that runs at this rate.
+/// Scales the Raft timeouts for a clock that runs at this rate.
 pub fn timing_at(rate_per_mille: u32, timing: Timing) -> Timing {
     let scaled = |time: std::time::Duration| time * 1_000 / rate_per_mille;
     Timing {
@@ -140,7 +134,7 @@ pub fn timing_at(rate_per_mille: u32, timing: Timing) -> Timing {
     }
 }
 
-/// What a new life of a node is told.
+/// The default configuration for one boot of a node.
 pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, bootstrap: BootstrapConfig) -> NodeConfig {
     NodeConfig {
         cluster: ClusterId(*b"simulated world."),
@@ -156,7 +150,7 @@ pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, bootstrap: 
     }
 }
 
-/// Where the founders are.
+/// The cluster map row of a simulated node.
 pub fn node_row(node: NodeId) -> NodeRow {
     let (client, peer) = (format!("node-{node}:1"), format!("node-{node}:2"));
     NodeRow::of_this_build(node, client, peer, String::new(), 0)
@@ -166,7 +160,7 @@ pub fn node_row(node: NodeId) -> NodeRow {
 mod tests {
     use super::*;
 
-    /// What others know decides whether a copy can be told from the machine it was made of.
+    /// Whether a restore is detectable depends on what peers have seen.
     #[test]
     fn image_is_outdated_once_peers_have_seen_later_progress() {
         let bootstrap = BootstrapConfig { nodes: vec![node_row(NodeId(1))], keyspaces: Vec::new() };

@@ -1,15 +1,13 @@
-//! # Members: machines that come, get lost and are replaced
+//! Simulated membership changes: machines that join, lose their data and are replaced.
 //!
-//! ```text
-//!   a new machine ──asks until it is let in──▶ a node with a fresh id
-//!   a machine that lost what it had ──starts as who it was──▶ refused ──▶ its id is forgotten, it comes as a new one
-//!   a machine that is gone for good ──▶ forgotten ──returns after all──▶ refused
-//! ```
+//! - A new machine retries its join until it gets a fresh node id.
+//! - A machine that lost its data restarts under its old id and is rejected. The id is removed and a new machine joins.
+//! - A machine that is gone is removed. It later returns and is rejected.
 //!
-//! **Invariant.** Who lost what it had serves nobody as who it was. As many machines are there at the end as were
-//! drawn.
+//! **Invariant.** A node that lost its data never serves under its old id. The run ends with as many machines as the
+//! scenario specifies.
 //!
-//! **Deliberately absent.** What must be true of replicas and operators in the end: that is `rest`.
+//! The quiescence checks cover the final state of replicas and operators.
 
 use super::{
     audit::EventTrace,
@@ -34,37 +32,37 @@ use std::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long one answer may take.
+/// Timeout of one metadata command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Who comes, who is lost, and what people still wait for.
+/// Current members, lost machines and pending admin tasks.
 pub(super) struct Membership {
     rng: SimRng,
-    /// Who may be asked.
+    /// The nodes that clients may contact.
     pub(super) current: Arc<Mutex<Vec<NodeId>>>,
     tasks: Arc<Mutex<AdminTasks>>,
     directories: u128,
-    /// Who lost what it had, and was not refused yet.
+    /// Nodes that lost their data and have not been rejected yet.
     lost: BTreeMap<NodeId, Loss>,
-    /// Of those, who may just as well not be refused: perhaps nobody has heard of what they lost.
+    /// Those of `lost` that need not be rejected: peers may never have seen what they lost.
     undetectable: BTreeSet<NodeId>,
-    /// Machines that nobody starts.
+    /// Machines that must not be started.
     pub(super) stopped: BTreeSet<NodeId>,
     images: BTreeMap<NodeId, Image>,
-    /// What happens as soon as a change has come that far.
+    /// A fault to inject once a membership change reaches the stage.
     armed_fault: Option<(Stage, Fault)>,
-    /// What is told about keyspaces.
+    /// Outcomes of keyspace commands.
     pub(super) ledger: Arc<Mutex<KeyspaceLedger>>,
 }
 
-/// How far the change of a shard's members has come.
+/// Progress of a shard's membership change.
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// It is asked for.
+    /// An operator is open.
     Anywhere,
-    /// Somebody gets the log, without a vote.
+    /// The shard has a learner.
     Learner,
-    /// The voters change.
+    /// The shard is in joint consensus.
     Joint,
 }
 
@@ -74,18 +72,18 @@ impl Stage {
     }
 }
 
-/// What people wait for.
+/// Pending and finished admin tasks.
 #[derive(Default)]
 struct AdminTasks {
-    /// What was answered last, by errand.
+    /// The last response of each pending task, by name.
     open: BTreeMap<String, String>,
-    /// Nodes that were let in, and the map they begin with.
+    /// Nodes that have joined, with their initial map.
     joined: Vec<(NodeId, Arc<ClusterMap>)>,
-    /// Nodes that were forgotten.
+    /// Nodes that were removed.
     removed: Vec<NodeId>,
 }
 
-/// Somebody who asks until it is done.
+/// A join or removal that is retried until it succeeds.
 struct AdminTask {
     name: String,
     rng: SimRng,
@@ -96,7 +94,6 @@ struct AdminTask {
 }
 
 impl Membership {
-    /// The founders.
     pub(super) fn new(seed: u64, initial_members: Vec<NodeId>) -> Self {
         Membership {
             rng: SimRng::new(seed, "errands"),
@@ -112,12 +109,12 @@ impl Membership {
         }
     }
 
-    /// Whether a machine lost what it had, and nobody has refused it yet.
+    /// Whether a machine lost its data and has not been rejected yet.
     pub(super) fn has_lost_data(&self, id: NodeId) -> bool {
         self.lost.contains_key(&id)
     }
 
-    /// What is still waited for: errands with their last answers, machines that should have been refused.
+    /// Describes what is outstanding: pending tasks, lost nodes not yet rejected, joined nodes not yet started.
     pub(super) fn outstanding(&self) -> Vec<String> {
         let tasks = self.tasks.lock();
         let open = tasks.open.iter().map(|(name, response)| format!("{name}: {response}"));
@@ -129,7 +126,7 @@ impl Membership {
 }
 
 impl World {
-    /// The faults that are about members.
+    /// Injects a membership fault.
     pub(super) fn inject_membership_fault(&mut self, fault: Fault) {
         match fault {
             Fault::Join => self.add_machine(),
@@ -142,11 +139,11 @@ impl World {
                 self.members.armed_fault = Some((Stage::from_draw(draw), fault));
                 self.fire_armed_fault();
             }
-            other => unreachable!("{other} is not about members"),
+            other => unreachable!("not a membership fault: {other}"),
         }
     }
 
-    /// What lurks happens as soon as something is being changed and has come as far as it waits for.
+    /// Injects the armed fault if a membership change has reached its stage.
     fn fire_armed_fault(&mut self) {
         let Some((stage, fault)) = self.members.armed_fault.clone() else { return };
         let Some(map) = self.observer.newest_map() else { return };
@@ -175,12 +172,12 @@ impl World {
         }
     }
 
-    /// Nothing lurks any more: it had its time.
+    /// Cancels the armed fault.
     pub(super) fn disarm_fault(&mut self) {
         self.members.armed_fault = None;
     }
 
-    /// Who leads a shard, if the change of its members has come that far.
+    /// The shard's leader, if its membership change has reached `stage`.
     fn leader_at(&self, shard: ShardId, stage: Stage) -> Option<NodeId> {
         let leader = self.leader_of(shard)?;
         let state = self.machines.get(&leader)?.running.as_ref()?.node.replica(shard)?.shard().state();
@@ -192,7 +189,7 @@ impl World {
         is_reached.then_some(leader)
     }
 
-    /// Somebody starts a new machine, which asks to be let in.
+    /// Starts the join of a new machine.
     fn add_machine(&mut self) {
         self.members.directories += 1;
         let directory = self.members.directories;
@@ -243,7 +240,7 @@ impl World {
         }
     }
 
-    /// Takes in who was let in, takes away who was refused, and lets who was forgotten return.
+    /// Starts joined nodes, restarts removed ones, and discards rejected ones.
     pub(super) fn update_members(&mut self) {
         let (joined, removed) = {
             let mut tasks = self.members.tasks.lock();
@@ -280,8 +277,7 @@ impl World {
         }
     }
 
-    /// Takes back who is drained, if the others are too few, or on a whim: in the end all can be done that was asked
-    /// for.
+    /// Recommissions draining nodes if too few are active, or at random, so that every operator can finish.
     pub(super) async fn recommission_drained(&mut self) {
         let deadline = Instant::now() + 10 * COMMAND_TIMEOUT;
         let is_forced = self.members.rng.hits(500);
@@ -307,7 +303,7 @@ impl World {
 }
 
 impl AdminTask {
-    /// One question to anybody that answers, and a pause.
+    /// Waits a random time, then sends a command to a random node.
     async fn submit(&mut self, command: MetadataCommand) -> Option<(Arc<kvorum_consensus::Node>, NodeId)> {
         sleep(self.rng.millis(100..800)).await;
         let current = self.current.lock().clone();
@@ -327,7 +323,7 @@ impl AdminTask {
         }
     }
 
-    /// Asks until this directory is let in, now and then twice: the answer may have been lost.
+    /// Retries until this directory has joined. Sometimes joins twice, as after a lost response.
     async fn join(mut self, directory: u128) {
         let mut again = self.rng.within(1..3);
         loop {
@@ -336,9 +332,9 @@ impl AdminTask {
             let join = MetadataCommand::Join { directory, client, peer, zone };
             let Some((node, id)) = self.submit(join).await else { continue };
             let map = node.map();
-            // Its door hands out the map that has the newcomer in it.
+            // The real join handler responds with a map that contains the new node.
             let Some(row) = map.nodes.get(&id) else { continue };
-            assert_eq!(row.directory, directory, "node {id} is somebody else");
+            assert_eq!(row.directory, directory, "node {id} belongs to another directory");
             again -= 1;
             if again == 0 {
                 let mut tasks = self.tasks.lock();
@@ -348,7 +344,7 @@ impl AdminTask {
         }
     }
 
-    /// Asks until a node is none of the cluster any more.
+    /// Retries until the node is removed from the cluster.
     async fn remove_node(mut self, id: NodeId) {
         loop {
             let current = self.current.lock().clone();

@@ -1,32 +1,18 @@
-//! # sim: the same node in a world made of one seed
+//! Deterministic simulation: runs the real node code on a simulated network, disk and clock, driven by one seed.
 //!
-//! ```text
-//!   command ─▶ replay ─▶ world
-//!   world ─┬─ draw       what kind of world the seed gets ─▶ crowd: many shards, scarce processors
-//!                    ├─ plan       which faults happen, and when (printed before they do)
-//!                    ├─ machine    what of a node outlives its processes
-//!                    ├─ network    messages lost, late, doubled, cut off
-//!                    ├─ disk       power lost at any step, failures, rot ─▶ journal: slow syncs
-//!                    ├─ clock      wall clocks that disagree
-//!                    ├─ workload   clients ─▶ attempt ─▶ history ─▶ freshness, verdict: what they were told
-//!                    ├─ leaderless  a keyspace without leaders: guests, and what they were told
-//!                    ├─ joined     another one, which loses no write: clerks, and what they were told
-//!                    ├─ diary_reader  follows the diary of a shard ─▶ diary: what it was handed; trimmer
-//!                    ├─ feed       watches, caches and aggregates
-//!                    ├─ steward    makes keyspaces and drops them ─▶ ledger: what was answered, and what is
-//!                    ├─ moving     who comes and who is lost ─▶ members: how; crew: people who move replicas
-//!                    ├─ settle     what must be true once the world is whole again ─▶ rest: of members
-//!                    ├─ observe    what must be true at every step ─▶ offices, logs
-//!                    ├─ panics     broken invariants, also where a runtime swallows them
-//!                    └─ audit      every event, hashed
-//! ```
+//! - Driver: `command` starts runs through `replay`; `world` holds the state of one run.
+//! - Scenario: the cluster, the workloads and the fault schedule, derived from the seed.
+//! - Environment: machines, network, disks, clocks and random streams.
+//! - Actors: CP, LWW and CRDT clients, changelog readers, watch and cache workloads, administrators.
+//! - Invariants: checked at every step and after all faults are healed. A panic is also a violation.
+//! - Trace: a hash of every event.
 //!
-//! **Invariant.** The same seed gives the same trace, to the last event.
+//! **Invariant.** The same seed gives the same trace.
 
-#![allow(unexpected_cfgs, reason = "tokio's own switch, set for the whole workspace in .cargo/config.toml")]
+#![allow(unexpected_cfgs, reason = "`tokio_unstable` is set for the whole workspace in .cargo/config.toml")]
 
 #[cfg(not(tokio_unstable))]
-compile_error!("the simulation seeds tokio's chance: build with --cfg tokio_unstable, as .cargo/config.toml says");
+compile_error!("the simulation seeds tokio's RNG: build with --cfg tokio_unstable (see .cargo/config.toml)");
 
 pub mod attempt;
 pub mod audit;

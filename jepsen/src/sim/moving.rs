@@ -1,12 +1,8 @@
-//! # Moving: who comes, who goes, and where replicas go, in worlds whose members change
+//! Scenario parameters and fault steps for membership changes: joins, data loss, and faults aimed at changes in
+//! progress.
 //!
-//! ```text
-//!   seed ─▶ how many found the cluster and how many join · what the balancer keeps to · how often people ask
-//!        └▶ joins, losses, and faults that look for whatever is being changed ─▶ steps of the plan
-//! ```
-//!
-//! **Invariant.** Drawn apart from everything else: a world whose members stay is what it was. At most one machine
-//! loses what it had, and only where each shard has two replicas elsewhere: nothing acknowledged may be lost by that.
+//! **Invariant.** They use their own random streams, so they do not affect the rest of the scenario. At most one
+//! machine loses its data, and only if every shard has two other replicas, so no acknowledged write may be lost.
 
 use super::{
     chance::SimRng,
@@ -16,41 +12,40 @@ use kvorum_api::NodeId;
 use kvorum_consensus::metadata::balance::BalanceConfig;
 use std::{fmt, time::Duration};
 
-/// Of a thousand worlds, those whose members change.
+/// Share of scenarios with membership changes.
 const MEMBERSHIP_PER_MILLE: u32 = 500;
 
-/// How a machine loses what it had.
+/// How a machine loses its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Its directory was emptied, and it starts as if nothing had happened.
+    /// Its directory is erased, and it restarts under its old id.
     Wiped,
-    /// An older image of its disk was put back, and it starts as if nothing had happened.
+    /// An older disk image is restored, and it restarts under its old id.
     Restored,
-    /// It is gone for good, is forgotten, and returns after all with what it had.
+    /// It goes down, is removed from the cluster, and then returns with its old data.
     Left,
 }
 
-/// What is drawn for a world whose members change.
+/// The membership part of a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipScenario {
-    /// Who founds the cluster.
     pub initial_members: u64,
-    /// Who joins it later.
+    /// Number of nodes that join later.
     pub joins: u64,
-    /// What the balancer keeps to.
+    /// The balancer's configuration.
     pub balancer: BalanceConfig,
-    /// Bytes of snapshots a node sends in a second; 0 = all it can.
+    /// Snapshot rate limit per node; 0 is unlimited.
     pub move_bytes_per_second: u64,
-    /// Between two wishes of people about replicas and nodes, milliseconds, at most.
+    /// Maximum time between two admin commands.
     pub admin_interval_ms: u64,
-    /// Whether faults look for what is being changed.
+    /// Whether faults target membership changes in progress.
     pub has_targeted_faults: bool,
-    /// How a machine loses what it had, if one does.
+    /// How one machine loses its data, if any does.
     pub loss: Option<Loss>,
 }
 
 impl MembershipScenario {
-    /// What `seed` draws; `None` = its members stay.
+    /// `None` if the seed has static membership.
     #[must_use]
     pub fn new(seed: u64) -> Option<Self> {
         let mut rng = SimRng::new(seed, "moving");
@@ -75,13 +70,13 @@ impl MembershipScenario {
         })
     }
 
-    /// Everybody that is there once all have joined.
+    /// Number of nodes after all joins.
     #[must_use]
     pub fn total_nodes(&self) -> u64 {
         self.initial_members + self.joins
     }
 
-    /// What happens to members, and when. `cut`: the first number of a cut that nobody uses.
+    /// The membership steps of the fault schedule. `cut` is the first unused cut id.
     #[must_use]
     pub fn steps(&self, seed: u64, length: Duration, cut: CutId) -> Vec<(Duration, Fault)> {
         let mut rng = SimRng::new(seed, "members");
@@ -101,7 +96,7 @@ impl MembershipScenario {
         steps
     }
 
-    /// Crashes and cuts that look for whatever is being changed then.
+    /// Adds crashes and partitions that target membership changes in progress.
     fn add_targeted_faults(&self, rng: &mut SimRng, length_ms: u64, cut: CutId, steps: &mut Vec<(Duration, Fault)>) {
         let mut at = rng.millis(1_000..3_000);
         for cut in cut.. {

@@ -1,19 +1,12 @@
-//! # Network: messages that get lost, late, doubled and cut off
+//! Simulated network with message loss, delay, duplication and partitions.
 //!
-//! ```text
-//!   node 1 ──call──▶ Link ──weather──▶ Network ──▶ node 2 (its newest life)
-//!              ◀────────── weather ◀── answer
-//! ```
+//! Each message is handled in its own task, so a caller that times out does not cancel the handler. A link belongs to
+//! one boot of a node: once that boot ends, its requests and responses are no longer delivered.
 //!
-//! A message is handled in a task of its own: a caller that gives up does not stop what it asked for. A link belongs to
-//! one life of a node; when that life ends nothing it sends arrives any more, and nothing it answers.
+//! Messages on one lane arrive in order, as on a connection, except for late ones, which are overtaken as if by a new
+//! connection. Connections are not modelled otherwise: faults hit each message independently, which is harsher.
 //!
-//! **Invariant.** Every fate is drawn from the seed, in the order in which messages are sent.
-//!
-//! Messages of one lane arrive in the order in which they were sent, as on a connection, except those that are late:
-//! these are overtaken, as by what follows on the next connection.
-//!
-//! **Deliberately absent.** Connections. Every message meets its own weather, which is worse than any of them would be.
+//! **Invariant.** The outcome of every message is drawn from the seed, in send order.
 
 use super::{
     audit::EventTrace,
@@ -42,21 +35,20 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-/// How bad it is out there.
+/// Rates of message faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkFaults {
-    /// Messages lost, of a thousand.
     pub lost_per_mille: u32,
-    /// Messages delivered twice, of a thousand.
+    /// Share of messages delivered twice.
     pub duplicated_per_mille: u32,
-    /// Messages that take up to twenty times as long, of a thousand: they are overtaken.
+    /// Share of messages that take up to twenty times as long and are reordered.
     pub late_per_mille: u32,
-    /// The usual time under way, milliseconds, at most.
+    /// Maximum normal delay.
     pub delay_ms_max: u64,
 }
 
 impl LinkFaults {
-    /// A quiet day.
+    /// A healthy network.
     pub const NONE: LinkFaults =
         LinkFaults { lost_per_mille: 0, duplicated_per_mille: 0, late_per_mille: 0, delay_ms_max: 2 };
 }
@@ -83,12 +75,12 @@ impl Filter {
     }
 }
 
-/// The network of one simulated world.
+/// The network of one simulation.
 pub struct Network {
     trace: EventTrace,
     state: Mutex<State>,
     in_flight: Mutex<JoinSet<()>>,
-    /// Machines that get no turns: nothing reaches them, and what they do is heard later.
+    /// Paused machines. Messages to and from them are held until they resume.
     paused: watch::Sender<BTreeSet<NodeId>>,
 }
 
@@ -97,38 +89,35 @@ struct State {
     link_faults: LinkFaults,
     filter: Filter,
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
-    /// A link is whole if none of them has cut it.
+    /// A link works unless one of these cuts contains it.
     cuts: BTreeMap<CutId, Links>,
-    /// When the last message on a lane arrives: those after it do not overtake it.
+    /// Arrival time of the last message on each lane; later messages do not overtake it.
     arrivals: BTreeMap<(NodeId, NodeId, Lane), Instant>,
-    /// What others have heard of a node.
+    /// The latest progress of each node that a peer has seen.
     seen_progress: BTreeMap<NodeId, Progress>,
 }
 
-/// How far a node has lived: the start count of a life, and the last batch of it that is known to be synced.
+/// A node's start count and the last batch it is known to have synced.
 pub type Progress = (StartCount, BatchNumber);
 
-/// Whether one life of a node goes on. Clones share it.
+/// Tracks whether one run of a node's process is still alive. Clones share the state.
 #[derive(Clone)]
 pub struct Boot(Arc<watch::Sender<bool>>);
 
 impl Boot {
-    /// A life that has begun.
     pub fn begin() -> Self {
         Boot(Arc::new(watch::Sender::new(true)))
     }
 
-    /// Ends it.
     pub fn end(&self) {
         self.0.send_replace(false);
     }
 
-    /// Whether it goes on.
     pub fn is_running(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Waits for its end.
+    /// Waits until the boot ends.
     pub async fn ended(&self) {
         let mut is_running = self.0.subscribe();
         is_running.wait_for(|is_running| !is_running).await.expect("this handle keeps the sender");
@@ -144,7 +133,7 @@ struct Delivery {
 }
 
 impl Network {
-    /// A network on a quiet day.
+    /// A network without faults.
     pub fn new(seed: u64, trace: EventTrace) -> Arc<Self> {
         Arc::new(Network {
             trace,
@@ -162,7 +151,6 @@ impl Network {
         })
     }
 
-    /// Changes the weather.
     pub fn set_link_faults(&self, link_faults: LinkFaults) {
         self.state.lock().link_faults = link_faults;
     }
@@ -172,22 +160,21 @@ impl Network {
         self.state.lock().filter = filter;
     }
 
-    /// Cuts these directed links, until they are mended.
+    /// Cuts these directed links until they are healed.
     pub fn cut(&self, cut: CutId, links: Links) {
         self.state.lock().cuts.insert(cut, links);
     }
 
-    /// What was cut under this number is whole again, unless another cut goes through it.
+    /// Removes one cut. A link stays down if another cut contains it.
     pub fn heal(&self, cut: CutId) {
         self.state.lock().cuts.remove(&cut);
     }
 
-    /// All links are whole.
     pub fn heal_all(&self) {
         self.state.lock().cuts.clear();
     }
 
-    /// From now on a machine gets no turns, or its turns again.
+    /// Pauses or resumes a machine.
     pub fn set_paused(&self, id: NodeId, is_paused: bool) {
         self.paused.send_modify(|paused| {
             if is_paused {
@@ -198,33 +185,33 @@ impl Network {
         });
     }
 
-    /// Waits until a machine gets its turns.
+    /// Waits until a machine is not paused.
     pub async fn wait_unpaused(&self, id: NodeId) {
         let mut paused = self.paused.subscribe();
         paused.wait_for(|paused| !paused.contains(&id)).await.expect("the network keeps the sender");
     }
 
-    /// Connects a node in one of its lives.
+    /// Connects one boot of a node.
     pub fn connect(&self, id: NodeId, node: Arc<Node>, boot: Boot) {
         self.state.lock().nodes.insert(id, (node, boot));
     }
 
-    /// Disconnects a node: its life has ended.
+    /// Disconnects a node whose boot has ended.
     pub fn disconnect(&self, id: NodeId) {
         self.state.lock().nodes.remove(&id);
     }
 
-    /// The newest life of a node, if it has one.
+    /// The node and its current boot, if it is connected.
     pub fn node(&self, id: NodeId) -> Option<(Arc<Node>, Boot)> {
         self.state.lock().nodes.get(&id).cloned()
     }
 
-    /// How far a node has lived, as far as anybody else was told.
+    /// The latest progress of a node that any peer has seen.
     pub fn progress_seen_by_peers(&self, id: NodeId) -> Option<Progress> {
         self.state.lock().seen_progress.get(&id).copied()
     }
 
-    /// A message has arrived, and whoever got it believes who sent it.
+    /// Records the sender's progress from a message that its receiver accepted.
     fn record_progress(&self, message: &Envelope) {
         let progress = (message.boot.start, message.boot.last_synced);
         let mut state = self.state.lock();
@@ -232,14 +219,13 @@ impl Network {
         *seen_progress = (*seen_progress).max(progress);
     }
 
-    /// Ends every message that is still under way.
+    /// Drops all messages in flight.
     pub fn close(&self) {
         self.state.lock().nodes.clear();
         *self.in_flight.lock() = JoinSet::new();
     }
 
-    /// Draws what happens to a message from one node to another. Cut links take no draw of the weather away: a message
-    /// that is cut off was drawn like any other.
+    /// Draws the outcome of one message. A message on a cut link consumes the same random numbers as any other.
     fn draw_delivery(&self, from: NodeId, to: NodeId) -> Delivery {
         let mut state = self.state.lock();
         let link_faults = state.link_faults;
@@ -252,7 +238,7 @@ impl Network {
         Delivery { is_lost: is_lost || is_cut, is_duplicated, is_late, delay }
     }
 
-    /// How long a message is under way if it keeps the order of its lane.
+    /// Extends `delay` so that the message keeps its lane's order.
     fn in_order(&self, route: &Route, delay: Duration) -> Duration {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -267,7 +253,7 @@ impl Network {
         in_flight.spawn(work);
     }
 
-    /// Carries one copy of a message to its addressee, and the answer back to `respond`.
+    /// Delivers one copy of a message and sends the response to `respond`.
     async fn deliver(self: Arc<Self>, route: Route, delay: Duration, respond: oneshot::Sender<Bytes>) {
         sleep(delay).await;
         self.wait_unpaused(route.to).await;
@@ -279,7 +265,7 @@ impl Network {
             self.record_progress(&request);
         }
         self.wait_unpaused(route.to).await;
-        // The life that was asked may have ended meanwhile: the dead do not answer.
+        // The receiver may have crashed meanwhile, and then sends no response.
         let delivery = self.draw_delivery(route.to, route.from);
         if !boot.is_running() || delivery.is_lost {
             return;
@@ -289,13 +275,13 @@ impl Network {
         if route.sender.is_running() {
             self.trace.event(route.arrow("◀"));
             reply.iter().for_each(|reply| self.record_progress(reply));
-            // A caller that gave up does not listen any more.
+            // The caller may have timed out.
             let _ = respond.send(response);
         }
     }
 }
 
-/// One message and its way.
+/// A message with its sender, receiver and lane.
 #[derive(Clone)]
 struct Route {
     from: NodeId,
@@ -312,13 +298,10 @@ impl Route {
     }
 }
 
-/// The network as one life of one node sees it.
+/// The transport of one boot of a node.
 pub struct Link {
-    /// Whose.
     pub from: NodeId,
-    /// Which of its lives.
     pub boot: Boot,
-    /// The network.
     pub network: Arc<Network>,
 }
 
@@ -351,14 +334,14 @@ impl Transport for Link {
             let (respond, response) = oneshot::channel();
             network.spawn(Arc::clone(&network).deliver(route.clone(), delay, respond));
             if delivery.is_duplicated {
-                // Nobody waits for the answer to the second copy.
+                // The response to the duplicate is discarded.
                 let (discard, _) = oneshot::channel();
                 network.spawn(Arc::clone(&network).deliver(route.clone(), delivery.delay * 3, discard));
             }
             if let Ok(Ok(response)) = timeout_at(deadline, response).await {
                 return Ok(response);
             }
-            // Lost on the way, or nobody there: silence until the deadline, as in a real network.
+            // The message was lost or the node is down: wait for the timeout, as on a real network.
             sleep_until(deadline).await;
             lost
         })

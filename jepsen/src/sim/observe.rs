@@ -1,7 +1,7 @@
-//! # Observe: what must be true at every step
+//! Invariants checked at every step of a simulation.
 //!
-//! **Invariant.** Looks from outside, at what every node says of itself; keeps what it saw of *all* lives. What is said
-//! of shards that were dropped counts no more.
+//! The observer reads the status that each node reports and keeps its observations across restarts. Dropped shards are
+//! ignored.
 
 use super::{
     leaderless::{dots::DotChecker, handoff::Handoff},
@@ -21,50 +21,44 @@ use std::{
     sync::{Arc, atomic::AtomicUsize},
 };
 
-/// A node that runs.
+/// A running node, as the observer sees it.
 pub struct ObservedNode<'a> {
-    /// Its number.
     pub id: NodeId,
-    /// Itself.
     pub node: &'a Node,
-    /// What lies under it.
     pub journal: &'a dyn Journal,
-    /// Whether something of its disk was made to fail.
+    /// Whether a disk failure was injected.
     pub has_failed: bool,
-    /// Whether its machine has lost what it had: it is to be refused.
+    /// Whether the machine lost its data, so that peers should reject it.
     pub has_lost_data: bool,
 }
 
-/// What was ever seen of the nodes.
+/// Everything observed of the nodes so far.
 pub struct Observer {
-    /// Who leads, and how far everybody has come.
     leadership: LeadershipChecker,
-    /// What lies in the journals.
     logs: LogMatchingChecker,
-    /// What replicas without a leader cover.
     dots: DotChecker,
     handoff: Handoff,
-    /// Shards without a leader that were ever on a map.
+    /// Every AP shard that was ever on a map.
     pub leaderless: BTreeSet<ShardId>,
-    /// Those of them in which the last writer wins: a version is one write.
+    /// The LWW shards among them, where a version identifies one write.
     lww: BTreeSet<ShardId>,
     /// The rolling hash at each position.
     hashes: BTreeMap<(ShardId, LogPosition), (u128, NodeId)>,
     /// The map at each revision.
     maps: BTreeMap<u64, (Arc<ClusterMap>, NodeId)>,
-    /// The revision each running node was seen at last.
+    /// The last observed map revision of each running node.
     revisions: BTreeMap<NodeId, u64>,
-    /// Whether a replica was closed when it was seen last.
+    /// Whether each replica was hibernated when last observed.
     hibernated: BTreeMap<(NodeId, ShardId), bool>,
     /// Names of keyspaces that were ever on a map.
     pub names: BTreeSet<String>,
     /// Every shard that was ever on a map.
     pub shards: BTreeMap<ShardId, KeyspaceId>,
-    /// Groups that were seen to close, and to open again.
+    /// Number of times a replica was seen to hibernate.
     pub hibernations: usize,
-    /// The reverse.
+    /// Number of times a replica was seen to wake.
     pub wakeups: usize,
-    /// How often a convoy has waited for a scarce processor.
+    /// Number of times a cross-shard batch waited for the CPU to become idle.
     pub idle_waits: Arc<AtomicUsize>,
 }
 
@@ -91,7 +85,7 @@ impl Default for Observer {
 }
 
 impl Observer {
-    /// Looks at all nodes that run, at one moment; every sentence is a violation.
+    /// Checks all running nodes at one instant and returns the violations.
     pub fn check<'a>(&mut self, nodes: impl Iterator<Item = ObservedNode<'a>>) -> Vec<String> {
         let (mut found, mut seen, mut durable) = (Vec::new(), Vec::new(), BTreeMap::new());
         for observed in nodes {
@@ -102,7 +96,7 @@ impl Observer {
                 if !self.lww.contains(&replica.shard_id()) {
                     continue;
                 }
-                // The rows of an old disk image have gone back, and so may those that were acknowledged from memory.
+                // Rows may go back after a disk restore, or if they were acknowledged from memory.
                 let has_durable_rows = !observed.has_lost_data && !has_interval(&replica);
                 let (violations, writes) = self.dots.check(observed.id, &replica, observed.journal, has_durable_rows);
                 found.extend(violations);
@@ -145,7 +139,7 @@ impl Observer {
         found
     }
 
-    /// A life has ended: what comes next on that machine begins anew.
+    /// Resets the per-boot state of a node.
     pub fn on_crash(&mut self, id: NodeId) {
         self.revisions.remove(&id);
         self.leadership.on_crash(id);
@@ -155,13 +149,13 @@ impl Observer {
         self.hibernated.retain(|(node, _), _| *node != id);
     }
 
-    /// A machine has lost what it had.
+    /// Resets the state of a machine that lost its data.
     pub fn on_data_loss(&mut self, id: NodeId) {
         self.on_crash(id);
         self.leadership.on_data_loss(id);
     }
 
-    /// Whether the newest map knows a replica of a shard; one without a name is any on that node.
+    /// Whether the newest map has this replica of the shard or, for `None`, any replica on `node`.
     pub fn is_on_map(&self, node: NodeId, shard: ShardId, replica: Option<ReplicaId>) -> bool {
         let Some(map) = self.newest_map() else { return true };
         match replica {
@@ -175,17 +169,17 @@ impl Observer {
         self.maps.last_key_value().map(|(_, (map, _))| map)
     }
 
-    /// Whether the newest map knows a shard no more.
+    /// Whether the shard is absent from the newest map.
     pub fn is_dropped(&self, shard: ShardId) -> bool {
         shard != METADATA_SHARD && self.newest_map().is_none_or(|map| !map.shards.contains_key(&shard))
     }
 
-    /// The last index of a shard that is known to be decided.
+    /// The highest index of a shard known to be committed.
     pub fn committed_index(&self, shard: ShardId) -> u64 {
         self.leadership.committed_index(shard)
     }
 
-    /// Looks at what a node takes for the newest map.
+    /// Checks that a node's map never goes back and equals other maps of the same revision.
     pub fn check_map(&mut self, id: NodeId, map: &Arc<ClusterMap>) -> Vec<String> {
         let mut found = Vec::new();
         let before = self.revisions.insert(id, map.revision).unwrap_or(0);
@@ -235,7 +229,7 @@ impl Observer {
     }
 }
 
-/// Where each replica of a node stands, if it is not being rebuilt.
+/// The applied position and hash of each replica of a node; `None` during a snapshot install.
 pub fn positions(node: &Node) -> BTreeMap<ShardId, Option<(LogPosition, u128)>> {
     let position_of = |replica: &ReplicaStatus| {
         let state = &replica.state;

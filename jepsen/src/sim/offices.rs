@@ -1,43 +1,41 @@
-//! Offices: who leads, who trusts a lease, and how far each replica has come.
+//! Raft leadership invariants: election safety, leader completeness and lease safety.
 //!
-//! ```text
-//!   one leader per term │ a leader of the newest term has all that is decided │ no lease beside a later leader
-//!   terms and positions never go back in one life; who led in a term never forgets it
-//! ```
+//! - A term has at most one leader.
+//! - The leader of the newest term has every committed entry.
+//! - No replica relies on a lease while there is a leader of a later term.
+//! - Terms and applied indexes never decrease within a boot, and a replica never falls below a term in which it led.
 //!
-//! **Invariant.** All replicas of a look are seen at one moment, so what is said of several of them is true at once.
+//! All replicas are sampled at the same instant, so their states can be compared.
 
 use kvorum_api::{NodeId, ReplicaId, ShardId};
 use kvorum_consensus::replicator::{ReplicaStatus, Role};
 use std::collections::BTreeMap;
 
-/// One replica, as it was seen.
+/// A sample of one replica.
 pub struct ReplicaSample {
-    /// Its node.
     pub node: NodeId,
-    /// What it says of itself.
     pub status: ReplicaStatus,
-    /// The term whose lease it trusts.
+    /// The term of the lease that it relies on.
     pub trusted_term: Option<u64>,
 }
 
-/// What was ever seen of offices.
+/// The leadership history observed so far.
 #[derive(Default)]
 pub struct LeadershipChecker {
-    /// Who led a shard in each term.
+    /// The leader of each shard and term.
     leaders: BTreeMap<(ShardId, u64), NodeId>,
-    /// The newest term of a shard that anybody was in.
+    /// The highest term of each shard.
     terms: BTreeMap<ShardId, u64>,
-    /// The last index that any replica has applied: it is decided.
+    /// The highest index that any replica has applied, and which is therefore committed.
     committed: BTreeMap<ShardId, u64>,
-    /// The newest term in which a replica led, over all its lives.
+    /// The highest term in which a replica led, across restarts.
     led: BTreeMap<(NodeId, ShardId, ReplicaId), u64>,
-    /// Term and applied index of a replica when it was seen last in this life.
+    /// Last observed term and applied index of each replica in its current boot.
     progress: BTreeMap<(NodeId, ShardId, ReplicaId), (u64, u64)>,
 }
 
 impl LeadershipChecker {
-    /// Takes in what all replicas say at one moment; every sentence is a violation.
+    /// Checks one sample of all replicas and returns the violations.
     pub fn check(&mut self, all: &[ReplicaSample]) -> Vec<String> {
         let mut violations = Vec::new();
         for sample in all {
@@ -71,17 +69,17 @@ impl LeadershipChecker {
         violations
     }
 
-    /// A life has ended: what comes next on that machine begins anew.
+    /// Resets the per-boot state of a node.
     pub fn on_crash(&mut self, id: NodeId) {
         self.progress.retain(|(node, ..), _| *node != id);
     }
 
-    /// A machine has lost what it had: what it says next is somebody else's word.
+    /// Drops the terms in which a machine led, after it lost its data.
     pub fn on_data_loss(&mut self, id: NodeId) {
         self.led.retain(|(node, ..), _| *node != id);
     }
 
-    /// The last index of a shard that is known to be decided.
+    /// The highest index of a shard known to be committed.
     pub fn committed_index(&self, shard: ShardId) -> u64 {
         self.committed.get(&shard).copied().unwrap_or(0)
     }

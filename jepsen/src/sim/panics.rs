@@ -1,9 +1,7 @@
-//! # Panics: a broken invariant is a violation, also where the runtime swallows it
+//! Records panics as violations, including those that the runtime catches in tasks.
 //!
-//! A task that panics ends; whoever waits for it sees a closed channel. The simulation runs in one thread, so what
-//! panicked there belongs to the run under way.
-//!
-//! **Invariant.** The hook that was there before is called as well.
+//! A task's panic only shows as a closed channel. The simulation is single-threaded, so any panic on this thread
+//! belongs to the current run. The previous panic hook is still called.
 
 use std::{
     cell::RefCell,
@@ -15,13 +13,13 @@ thread_local! {
     static SEEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Notes every panic from now on, once per process.
+/// Installs the panic hook, once per process.
 pub fn install_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let before = take_hook();
         set_hook(Box::new(move |panic| {
-            let what = panic.payload_as_str().unwrap_or("without words");
+            let what = panic.payload_as_str().unwrap_or("no message");
             let at = panic.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
             SEEN.with_borrow_mut(|seen| seen.push(format!("panic at {at}: {what}")));
             before(panic);
@@ -29,7 +27,7 @@ pub fn install_hook() {
     });
 }
 
-/// What panicked in this thread since the last time it was asked.
+/// Returns and clears the panics recorded on this thread.
 #[must_use]
 pub fn take() -> Vec<String> {
     SEEN.take()

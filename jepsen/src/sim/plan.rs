@@ -1,14 +1,10 @@
-//! # Plan: when each fault happens
+//! The fault schedule of a run.
 //!
-//! ```text
-//!   seed ─▶ which kinds this world knows at all ─▶ one after the other, overlapping ─▶ at the end all is whole
-//! ```
+//! A seed first selects a subset of fault kinds, because a run with few kinds reaches states that a run with all of
+//! them hides. Faults may overlap.
 //!
-//! Which kinds of faults a seed uses is drawn first: a run with few kinds reaches states that a run with all of them
-//! hides.
-//!
-//! **Invariant.** A plan is a function of its seed: it is drawn before the run begins and printed with it. At its end
-//! the world is as it should be again, so that the cluster must come back.
+//! **Invariant.** The schedule is a pure function of the seed and is printed before the run. It ends by healing every
+//! fault, so the cluster must recover.
 
 use super::{
     chance::SimRng,
@@ -20,14 +16,14 @@ use super::{
 use kvorum_api::NodeId;
 use std::{fmt, time::Duration};
 
-/// When each fault happens.
+/// When each fault is injected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultSchedule {
-    /// The kinds this world knows.
+    /// The fault kinds that this run uses.
     kinds: Vec<Kind>,
-    /// How long it takes from one to the next, milliseconds, at most.
+    /// Maximum time between two faults.
     interval_ms_max: u64,
-    /// In order.
+    /// Sorted by time.
     pub steps: Vec<(Duration, Fault)>,
 }
 
@@ -38,7 +34,7 @@ impl fmt::Display for FaultSchedule {
     }
 }
 
-/// Kinds of faults a seed may leave out.
+/// The fault kinds that a seed chooses from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     CrashOne,
@@ -82,16 +78,16 @@ const KINDS: [Kind; 18] = [
     Kind::CrashMetadataLeader,
 ];
 
-/// Of a thousand faults, those that last for several elections.
+/// Share of faults that last for several election timeouts.
 const LONG_PER_MILLE: u32 = 300;
 
-/// Of a thousand worlds, those in which installations lose power.
+/// Share of runs with power failures during snapshot installs.
 const FAILING_INSTALLATIONS_PER_MILLE: u32 = 300;
 
-/// The first cut that looks for what is being changed: the others are counted from 1.
+/// First cut id of faults aimed at membership changes. Other cuts count from 1.
 const FIRST_TARGETED_CUT: CutId = 1_000_000;
 
-/// Draws the plan of `seed` for `nodes` over `length`.
+/// Generates the schedule of `seed` for a run of `length`.
 #[must_use]
 pub fn schedule_faults(
     seed: u64,
@@ -114,7 +110,7 @@ pub fn schedule_faults(
         let end = (at + lasts).min(length);
         let kind = *builder.rng.pick(&kinds);
         builder.add(kind, at, end);
-        // The next one may begin before this one ends.
+        // The next fault may begin before this one ends.
         at += builder.rng.millis(200..interval_ms_max);
     }
     builder.steps.extend(failing_installations(seed, nodes, length));
@@ -124,9 +120,8 @@ pub fn schedule_faults(
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }
 
-/// In some worlds power fails between the steps of whatever installation of a snapshot comes next on a node. The steps
-/// of a start or of the flushes before it would hit that by luck alone. Drawn apart, so that worlds without it are what
-/// they are.
+/// In some runs, fails the power during each node's next snapshot install, which other power failures would hit only by
+/// luck. Uses its own random stream, so other runs are unaffected.
 fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(Duration, Fault)> {
     let mut rng = SimRng::new(seed, "installations");
     let mut steps = Vec::new();
@@ -138,14 +133,14 @@ fn failing_installations(seed: u64, nodes: &[NodeId], length: Duration) -> Vec<(
         while at < length {
             steps.push((at, Fault::FailPowerAfter(*node, Store::Installation, rng.within(1..4))));
             at += rng.millis(3_000..8_000);
-            // Where it has failed, power is back; the next installation is another one.
+            // Restart the node in case its power failed.
             steps.push((at, Fault::Restart(*node)));
         }
     }
     steps
 }
 
-/// A plan in the making.
+/// A schedule under construction.
 struct ScheduleBuilder<'a> {
     steps: Vec<(Duration, Fault)>,
     nodes: &'a [NodeId],
@@ -176,7 +171,7 @@ impl ScheduleBuilder<'_> {
                 )
             }
             Kind::CrashMetadataLeader => {
-                // In the middle of a change.
+                // Crash during a metadata change.
                 self.steps.push((at, Fault::ChangeMetadata));
                 self.steps.push((at + self.rng.millis(0..30), Fault::CrashMetadataLeader));
                 (Fault::ChangeMetadata, Fault::RestartAll)
@@ -203,7 +198,7 @@ impl ScheduleBuilder<'_> {
             Kind::Pause => (Fault::Pause(node, true), Fault::Pause(node, false)),
             Kind::SlowDisk => {
                 if self.rng.hits(400) {
-                    // It dies in the middle of what it does so slowly.
+                    // Crash during a slow sync.
                     let lasts = (end - at).as_millis().max(1) as u64;
                     self.steps.push((at + self.rng.millis(0..lasts), Fault::Crash(node)));
                     self.steps.push((end, Fault::Restart(node)));
@@ -215,10 +210,10 @@ impl ScheduleBuilder<'_> {
         self.steps.push((end, undo));
     }
 
-    /// Power fails at any durable step, also of the start that follows.
+    /// Fails the power at a random durable operation, possibly also during the restart.
     fn fail_power(&mut self, node: NodeId, at: Duration, end: Duration) {
         if self.rng.hits(400) {
-            // It was away for a while: what it installs when it comes back may end at any step.
+            // After some downtime the node may install a snapshot; fail the power during that.
             self.steps.push((at, Fault::Crash(node)));
             self.steps.push((end, Fault::FailPowerAfter(node, Store::Engine, self.rng.within(1..10))));
             self.steps.push((end, Fault::Restart(node)));
@@ -252,19 +247,19 @@ impl ScheduleBuilder<'_> {
     fn links(&mut self, kind: Kind, node: NodeId) -> Links {
         let others: Vec<NodeId> = self.nodes.iter().copied().filter(|other| *other != node).collect();
         let other = *self.rng.pick(&others);
-        // Cuts that are something else than those among three.
+        // Partition shapes that need more than three nodes.
         if self.nodes.len() > 3 && kind != Kind::OneWay && self.rng.hits(500) {
             return self.large_cluster_links(kind, node, &others);
         }
         match kind {
             Kind::Pair => [(node, other), (other, node)].into(),
-            // One link, or the node hears nobody, or nobody hears it.
+            // Cut one link, all inbound links, or all outbound links.
             Kind::OneWay => match self.rng.within(0..3) {
                 0 => [(node, other)].into(),
                 1 => others.iter().map(|other| (*other, node)).collect(),
                 _ => others.iter().map(|other| (node, *other)).collect(),
             },
-            // Everybody is heard by the next one alone.
+            // Each node reaches only the next one.
             Kind::Ring => {
                 let next = |at: usize| self.nodes[(at + 1) % self.nodes.len()];
                 let cut_from = |(at, from): (usize, &NodeId)| {
@@ -278,7 +273,7 @@ impl ScheduleBuilder<'_> {
         }
     }
 
-    /// Two sides that share one node, a ring in which everybody talks to both neighbours, or a minority of two.
+    /// Two sides joined by a bridge node, a bidirectional ring, or a minority of two.
     fn large_cluster_links(&mut self, kind: Kind, node: NodeId, others: &[NodeId]) -> Links {
         let at = self.rng.within(0..others.len() as u64) as usize;
         let (companion, bridge) = (others[at], others[(at + 1) % others.len()]);
@@ -307,10 +302,10 @@ impl ScheduleBuilder<'_> {
         }
     }
 
-    /// The world is made whole.
+    /// Appends the steps that heal all faults, and sorts the schedule.
     fn finish(self, length: Duration) -> Vec<(Duration, Fault)> {
         let ScheduleBuilder { mut steps, nodes, .. } = self;
-        // Nothing goes wrong any more once the world is whole.
+        // No fault may follow the healing.
         steps.retain(|(at, _)| *at < length);
         let mut healing = vec![Fault::HealAll, Fault::SetLinkFaults(LinkFaults::NONE)];
         for node in nodes.iter().copied() {
@@ -318,7 +313,7 @@ impl ScheduleBuilder<'_> {
             healing.extend([Fault::Pause(node, false), Fault::CancelPowerFailure(node)]);
             healing.extend([Fault::ReplaceDisk(node), Fault::Restart(node)]);
         }
-        // Also a machine that took another one's place, and is none of these.
+        // Also restarts replacement machines, which are not in `nodes`.
         healing.push(Fault::RestartAll);
         steps.extend(healing.into_iter().map(|fault| (length, fault)));
         steps.sort_by_key(|(at, _)| *at);
@@ -370,7 +365,7 @@ mod tests {
         assert!(faults().any(|fault| matches!(fault, Fault::CutLeader(..))));
     }
 
-    /// The ring of five has everybody in a majority, and no two see the same one.
+    /// In the ring of five every node sees a majority, and no two see the same one.
     #[test]
     fn every_five_node_partition_shape_is_generated() {
         let nodes: Vec<NodeId> = (1..=5).map(NodeId).collect();

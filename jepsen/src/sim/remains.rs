@@ -1,6 +1,6 @@
-//! Remains: what the disks of a node hold of shards that it has no business with.
+//! Finds leaked data: anything on a node's disk that belongs to a shard it does not host.
 //!
-//! **Invariant.** Looks at bytes, not at what the node says of itself.
+//! It reads the storage directly and does not rely on the node's status.
 
 use kvorum_api::{GroupId, ShardId};
 use kvorum_storage::{
@@ -10,18 +10,17 @@ use kvorum_storage::{
 };
 use std::collections::BTreeSet;
 
-/// Who may have something on the disks of a node.
+/// The data that a node is expected to store.
 pub struct HostedShards {
-    /// The shards it holds.
     pub shards: BTreeSet<ShardId>,
-    /// The rows of these shards.
+    /// The key ranges of these shards.
     pub rows: Vec<KeyRange>,
 }
 
-/// What is there of anybody else.
+/// Describes the logs, rows and staged files that belong to other shards.
 ///
 /// # Errors
-/// The engine's.
+/// The engine cannot be read.
 pub fn leaked_data(
     engine: &dyn Engine,
     journal: &dyn Journal,
@@ -56,7 +55,7 @@ fn shard(key: &[u8]) -> ShardId {
     ShardId(u64::from_be_bytes(key[..8].try_into().expect("eight bytes")))
 }
 
-/// Stages are numbered by their group, above a counter of 24 bits.
+/// A stage id is the group id above a 24-bit counter.
 fn shard_of_stage(stage: u64) -> ShardId {
     GroupId(stage >> 24).into()
 }

@@ -1,6 +1,6 @@
-//! # Replay: one seed, one run, one hash
+//! Runs one seed, and checks determinism by running it twice.
 //!
-//! **Invariant.** A failure prints the one command that shows it again.
+//! **Invariant.** A failure prints the command that reproduces it.
 
 use super::{panics, report::Report, world::World};
 use std::time::Duration;
@@ -9,19 +9,19 @@ use tokio::{
     time::Instant,
 };
 
-/// How runs are made.
+/// Options of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// How long the clients work while things go wrong, simulated.
+    /// Simulated duration of the workload and the faults.
     pub length: Duration,
-    /// Whether every event is told on stderr.
+    /// Whether to print every event to stderr.
     pub prints: bool,
 }
 
-/// The length of a run, unless somebody wants another.
+/// Default length of a run.
 pub const LENGTH: Duration = Duration::from_secs(20);
 
-/// Runs one seed in a runtime of its own: one thread, paused time, seeded chance.
+/// Runs one seed in its own single-threaded runtime, with paused time and a seeded RNG.
 ///
 /// # Panics
 /// If the runtime cannot be made.
@@ -34,7 +34,7 @@ pub fn run(seed: u64, options: Options) -> Report {
         .start_paused(true)
         .rng_seed(RngSeed::from_bytes(&seed.to_be_bytes()))
         .build()
-        .expect("a runtime without sockets needs nothing that could be missing");
+        .expect("a runtime without I/O can always be built");
     let began = Instant::now();
     let mut report = runtime.block_on(async move { World::new(seed, options.prints).run(options.length).await });
     report.violations.extend(panics::take());
@@ -42,7 +42,7 @@ pub fn run(seed: u64, options: Options) -> Report {
     report
 }
 
-/// Runs one seed twice and complains if the two runs differ.
+/// Runs one seed twice and reports a violation if the traces differ.
 #[must_use]
 pub fn run_twice(seed: u64, options: Options) -> Report {
     let mut first = run(seed, options);
@@ -50,14 +50,14 @@ pub fn run_twice(seed: u64, options: Options) -> Report {
     if first.trace != again.trace {
         let differing = first.last_events.iter().zip(&again.last_events).find(|(left, right)| left != right);
         first.violations.push(format!(
-            "seed {seed} is not deterministic: {} and then {}; among the newest events differ {differing:?}",
+            "seed {seed} is not deterministic: traces {} and {}; first difference in the last events: {differing:?}",
             first.trace, again.trace
         ));
     }
     first
 }
 
-/// The command that shows a run again.
+/// The command that reproduces a run.
 #[must_use]
 pub fn command(seed: u64, options: Options) -> String {
     let seconds = options.length.as_secs();

@@ -1,47 +1,46 @@
-//! Report: how one run went, in a few lines.
+//! The summary of one simulation run.
 //!
-//! **Invariant.** Whoever reads the lines can tell what the run has shown, and what it has not.
+//! A run that exercised too little is marked as vacuous.
 
 use super::audit::TraceHash;
 use crate::history::Record;
 use std::{fmt, time::Duration};
 
-/// How one run went.
+/// The result of one run.
 #[derive(Debug)]
 pub struct Report {
-    /// Its seed.
     pub seed: u64,
-    /// The hash of everything that happened.
+    /// Hash of all events.
     pub trace: TraceHash,
-    /// What must not be; empty = the run passed.
+    /// Empty if the run passed.
     pub violations: Vec<String>,
-    /// Operations with an outcome that is known.
+    /// CP operations with a definite result.
     pub decided: usize,
-    /// Operations whose outcome is unknown for ever.
+    /// CP operations with an unknown result.
     pub unknown: usize,
-    /// The same, of the keyspace without leaders; `None` = there was none.
+    /// AP operations with a definite result; `None` without an AP keyspace.
     pub ap_decided: Option<usize>,
-    /// Changes that readers of diaries were handed.
+    /// Changes delivered to changelog readers.
     pub changes: usize,
-    /// How often one of them took the whole map.
+    /// Resyncs of changelog readers.
     pub resyncs: usize,
-    /// Losses of power.
+    /// Power losses.
     pub crashes: usize,
-    /// Groups that were seen to close.
+    /// Observed hibernations of replicas.
     pub hibernations: usize,
-    /// Closed groups that were seen to open.
+    /// Observed wake-ups of replicas.
     pub wakeups: usize,
-    /// Convoys that waited for a scarce processor.
+    /// Cross-shard batches that waited for the CPU to become idle.
     pub idle_waits: usize,
-    /// What the seed drew.
+    /// Description of the scenario and the fault schedule.
     pub scenario: String,
-    /// What clients asked and were told, by file.
+    /// Client histories, by file name.
     pub histories: Vec<(&'static str, Vec<Record>)>,
-    /// How long it lasted, simulated.
+    /// Simulated duration.
     pub simulated: Duration,
-    /// How long that took.
+    /// Wall-clock duration.
     pub took: Duration,
-    /// The newest events, for whoever must understand a violation.
+    /// The last trace events, for debugging a violation.
     pub last_events: Vec<String>,
 }
 
@@ -59,7 +58,7 @@ impl fmt::Display for Report {
         }
         write!(f, ", {} resyncs, {crashes} crashes, {hibernations} groups closed and {wakeups} opened", self.resyncs)?;
         if self.idle_waits > 0 {
-            write!(f, ", {} convoys", self.idle_waits)?;
+            write!(f, ", {} cross-shard batches", self.idle_waits)?;
         }
         let (simulated, took) = (self.simulated.as_secs(), self.took.as_millis());
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
@@ -70,7 +69,7 @@ impl fmt::Display for Report {
             write!(f, "\n  vacuous: nothing was decided without a leader")?;
         }
         if self.changes == 0 {
-            write!(f, "\n  diary: vacuous: no change was read, so nothing is shown of diaries")?;
+            write!(f, "\n  diary: vacuous: no change was read, so changelogs were not checked")?;
         }
         self.violations.iter().try_for_each(|violation| write!(f, "\n  {violation}"))
     }

@@ -1,11 +1,8 @@
-//! Rest: what must be true of replicas, operators and nodes once nobody changes anything any more.
+//! Quiescence checks: the state of replicas, operators and nodes once all changes have ended.
 //!
-//! ```text
-//!   every errand done ─▶ no operator open ─▶ as many replicas as wished ─▶ who is drained is empty
-//!        ─▶ every shard is woken (settle) ─▶ map = members by Raft
-//! ```
-//!
-//! **Invariant.** What is not so after long enough is told together with what it waits for.
+//! All admin tasks and operators must finish, every shard must have its replication factor, and drained nodes must be
+//! empty. After the convergence checks have woken every shard, its Raft membership must match the cluster map. A
+//! timeout is reported with what is still outstanding.
 
 use super::world::World;
 use kvorum_api::{NodeId, ReplicaId, ShardId};
@@ -17,21 +14,21 @@ use kvorum_consensus::{
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// How long people wait for what they asked for, once the world is whole. A newcomer that never answers is given up
-/// after a minute, and much else waits for that.
+/// Time allowed for quiescence after healing. An unresponsive new replica is abandoned only after a minute, and other
+/// operators may wait for that.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// A failure of a chore that is worth telling.
+/// Worker failures younger than this are included in a violation.
 const RECENT: Duration = Duration::from_secs(10);
 
-/// For how long nothing must change.
+/// How long the cluster must stay unchanged.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
 
-/// How often it may look calm and not be.
+/// How often the cluster may appear quiescent and then change again.
 const ATTEMPTS_MAX: usize = 20;
 
 impl World {
-    /// Waits until nobody changes anything any more, and says what stands in the way for too long.
+    /// Waits until the cluster is quiescent, or reports what blocks it.
     pub(super) async fn wait_for_quiescence(&mut self) {
         self.recommission_drained().await;
         let deadline = Instant::now() + QUIESCE_TIMEOUT;
@@ -63,7 +60,7 @@ impl World {
         self.blockers().is_empty()
     }
 
-    /// What is not as it should be in the end.
+    /// Describes what keeps the cluster from being quiescent.
     fn blockers(&self) -> Vec<String> {
         let mut found = self.members.outstanding();
         if !self.has_one_map() {
@@ -86,7 +83,7 @@ impl World {
         found
     }
 
-    /// What chores of nodes complain about: most of what takes too long is one of them that cannot go on.
+    /// Recent worker failures and degraded states, which usually explain a timeout.
     fn worker_failures(&self) -> Vec<String> {
         let of_node = |(id, node): (NodeId, &Arc<Node>)| {
             let status = node.status();
@@ -99,12 +96,13 @@ impl World {
         self.running().flat_map(of_node).collect()
     }
 
-    /// How the members of shards differ from those on the map. Who slept through a change knows it once it was woken.
+    /// Differences between Raft memberships and the map. Wake all shards first: a hibernated replica may have missed a
+    /// change.
     pub(super) fn membership_mismatches(&self, map: &ClusterMap) -> Vec<String> {
         shards(map).filter_map(|shard| self.membership_mismatch(map, shard)).collect()
     }
 
-    /// How the members of a shard differ from those on the map, wherever it is held.
+    /// Describes the first replica of a shard whose Raft membership differs from the map.
     fn membership_mismatch(&self, map: &ClusterMap, shard: ShardId) -> Option<String> {
         let desired: BTreeSet<ReplicaId> = map.replicas_of(shard).iter().map(|row| row.replica).collect();
         let expected = Members { voters: vec![desired], learners: BTreeSet::new() };
@@ -116,7 +114,7 @@ impl World {
         })
     }
 
-    /// Shards with another number of replicas than they should have, and nodes that should hold none.
+    /// Finds shards with the wrong number of replicas, and replicas on inactive nodes.
     fn placement_violations(&self, map: &ClusterMap) -> Vec<String> {
         let mut found = Vec::new();
         for row in map.shards.values() {

@@ -1,12 +1,9 @@
-//! Settle: what must be true once the world is whole again.
+//! Convergence checks, run after all faults are healed.
 //!
-//! ```text
-//!   nobody changes anything ─▶ one map everywhere ─▶ every shard takes a write ─▶ every key is read
-//!                           ─▶ the history is judged ─▶ replicas agree
-//!     ─▶ readers of diaries know what is there ─▶ nothing of what was dropped is left on any disk
-//! ```
+//! In order: the cluster becomes quiescent, all nodes have the same map, every shard accepts a write, every key is
+//! read, the history is checked, replicas agree, changelog readers catch up, and dropped shards leave no data on disk.
 //!
-//! **Invariant.** Everything here ends within a bound of simulated time, or is a violation.
+//! **Invariant.** Each step finishes within a bounded simulated time or reports a violation.
 
 use super::{
     diary,
@@ -30,11 +27,11 @@ use std::{
     time::Duration,
 };
 
-/// How long a write through a handle to what was dropped may take to be refused.
+/// Timeout of a write through a handle to a dropped replica.
 const DROPPED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    /// Judges everything.
+    /// Runs all final checks.
     pub(super) async fn run_final_checks(&mut self, ctx: &WorkloadContext) {
         self.wait_for_quiescence().await;
         if !self.wait_until(CONVERGE_TIMEOUT, World::has_one_map).await {
@@ -111,7 +108,7 @@ impl World {
         final_reads
     }
 
-    /// Readers of diaries come to their ends, and what they were handed is judged.
+    /// Lets the changelog readers catch up, then checks their history.
     async fn check_changelogs(&mut self, ctx: &WorkloadContext) {
         let readers = std::mem::take(&mut *ctx.readers.lock());
         for mut reader in readers {
@@ -125,7 +122,7 @@ impl World {
         }
     }
 
-    /// Nothing is written through handles to replicas of shards that were dropped.
+    /// Checks that stale handles to dropped replicas reject writes.
     async fn check_dropped_replicas(&mut self, ctx: &WorkloadContext, map: &ClusterMap) {
         let handles = std::mem::take(&mut ctx.ledger.lock().dropped_replicas);
         let is_real =
@@ -148,7 +145,7 @@ impl World {
         }
     }
 
-    /// Whether all nodes run, have the same map, and hold what it places on them and nothing else.
+    /// Whether all nodes run, have the same map, and host exactly the shards that it assigns to them.
     pub(super) fn has_one_map(&self) -> bool {
         let maps: Vec<(NodeId, Arc<ClusterMap>, BTreeSet<ShardId>)> =
             self.running().map(|(id, node)| (id, node.map(), positions(node).into_keys().collect())).collect();
@@ -158,12 +155,12 @@ impl World {
             })
     }
 
-    /// Whether nothing of what was dropped is left on any disk.
+    /// Whether all data of dropped replicas is gone from the disks.
     fn has_no_leaked_data(&self) -> bool {
         self.find_leaks().next().is_none()
     }
 
-    /// What lies on the disk of a node and belongs to nothing that the node's map places there.
+    /// For each node, the data on disk that its map does not assign to it.
     fn find_leaks(&self) -> impl Iterator<Item = (NodeId, Vec<String>)> {
         let running = self.machines.iter().filter_map(|(id, machine)| Some((*id, machine.running.as_ref()?)));
         running.filter_map(|(id, running)| {
@@ -180,8 +177,7 @@ impl World {
         })
     }
 
-    /// Whether the replicas of every shard that is led stand at one position with one hash, behind nothing that was
-    /// decided.
+    /// Whether the replicas of every CP shard have the same position and hash, and have applied all committed entries.
     fn cp_has_converged(&self) -> bool {
         let mut states: BTreeMap<ShardId, BTreeSet<_>> = BTreeMap::new();
         for (_, node) in self.running() {
@@ -197,7 +193,7 @@ impl World {
     }
 }
 
-/// The shards that a map places on a node, the metadata included where the node holds it.
+/// The shards that a map assigns to a node, including the metadata shard.
 fn placed_on(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = ShardId> {
     let placed = map.shards.keys().copied().filter(move |shard| map.replica_on(*shard, node).is_some());
     let holds_metadata = map.metadata.iter().any(|row| row.node == node);

@@ -1,10 +1,8 @@
-//! # Steward: makes keyspaces and drops them, and remembers what it was told
+//! Simulated keyspace administrator: creates, alters and drops keyspaces.
 //!
-//! ```text
-//!   create ─▶ done | refused with proof | unknown ─▶ ledger ─▶ compared with the map when the world is whole again
-//! ```
+//! It records each outcome in a ledger, which is compared with the cluster map after healing.
 //!
-//! **Invariant.** Every name is asked for once: that there is one already is a lie.
+//! **Invariant.** Each name is created only once, so an "already exists" error is a violation.
 
 use super::{chance::SimRng, draw, network::Boot, workload::WorkloadContext};
 use kvorum_api::{AdminError, Effect, KeyspaceId, NodeId};
@@ -19,50 +17,46 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How long one change may take.
+/// Timeout of one metadata command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Keyspaces of the steward that are there at the same time.
+/// Maximum number of this actor's keyspaces that exist at once.
 const KEYSPACES_MAX: usize = 3;
 
-/// What became of a change, as far as the steward was told.
+/// The reported outcome of a keyspace command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was made.
+    /// Applied.
     Done,
-    /// It was not, with proof.
+    /// Definitely not applied.
     Denied,
-    /// Nobody knows.
+    /// May have been applied.
     Unknown,
 }
 
-/// What the steward was told.
+/// The outcomes of all keyspace commands.
 #[derive(Default)]
 pub struct KeyspaceLedger {
-    /// Whether keyspaces were made.
+    /// Outcome of each create.
     pub created: BTreeMap<String, Outcome>,
-    /// Whether keyspaces were dropped.
+    /// Outcome of each drop.
     pub dropped: BTreeMap<String, Outcome>,
-    /// Keyspaces that are dropped, or may be.
+    /// Keyspaces that are or may be dropped.
     pub dropping: BTreeSet<KeyspaceId>,
-    /// Handles to replicas of what was dropped, as some request under way may have them.
+    /// Handles to replicas of dropped keyspaces, such as a request in flight would hold.
     pub dropped_replicas: Vec<DroppedReplica>,
 }
 
 /// A handle to a replica that should be gone.
 pub struct DroppedReplica {
-    /// On which node.
     pub node: NodeId,
-    /// In which of its lives.
     pub boot: Boot,
-    /// Of which keyspace.
     pub keyspace: KeyspaceId,
-    /// The handle.
     pub replica: Arc<dyn Replicator>,
 }
 
 impl KeyspaceLedger {
-    /// Somebody else drops it, too: that an earlier wish was refused proves nothing any more.
+    /// Records that another actor may drop the keyspace, so an earlier rejected drop no longer implies that it exists.
     pub fn may_be_dropped(&mut self, name: &str) {
         let dropped = self.dropped.entry(name.to_owned()).or_insert(Outcome::Unknown);
         if *dropped == Outcome::Denied {
@@ -70,7 +64,7 @@ impl KeyspaceLedger {
         }
     }
 
-    /// What cannot be true of the newest map and of all maps that ever were.
+    /// Checks the outcomes against the newest map and the names that were `ever` on a map.
     #[must_use]
     pub fn violations(&self, newest: &ClusterMap, ever: &BTreeSet<String>) -> Vec<String> {
         let mut found = Vec::new();
@@ -94,7 +88,7 @@ impl KeyspaceLedger {
     }
 }
 
-/// Changes the metadata.
+/// Issues random keyspace commands.
 pub struct KeyspaceAdmin {
     ctx: WorkloadContext,
     rng: SimRng,
@@ -102,12 +96,11 @@ pub struct KeyspaceAdmin {
 }
 
 impl KeyspaceAdmin {
-    /// One who has made nothing yet.
     pub fn new(seed: u64, ctx: WorkloadContext) -> Self {
         KeyspaceAdmin { ctx, rng: SimRng::new(seed, "steward"), count: 0 }
     }
 
-    /// Works until the desk closes.
+    /// Runs until the workload ends.
     pub async fn run(mut self) {
         while Instant::now() < self.ctx.until {
             tokio::select! {
@@ -142,10 +135,10 @@ impl KeyspaceAdmin {
         } else {
             draw::single_shard_keyspace(&mut self.rng)
         };
-        // Where a machine is lost, nobody keeps anything on one alone.
+        // No single-replica keyspaces if a machine will lose its data.
         let may_be_alone = self.ctx.scenario.membership.as_ref().is_none_or(|membership| membership.loss.is_none());
         let replicas = if self.rng.hits(200) && may_be_alone { Some(1) } else { None };
-        // More than three where there are more nodes.
+        // Sometimes use five replicas if there are enough nodes.
         let is_large = self.ctx.nodes().len() >= 5 && replicas.is_none() && self.rng.hits(500);
         let replicas = if is_large { Some(5) } else { replicas };
         let command = MetadataCommand::CreateKeyspace { name: name.clone(), spec: KeyspaceSpec { replicas, ..spec } };
@@ -164,7 +157,7 @@ impl KeyspaceAdmin {
         let (outcome, error) = self.change(node, boot, command).await;
         let mut ledger = self.ctx.ledger.lock();
         let before = ledger.dropped.get(&name).copied();
-        // An earlier attempt may have done it: then there is nothing to drop, and that is no proof against it.
+        // An earlier attempt may have succeeded, so a rejection does not imply that the keyspace exists.
         let outcome = match (before, outcome, &error) {
             (Some(Outcome::Unknown), Outcome::Denied, Some(AdminError::NotFound { .. })) => Outcome::Done,
             (Some(Outcome::Unknown), Outcome::Denied, _) => Outcome::Unknown,
@@ -174,7 +167,7 @@ impl KeyspaceAdmin {
         ledger.dropped.insert(name, outcome);
     }
 
-    /// Takes handles to the replicas of a keyspace that is about to go.
+    /// Saves handles to the replicas of a keyspace that is about to be dropped.
     fn save_replica_handles(&self, map: &ClusterMap, keyspace: KeyspaceId) {
         let mut ledger = self.ctx.ledger.lock();
         ledger.dropping.insert(keyspace);
@@ -246,7 +239,7 @@ mod tests {
         assert_eq!(run_check(Outcome::Unknown, None), "");
         let mut outcomes = ledger(Outcome::Done, Some(Outcome::Denied));
         outcomes.may_be_dropped("made-1");
-        assert_eq!(outcomes.violations(&nothing, &never), Vec::<String>::new(), "somebody else dropped it later");
+        assert_eq!(outcomes.violations(&nothing, &never), Vec::<String>::new(), "another actor dropped it later");
         let ever = BTreeSet::from(["made-1".to_owned()]);
         assert!(ledger(Outcome::Denied, None).violations(&nothing, &ever).join("\n").contains("with proof"));
     }

@@ -1,27 +1,25 @@
-//! Trimmer: cuts diaries back here and there, so that readers fall off.
+//! Trims changelogs at random, so that readers have to resync.
 //!
-//! **Invariant.** Each replica by itself: how far back a diary reaches is never agreed upon.
+//! Each replica is trimmed on its own: changelog retention is not replicated.
 
 use super::{chance::SimRng, workload::WorkloadContext};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long it waits for a machine that gets no turns.
+/// How long to wait for a paused machine.
 const PAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Cuts diaries back.
 pub struct ChangelogTrimmer {
     ctx: WorkloadContext,
     rng: SimRng,
 }
 
 impl ChangelogTrimmer {
-    /// One that has cut nothing.
     pub fn new(seed: u64, ctx: WorkloadContext) -> Self {
         ChangelogTrimmer { ctx, rng: SimRng::new(seed, "trimmer") }
     }
 
-    /// Works until the desk closes, in worlds in which diaries are trimmed.
+    /// Runs until the workload ends. Does nothing unless the scenario trims changelogs.
     pub async fn run(mut self) {
         let Some(bytes_max) = self.ctx.scenario.changelog_bytes else { return };
         while Instant::now() < self.ctx.until {

@@ -1,15 +1,9 @@
-//! Verdict: the history of a simulated world, as any history is written down and judged.
+//! Converts the CP history of a simulation to the standard format and runs the checkers on it.
 //!
-//! ```text
-//!   records of clients ─▶ invoke, ok, fail, info ─┬─▶ registers: cas-register, versions
-//!                                                 ├─▶ counters:  counter, linearizable-counter, versions
-//!                                                 └─▶ all:       sessions, receipts
-//! ```
+//! Many events share a simulated millisecond, so their logical time is added as nanoseconds. Staleness bounds are
+//! widened by one millisecond, so that this does not strengthen any claim.
 //!
-//! Moments of a simulation are counted, and many share a millisecond: they are told apart by nanoseconds that nobody
-//! waited for. Bounds and ages are written down a millisecond wider, so that this makes no claim stronger.
-//!
-//! **Invariant.** What is judged here is what `jepsen check` judges in the file.
+//! **Invariant.** The verdict equals that of `jepsen check` on the written files.
 
 use super::history::{Completion, Invocation, Key, Record};
 use crate::{
@@ -21,10 +15,10 @@ use bytes::Bytes;
 use kvorum_api::ReadLevel;
 use std::{collections::BTreeMap, time::Duration};
 
-/// Processes of one client: each unknown outcome ends one.
+/// Process ids per client. Each unknown outcome starts a new process.
 pub(super) const PROCESSES: u64 = 1_000_000;
 
-/// Findings of one check that are told.
+/// Findings reported per checker.
 const FINDINGS_MAX: usize = 3;
 
 const REGISTER_CHECKS: &[&str] = &["cas-register", "versions"];
@@ -33,7 +27,7 @@ const COUNTER_CHECKS: &[&str] = &["counter", "linearizable-counter", "versions"]
 
 const COMMON_CHECKS: &[&str] = &["sessions", "receipts"];
 
-/// What the checks convict. `final_reads`: reads at the very end.
+/// Runs the checkers and returns their violations.
 #[must_use]
 pub fn check_history(records: &[Record], final_reads: &[Record]) -> Vec<String> {
     let all: Vec<&Record> = records.iter().chain(final_reads).collect();
@@ -44,12 +38,12 @@ pub fn check_history(records: &[Record], final_reads: &[Record]) -> Vec<String> 
     found
 }
 
-/// What happened to registers.
+/// The operations on registers.
 fn registers<'a>(records: &[&'a Record]) -> Vec<&'a Record> {
     records.iter().copied().filter(|record| !is_counter(&record.key)).collect()
 }
 
-/// What happened to counters, without reads that may be older: the bounds of a counter know no levels.
+/// The operations on counters, without reads that may be stale: the counter checker ignores read levels.
 fn counters<'a>(records: &[&'a Record]) -> Vec<&'a Record> {
     let is_bound = |record: &&Record| match record.op {
         Invocation::Read(level) => level == ReadLevel::Linearizable,
@@ -58,7 +52,7 @@ fn counters<'a>(records: &[&'a Record]) -> Vec<&'a Record> {
     records.iter().copied().filter(|record| is_counter(&record.key)).filter(is_bound).collect()
 }
 
-/// Everything by file: what happened to registers and to counters, and all of it.
+/// The history files: all operations, registers only, and counters only.
 #[must_use]
 pub fn files(records: &[Record], final_reads: &[Record]) -> Vec<(&'static str, Vec<history::Record>)> {
     let all: Vec<&Record> = records.iter().chain(final_reads).collect();
@@ -70,7 +64,7 @@ pub fn files(records: &[Record], final_reads: &[Record]) -> Vec<(&'static str, V
     ]
 }
 
-/// A history as it is written to a file.
+/// Converts records to history events, in time order.
 fn to_events<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<history::Record> {
     let mut ordered: Vec<&Record> = records.into_iter().collect();
     ordered.sort_by_key(|record| record.invoked);
@@ -91,7 +85,7 @@ fn run_checks(records: &[&Record], checks: &[&str], found: &mut Vec<String>) {
     run_checks_on_events(to_events(records.iter().copied()), checks, found);
 }
 
-/// What the checks say of a history as it is written down.
+/// Runs the named checkers on a history and appends their violations.
 pub(super) fn run_checks_on_events(events: Vec<history::Record>, checks: &[&str], found: &mut Vec<String>) {
     let history = match History::from_records(events) {
         Ok(history) => history,
@@ -106,11 +100,11 @@ pub(super) fn run_checks_on_events(events: Vec<history::Record>, checks: &[&str]
                 let findings = report.findings.iter().take(FINDINGS_MAX);
                 found.extend(findings.map(|finding| format!("{name}: {}", finding.what)));
             }
-            // A search that was given up has shown nothing.
+            // An abandoned search proves nothing.
             Ok(report) if report.verdict == Verdict::Unknown => {
                 found.push(format!("{name}: unknown: {}", report.reasons.join("; ")));
             }
-            // Right, or too few operations to tell: a short world.
+            // Valid, or too few operations to decide.
             Ok(_) => {}
         }
     }
@@ -214,7 +208,11 @@ mod tests {
         let (first, second) =
             (put(1, (1, 2), "a", Completion::Applied(version(1), None)), put(2, (3, 4), "b", Completion::Unknown));
         let old = read((5, 6), "b-r0", "a");
-        assert_eq!(violations(&[first.clone(), second.clone(), old.clone()]), "", "nobody knows when b happened");
+        assert_eq!(
+            violations(&[first.clone(), second.clone(), old.clone()]),
+            "",
+            "the write of b may take effect at any time"
+        );
         let back = read((9, 10), "b-r0", "a");
         let seen = read((7, 8), "b-r0", "b");
         assert!(violations(&[first, second, old, seen, back]).contains("cas-register"));

@@ -1,13 +1,10 @@
-//! # Workload: clients that write, count, swap and read, and retry as the client library does
+//! Simulated CP clients: they put, increment, compare-and-set and read, and retry like the client library.
 //!
-//! A client does one thing at a time. A write that may have happened is asked again under the same request id, until it
-//! is decided or the client loses patience; then its outcome is unknown for ever, and the next request raises the floor
-//! above it (rule I2). For a phase all clients keep to one keyspace, so that the groups of the others fall asleep.
+//! A client has one operation in flight. An indeterminate write is retried under the same request id until it has a
+//! result or times out. After a timeout its outcome stays unknown, and the next request moves the client's ack
+//! watermark past it. During a phase, clients mostly use one keyspace, so that the groups of the others hibernate.
 //!
-//! **Invariant.** What a client records is what a user would know, no more: an answer of a life that had already ended
-//! is never heard.
-//!
-//! **Deliberately absent.** How one attempt is made (`attempt`).
+//! **Invariant.** A client records only what a real user could know: it never sees a response from a crashed process.
 
 use super::{
     attempt::Attempt,
@@ -40,111 +37,103 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long a client waits for the end of what it began, once the world is whole again. Longer is a violation.
+/// Time allowed for an operation to finish after healing. Exceeding it is a violation.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a client asks that reads, of a thousand.
+/// Share of operations for which a read-mostly client is forced to read.
 const READS_PER_MILLE: u32 = 900;
 
-/// What all clients share.
+/// State shared by all actors of a run.
 #[derive(Clone)]
 pub struct WorkloadContext {
-    /// The nodes.
     pub network: Arc<Network>,
-    /// Which nodes there are.
+    /// The current nodes.
     pub members: Arc<Mutex<Vec<NodeId>>>,
-    /// What kind of world it is.
     pub scenario: Arc<Scenario>,
-    /// Every event.
     pub trace: EventTrace,
-    /// What was asked and told.
+    /// Operations of the CP clients.
     pub history: Arc<Mutex<Vec<Record>>>,
-    /// What guests asked of the keyspace without leaders, and were told.
+    /// Operations of the LWW clients.
     pub ap_history: Arc<Mutex<Vec<ApOpRecord>>>,
-    /// What clerks asked of the one that loses no write, and were told.
+    /// Operations of the CRDT clients.
     pub crdt_history: Arc<Mutex<Vec<CrdtOpRecord>>>,
-    /// What readers of diaries were handed.
+    /// Reads of the changelog readers.
     pub changelog_reads: Arc<Mutex<Vec<ChangelogRead>>>,
-    /// Readers of diaries that have come to the end of the run.
+    /// Changelog readers that await the final checks.
     pub readers: Arc<Mutex<Vec<ChangelogReader>>>,
-    /// What was told about keyspaces.
+    /// Outcomes of keyspace commands.
     pub ledger: Arc<Mutex<KeyspaceLedger>>,
-    /// A session that clients hand to each other.
+    /// A session that one client passes to another.
     pub shared_session: Arc<Mutex<Option<(KeyspaceId, Session)>>>,
-    /// What must not be.
     pub violations: Arc<Mutex<Vec<String>>>,
-    /// Counts moments.
+    /// The logical clock.
     pub logical_clock: Arc<AtomicU64>,
-    /// Tells the steward to do something at once.
+    /// Makes the keyspace administrator issue a command now.
     pub change_metadata: Arc<Notify>,
-    /// When the clients began.
+    /// Start of the workload.
     pub began: Instant,
-    /// When clients begin nothing new.
+    /// After this, clients start no new operations.
     pub until: Instant,
 }
 
 impl WorkloadContext {
-    /// Now, as a number of its own.
+    /// Returns a unique, increasing logical time.
     pub fn tick(&self) -> u64 {
         self.logical_clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Which nodes there are now.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.members.lock().clone()
     }
 
-    /// Something that must not be.
     pub fn report_violation(&self, violation: String) {
         self.trace.event(format_args!("VIOLATION: {violation}"));
         self.violations.lock().push(violation);
     }
 
-    /// Whether a keyspace is dropped, or may be.
+    /// Whether a keyspace is or may be dropped.
     pub fn is_dropping(&self, keyspace: KeyspaceId) -> bool {
         self.ledger.lock().dropping.contains(&keyspace)
     }
 }
 
-/// What a session has seen of one keyspace: what the cluster makes of it, and what it truly was.
+/// A session in one keyspace: its token, and the versions it actually saw.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Its name: no two clients share one.
+    /// Unique across clients.
     pub name: String,
-    /// What the replies carried.
+    /// The merged token of all responses.
     pub token: SessionToken,
     /// The newest version of each key.
     pub seen: BTreeMap<Bytes, Version>,
 }
 
 impl Session {
-    /// One that has seen nothing.
     pub fn new(keyspace: KeyspaceId, name: String) -> Self {
         Session { name, token: SessionToken::new(keyspace), seen: BTreeMap::new() }
     }
 }
 
-/// One client.
+/// A CP client. The AP clients reuse its routing and sessions.
 pub struct Client {
     pub(super) id: u64,
     pub(super) ctx: WorkloadContext,
     pub(super) rng: SimRng,
     pub(super) sequence: u64,
-    /// The client's stamp when the request under way was first sent.
+    /// The client's stamp when the current request was first sent.
     pub(super) first_sent: Stamp,
-    /// The highest stamp a server gave, and when (rule T1). `None` = shake hands first.
+    /// The highest stamp received from a server, and when. `None` requires a handshake.
     pub(super) stamp: Option<(Stamp, Instant)>,
-    /// Whom it asks unless it knows better.
+    /// The node to contact when no leader is known.
     pub(super) default_node: NodeId,
-    /// Who led the shard of a key when it was asked last.
+    /// The last known leader for each key.
     pub(super) leaders: BTreeMap<Key, NodeId>,
     pub(super) sessions: BTreeMap<KeyspaceId, Session>,
-    /// What it saw, for swaps.
+    /// The last register read, used for compare-and-set.
     seen: Option<(Key, Option<(Version, Bytes)>)>,
 }
 
 impl Client {
-    /// A client that has met nobody yet.
     pub fn new(id: u64, seed: u64, ctx: WorkloadContext) -> Self {
         let nodes = ctx.nodes();
         let default_node = nodes[id as usize % nodes.len()];
@@ -163,7 +152,7 @@ impl Client {
         }
     }
 
-    /// Works until the desk closes, and finishes what it began.
+    /// Runs until the workload ends, and finishes the operation in flight.
     pub async fn run(mut self) {
         while Instant::now() < self.ctx.until {
             if let Some(keyspace) = self.keyspace() {
@@ -176,7 +165,7 @@ impl Client {
         }
     }
 
-    /// Writes a key of every shard on the map that is led: whoever cannot is said to be stuck.
+    /// Writes a key in every CP shard. A write that does not finish is a violation.
     pub async fn touch_every_shard(&mut self, map: &ClusterMap) {
         for row in map.shards.values() {
             let keyspace = map.keyspaces.get(&row.keyspace).filter(|keyspace| keyspace.mode == Mode::Cp);
@@ -195,10 +184,10 @@ impl Client {
         }
     }
 
-    /// Reads a key, however long it takes within the patience of the end. `Err` = nobody answers any more.
+    /// Reads a key linearizably, retrying for up to `SETTLE_TIMEOUT`.
     ///
     /// # Errors
-    /// A sentence.
+    /// A description of the violation, if no read succeeds.
     pub async fn final_read(&mut self, key: &Key) -> Result<Record, String> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while Instant::now() < deadline {
@@ -215,7 +204,7 @@ impl Client {
         Err(format!("no linearizable read of {key} within {SETTLE_TIMEOUT:?} of the end"))
     }
 
-    /// The keyspace of this phase, mostly; one that is being dropped is left alone.
+    /// Usually the keyspace of the current phase; never one that is being dropped.
     fn keyspace(&mut self) -> Option<KeyspaceId> {
         let (node, _) = self.ctx.network.node(self.default_node).or_else(|| {
             self.switch_node();
@@ -236,7 +225,7 @@ impl Client {
         Some(available[at as usize % available.len()])
     }
 
-    /// Now and then a session is handed to somebody else, or begins anew.
+    /// At random, starts a new session, offers this one to other clients, or adopts theirs.
     fn change_sessions(&mut self, keyspace: KeyspaceId) {
         match self.rng.within(0..40) {
             0 => {
@@ -248,7 +237,7 @@ impl Client {
             }
             2 => {
                 if let Some((keyspace, session)) = self.ctx.shared_session.lock().take() {
-                    // Two branches of one session are two: neither knows what the other one saw since.
+                    // The copy gets its own name: from here on the two sessions diverge.
                     let session = Session { name: format!("c{}-{}-handed", self.id, self.sequence), ..session };
                     self.sessions.insert(keyspace, session);
                 }
@@ -294,7 +283,7 @@ impl Client {
         let result = loop {
             let attempt = match &op {
                 Invocation::Read(level) => {
-                    // An attempt of a read that comes to nothing has not happened: each is an operation of its own.
+                    // A failed read has no effect, so each attempt counts as a new operation.
                     (invoked, began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
                     session_version = self.session_version(&key).filter(|_| *level == ReadLevel::Session);
                     let (attempt, age) = self.read(&key, *level).await;
@@ -313,7 +302,7 @@ impl Client {
                 Attempt::Indeterminate => is_indeterminate = true,
             }
             if Instant::now() >= self.ctx.until {
-                // From here on giving up is a violation, not impatience.
+                // After healing, a timeout is a violation.
                 timeout = self.ctx.until.duration_since(began) + SETTLE_TIMEOUT;
             }
             if began.elapsed() >= timeout || self.ctx.is_dropping(key.keyspace) {
@@ -334,7 +323,7 @@ impl Client {
         let record = Record::new((self.id, key, op), (invoked, completed), at, (result, receipt));
         let record = Record { staleness, session_version, session, ..record };
         self.update_session(&record);
-        // What is lent goes away by itself: its versions prove nothing.
+        // Values with a TTL expire, so their versions cannot be checked.
         if !matches!(record.op, Invocation::Lend(_)) {
             self.ctx.history.lock().push(record);
         }

@@ -1,17 +1,10 @@
-//! # World: a few nodes, their machines, and what befalls them
+//! One simulation run: its machines, its fault injection and its main loop.
 //!
-//! ```text
-//!   machine 1   clock · disk ─┐
-//!   machine 2   clock · disk ─┼─ network ─ clients, readers, steward        one thread, one seed, paused time
-//!   machine …   clock · disk ─┘
+//! A run bootstraps the cluster, runs the clients while it injects the scheduled faults, heals, waits for the clients
+//! and runs the final checks. It uses one thread and paused time.
 //!
-//!   found ─▶ clients work while the plan of faults unfolds ─▶ heal ─▶ everybody finishes ─▶ judge
-//! ```
-//!
-//! **Invariant.** Nothing here asks the real world anything: one seed, one run.
-//!
-//! **Deliberately absent.** RocksDB, sockets and files: their halves of the suites are tested elsewhere. What must be
-//! true at the end: that is `run_final_checks`.
+//! **Invariant.** Nothing depends on the real environment, so a seed always gives the same run. RocksDB, sockets and
+//! files are tested elsewhere.
 
 use super::{
     audit::EventTrace,
@@ -59,16 +52,16 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// How long the cluster may take to found itself, and to agree at the end.
+/// Timeout for bootstrap and for each convergence step.
 pub(super) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time that start counts are made from at the beginning of a world: 2027.
+/// Base time of start counts: the beginning of 2027.
 const START_TIME_MS: u64 = 1_798_761_600_000;
 
-/// Between two looks at every node.
+/// Interval between invariant checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One simulated world.
+/// The state of one run.
 pub struct World {
     pub(super) seed: u64,
     pub(super) trace: EventTrace,
@@ -79,13 +72,13 @@ pub struct World {
     pub(super) machines: BTreeMap<NodeId, Machine>,
     violations: Arc<Mutex<Vec<String>>>,
     pub(super) observer: Observer,
-    /// What ends with a life, or after it: journals at work, and former lives on their way out.
+    /// Tasks that end with or after a boot, such as journal writers and node shutdowns.
     pub(super) background: JoinSet<()>,
     /// Which node lost power, and when.
     pub(super) crashes: Vec<(NodeId, Instant)>,
-    /// What was read at the end.
+    /// The reads at the end of the run.
     pub(super) final_reads: Vec<history::Record>,
-    /// What guests were told.
+    /// Operations of the LWW clients.
     pub(super) ap_history: Arc<Mutex<Vec<ApOpRecord>>>,
     pub(super) started_at: Instant,
     /// The feed workloads while they run, and then their histories.
@@ -94,7 +87,7 @@ pub struct World {
 }
 
 impl World {
-    /// An empty world; nobody runs yet.
+    /// Creates the machines without starting them.
     pub fn new(seed: u64, prints: bool) -> Self {
         let trace = EventTrace::new(prints);
         let began = Instant::now();
@@ -123,10 +116,10 @@ impl World {
         }
     }
 
-    /// Lives through one whole run.
+    /// Runs the simulation to its end.
     pub async fn run(mut self, length: Duration) -> Report {
         let initial_members: Vec<NodeId> = self.machines.keys().copied().collect();
-        // Who joins is given the next numbers.
+        // Joining nodes get the next ids.
         let membership = self.scenario.membership.as_ref();
         let nodes: Vec<NodeId> =
             (1..=membership.map_or(self.scenario.nodes, MembershipScenario::total_nodes)).map(NodeId).collect();
@@ -185,7 +178,6 @@ impl World {
         }
     }
 
-    /// What all who work share.
     fn workload_context(
         &self,
         length: Duration,
@@ -213,7 +205,7 @@ impl World {
         }
     }
 
-    /// Clients work while the plan unfolds; then all must come to an end.
+    /// Runs the actors while injecting the faults, then waits for all actors to finish.
     async fn run_workload(&mut self, ctx: &WorkloadContext, schedule: FaultSchedule) {
         let mut clients = JoinSet::new();
         for id in 1..=self.scenario.clients {
@@ -244,7 +236,7 @@ impl World {
     }
 
     fn inject(&mut self, fault: Fault, ctx: &WorkloadContext) {
-        // Where the power has failed a moment ago, that comes first.
+        // First handle any power failure that has just happened.
         self.check_invariants();
         if fault.node().is_some_and(|node| !self.machines.contains_key(&node)) {
             return;
@@ -313,7 +305,7 @@ impl World {
         }
     }
 
-    /// The power of a machine lasts; where it has just failed, the machine is down.
+    /// Cancels a scheduled power failure. If it has already happened, crashes the machine.
     fn cancel_power_failure(&mut self, id: NodeId) {
         if self.machine(id).disk.is_out_of_power() {
             self.crash(id);
@@ -321,7 +313,7 @@ impl World {
         self.machine(id).disk.cancel_power_failure();
     }
 
-    /// Starts a node that does not run, unless nobody would.
+    /// Starts a node, unless it is running or must stay down.
     pub(super) fn start(&mut self, id: NodeId) {
         if self.machine(id).running.is_some() || self.members.stopped.contains(&id) {
             return;
@@ -332,7 +324,7 @@ impl World {
         let link = Link { from: id, boot: boot.clone(), network: Arc::clone(&self.network) };
         let has_lost_data = self.members.has_lost_data(id);
         let Some(opened) = self.open_disk(id, &boot, seed) else { return };
-        let machine = self.machines.get_mut(&id).expect("the plan names machines of this world");
+        let machine = self.machines.get_mut(&id).expect("the fault schedule names existing machines");
         let (engine, journal) = (opened.engine, opened.journal);
         self.background.spawn(Arc::clone(&journal).run(id, Arc::clone(&self.network)));
         let env = Env {
@@ -369,7 +361,7 @@ impl World {
         let (trace, violations) = (self.trace.clone(), Arc::clone(&self.violations));
         let disk = &self.machine(id).disk;
         let (may_fail, is_full) = (disk.failure_probe(), disk.full_probe());
-        // Beside everything else: the next crash may come while it opens.
+        // Open in the background, so that the next crash can interrupt it.
         self.background.spawn(async move {
             tokio::select! {
                 biased;
@@ -389,17 +381,17 @@ impl World {
         });
     }
 
-    /// What a new life finds, unless there is no room for it.
+    /// Opens the disk for a new boot. `None` if it is full or unreadable.
     fn open_disk(&mut self, id: NodeId, boot: &Boot, seed: u64) -> Option<OpenedDisk> {
         let known = self.observer.shards.iter();
         let shards: Vec<ShardSpec> =
             known.map(|(shard, keyspace)| ShardSpec { shard: *shard, keyspace: *keyspace }).collect();
-        let machine = self.machines.get_mut(&id).expect("the plan names machines of this world");
+        let machine = self.machines.get_mut(&id).expect("the fault schedule names existing machines");
         let now_ms = START_TIME_MS + self.started_at.elapsed().as_millis() as u64;
         let is_on_map = |shard, replica| self.observer.is_on_map(id, shard, replica);
         let opened = match machine.disk.open(&shards, &is_on_map, boot.clone(), (seed, now_ms)) {
             Ok(opened) => opened,
-            // It says so, and starts once there is room.
+            // Expected on a full disk: a later restart succeeds.
             Err(StorageError::DiskFull(why)) if machine.disk.is_full() => {
                 self.trace.event(format_args!("node {id} does not start on a full disk: {why}"));
                 return None;
@@ -418,7 +410,7 @@ impl World {
         Some(opened)
     }
 
-    /// Cuts the power of a machine.
+    /// Checks the invariants, then cuts the machine's power.
     pub(super) fn crash(&mut self, id: NodeId) {
         self.check_invariants();
         self.cut_power(id);
@@ -437,14 +429,14 @@ impl World {
         boot.end();
         let last_durable = journal.last_synced();
         machine.disk.lose_power(crash_seed, last_durable);
-        // Whoever waits for the dead disk is told so: nothing that was is left waiting for ever.
+        // Fail all pending journal operations, so that no task waits forever.
         journal.stop();
         self.network.disconnect(id);
         self.crashes.push((id, Instant::now()));
         self.background.spawn(async move { node.stop().await });
     }
 
-    /// Stops a node in order.
+    /// Stops a node gracefully.
     async fn stop(&mut self, id: NodeId) {
         if let Some(Running { node, boot, .. }) = self.machine(id).running.take() {
             node.stop().await;
@@ -503,7 +495,7 @@ impl World {
     }
 
     pub(super) fn machine(&mut self, id: NodeId) -> &mut Machine {
-        self.machines.get_mut(&id).expect("the plan names machines of this world")
+        self.machines.get_mut(&id).expect("the fault schedule names existing machines")
     }
 
     pub(super) fn report_violation(&self, violation: String) {
@@ -511,7 +503,7 @@ impl World {
     }
 }
 
-/// Says each sentence once: a violation that lasts would be found at every look.
+/// Records a violation once: a persistent one is found at every check.
 fn report_violation(trace: &EventTrace, violations: &Mutex<Vec<String>>, violation: String) {
     let mut violations = violations.lock();
     if !violations.contains(&violation) {

@@ -1,4 +1,4 @@
-//! Reads that may be old, but only so old, and say how old: from the node each client is bound to.
+//! The `bounded` workload: writes, plus bounded-staleness and local reads from each client's own node.
 
 use super::{
     Call, Caller, Workload,
@@ -14,10 +14,9 @@ use std::time::Duration;
 /// Keys all clients share.
 const KEYS: u32 = 6;
 
-/// Bounds asked for, milliseconds.
+/// The staleness bounds that reads request.
 const BOUNDS_MS: [u64; 3] = [50, 200, 1_000];
 
-/// Reads with a bound.
 pub struct Bounded;
 
 impl Workload for Bounded {

@@ -1,7 +1,7 @@
-//! One client of a workload: its connections, its place in the history, its chance.
+//! One client of a workload: its connections, its process id in the history and its RNG.
 //!
-//! **Invariant.** A caller has one operation under way. After one of unknown outcome it goes on as another process: the
-//! old one may still take effect at any time.
+//! **Invariant.** A caller has one operation in flight. After an unknown outcome it continues under a new process id,
+//! because the old operation may still take effect.
 
 use super::recorder::Recorder;
 use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
@@ -12,68 +12,62 @@ use rand::{Rng as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Of the longest wait for one operation that much is for one node's answer to it, as by default.
+/// Timeout of one attempt as a share of the operation's timeout, as in the client's defaults.
 const ATTEMPT_PART: f64 = 0.4;
 const CONNECT_MAX: Duration = Duration::from_millis(500);
 
-/// How long a last read is tried: everything is whole by then.
+/// How long a final read is retried. All faults are healed by then.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What all callers of a workload share.
+/// Configuration shared by all callers of a workload.
 #[derive(Clone)]
 pub struct CallerConfig {
-    /// Where clients dial each node, by number from 1.
+    /// Client address of each node, in node order.
     pub endpoints: Vec<String>,
-    /// Whether a client that is bound to one knows the others as well.
+    /// Whether each client also knows the other nodes' addresses.
     pub knows_all: bool,
-    /// Whether a client routes by itself, or has its node forward.
+    /// Whether clients route requests themselves or have their node forward them.
     pub routing: kvorum_client::Routing,
-    /// Longest wait for one operation.
+    /// Timeout of one operation.
     pub deadline: Duration,
-    /// The history.
     pub recorder: Arc<Recorder>,
-    /// How many callers there are, over all workloads of the history.
+    /// Number of callers that write to this history.
     pub callers: u64,
 }
 
-/// What is asked.
+/// An operation to invoke and record.
 #[derive(Clone, Debug, Default)]
 pub struct Call {
     /// `read`, `write`, …
     pub operation: &'static str,
-    /// On which key.
     pub key: Option<String>,
-    /// With what.
+    /// The argument.
     pub value: Value,
-    /// At which level, if the call names one.
+    /// The read level, if the call specifies one.
     pub level: Option<ReadLevel>,
-    /// In whose session.
+    /// The session's name.
     pub session: Option<String>,
-    /// Whether it writes.
     pub is_write: bool,
 }
 
 impl Call {
-    /// A read.
     #[must_use]
     pub fn read(key: impl Into<String>) -> Self {
         Call { operation: "read", key: Some(key.into()), ..Call::default() }
     }
 
-    /// Something that writes.
     #[must_use]
     pub fn write(operation: &'static str, key: impl Into<String>, value: impl Into<Value>) -> Self {
         Call { operation, key: Some(key.into()), value: value.into(), is_write: true, ..Call::default() }
     }
 }
 
-/// What a call was told.
+/// The result of a call: its value and receipt.
 pub type CallResult = Result<(Value, Option<kvorum_client::Receipt>), ClientError>;
 
-/// Why an operation has no answer.
+/// The error of a failed operation.
 #[derive(Clone, Debug)]
 pub struct CallError {
-    /// The error's text.
     pub reason: String,
     /// Whether a write may have happened.
     pub effect: Effect,
@@ -86,11 +80,10 @@ impl From<ClientError> for CallError {
     }
 }
 
-/// One client.
+/// One client of a workload.
 pub struct Caller {
     /// Its number among all callers, from 0.
     pub number: u64,
-    /// Its chance.
     pub rng: SmallRng,
     config: CallerConfig,
     process: u64,
@@ -99,7 +92,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// A client with a connection of its own to each node.
+    /// Creates a caller with a separate client for each node.
     pub fn new(number: u64, rng: SmallRng, config: CallerConfig) -> Result<Self> {
         let options = Options {
             timeout: config.deadline,
@@ -116,48 +109,47 @@ impl Caller {
         Ok(Caller { number, rng, process: number, clients, config, values: 0 })
     }
 
-    /// A keyspace, asked through the node this client is bound to.
+    /// A keyspace handle on this caller's own node.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace<Cp> {
         self.keyspace_at(name, self.number as usize)
     }
 
-    /// A keyspace, asked through another node; nodes are counted from 0, round and round.
+    /// A keyspace handle on the node with this zero-based index, modulo the number of nodes.
     #[must_use]
     pub fn keyspace_at(&self, name: &str, node: usize) -> Keyspace<Cp> {
         self.clients[node % self.clients.len()].keyspace(name)
     }
 
-    /// The admin calls, through the node this client is bound to.
+    /// An admin client on this caller's own node.
     #[must_use]
     pub fn admin(&self) -> Admin {
         self.clients[self.number as usize % self.clients.len()].admin()
     }
 
-    /// The longest wait for one operation.
+    /// Timeout of one operation.
     #[must_use]
     pub fn deadline(&self) -> Duration {
         self.config.deadline
     }
 
-    /// How many nodes there are.
     #[must_use]
     pub fn nodes(&self) -> usize {
         self.clients.len()
     }
 
-    /// Any node.
+    /// A random node index.
     pub fn any_node(&mut self) -> usize {
         self.rng.random_range(0..self.clients.len())
     }
 
-    /// A value that nobody else ever writes.
+    /// A value that is unique across all callers.
     pub fn unique(&mut self) -> i64 {
         self.values += 1;
         self.values * 10_000 + i64::try_from(self.number).unwrap_or_default()
     }
 
-    /// Records that a call begins, makes it, records how it ended.
+    /// Records the invocation, runs the call and records its completion.
     pub fn record(
         &mut self,
         call: Call,
@@ -186,7 +178,7 @@ impl Caller {
                 (Record { value: value.clone(), receipt, ..record(RecordKind::Ok) }, shard, Some(value))
             }
             Err(CallError { reason, effect }) => {
-                // A read has no effect, whatever became of it.
+                // A failed read never has an effect.
                 let effect = if call.is_write { effect } else { Effect::None };
                 let kind = if effect == Effect::None { RecordKind::Fail } else { RecordKind::Info };
                 (Record { error: Some(reason), effect: Some(effect), ..record(kind) }, None, None)
@@ -200,7 +192,7 @@ impl Caller {
         result
     }
 
-    /// Repeats a last read until it is answered.
+    /// Retries a final read until it succeeds.
     pub async fn retry_until_ok<F: Future<Output = CallResult>>(
         &mut self,
         call: Call,
@@ -214,17 +206,17 @@ impl Caller {
             }
             if Instant::now() > until {
                 let key = call.key.unwrap_or_default();
-                bail!("{} of {key:?} was not answered within {} s", call.operation, FINAL_READ_TIMEOUT.as_secs());
+                bail!("{} of {key:?} did not succeed within {} s", call.operation, FINAL_READ_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 }
 
-/// A receipt as it is written down.
+/// Converts a receipt to its history form.
 #[must_use]
 pub fn receipt_of(receipt: &kvorum_client::Receipt) -> Receipt {
-    // Rounded up: a claim must not become better by being written down.
+    // Round up, so that recording never strengthens the claim.
     let within_ms = receipt.staleness.map(|staleness| staleness.as_micros().div_ceil(1_000) as u64);
     let version = receipt.version.map(|version| {
         let actor = version.actor;
@@ -240,21 +232,21 @@ pub fn receipt_of(receipt: &kvorum_client::Receipt) -> Receipt {
     }
 }
 
-/// A value as it was stored: a number if it is one, else the text that should not be there.
+/// Decodes a stored value as a number, or as text if it is garbage.
 #[must_use]
 pub fn value_of(bytes: &[u8]) -> Value {
     let text = String::from_utf8_lossy(bytes);
     text.parse::<i64>().map_or_else(|_| Value::Text(text.into_owned()), Value::Int)
 }
 
-/// What a get was told.
+/// Runs a get and converts its result.
 pub async fn run_get(get: kvorum_client::Get) -> CallResult {
     let reply = get.await?;
     let value = reply.entry.map(|entry| value_of(&entry.value)).unwrap_or_default();
     Ok((value, Some(reply.receipt)))
 }
 
-/// What a write was told: nothing but that it happened.
+/// Runs a write and converts its result, which has no value.
 pub async fn run_write<F: Future<Output = Result<kvorum_client::Written, ClientError>>>(
     write: impl IntoFuture<IntoFuture = F, Output = Result<kvorum_client::Written, ClientError>>,
 ) -> CallResult {

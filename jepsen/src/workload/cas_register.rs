@@ -1,4 +1,4 @@
-//! A register per key with compare-and-set, on few values: whoever swaps must have seen what is there.
+//! The `cas-register` workload: reads, writes and compare-and-set over a few values per key.
 
 use super::{
     Call, Caller, Workload,
@@ -11,10 +11,9 @@ use futures::future::BoxFuture;
 use kvorum_client::{ClientError, Put, Write};
 use rand::Rng as _;
 
-/// Values there are.
+/// Number of distinct values.
 const VALUES: i64 = 5;
 
-/// Registers with compare-and-set.
 pub struct CasRegister {
     keys: KeyRing,
 }
@@ -25,7 +24,7 @@ impl Default for CasRegister {
     }
 }
 
-/// A comparison that fails is an answer: the key does not hold what was expected.
+/// A failed comparison is a successful operation with the result `false`.
 async fn run_swap(swap: Write<Put>) -> CallResult {
     match swap.await {
         Ok(written) => Ok((Value::Bool(true), Some(written.receipt))),

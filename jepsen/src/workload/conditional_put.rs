@@ -1,4 +1,4 @@
-//! Put if absent, as a source of ids: whoever creates the key has the number, and nobody else ever.
+//! The `conditional-put` workload: generates unique ids with put-if-absent.
 
 use super::{Call, Caller, Workload, caller::CallResult};
 use crate::{history::Value, real::cluster::SPREAD};
@@ -7,13 +7,13 @@ use futures::future::BoxFuture;
 use kvorum_client::{ClientError, Cp, Keyspace};
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Numbers tried by one operation.
+/// Ids tried by one operation.
 const TRIES_MAX: i64 = 100;
 
-/// The name of the source in the history.
+/// The generator's key in the history.
 const SOURCE: &str = "ids";
 
-/// A source of ids. `lowest_free` is a hint: clients race for the numbers above it.
+/// An id generator. `lowest_free` is only a hint: clients race for the ids from there on.
 #[derive(Default)]
 pub struct ConditionalPut {
     lowest_free: AtomicI64,
@@ -49,7 +49,7 @@ impl Workload for ConditionalPut {
         })
     }
 
-    /// What was given out is what was told: there is nothing to read.
+    /// The responses already hold all ids, so there is nothing to read.
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.step(caller).await;

@@ -1,4 +1,4 @@
-//! Counters: increments that are told the new number, and linearizable reads.
+//! The `increment` workload: increments that return the new value, and linearizable reads.
 
 use super::{
     Call, Caller, Workload,
@@ -11,7 +11,6 @@ use futures::future::BoxFuture;
 use kvorum_client::{Increment, Write};
 use rand::Rng as _;
 
-/// Counters.
 pub struct Increments {
     keys: KeyRing,
 }
@@ -27,7 +26,7 @@ async fn run_increment(increment: Write<Increment>) -> CallResult {
     Ok((Value::Int(result.number), Some(result.written.receipt)))
 }
 
-/// A counter nobody has touched is zero.
+/// Reads a counter; an absent key is zero.
 pub(super) async fn read_counter(get: kvorum_client::Get) -> CallResult {
     let (value, receipt) = run_get(get).await?;
     Ok((if value.is_nil() { Value::Int(0) } else { value }, receipt))

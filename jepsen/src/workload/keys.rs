@@ -1,10 +1,10 @@
-//! Keys in turn: a handful are used at a time, and each only so often, so that a search for an order stays short.
+//! A rotating set of keys. Each key is used a bounded number of times, which keeps the linearizability search small.
 
 use crate::history::Value;
 use parking_lot::Mutex;
 use rand::{Rng as _, rngs::SmallRng};
 
-/// Unknown outcomes a key may have: each doubles what a search must consider.
+/// Unknown outcomes allowed per key: each doubles the search space.
 const UNKNOWN_MAX: u32 = 4;
 
 struct Key {
@@ -32,7 +32,7 @@ impl KeyRing {
         KeyRing { prefix, uses_max, live: Mutex::new(Live { keys, next: live }) }
     }
 
-    /// One to use now.
+    /// Picks a random live key.
     pub fn pick(&self, rng: &mut SmallRng) -> String {
         let mut live = self.live.lock();
         let index = rng.random_range(0..live.keys.len());
@@ -45,7 +45,7 @@ impl KeyRing {
         name
     }
 
-    /// Something on this key was not answered. `result` is what a call was told.
+    /// Counts a call without a result against its key, and retires the key after too many.
     pub fn record_result(&self, name: &str, result: Option<&Value>) {
         if result.is_some() {
             return;
@@ -60,7 +60,7 @@ impl KeyRing {
         }
     }
 
-    /// Those in use.
+    /// The live keys.
     pub fn names(&self) -> Vec<String> {
         self.live.lock().keys.iter().map(|key| format!("{}{}", self.prefix, key.number)).collect()
     }

@@ -1,14 +1,10 @@
-//! # Workloads: what clients do, and what must be true of it
+//! Workloads: the operations that clients run against a real cluster, and the checkers for their histories.
 //!
-//! ```text
-//!   Caller (one client, one operation under way) ── step ─▶ client library ─▶ cluster
-//!        └─ begin · end ─▶ Recorder ─▶ history ─▶ the checks the workload names
-//! ```
+//! Each `Caller` runs one operation at a time through the client library, and a `Recorder` writes the history. To add a
+//! workload, implement [`Workload`] in a new file and add a row to [`KINDS`].
 //!
-//! A new workload is a file with a type that implements [`Workload`] and a row in [`KINDS`].
-//!
-//! **Invariant.** Every operation is recorded before it is sent, and as it ended: the effect of the error decides
-//! between "did not happen" and "nobody knows". Values written are unique wherever a check can use it.
+//! **Invariant.** Every operation is recorded before it is sent and again when it completes. An error's effect decides
+//! between failed and unknown. Written values are unique wherever a checker can use that.
 
 mod bounded;
 mod caller;
@@ -33,9 +29,9 @@ use feed::{Aggregates, Caches, ClusterStore, Watches};
 use futures::future::BoxFuture;
 use kvorum_api::Mode;
 
-/// What the clients of one workload do.
+/// The behavior of one workload's clients.
 pub trait Workload: Send + Sync {
-    /// Before anything bad happens, once, by one client.
+    /// Run once by one client, before any fault.
     fn prepare<'a>(&'a self, _caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async { Ok(()) })
     }
@@ -43,7 +39,7 @@ pub trait Workload: Send + Sync {
     /// One operation of one client.
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()>;
 
-    /// When everything is whole again, once, by one client: the reads that show what was kept.
+    /// Run once by one client after healing: the reads that show what survived.
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>>;
 }
 
@@ -51,17 +47,16 @@ pub trait Workload: Send + Sync {
 pub struct WorkloadKind {
     /// Its name in experiments.
     pub name: &'static str,
-    /// What it does, for people.
+    /// Description for the user.
     pub about: &'static str,
-    /// The checks that judge it.
+    /// The checkers for its history.
     pub checks: &'static [&'static str],
-    /// Its clients, unless the experiment says otherwise.
+    /// Default number of clients.
     pub clients: u64,
-    /// Begins one.
     pub make: fn() -> Box<dyn Workload>,
 }
 
-/// Every workload there is.
+/// All workloads.
 pub const KINDS: &[WorkloadKind] = &[
     WorkloadKind {
         name: "register",
@@ -93,21 +88,21 @@ pub const KINDS: &[WorkloadKind] = &[
     },
     WorkloadKind {
         name: "increment",
-        about: "increments that are told the new number, and reads",
+        about: "increments that return the new value, and reads",
         checks: &["counter", "linearizable-counter"],
         clients: 5,
         make: || Box::new(increment::Increments::default()),
     },
     WorkloadKind {
         name: "conditional-put",
-        about: "put if absent as a source of ids: nobody else ever got the same",
+        about: "unique ids generated with put-if-absent",
         checks: &["unique-ids"],
         clients: 5,
         make: || Box::new(conditional_put::ConditionalPut::default()),
     },
     WorkloadKind {
         name: "retry",
-        about: "increments with short deadlines, repeated under their request id until answered: at most once",
+        about: "increments with short timeouts, retried under the same request id: each applies at most once",
         checks: &["counter", "linearizable-counter"],
         clients: 5,
         make: || Box::new(retry::Retries::default()),

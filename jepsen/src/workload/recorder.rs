@@ -1,7 +1,7 @@
-//! Writes histories down as they happen.
+//! Records a history as it happens.
 //!
-//! **Invariant.** One monotonic clock for all: the time of a record is taken while the history is held, so times never
-//! go back, and an operation is invoked before it is sent.
+//! **Invariant.** All records use one monotonic clock that is read under the history's lock, so times never decrease.
+//! An invocation is recorded before the request is sent.
 
 use crate::history::{Process, Record, RecordKind, to_json};
 use anyhow::{Context, Result};
@@ -13,16 +13,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How one operation went, for plots and probes.
+/// Timing and outcome of one operation, for plots and probes.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// When it was invoked.
     pub invoked_ns: u64,
-    /// When it ended.
     pub ended_ns: u64,
-    /// How it ended.
     pub kind: RecordKind,
-    /// Whether it writes.
     pub is_write: bool,
     /// Which shard acknowledged it.
     pub shard: Option<u64>,
@@ -35,7 +31,7 @@ struct RecorderState {
     failure: Option<std::io::Error>,
 }
 
-/// One history.
+/// The writer of one history.
 pub struct Recorder {
     begun: Instant,
     path: PathBuf,
@@ -43,7 +39,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Into a file; times count from `begun`.
+    /// Records into a file. Times count from `begun`.
     pub fn create(path: &Path, begun: Instant) -> Result<Self> {
         let file = BufWriter::new(File::create(path).with_context(|| path.display().to_string())?);
         Ok(Recorder::new(Box::new(file), path.to_owned(), begun))
@@ -60,18 +56,17 @@ impl Recorder {
         Recorder { begun, path, state: Mutex::new(state) }
     }
 
-    /// Where it is written.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Writes a record at this moment, and says which that is.
+    /// Appends a record with the current time and returns that time.
     pub fn write(&self, record: Record) -> u64 {
         self.put(record, |_| None)
     }
 
-    /// Writes how an operation ended.
+    /// Appends an operation's completion.
     pub fn end(&self, record: Record, invoked_ns: u64, is_write: bool, shard: Option<u64>) {
         let kind = record.kind;
         self.put(record, |ended_ns| Some(Sample { invoked_ns, ended_ns, kind, is_write, shard }));
@@ -91,21 +86,21 @@ impl Recorder {
         time_ns
     }
 
-    /// Notes something the nemesis did.
+    /// Appends a nemesis event.
     pub fn record_fault(&self, name: &str, value: crate::history::Value) -> u64 {
         self.write(Record::new(0, Process::Nemesis, RecordKind::Info, name).with_value(value))
     }
 
-    /// How operations went since the `known`-th.
+    /// The samples after the first `known`.
     #[must_use]
     pub fn samples_from(&self, known: usize) -> Vec<Sample> {
         self.state.lock().samples.get(known..).unwrap_or_default().to_vec()
     }
 
-    /// Everything, once nobody writes any more.
+    /// Flushes the file and returns all records. Call after all writers have finished.
     ///
     /// # Errors
-    /// The file could not be written: what is in it is not the history.
+    /// The file could not be written and is incomplete.
     pub fn finish(&self) -> Result<Vec<Record>> {
         let mut state = self.state.lock();
         let flushed = state.file.flush();

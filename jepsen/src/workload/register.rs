@@ -1,4 +1,4 @@
-//! A register per key: linearizable reads, and writes of values that are written once.
+//! The `register` workload: linearizable reads and writes of unique values.
 
 use super::{
     Call, Caller, Workload,
@@ -10,7 +10,6 @@ use anyhow::Result;
 use futures::future::BoxFuture;
 use rand::Rng as _;
 
-/// Registers.
 pub struct Register {
     keys: KeyRing,
 }

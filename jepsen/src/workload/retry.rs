@@ -1,7 +1,7 @@
-//! Writes that are never given up: increments with a short deadline, repeated under the same request id until answered.
+//! The `retry` workload: increments with a short timeout, retried under the same request id until they complete.
 //!
-//! **Invariant.** Repeating is at most once: a number that counts a step twice, or that two increments are told, is a
-//! broken promise. A repetition that is refused as too old stays of unknown outcome.
+//! **Invariant.** A retried write applies at most once: counting it twice, or returning one value to two increments, is
+//! a violation. If a retry is rejected as too old, the outcome stays unknown.
 
 use super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::ORDERED};
@@ -12,16 +12,15 @@ use rand::Rng as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Short enough that a busy leader misses it now and then.
+/// Short enough that a busy leader sometimes misses it.
 const DEADLINE: Duration = Duration::from_millis(150);
 
-/// How long a write is repeated.
+/// How long a write is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Between two repetitions.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Counters whose increments are repeated.
 pub struct Retries {
     keys: KeyRing,
 }

@@ -1,7 +1,7 @@
-//! Full scans over several shards, against a set of which every element is known.
+//! The `scan` workload: full scans over several shards, checked against a known set.
 //!
-//! The set is there before anything bad happens, and grows slowly. Each shard's part of a scan is of one moment after
-//! the scan began, so whatever was acknowledged before must be in it.
+//! The set is written before any fault and grows slowly. Each shard is read at a point after the scan began, so every
+//! element acknowledged before then must appear.
 
 use super::{Call, Caller, Workload, caller::run_write, set::run_scan};
 use crate::real::cluster::SPREAD;
@@ -9,16 +9,14 @@ use anyhow::{Result, bail};
 use futures::future::BoxFuture;
 use rand::Rng as _;
 
-/// Elements there are from the beginning.
+/// Number of initial elements.
 const KNOWN: i64 = 200;
 
-/// The name of the set in the history, and the beginning of its keys.
+/// The set's name in the history, and the prefix of its keys.
 const SET: &str = "known";
 
-/// Of a hundred operations so many add.
 const ADDS_PERCENT: u32 = 30;
 
-/// Scans of the whole keyspace.
 pub struct Scans;
 
 impl Scans {

@@ -1,4 +1,4 @@
-//! Sessions that wander: each operation goes to another node, with the token of all before.
+//! The `sessions` workload: each operation goes to a random node and carries the session's token.
 
 use super::{
     Call, Caller, Workload,
@@ -16,14 +16,13 @@ use std::collections::BTreeMap;
 /// Keys all sessions share.
 const KEYS: u32 = 6;
 
-/// Wandering sessions.
 #[derive(Default)]
 pub struct Sessions {
     tokens: Mutex<BTreeMap<u64, Bytes>>,
 }
 
 impl Sessions {
-    /// This caller's session, as a process on another machine would go on with it.
+    /// Restores this caller's session from its token on a random node, as another process would.
     fn resume(&self, caller: &mut Caller) -> Result<Session<Cp>, ClientError> {
         let node = caller.any_node();
         let keyspace = caller.keyspace_at(SPREAD, node);
@@ -39,7 +38,7 @@ impl Workload for Sessions {
         Box::pin(async move {
             let key = format!("session/{}", caller.rng.random_range(0..KEYS));
             let name = Some(format!("session {}", caller.number));
-            let session = self.resume(caller).expect("a token that a session gave is one");
+            let session = self.resume(caller).expect("the token came from a session");
             if caller.rng.random_bool(0.6) {
                 let level = Some(ReadLevel::Session);
                 let call = Call { session: name, level, ..Call::read(key.as_str()) };

@@ -1,4 +1,5 @@
-//! A set per prefix: each element is a key, and a linearizable scan of their one shard shows them all.
+//! The `set` workload: each element is a key under the set's prefix, and a linearizable scan of their shard must return
+//! them all.
 
 use super::{
     Call, Caller, Workload,
@@ -11,13 +12,11 @@ use kvorum_client::Scan;
 use rand::Rng as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Elements of a set, about: then the next one begins.
+/// Approximate size at which a new set is started.
 const ELEMENTS_MAX: u64 = 200;
 
-/// Of a hundred operations so many read.
 const READS_PERCENT: u32 = 25;
 
-/// Sets that grow.
 #[derive(Default)]
 pub struct Set {
     adds: AtomicU64,
@@ -29,14 +28,14 @@ impl Set {
     }
 }
 
-/// The elements that a scan shows, and the receipt of its first shard.
+/// Runs a scan and returns its elements, with the receipt if it covered a single shard.
 pub(super) async fn run_scan(scan: Scan) -> CallResult {
     let mut stream = scan.await?;
     let mut elements = Vec::new();
     while let Some(entry) = stream.next().await? {
         elements.push(value_of(&entry.value));
     }
-    // Receipts of several shards are no receipt of the whole.
+    // No single receipt describes a scan of several shards.
     let receipt = Some(stream.receipts()).filter(|receipts| receipts.len() == 1).and_then(|one| one.first().cloned());
     Ok((Value::List(elements), receipt))
 }

@@ -1,4 +1,4 @@
-//! The histories in `jepsen/tests/histories`: every verdict of `verdicts.tsv`, also after a journey through each
+//! Checks the histories in `jepsen/tests/histories` against `verdicts.tsv`, also after a round trip through each
 //! format.
 
 use crate::histories;

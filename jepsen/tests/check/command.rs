@@ -1,4 +1,4 @@
-//! `jepsen check` as a user runs it.
+//! End-to-end tests of `jepsen check`.
 
 use crate::histories;
 use std::{
@@ -64,7 +64,7 @@ fn malformed_history_is_rejected_with_its_line() {
         assert!(error.contains(expected), "{error:?} should contain {expected:?}");
     };
     refused(&whole[..whole.len() - 40], "line 12: record: truncated in the middle of a record");
-    refused(&whole.replace("\"process\":3", "\"process\":2"), "line 4: process: 2 has read of line 3 under way");
+    refused(&whole.replace("\"process\":3", "\"process\":2"), "line 4: process: 2 has read of line 3 in flight");
     refused(&whole.replace("2500000", "1500000"), "line 3: time_ns: 1500000 is before 2000000");
     refused(&whole.replace("\"kind\":\"info\"", "\"kind\":\"maybe\""), "line 12: kind: \"maybe\" is none of");
     refused(
@@ -97,6 +97,6 @@ fn html_timeline_is_self_contained() {
     assert!(page.starts_with("<!doctype html>") && page.ends_with("</body></html>\n"));
     assert!(page.contains("client 3") && page.contains("possible states after it"));
     let (code, _, error) = check(&histories().join("stale-read.jsonl"), &["--html", "/no/such/folder/page.html"]);
-    assert_eq!(code, 2, "a page that cannot be written is no verdict");
+    assert_eq!(code, 2, "failing to write the page gives no verdict");
     assert!(error.contains("the timeline cannot be written"), "{error}");
 }

@@ -1,4 +1,5 @@
-//! Invented histories pass, mutated ones do not, and whatever slips through is proven to be fine.
+//! Tests the register checker on generated histories: valid ones pass, and mutated ones fail unless a reference search
+//! proves them linearizable.
 
 use crate::plain::is_linearizable;
 use kvorum_jepsen::{
@@ -47,7 +48,7 @@ fn busy_register_with_many_open_writes_is_decided() {
     }
 }
 
-/// Both methods and the plain search agree on histories that are as often wrong as right.
+/// Both methods agree with the reference search, on a mix of valid and invalid histories.
 #[test]
 fn all_methods_agree_on_small_histories() {
     let mut verdicts = BTreeMap::new();
@@ -67,7 +68,7 @@ fn all_methods_agree_on_small_histories() {
     assert!(verdicts.values().all(|count| *count > 800), "one-sided: {verdicts:?}");
 }
 
-/// Gives one read another answer that somebody might have got.
+/// Replaces one read's result with a random written value, or nil.
 fn corrupt_one_read(records: &mut [Record], rng: &mut SmallRng) {
     let values: Vec<Value> = records
         .iter()
@@ -94,7 +95,7 @@ fn invocation(records: &[Record], completion: usize) -> usize {
 
 type Mutation = fn(&mut Vec<Record>, &mut SmallRng) -> Option<()>;
 
-/// Two reads of different values, one of which had ended before the other began, are told each other's answer.
+/// Swaps the results of two non-overlapping reads that returned different values.
 #[expect(clippy::ptr_arg, reason = "mutations share one type")]
 fn swap_two_reads(records: &mut Vec<Record>, rng: &mut SmallRng) -> Option<()> {
     let reads: Vec<usize> = completed(records, "read").collect();
@@ -107,7 +108,7 @@ fn swap_two_reads(records: &mut Vec<Record>, rng: &mut SmallRng) -> Option<()> {
     Some(())
 }
 
-/// An acknowledged write that was read is forgotten.
+/// Removes an acknowledged write whose value was read.
 fn drop_a_write(records: &mut Vec<Record>, rng: &mut SmallRng) -> Option<()> {
     let is_read = |value: &Value| completed(records, "read").any(|read| records[read].value == *value);
     let writes: Vec<usize> =
@@ -133,7 +134,7 @@ fn stale_read(records: &mut Vec<Record>, rng: &mut SmallRng) -> Option<()> {
     Some(())
 }
 
-/// A swap that happened is acknowledged to somebody else as well.
+/// Duplicates a successful compare-and-set on another client.
 fn duplicate_a_swap(records: &mut Vec<Record>, rng: &mut SmallRng) -> Option<()> {
     let swaps: Vec<usize> =
         completed(records, "cas").filter(|swap| records[*swap].value == Value::Bool(true)).collect();
@@ -181,7 +182,7 @@ fn mutants_are_caught_or_proven_linearizable() {
     }
 }
 
-/// The rows of a finding are a violation by themselves, by the plain search.
+/// The reference search confirms that the rows of a finding are a violation on their own.
 #[test]
 fn reported_window_is_itself_a_violation() {
     let (mut shown, mut facts_shown) = (0, 0);

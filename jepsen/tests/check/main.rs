@@ -1,16 +1,14 @@
-//! # The checks, checked
+//! # Tests of the history checkers
 //!
-//! ```text
-//!   cases       small histories with known verdicts, in every format, that lie in `jepsen/tests/histories`
-//!   recorded    histories that others recorded, with their verdicts, where the folder is
-//!   invented    histories of perfect registers must pass; mutated ones must not; a plain search agrees with both
-//! methods
-//!   command     `jepsen check` as a user runs it: exit codes, windows, pages, refusals
-//! ```
+//! - `cases`: small histories with known verdicts from `jepsen/tests/histories`, in every format.
+//! - `recorded`: third-party histories with published verdicts, if they are available.
+//! - `generated`: valid histories must pass, mutated ones must fail, and a reference search agrees with both methods.
+//! - `command`: `jepsen check` end to end: exit codes, windows, HTML pages and errors.
 //!
-//! **Invariant.** No verdict is taken from the code under test: each is written down, or found by a search of its own.
+//! **Invariant.** No expected verdict comes from the code under test: each is recorded, or found by an independent
+//! search.
 
-#![expect(clippy::unwrap_used, reason = "what a test cannot read or build, fails it")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 #![expect(clippy::print_stdout, reason = "a test that checks nothing must say so")]
 
 mod cases;
@@ -21,7 +19,7 @@ mod recorded;
 
 use std::path::{Path, PathBuf};
 
-/// Histories that lie in the repository.
+/// The directory of checked-in histories.
 fn histories() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/histories")
 }

@@ -1,11 +1,11 @@
-//! A plain search for an order of registers, written for being obviously right: no lists, no fingerprints, no cuts.
+//! A brute-force linearizability checker for registers, without optimizations, used as the reference.
 //!
-//! An operation may come next if no other that is left had ended before it began.
+//! An operation may come next if no remaining operation ended before it began.
 
 use kvorum_jepsen::history::{History, Operation, Outcome, Value};
 use std::collections::BTreeSet;
 
-/// Whether one order explains every answer about every key.
+/// Whether each key's operations have a valid linearization.
 pub fn is_linearizable(history: &History) -> bool {
     let keys: BTreeSet<Option<&str>> = history.operations.iter().map(|operation| operation.key.as_deref()).collect();
     keys.into_iter().all(|key| {

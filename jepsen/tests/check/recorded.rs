@@ -1,5 +1,5 @@
-//! Histories that others recorded, with the verdicts they published. They lie outside the repository, in
-//! `../shared/histories` or where `KVORUM_HISTORIES` says; without them these tests say so and check nothing.
+//! Checks third-party histories against their published verdicts. They are outside the repository, in
+//! `../shared/histories` or `KVORUM_HISTORIES`; without them these tests print `SKIPPED`.
 
 use kvorum_jepsen::{
     check::{Options, Verdict, find},
@@ -44,7 +44,7 @@ fn porcupine_verdicts_match() {
     println!("{checked} verdicts of Porcupine's are right");
 }
 
-/// Elle's own judge comes with the checker of transactions; here its histories are read and written.
+/// Only checks that Elle's histories can be written and read back, not their verdicts.
 #[test]
 fn elle_cases_round_trip_through_edn() {
     let Some(folder) = folder() else { return };

@@ -1,4 +1,4 @@
-//! Who may import whom, and which words stay in which room.
+//! Dependency rules: which crate may import which, and where certain libraries may be used.
 //!
 //! ```text
 //!              api              a crate may import those above it, never those below
@@ -13,7 +13,7 @@
 use crate::Source;
 use toml::{Table, Value};
 
-/// One crate: which of ours it may import, and which outside crates must stay unknown to it.
+/// The workspace crates that a crate may import, and the external crates that it must not.
 pub struct CrateRule {
     pub name: &'static str,
     pub may_import: &'static [&'static str],
@@ -67,11 +67,11 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
 ];
 
-/// One arrow, as a manifest draws it.
+/// One dependency in a manifest.
 struct Dependency<'a> {
     /// `dependencies`, `dev-dependencies` or `build-dependencies`.
     section: &'a str,
-    /// The crate's own name, also where the manifest renames it.
+    /// The package name, even if the manifest renames it.
     package: &'a str,
     value: &'a Value,
 }
@@ -83,13 +83,13 @@ impl Dependency<'_> {
     }
 }
 
-/// Complaints about one crate's `Cargo.toml`.
+/// The rule violations in one crate's `Cargo.toml`.
 pub fn check_manifest(rule: &CrateRule, manifest: &Table) -> Vec<String> {
     let mut violations = Vec::new();
     for dependency in dependencies(manifest) {
         let violation = match dependency.package.strip_prefix("kvorum-") {
             Some(other) => check_workspace_dependency(rule, other, &dependency, manifest),
-            None if rule.forbidden.contains(&dependency.package) => Some("must never know it".to_owned()),
+            None if rule.forbidden.contains(&dependency.package) => Some("is forbidden in this crate".to_owned()),
             None => None,
         };
         if let Some(why) = violation {
@@ -128,7 +128,7 @@ fn turns_on(manifest: &Table, feature: &str) -> bool {
     features.values().filter_map(Value::as_array).flatten().any(|turned_on| turned_on.as_str() == Some(feature))
 }
 
-/// Every dependency of a manifest, those of single targets included.
+/// Every dependency of a manifest, including target-specific ones.
 fn dependencies(manifest: &Table) -> Vec<Dependency<'_>> {
     let targets = manifest.get("target").and_then(Value::as_table);
     let targets = targets.into_iter().flat_map(Table::values).filter_map(Value::as_table);
@@ -144,12 +144,12 @@ fn dependencies(manifest: &Table) -> Vec<Dependency<'_>> {
     found
 }
 
-/// A word of code that stays in its room.
+/// An identifier that is restricted to certain directories.
 struct WordRule {
     word: &'static str,
-    /// Where this rule looks; empty = everywhere.
+    /// The path prefixes that the rule applies to; empty means everywhere.
     scope: &'static [&'static str],
-    /// Where the word is at home nevertheless.
+    /// The path prefixes that are exempt.
     allowed_in: &'static [&'static str],
     why: &'static str,
 }
@@ -159,37 +159,37 @@ const WORD_RULES: &[WordRule] = &[
         word: "openraft",
         scope: &[],
         allowed_in: &["consensus/src/cp/", "consensus/tests/"],
-        why: "one directory knows the consensus library",
+        why: "only the cp module may use the Raft library",
     },
     WordRule {
         word: "rocksdb",
         scope: &[],
         allowed_in: &["storage/src/engine/", "benches/"],
-        why: "one engine knows RocksDB",
+        why: "only the engine may use RocksDB",
     },
     WordRule {
         word: "tonic",
         scope: &["storage/", "consensus/", "analytics/"],
         allowed_in: &[],
-        why: "gRPC stops at the doors",
+        why: "gRPC is not used below the server",
     },
     WordRule {
         word: "prost",
         scope: &["storage/", "consensus/", "analytics/"],
         allowed_in: &[],
-        why: "protobuf stops at the doors",
+        why: "protobuf is not used below the server",
     },
     WordRule {
         word: "kvorum_api::proto",
         scope: &["storage/", "consensus/", "analytics/"],
         allowed_in: &[],
-        why: "generated types stop at the doors",
+        why: "generated types are not used below the server",
     },
     WordRule {
         word: "chitchat",
         scope: &["api/", "storage/", "consensus/", "analytics/", "client/"],
         allowed_in: &[],
-        why: "gossip is a hint that the server hands in",
+        why: "only the server uses gossip, and passes its hints down",
     },
     WordRule {
         word: "std::net",
@@ -207,7 +207,7 @@ const WORD_RULES: &[WordRule] = &[
         word: "std::fs",
         scope: &["consensus/src/", "api/src/"],
         allowed_in: &[],
-        why: "consensus waits for nodes and opens no file",
+        why: "consensus and api do no file I/O",
     },
     WordRule {
         word: "tokio::fs",
@@ -217,7 +217,7 @@ const WORD_RULES: &[WordRule] = &[
     },
 ];
 
-/// Complaints about words outside their rooms, in Rust code: comments and literals may say what they like.
+/// Finds restricted identifiers in Rust code, ignoring comments and literals.
 pub fn check_words(source: &Source) -> Vec<String> {
     if !source.path.ends_with(".rs") {
         return Vec::new();
@@ -238,7 +238,7 @@ pub fn check_words(source: &Source) -> Vec<String> {
     violations
 }
 
-/// Whether `word` stands in `line` with no letter, digit or underscore beside it.
+/// Whether `line` contains `word` as a whole identifier.
 pub fn has_word(line: &str, word: &str) -> bool {
     let is_part = |letter: Option<char>| letter.is_some_and(|letter| letter.is_alphanumeric() || letter == '_');
     line.match_indices(word).any(|(start, _)| {
@@ -317,7 +317,7 @@ fn forbidden_workspace_dependency_is_found() {
     let upwards = manifest_violations("storage", "[dependencies]\nkvorum-consensus.workspace = true");
     assert_eq!(upwards, ["storage/Cargo.toml: dependencies.kvorum-consensus: storage must not import consensus"]);
     let sideways = "[target.'cfg(unix)'.dependencies]\nx = { package = \"kvorum-server\", path = \"../server\" }";
-    assert_eq!(manifest_violations("client", sideways).len(), 1, "a renamed dependency of one target is an arrow too");
+    assert_eq!(manifest_violations("client", sideways).len(), 1, "a renamed, target-specific dependency counts too");
     assert_eq!(manifest_violations("client", "[dependencies]\nkvorum-analytics.workspace = true").len(), 1);
     assert!(manifest_violations("server", "[dependencies]\nkvorum-client.workspace = true").is_empty());
     assert_eq!(manifest_violations("jepsen", "[build-dependencies]\nkvorum-benches.workspace = true").len(), 1);
@@ -349,7 +349,7 @@ fn forbidden_feature_is_found() {
 #[test]
 fn restricted_word_is_found() {
     let found = check_words(&rust("consensus/src/node.rs", "//! x\nuse openraft::Raft;\n"));
-    assert_eq!(found, ["consensus/src/node.rs:2: `openraft` here: one directory knows the consensus library"]);
+    assert_eq!(found, ["consensus/src/node.rs:2: `openraft` here: only the cp module may use the Raft library"]);
     assert!(check_words(&rust("consensus/src/cp/group.rs", "use openraft::Raft;\n")).is_empty());
     assert_eq!(check_words(&rust("storage/src/shard.rs", "fn f() -> tonic::Status {}\n")).len(), 1);
     assert_eq!(check_words(&rust("consensus/src/node.rs", "use std::fs::File;\n")).len(), 1);

@@ -1,21 +1,21 @@
-//! What the documents promise: every invariant and every protocol rule names a test that exists, or says with which
-//! capability it will stand; every link leads somewhere, every file named is there.
+//! Documentation checks: every invariant and protocol rule names an existing test, or the future capability that will
+//! enforce it, and all links and file paths resolve.
 
 use crate::Source;
 
-/// A list of promises in a document.
+/// Describes a list of rules in a document.
 pub struct RuleList {
-    /// The heading under which they stand; empty = the whole page.
+    /// The heading of the list; empty means the whole page.
     heading: &'static str,
-    /// Whether a line begins a promise; the promise is the line and what follows it, to the next one.
+    /// Whether a line starts a rule, which extends to the start of the next.
     starts_rule: fn(&str) -> bool,
-    /// How many there must be at least.
+    /// The minimum number of rules.
     count_min: usize,
-    /// The words of a promise that is honestly not kept yet.
+    /// The phrase that marks a rule as not enforced yet.
     deferred_marker: &'static str,
 }
 
-/// Thirteen, numbered.
+/// The thirteen numbered invariants.
 pub const INVARIANTS: RuleList = RuleList {
     heading: "## Invariants",
     starts_rule: |line| line.split_once(". ").is_some_and(|(number, _)| number.parse::<u32>().is_ok()),
@@ -40,12 +40,12 @@ pub fn page<'a>(sources: &'a [Source], path: &str) -> &'a Source {
     sources.iter().find(|source| source.path == path).unwrap_or_else(|| panic!("{path} is missing"))
 }
 
-/// Complaints about promises that name no test, or one that does not exist.
+/// Finds rules that name no test, or a test that does not exist.
 pub fn check_rules(page: &Source, rules: &RuleList, sources: &[Source]) -> Vec<String> {
     let found = split(page, rules);
     let mut violations = Vec::new();
     if found.len() < rules.count_min {
-        violations.push(format!("{}:1: {} promises, at least {} are due", page.path, found.len(), rules.count_min));
+        violations.push(format!("{}:1: {} rules, expected at least {}", page.path, found.len(), rules.count_min));
     }
     for (line, text) in found {
         let named = named_tests(&text);
@@ -67,7 +67,7 @@ pub fn check_rules(page: &Source, rules: &RuleList, sources: &[Source]) -> Vec<S
     violations
 }
 
-/// Line number and text of each promise.
+/// The line number and text of each rule.
 fn split(page: &Source, rules: &RuleList) -> Vec<(usize, String)> {
     let mut found: Vec<(usize, String)> = Vec::new();
     let mut is_inside = rules.heading.is_empty();
@@ -99,7 +99,7 @@ fn has_function(text: &str, name: &str) -> bool {
         .any(|(start, _)| text[start + wanted.len()..].chars().next().is_some_and(|next| next == '(' || next == '<'))
 }
 
-/// Complaints about relative links that lead nowhere. `exists` is asked about paths from the root.
+/// Finds broken relative links. `exists` receives paths relative to the root.
 pub fn check_links(page: &Source, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let directory = page.path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let mut violations = Vec::new();
@@ -111,14 +111,14 @@ pub fn check_links(page: &Source, exists: impl Fn(&str) -> bool) -> Vec<String> 
             }
             let path = resolve(directory, target);
             if !exists(&path) {
-                violations.push(format!("{}:{}: the link to {target} leads nowhere", page.path, index + 1));
+                violations.push(format!("{}:{}: the link to {target} is broken", page.path, index + 1));
             }
         }
     }
     violations
 }
 
-/// Complaints about files that a document names between backticks and that are not there.
+/// Finds file paths in backticks that do not exist.
 pub fn check_paths(page: &Source, exists: impl Fn(&str) -> bool) -> Vec<String> {
     let mut violations = Vec::new();
     for (index, line) in page.text.lines().enumerate() {
@@ -173,7 +173,7 @@ fn rule_without_test_is_found() {
 #[test]
 fn missing_rule_is_found() {
     let one = "## Invariants\n1. One. Stands with leases.\n## More\n2. Not one of them.\n";
-    assert_eq!(check_text(one), ["A.md:1: 1 promises, at least 2 are due"]);
+    assert_eq!(check_text(one), ["A.md:1: 1 rules, expected at least 2"]);
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn protocol_rules_are_recognised() {
 fn broken_link_is_found() {
     let page = file("docs/testing.md", "[a](../README.md#top) [b](gone.md) [c](https://x.org) [d](#here)\n");
     let found = check_links(&page, |path| path == "README.md");
-    assert_eq!(found, ["docs/testing.md:1: the link to gone.md leads nowhere"]);
+    assert_eq!(found, ["docs/testing.md:1: the link to gone.md is broken"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The shape of single files: header, length, width, name, and nothing left over.
+//! Per-file checks: header, length, line width, name, and marks of unfinished work.
 
 use crate::{
     Source,
@@ -7,7 +7,7 @@ use crate::{
 
 /// Lines of one source file, not counting tests. A longer file probably has more than one job.
 const SOURCE_LINES_MAX: usize = 800;
-/// rustfmt keeps code within as many columns and leaves remarks alone.
+/// rustfmt enforces this width for code, but not for comments.
 const LINE_COLUMNS_MAX: usize = 120;
 
 /// Names that say nothing about what is inside.
@@ -25,13 +25,13 @@ const LEFTOVERS: [&str; 8] = [
     concat!("not yet impl", "emented"),
 ];
 
-/// Complaints about header, length, width and name of one file.
+/// Checks one file's header, length, line width and name.
 pub fn check_shape(source: &Source) -> Vec<String> {
     let mut violations = Vec::new();
     let mut report = |line: usize, what: String| violations.push(format!("{}:{line}: {what}", source.path));
     let is_rust = source.path.ends_with(".rs");
     if is_rust && !source.text.starts_with("//!") {
-        report(1, "no `//!` header: say what this file is, its invariant, what is deliberately absent".to_owned());
+        report(1, "no `//!` header: state the file's one job, and its invariant if it has one".to_owned());
     }
     let lines = source_lines(source);
     if lines > SOURCE_LINES_MAX {
@@ -46,13 +46,13 @@ pub fn check_shape(source: &Source) -> Vec<String> {
         }
         let parts = source.path.trim_end_matches(".rs").split('/');
         if let Some(name) = parts.into_iter().find(|part| VAGUE_NAMES.contains(part)) {
-            report(1, format!("`{name}` names nothing: call it after what it does"));
+            report(1, format!("`{name}` is too vague: name the file after what it does"));
         }
     }
     violations
 }
 
-/// Complaints about marks of unfinished work and ignored tests.
+/// Finds marks of unfinished work, and ignored tests.
 pub fn check_leftovers(source: &Source) -> Vec<String> {
     let found = source.text.lines().enumerate().filter_map(|(index, line)| {
         let left = LEFTOVERS.iter().find(|left| has_mark(line, left))?;
@@ -61,7 +61,7 @@ pub fn check_leftovers(source: &Source) -> Vec<String> {
     found.collect()
 }
 
-/// Words are found as words, marks with punctuation as they stand.
+/// Matches words as whole words, and marks with punctuation literally.
 fn has_mark(line: &str, mark: &str) -> bool {
     match mark.strip_suffix('!') {
         Some(word) => line.contains(mark) && has_word(line, word),
@@ -85,8 +85,8 @@ fn source_lines(source: &Source) -> usize {
     lines.windows(2).position(opens_tests).unwrap_or(lines.len())
 }
 
-/// rustfmt leaves a long literal or link alone, and breaking one makes it worse to read and to search for: only what
-/// stands around it counts.
+/// Long literals and links are exempt, because breaking them makes them harder to read and to search for. Only the code
+/// around them counts.
 fn is_unbreakable(line: &str) -> bool {
     let comment = line.trim_start().trim_start_matches(['/', '!']).trim();
     if line.trim_start().starts_with("//") {
@@ -129,7 +129,7 @@ fn a_line_too_wide_is_found() {
     let message = format!("//! x\nfield(\"a\", \"{}\"),\n", "long ".repeat(30));
     assert!(check_shape(&file("api/src/ids.rs", &message)).is_empty(), "a long literal cannot be broken");
     let long_comment = format!("//! x\n// {}\n", "long ".repeat(30));
-    assert_eq!(check_shape(&file("api/src/ids.rs", &long_comment)).len(), 1, "a long remark can");
+    assert_eq!(check_shape(&file("api/src/ids.rs", &long_comment)).len(), 1, "a long comment can");
 }
 
 #[test]

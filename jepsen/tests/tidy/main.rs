@@ -1,16 +1,15 @@
-//! # tidy: the house keeps its own rules
+//! # tidy: checks of the project's own conventions
 //!
 //! ```text
-//!   arrows     who may import whom, and which words stay in which room
-//!   files      headers, lengths, widths, leftovers, names
-//!   documents  promises in the documents name tests that exist, links lead somewhere
+//!   dependencies  which crate may import which, and restricted identifiers
+//!   files         headers, lengths, widths, leftovers, names
+//!   documents     documented rules name existing tests, links resolve
 //! ```
 //!
-//! Every check is a function from text to complaints and is itself tested against text that must be complained of.
-//! A complaint reads `path:line: what is wrong`; the lists at the top of each file are the rules, and changing one is
-//! an architecture review.
+//! Every check is a function from text to violations, and is itself tested on bad input. A violation reads `path:line:
+//! what is wrong`. The rules are the lists at the top of each file; changing one needs an architecture review.
 //!
-//! **Deliberately absent.** What the compiler, rustfmt and clippy already say (function length, forbidden methods).
+//! Nothing is checked here that the compiler, rustfmt or clippy already check.
 
 mod arrows;
 mod documents;
@@ -28,10 +27,10 @@ pub struct Source {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate lies in the workspace").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the workspace").to_path_buf()
 }
 
-/// Every text file the project is written in, in path order; what is built, generated or hidden is left out.
+/// Every text file of the project, in path order, except built, generated and hidden ones.
 fn sources() -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
@@ -68,7 +67,7 @@ fn is_read(path: &str) -> bool {
 }
 
 fn assert_tidy(violations: &[String]) {
-    assert!(violations.is_empty(), "{} complaints:\n  {}", violations.len(), violations.join("\n  "));
+    assert!(violations.is_empty(), "{} violations:\n  {}", violations.len(), violations.join("\n  "));
 }
 
 #[test]

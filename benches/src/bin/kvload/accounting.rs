@@ -1,6 +1,6 @@
-//! What processes cost, as the kernel counts it.
+//! CPU, memory and disk usage of processes, read from `/proc`.
 //!
-//! **Invariant.** A process that has gone is an error, never a zero.
+//! **Invariant.** A process that has exited is an error, never zero usage.
 
 use anyhow::{Context as _, Result, anyhow};
 use std::{fs, time::Duration};
@@ -10,19 +10,19 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Servers that compute for less than half of so long are quiet.
+/// The sampling interval. Servers are idle in a sample if they use less than half of it.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(60);
 
-/// After so many quiet looks in a row they are done: one alone may be a wait for the disk.
+/// Consecutive idle samples needed; a single one may be a wait for the disk.
 const IDLE_SAMPLES_MIN: u32 = 3;
 
-/// Nor are they done before this share of the patience was quiet: long work has long waits for the disk.
+/// The idle period must also last 1/N of the timeout, because long background work has long disk waits.
 const IDLE_TIMEOUT_DIVISOR: u32 = 200;
 
 /// The unit of times in `/proc/PID/stat` (`USER_HZ`).
 const TICKS_PER_SECOND: u32 = 100;
 
-/// What some processes have used together.
+/// The combined resource usage of some processes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     /// CPU time, all threads.
@@ -34,12 +34,12 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Of these processes, now, with the CPU time of their children.
+    /// The current usage of these processes, including the CPU time of their children.
     pub fn of(pids: &[u32]) -> Result<Self> {
         let mut sum = Usage::default();
         for pid in pids {
-            let one =
-                Usage::of_one(*pid).with_context(|| format!("process {pid} cannot be charged: is it running?"))?;
+            let one = Usage::of_one(*pid)
+                .with_context(|| format!("cannot read the usage of process {pid}: is it running?"))?;
             sum.cpu += one.cpu + cpu_of_children(*pid)?;
             sum.resident_bytes += one.resident_bytes;
             sum.written_bytes += one.written_bytes;
@@ -47,7 +47,7 @@ impl Usage {
         Ok(sum)
     }
 
-    /// Of this process alone: its children are the servers.
+    /// The usage of this process without its children, which are the servers.
     pub fn of_self() -> Result<Self> {
         Usage::of_one(std::process::id())
     }
@@ -55,14 +55,14 @@ impl Usage {
     fn of_one(pid: u32) -> Result<Self> {
         let mut cpu_ns = 0;
         for task in fs::read_dir(format!("/proc/{pid}/task"))? {
-            // A thread that ended meanwhile took its share with it: pools of these servers keep their threads.
+            // The CPU time of an exited thread is lost, but these servers' pools keep their threads.
             let Ok(line) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
             cpu_ns += line.split(' ').next().context("schedstat is empty")?.parse::<u64>()?;
         }
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
         let resident_kib: u64 = resident.trim().trim_end_matches("kB").trim().parse()?;
-        // Readable for one's own processes only; elsewhere it counts as nothing written.
+        // Readable only for the user's own processes; otherwise counted as zero.
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
         Ok(Usage {
@@ -73,9 +73,9 @@ impl Usage {
     }
 }
 
-/// CPU time of the children of a process, running or ended: Redis rewrites its log in one.
+/// CPU time of the running and exited children of a process. Redis rewrites its log in a child.
 fn cpu_of_children(pid: u32) -> Result<Duration> {
-    // Fields of proc(5), each followed by its counterpart in the kernel. The name is the second, and may hold spaces.
+    // Field numbers in proc(5): user time, each followed by system time. Field 2, the name, may contain spaces.
     const OWN: usize = 14;
     const EXITED_CHILDREN: usize = 16;
     let ticks = |pid: u32, field: usize| -> Result<u64> {
@@ -85,18 +85,18 @@ fn cpu_of_children(pid: u32) -> Result<Duration> {
     };
     loop {
         let ended = ticks(pid, EXITED_CHILDREN)?;
-        // Where the kernel does not list them, they count when they end.
+        // If the kernel does not list children, they are counted once they exit.
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         let running: u64 = children.split(' ').filter_map(|child| ticks(child.parse().ok()?, OWN).ok()).sum();
-        // One that ended meanwhile may be in neither sum.
+        // A child that exited in between may be in neither sum, so retry.
         if ticks(pid, EXITED_CHILDREN)? == ended {
             return Ok(Duration::from_secs(ended + running) / TICKS_PER_SECOND);
         }
     }
 }
 
-/// Waits until these processes have done what they had put off, such as merging files, or for `timeout`. Gives the CPU
-/// time that it took them.
+/// Waits up to `timeout` for these processes to finish deferred work such as compaction. Returns the CPU time that it
+/// used.
 pub async fn wait_until_idle(pids: &[u32], timeout: Duration) -> Result<Duration> {
     let (started, first) = (Instant::now(), Usage::of(pids)?.cpu);
     let (mut last, mut last_busy, mut idle_samples) = (first, first, 0);
@@ -113,9 +113,9 @@ pub async fn wait_until_idle(pids: &[u32], timeout: Duration) -> Result<Duration
     Ok(last_busy.saturating_sub(first))
 }
 
-/// One figure of a process, as its `/metrics` has it.
+/// Reads one metric from a server's `/metrics`.
 pub async fn metric(address: &str, name: &str) -> Result<u64> {
-    let mut stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
+    let mut stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     let mut page = Vec::new();
     stream.read_to_end(&mut page).await?;
@@ -141,7 +141,7 @@ mod tests {
         let cpu = Usage::of(&[parent.id().unwrap()]).unwrap().cpu;
         assert!(cpu > Duration::from_millis(100), "{cpu:?}");
         let alone = Usage::of_one(parent.id().unwrap()).unwrap().cpu;
-        assert!(alone < cpu, "as the generator is counted, children are not");
+        assert!(alone < cpu, "`of_one` excludes children");
     }
 
     #[tokio::test(start_paused = true)]
@@ -159,6 +159,6 @@ mod tests {
         let mine = Usage::of(&[std::process::id()]).unwrap();
         assert!(mine.cpu > Duration::ZERO && mine.resident_bytes > 1 << 20);
         let error = Usage::of(&[u32::MAX - 7]).unwrap_err().to_string();
-        assert!(error.contains("cannot be charged"), "{error}");
+        assert!(error.contains("cannot read the usage"), "{error}");
     }
 }

@@ -1,13 +1,11 @@
-//! Is it the driver that limits? Each is measured beside the tool that its peer's own people use.
+//! Calibration: checks that kvload's drivers are not the bottleneck, by comparing each with the system's own benchmark
+//! tool.
 //!
-//! ```text
-//!   start the peer ─▶ in turn:  native tool │ our driver     same operation, clients, sizes ─▶ ratio of throughputs
-//! ```
+//! The native tool and the driver run alternately with the same operation, clients and sizes, both on the generator's
+//! core and against the same servers. The command fails if a driver reaches less than [`SHARE_MIN`] of the tool's
+//! throughput.
 //!
-//! **Invariant.** Both run on the generator's core against the same servers. Below [`SHARE_MIN`] a driver's figures
-//! would be its own and not the peer's, and this ends with an error.
-//!
-//! **Deliberately absent.** ZooKeeper: its people ship no tool that loads a server. Kvorum: its tool is this one.
+//! ZooKeeper ships no load tool, and Kvorum's is this one, so neither is calibrated.
 
 use crate::{
     cell::{CaseResult, CaseSpec, preload},
@@ -23,41 +21,41 @@ use clap::Args;
 use std::{path::PathBuf, process::Stdio, time::Duration};
 use tokio::process::Command;
 
-/// Of the native tool's throughput, what a driver must reach.
+/// The fraction of the native tool's throughput that a driver must reach.
 const SHARE_MIN: f64 = 0.9;
 
-/// Clients of `etcdctl check perf --load l`, and the bytes of its keys and values together, less those of our keys.
+/// The client count of `etcdctl check perf --load l`, and its key plus value size minus the size of kvload's keys.
 const ETCD_CLIENTS: usize = 500;
 const ETCD_VALUE_BYTES: usize = 256 + 1_024 - 16;
 
-/// What is compared.
+/// Arguments of `calibrate`.
 #[derive(Args)]
 pub struct CalibrateArguments {
-    /// How often both run.
+    /// Number of runs of each tool.
     #[arg(long, default_value_t = 5)]
     repetitions: usize,
-    /// Seconds of our driver's runs.
+    /// Duration of each driver run, in seconds.
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Leave etcd out, whose tool takes a minute a run.
+    /// Skip etcd, whose tool takes a minute per run.
     #[arg(long)]
     without_etcd: bool,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
 }
 
-/// One operation that both do.
+/// An operation that both the driver and the native tool run.
 struct Case {
     name: &'static str,
     workload: Workload,
     clients: usize,
-    /// Runs the native tool and gives its operations a second.
+    /// The command line of the native tool.
     native: Vec<String>,
     parse_rate: fn(&str) -> Option<f64>,
 }
 
-/// Runs it.
+/// Runs the calibration.
 pub async fn run(arguments: CalibrateArguments) -> Result<()> {
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let setting = ClusterOptions::three(None, Some(pin_generator()?), &root);
@@ -67,13 +65,13 @@ pub async fn run(arguments: CalibrateArguments) -> Result<()> {
             continue;
         }
         if peer.version(None).is_none() {
-            eprintln!("{} is left out: it is not installed. {}", peer.name(), peer.install_command());
+            eprintln!("skipping {}: not installed. {}", peer.name(), peer.install_command());
             continue;
         }
         let cluster = Cluster::of_system(peer, &setting).await?;
         let mut target = cluster.target(driver);
         if peer == System::Redis {
-            // Its tool does not wait for replicas.
+            // `redis-benchmark` does not wait for replicas.
             target.endpoints.truncate(1);
         }
         for case in cases(peer, &target)? {
@@ -83,7 +81,7 @@ pub async fn run(arguments: CalibrateArguments) -> Result<()> {
         }
     }
     if is_too_slow {
-        bail!("a driver reaches less than {SHARE_MIN} of its peer's own tool");
+        bail!("a driver reaches less than {SHARE_MIN} of the native tool's throughput");
     }
     Ok(())
 }
@@ -95,7 +93,7 @@ fn cases(peer: System, target: &Target) -> Result<Vec<Case>> {
         let options = format!("redis-benchmark -h {host} -p {port} -c 50 -P {pipelined} -n {requests} -r 10000 --csv");
         options.split(' ').chain(command.iter().copied()).map(str::to_owned).collect()
     };
-    // Its keys are ours: twelve digits behind a word.
+    // Same key format as kvload: a prefix and twelve digits.
     let key = "key-__rand_int__";
     let value = "v".repeat(256);
     let (put, get) = (Workload::plain("put")?, Workload::plain("get")?);
@@ -116,7 +114,7 @@ fn cases(peer: System, target: &Target) -> Result<Vec<Case>> {
 }
 
 impl Case {
-    /// Gives our share of the native tool's throughput.
+    /// Returns the driver's throughput as a fraction of the native tool's.
     async fn run(&self, target: &Target, repetitions: usize, seconds: f64) -> Result<f64> {
         preload(target, &self.workload).await?;
         let trial = CaseSpec {
@@ -149,10 +147,10 @@ impl Case {
             format!("{program} cannot be started; to install it: apt-get install -y redis-tools etcd-client")
         })?;
         let stdout_text = String::from_utf8_lossy(&output.stdout);
-        // What went wrong is on the other stream; this one is full of a progress bar.
+        // Errors are on stderr; stdout is mostly a progress bar.
         let reason = String::from_utf8_lossy(&output.stderr);
         (self.parse_rate)(&stdout_text)
-            .with_context(|| format!("{program} said no throughput ({}): {}", output.status, reason.trim()))
+            .with_context(|| format!("{program} reported no throughput ({}): {}", output.status, reason.trim()))
     }
 }
 

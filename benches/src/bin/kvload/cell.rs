@@ -1,13 +1,11 @@
-//! One cell: a workload under a load, asked of one target.
+//! Runs one benchmark case: a workload under a load, against one target.
 //!
-//! ```text
-//!   connect ─▶ fill (every key is there) ─▶ warm-up ─▶ ┤ measured ├ ─▶ stop ─▶ what the servers had put off
-//!                                                      CPU, bytes and syncs of the servers, before and after
-//! ```
+//! The phases are connect, preload all keys, warm up, measure, and wait for the servers' deferred work. The servers'
+//! CPU time, written bytes and syncs are sampled before and after.
 //!
-//! **Invariant.** In a closed loop, what ended inside the measured time is counted, whenever it began; in an open one,
-//! what was meant inside it, whenever it ended. An operation that failed counts as an error, never as an operation.
-//! Work that keeps the servers busy after the last answer is charged to this cell.
+//! **Invariant.** A closed loop counts the requests that complete during the measurement; an open loop counts those
+//! scheduled during it, whenever they complete. A failed operation counts only as an error. Server work after the last
+//! response is charged to this case.
 
 use crate::{
     accounting::{Usage, wait_until_idle},
@@ -31,7 +29,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// What a cell does, and for how long.
+/// The workload, load and durations of a case.
 #[derive(Clone, Copy, Debug)]
 pub struct CaseSpec {
     pub workload: Workload,
@@ -41,53 +39,53 @@ pub struct CaseSpec {
     pub measured: Duration,
 }
 
-/// What came of it. One JSON line.
+/// The result of a case, written as one JSON line.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct CaseResult {
-    /// How it was asked, as suites have it: a driver, and a level if one was named.
+    /// The driver as named in suites, with `@level` if a level was given.
     pub driver: String,
     pub workload: &'static str,
     pub distribution: String,
     pub keys: u64,
     pub value_bytes: usize,
-    /// Keys of one request.
+    /// Keys per request.
     pub batch: usize,
     pub clients: usize,
-    /// Requests a second that were meant; absent in a closed loop.
+    /// Scheduled requests per second; absent in a closed loop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate: Option<f64>,
     /// Seconds measured.
     pub seconds: f64,
     /// Operations acknowledged (a batch counts as many as it holds).
     pub operations: u64,
-    /// By reason.
+    /// Error counts by reason.
     pub errors: BTreeMap<String, u64>,
     pub operations_per_second: f64,
-    /// Of one request, microseconds; in an open loop from when it was meant.
+    /// Request latency in microseconds; in an open loop, from the scheduled start.
     pub p50_us: u64,
     pub p99_us: u64,
     pub p999_us: u64,
     pub max_us: u64,
-    /// CPU seconds of all servers; absent, with all that follows from the servers, if none were named.
+    /// CPU seconds of all servers. This and the other server fields are absent if no server process is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cpu_seconds: Option<f64>,
-    /// The part of them that was used after the last answer.
+    /// The part of that time used after the last response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cpu_seconds_put_off: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operations_per_server_cpu_second: Option<f64>,
-    /// Of all servers at the end.
+    /// Resident memory of all servers at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_resident_bytes: Option<u64>,
     /// Sent to the block layer by all servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_written_bytes: Option<u64>,
-    /// Syncs of one server for each write that was acknowledged; absent where nobody counts them.
+    /// Syncs per server per acknowledged write; absent if the system does not report syncs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syncs_per_write: Option<f64>,
-    /// CPU of the generator itself, share of one core: near 1 it was the bottleneck.
+    /// The generator's CPU use as a fraction of one core. Near 1, it was the bottleneck.
     pub generator_busy: f64,
-    /// How late it was, one time in a hundred, when nobody but itself was in the way.
+    /// p99 of the generator's own scheduling lag, measured while a client was free.
     pub generator_late_p99_us: u64,
 }
 
@@ -95,22 +93,22 @@ const WARMING_UP: u8 = 0;
 const MEASURING: u8 = 1;
 const FINISHED: u8 = 2;
 
-/// Errors above this share void a run.
+/// A higher error rate invalidates a run.
 const ERROR_SHARE_MAX: f64 = 0.01;
 
-/// A generator may be late by one part in so many of the latency it measures.
+/// The generator may lag by 1/N of the p99 latency that it measures.
 const LAG_DIVISOR: u32 = 10;
 
-/// Looks a second at how late the generator is in a closed loop.
+/// How often the generator's lag is probed in a closed loop.
 const LAG_PROBES_PER_SECOND: f64 = 200.0;
 
-/// Keys that a request carries while a keyspace is filled.
+/// The most keys per preload request.
 const FILL_BATCH: usize = 64;
 
-/// Bytes that it carries at most.
+/// The most bytes per preload request.
 const FILL_BYTES: usize = 256 << 10;
 
-/// How long servers are given for what they have put off.
+/// How long to wait for the servers' deferred work.
 const DEFERRED_WORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Counters {
@@ -152,7 +150,7 @@ impl Counters {
     }
 }
 
-/// What the servers and this process had used at some moment.
+/// The cumulative resource usage of the servers and the generator at one moment.
 struct UsageSample {
     servers: Usage,
     syncs: Option<u64>,
@@ -160,19 +158,19 @@ struct UsageSample {
 }
 
 impl UsageSample {
-    /// Asking for the syncs costs the servers CPU: that comes before the first reading.
+    /// The sample before a measurement. Querying the syncs costs server CPU, so it comes first.
     async fn first(target: &Target) -> Result<Self> {
         let syncs = target.driver.system().syncs(&target.metrics).await?;
         Ok(UsageSample { syncs, ..UsageSample::from_proc(target)? })
     }
 
-    /// And after the last.
+    /// The sample after a measurement, with the syncs queried last.
     async fn last(target: &Target) -> Result<Self> {
         let reading = UsageSample::from_proc(target)?;
         Ok(UsageSample { syncs: target.driver.system().syncs(&target.metrics).await?, ..reading })
     }
 
-    /// What a reading would have said after that share of an even load.
+    /// Interpolates linearly to the fraction `share` of the way to `last`.
     fn interpolate(&self, last: &UsageSample, share: f64) -> UsageSample {
         let count = |first: u64, last: u64| first + (share * last.saturating_sub(first) as f64) as u64;
         let usage = |first: Usage, last: Usage| Usage {
@@ -194,7 +192,7 @@ impl UsageSample {
 }
 
 impl CaseResult {
-    /// Runs one whose keys are all there.
+    /// Runs a case. Its keys must have been preloaded.
     pub async fn measure(target: &Target, spec: &CaseSpec) -> Result<CaseResult> {
         let clients = spec.load.clients();
         let callers = target.callers(&spec.workload, clients).await?;
@@ -207,12 +205,12 @@ impl CaseResult {
         };
         let Workload { kind, distribution, keys, value_bytes, batch, level } = spec.workload;
         let driver = target.driver.name();
-        // The warm-up has its part in what was put off.
+        // Part of the deferred work is due to the warm-up.
         let measured_share = seconds / (seconds + spec.warm_up.as_secs_f64());
         let deferred =
             measured_share * wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT).await?.as_secs_f64();
         let cpu = after.servers.cpu.checked_sub(before.servers.cpu);
-        let cpu = cpu.context("a thread of a server ended and took its CPU time along")?.as_secs_f64() + deferred;
+        let cpu = cpu.context("server CPU time decreased: a server thread exited")?.as_secs_f64() + deferred;
         let is_charged = !target.server_pids.is_empty();
         let syncs = after.syncs.zip(before.syncs).filter(|_| tally.writes > 0).map(|(after, before)| after - before);
         let of_one = |syncs: u64| syncs as f64 / target.metrics.len() as f64 / tally.writes as f64;
@@ -248,7 +246,7 @@ impl CaseResult {
         })
     }
 
-    /// Why its figures mean nothing, if they do.
+    /// Why the result is invalid, if it is.
     pub fn invalid_reason(&self) -> Option<String> {
         let errors: u64 = self.errors.values().sum();
         if self.operations == 0 {
@@ -259,7 +257,7 @@ impl CaseResult {
             return Some(format!("{:.1} % errors: {:?}", 100.0 * share, self.errors));
         }
         let late = Duration::from_micros(self.generator_late_p99_us);
-        // Latency counts from the intended start, so it holds the lag: a small part of it changes nothing.
+        // Latency is measured from the scheduled start and so includes the lag. A small fraction of it is harmless.
         let late_max = LAG_MAX.max(Duration::from_micros(self.p99_us) / LAG_DIVISOR);
         (self.rate.is_some() && late > late_max).then(|| format!("the generator was late by {late:?} (p99)"))
     }
@@ -313,14 +311,15 @@ async fn client(mut caller: Caller, mut chooser: RequestGenerator, phase: Arc<At
         let started = Instant::now();
         let outcome = caller.send(&request).await;
         let took = started.elapsed();
-        // Else each client would lose one request, which is much of a short cell for whoever answers slowly.
+        // Count by completion time. Otherwise each client would lose one request, which matters for a slow system in a
+        // short case.
         if phase.load(Ordering::Acquire) == MEASURING {
             tally.record(&request, outcome, took);
         }
     }
 }
 
-/// Notes how late a task of this process is woken that has nothing to do.
+/// Measures the generator's lag: how late an idle task of this process is woken.
 async fn probe_lag(queue: Arc<Queue>) -> Counters {
     let mut tally = Counters::new();
     while let Some((scheduled, was_free)) = queue.next().await {
@@ -344,7 +343,8 @@ async fn run_open_loop(
         clients.spawn(open_loop_client(caller, chooser.of_client(number), queue.clone()));
     }
     let CaseSpec { warm_up, measured, .. } = *spec;
-    // A reading holds up the generator and the servers for milliseconds: none is taken while requests are meant.
+    // Sampling stalls the generator and the servers for milliseconds, so no sample is taken while requests are
+    // scheduled.
     let first = UsageSample::first(target).await?;
     let (due, started) = (queue.clone(), Instant::now());
     let schedule = Schedule { rate, arrivals, started, warm_up, measured };
@@ -361,7 +361,7 @@ async fn run_open_loop(
             }
         }
     }
-    // Whoever was never asked would have waited longest of all.
+    // Requests that were never sent or answered would have had the highest latency, so they count as errors.
     for (reason, count) in [("never sent", queue.pending_measured()), ("not answered", unanswered)] {
         if count > 0 {
             sum.fail(reason, count);
@@ -372,7 +372,7 @@ async fn run_open_loop(
     Ok((sum, before, after, measured.as_secs_f64()))
 }
 
-/// Takes whatever is due, as soon as it is free.
+/// An open-loop client: sends the next due request as soon as it is free.
 async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, queue: Arc<Queue>) -> Counters {
     let mut tally = Counters::new();
     while let Some((scheduled, was_free)) = queue.next().await {
@@ -384,13 +384,13 @@ async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, que
         if scheduled.is_measured {
             tally.record(&request, outcome, scheduled.at.elapsed());
         }
-        // The thread that keeps the time shares this core, and answers may come by the hundred.
+        // The scheduler thread shares this core, and responses may arrive by the hundred.
         std::thread::yield_now();
     }
     tally
 }
 
-/// Every key once, so that gets find something and all start alike.
+/// Writes every key once, so that reads find values and all systems start from the same state.
 pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
     let (writers, started) = (16, Instant::now());
     let batch = (FILL_BYTES / workload.value_bytes.max(1)).clamp(1, FILL_BATCH);
@@ -417,7 +417,7 @@ pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
     while let Some(done) = clients.join_next().await {
         done??;
     }
-    // What a long filling leaves to be merged is no part of the first cell.
+    // Compaction caused by the preload must not be charged to the first case.
     wait_until_idle(&target.server_pids, DEFERRED_WORK_TIMEOUT + started.elapsed()).await.map(drop)
 }
 
@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn generator_lag_invalidates_an_open_loop_run() {
         let late = CaseResult { generator_late_p99_us: 5_000, ..cell(1_000, 0) };
-        assert_eq!(late.invalid_reason(), None, "a closed loop asks when it is answered");
+        assert_eq!(late.invalid_reason(), None, "lag does not matter in a closed loop");
         let late = CaseResult { rate: Some(10.0), p99_us: 49_000, ..late };
         assert!(late.invalid_reason().unwrap().contains("late by 5ms"));
         assert_eq!(CaseResult { p99_us: 50_000, ..late }.invalid_reason(), None, "a tenth of what was measured");

@@ -1,9 +1,8 @@
-//! Kvorum and a peer side by side, asked by flags instead of by a file: a suite that is made up on the spot.
+//! `kvload compare`: benchmarks Kvorum against one other system, with a suite built from flags.
 //!
-//! ```text
-//!   cp   Kvorum, unary and stream                                    beside etcd
-//!   ap   Kvorum, unary and stream, at one and quorum; cp as well     beside Redis, its primary and two replicas
-//! ```
+//! - `cp`: Kvorum (unary and stream) against etcd.
+//! - `ap`: Kvorum (unary and stream, at one and quorum, and CP for reference) against a Redis primary with two
+//!   replicas.
 
 use crate::{
     peers::System,
@@ -13,12 +12,12 @@ use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use std::{collections::BTreeMap, path::PathBuf};
 
-/// Which of Kvorum's keyspaces, and so beside whom.
+/// The keyspace mode, which also selects the other system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// With a leader: beside etcd.
+    /// Raft-replicated, compared with etcd.
     Cp,
-    /// Without leaders: beside Redis.
+    /// Leaderless, compared with Redis.
     Ap,
 }
 
@@ -29,61 +28,61 @@ enum Operation {
     Get,
 }
 
-/// Clients, and operations of one request, of the rows that are pipelined beside Redis.
+/// Client count and batch sizes of the pipelined cases against Redis.
 const PIPELINED_CLIENTS: u64 = 50;
 const PIPELINED_PUTS: u64 = 16;
 const PIPELINED_GETS: u64 = 32;
 
-/// What is compared.
+/// Arguments of `compare`.
 #[derive(Args)]
 pub struct CompareArguments {
-    /// The keyspace's mode: cp beside etcd, ap beside Redis.
+    /// Keyspace mode: cp is compared with etcd, ap with Redis.
     #[arg(long, value_enum, default_value = "cp")]
     mode: Mode,
-    /// Clients of each cell.
+    /// Client counts, one case each.
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<u64>,
-    /// Operations.
+    /// Operations to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "put,get")]
     operations: Vec<Operation>,
-    /// cp: puts of one request, for one more row of puts at 64 clients. ap: 16 puts and 32 gets at once, for 50
-    /// clients. 1 = no such rows.
+    /// Batch size. cp: adds a case of batched puts at 64 clients. ap: any value above 1 adds cases of 16 puts and 32
+    /// gets per request at 50 clients. 1 disables these cases.
     #[arg(long, default_value_t = 64)]
     batch: u64,
     /// Shards of Kvorum's keyspace.
     #[arg(long, default_value_t = 1)]
     shards: u32,
-    /// Seconds of each cell.
+    /// Measured seconds per case.
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Seconds of warm-up of each cell.
+    /// Warm-up seconds per case.
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
-    /// How often everything is repeated.
+    /// Number of repetitions.
     #[arg(long, default_value_t = 3)]
     repetitions: usize,
-    /// Different keys.
+    /// Number of distinct keys.
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 256)]
     value_bytes: u64,
-    /// The `kvd` to start; by default the one beside this program.
+    /// Path of `kvd` (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// The `etcd` or `redis-server` to start; by default the one on the path.
+    /// Path of `etcd` or `redis-server` (default: found in PATH).
     #[arg(long)]
     peer: Option<PathBuf>,
-    /// Leave the peer out.
+    /// Measure only Kvorum.
     #[arg(long)]
     without_peer: bool,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Do not pin: by default the servers share core 0 and the generator has core 1.
+    /// Do not pin to cores. By default the servers share core 0 and the generator uses core 1.
     #[arg(long)]
     unpinned: bool,
-    /// Write every cell to this file, one JSON line each.
+    /// Write each result to this file as a JSON line.
     #[arg(long)]
     output: Option<PathBuf>,
 }
@@ -101,7 +100,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     }
 }
 
-/// What those flags ask for.
+/// Builds the suite that the flags describe.
 fn suite(arguments: &CompareArguments) -> Suite {
     let pinned = |core| (!arguments.unpinned).then_some(core);
     let other = if arguments.mode == Mode::Cp { System::Etcd } else { System::Redis };
@@ -113,7 +112,7 @@ fn suite(arguments: &CompareArguments) -> Suite {
     for operation in &arguments.operations {
         cells.extend(arguments.clients.iter().map(|clients| case(arguments, *operation, *clients, 1)));
     }
-    // A batch is atomic within a shard: with several of them it could not be sent as one.
+    // A batch is atomic only within a shard, so it cannot be sent as one request to several shards.
     let is_batched = arguments.batch > 1 && (arguments.mode == Mode::Ap || arguments.shards == 1);
     for operation in arguments.operations.iter().filter(|_| is_batched) {
         match (arguments.mode, operation) {
@@ -143,7 +142,7 @@ fn suite(arguments: &CompareArguments) -> Suite {
 fn case(arguments: &CompareArguments, operation: Operation, clients: u64, batch: u64) -> CaseConfig {
     let own: &[&str] = match (arguments.mode, operation, batch) {
         (Mode::Cp, ..) => &["unary", "stream"],
-        // A put at `one` is in one place: Redis has been told of two.
+        // No puts at `one`: they reach a single replica, while Redis waits for two copies.
         (Mode::Ap, Operation::Put, 1) => &["stream", "ap-unary@quorum", "ap-stream@quorum"],
         (Mode::Ap, Operation::Put, _) => &["stream", "ap-stream@quorum"],
         (Mode::Ap, Operation::Get, 1) => {

@@ -1,12 +1,10 @@
-//! What many shards cost: while nobody needs them, when somebody does, and when all are busy.
+//! `kvload groups`: measures the cost of many Raft groups.
 //!
-//! ```text
-//!   create hash:N ─▶ a put in every shard ─▶ wait until all are closed ─▶ resident bytes, CPU
-//!                    first put, first linearizable get, each in a closed shard, one at a time ─▶ latency
-//!   64 callers on 1 shard and on 16, in turn ─▶ puts per second
-//! ```
+//! - Idle: creates N shards, writes to each, waits until all hibernate, and measures memory and CPU.
+//! - Wake-up: the latency of the first put and the first linearizable get in a hibernated shard, one at a time.
+//! - Busy: puts per second of 64 clients on 1 shard and on 16, alternately.
 //!
-//! **Invariant.** A first request counts only if the shard was seen closed on every node just before.
+//! **Invariant.** First requests are measured only after all shards were seen hibernated on every node.
 
 use crate::{
     accounting::Usage,
@@ -28,46 +26,46 @@ use serde::Serialize;
 use std::{path::PathBuf, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// The keyspace of many shards, and the one whose shards are all busy.
+/// The keyspaces for the idle and the busy measurements.
 const MANY: &str = "many";
 const BUSY: &str = "busy";
 
-/// The shard of the metadata: never closed.
+/// The metadata shard, which never hibernates.
 const METADATA: u64 = 0;
 
-/// How long shards may take to be founded, or to be closed.
+/// How long shards may take to bootstrap or to hibernate.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What is measured.
+/// Arguments of `groups`.
 #[derive(Args)]
 pub struct GroupsArguments {
-    /// Shards, each on three nodes; 0 = measure only what is busy.
+    /// Number of shards, each on three nodes; 0 runs only the busy measurement.
     #[arg(long, default_value_t = 1_000)]
     groups: u32,
-    /// Seconds for which idle CPU is measured.
+    /// Seconds over which idle CPU is measured.
     #[arg(long, default_value_t = 20.0)]
     seconds: f64,
-    /// Closed shards that get a first put and, closed again, a first linearizable get.
+    /// Number of hibernated shards in which the first put and the first linearizable get are timed.
     #[arg(long, default_value_t = 200)]
     first: usize,
-    /// Shards that are busy at once, against one; 0 = leave that out.
+    /// Number of busy shards to compare with one; 0 skips this measurement.
     #[arg(long, default_value_t = 16)]
     busy: u32,
-    /// Repetitions of the busy cells, of three seconds each.
+    /// Repetitions of the busy cases, three seconds each.
     #[arg(long, default_value_t = 5)]
     repetitions: usize,
-    /// The `kvd` to start; by default the one beside this program.
+    /// Path of `kvd` (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Do not pin: by default the servers share core 0 and the generator has core 1.
+    /// Do not pin to cores. By default the servers share core 0 and the generator uses core 1.
     #[arg(long)]
     unpinned: bool,
 }
 
-/// What came of it.
+/// The JSON output.
 #[derive(Debug, Serialize)]
 struct Results {
     one_shard: Option<BusyResults>,
@@ -76,11 +74,11 @@ struct Results {
     idle: Option<IdleResults>,
 }
 
-/// What 64 callers got: median, lowest, highest.
+/// Throughput of 64 clients: median, minimum, maximum.
 #[derive(Debug, Serialize)]
 struct BusyResults {
     puts_per_second: [f64; 3],
-    /// Of the three servers together; says more than the former where others use the machine, too.
+    /// Over all three servers. More reliable than puts per second on a shared machine.
     puts_per_server_cpu_second: [f64; 3],
 }
 
@@ -98,16 +96,16 @@ impl BusyResults {
     }
 }
 
-/// What shards cost that nobody needs, and at their first request.
+/// The cost of idle shards and the latency of their first request.
 #[derive(Debug, Serialize)]
 struct IdleResults {
     groups: u32,
     replicas: u64,
     resident_bytes_before: u64,
     resident_bytes_idle: u64,
-    /// Everything included: what the three processes grew by, over the replicas.
+    /// The total growth of the three processes, divided by the number of replicas.
     resident_bytes_per_replica: f64,
-    /// Of one core, all three processes together; before the shards were made, and with all of them closed.
+    /// Fraction of one core over all three processes: before the shards exist, and with all of them hibernated.
     idle_cpu_before: f64,
     idle_cpu: f64,
     first_put: Latency,
@@ -122,7 +120,7 @@ struct Latency {
     max_us: u64,
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub async fn run(arguments: GroupsArguments) -> Result<()> {
     if arguments.groups == 0 && arguments.busy == 0 {
         bail!("--groups 0 and --busy 0 leave nothing to measure");
@@ -151,14 +149,14 @@ pub async fn run(arguments: GroupsArguments) -> Result<()> {
     Ok(())
 }
 
-/// What many shards cost while nobody needs them, and when somebody does.
+/// Measures the cost of idle shards and the latency of waking them.
 async fn measure_idle(client: &Client, pids: &[u32], arguments: &GroupsArguments) -> Result<IdleResults> {
     wait_until_hibernated(client).await?;
     let (resident_bytes_before, idle_cpu_before) = idle(pids, arguments.seconds).await?;
     let keys = create(client, MANY, arguments.groups).await?;
     let keyspace = client.keyspace(MANY);
     let long_timeout = keyspace.clone().with_timeout(TIMEOUT);
-    // One core founds and opens them all: not everything at once.
+    // One core bootstraps and wakes them all, so write in batches.
     for some in keys.chunks(64) {
         for written in long_timeout.put_many(some.iter().map(|key| (key.clone(), payload(256, 1)))).await {
             written?;
@@ -188,22 +186,22 @@ async fn put(keyspace: &Keyspace<Cp>, key: Bytes) -> Result<()> {
 }
 
 async fn get(keyspace: &Keyspace<Cp>, key: Bytes) -> Result<()> {
-    keyspace.get(key).await?.entry.context("what was put is not there").map(drop)
+    keyspace.get(key).await?.entry.context("a written key is missing").map(drop)
 }
 
-/// A keyspace spread over so many shards, and a key in each of them.
+/// Creates a keyspace with `shards` shards and returns one key in each.
 async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> {
     let spec = proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() };
     let admin = client.admin().with_timeout(TIMEOUT);
     admin.create_keyspace(name, spec).await?;
     let until = Instant::now() + TIMEOUT;
     let created = loop {
-        let created = admin.keyspaces(&[name]).await?.pop().context("it was made just now")?;
+        let created = admin.keyspaces(&[name]).await?.pop().context("the new keyspace is not listed")?;
         if created.shards.iter().all(|shard| shard.state == "ready") {
             break created;
         }
         if Instant::now() > until {
-            bail!("the shards of {name} were not founded within {TIMEOUT:?}");
+            bail!("the shards of {name} were not ready within {TIMEOUT:?}");
         }
         sleep(Duration::from_millis(200)).await;
     };
@@ -228,7 +226,7 @@ async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> 
     Ok(keys.into_iter().flatten().collect())
 }
 
-/// Waits until every shard of data is closed on every node.
+/// Waits until every data shard is hibernated on every node.
 async fn wait_until_hibernated(client: &Client) -> Result<()> {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -240,13 +238,13 @@ async fn wait_until_hibernated(client: &Client) -> Result<()> {
         }
         match open {
             0 => return Ok(()),
-            _ if Instant::now() > until => bail!("{open} replicas were still open after {TIMEOUT:?}"),
+            _ if Instant::now() > until => bail!("{open} replicas had not hibernated after {TIMEOUT:?}"),
             _ => sleep(Duration::from_millis(500)).await,
         }
     }
 }
 
-/// Resident bytes, and CPU of one core, of processes that nobody asks anything.
+/// The resident bytes and CPU use (fraction of one core) of idle processes.
 async fn idle(pids: &[u32], seconds: f64) -> Result<(u64, f64)> {
     let before = Usage::of(pids)?;
     let started = Instant::now();
@@ -256,7 +254,7 @@ async fn idle(pids: &[u32], seconds: f64) -> Result<(u64, f64)> {
     Ok((after.resident_bytes, cpu))
 }
 
-/// One request into each of some closed shards.
+/// Times one request in each of `count` hibernated shards.
 async fn first(
     client: &Client,
     keys: &[Bytes],
@@ -279,7 +277,7 @@ async fn first(
     })
 }
 
-/// Puts of one shard and of many, measured in turn.
+/// Measures puts on one shard and on many, alternately.
 async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(BusyResults, BusyResults)> {
     let spec = CaseSpec {
         workload: Workload::plain("put")?,
@@ -294,7 +292,7 @@ async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(BusyResults, Bus
             target.keyspace = keyspace.to_owned();
             let result = CaseResult::measure(&target, &spec).await?;
             if let Some(reason) = result.invalid_reason() {
-                bail!("a cell is void, and with it the run: {reason}");
+                bail!("invalid measurement: {reason}");
             }
             results.push(result);
         }

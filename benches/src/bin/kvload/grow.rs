@@ -1,15 +1,14 @@
-//! A cluster that grows by a node and then loses one, under load that goes on.
+//! `kvload grow`: measures rebalancing under continuous load, as a cluster gains a node and then loses one.
 //!
-//! ```text
-//!   three nodes, S shards, N bytes ─▶ rest ─▶ load at a fixed rate: "waking", "before"
-//!     a fourth joins               ─▶ "growing"   until all hold about as many replicas, and no operator is open
-//!                                  ─▶ "after"
-//!     a founder is killed          ─▶ "healing"   until every shard has all its replicas again
-//! ```
+//! Three nodes are filled and left to go idle. A fixed-rate load then runs through these phases:
 //!
-//! **Invariant.** Bytes moved are what the newcomer received from its peers, everything included: snapshots, log, the
-//! load that goes on. The least is what it holds in the end, as its engine reckons the size of rows. Both are asked of
-//! it.
+//! - `waking`, then `before`: the baseline.
+//! - `growing`: a fourth node joins, until replicas are balanced and no operator is open.
+//! - `after`: the baseline with four nodes.
+//! - `healing`: an initial member is killed, until every shard is fully replicated again.
+//!
+//! **Invariant.** Bytes moved are everything that the new node received from its peers: snapshots, log entries and the
+//! ongoing load. The minimum is what it holds at the end, by its engine's estimate. The new node reports both.
 
 use crate::{
     accounting::{Usage, metric},
@@ -32,75 +31,74 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Bytes of a value that the cluster is filled with.
+/// The value size of the initial data.
 const VALUE_BYTES: u64 = 4 << 10;
 
-/// Puts under way while it is filled.
+/// Concurrent puts while loading the initial data.
 const FILL_CONCURRENCY: usize = 64;
 
-/// Between two looks at what is still being done.
+/// How often open operators are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Between two looks at everything that was done: such a list, and what every replica of a node holds, cost the nodes
-/// several milliseconds each, and whoever waits behind them would be counted.
+/// How often all operators are listed. That list, like a full node status, costs a node several milliseconds, which
+/// would show up in request latency.
 const FULL_LIST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many looks in a row must show nothing left to do.
+/// Consecutive polls that must show nothing left to do.
 const QUIET_POLLS: u32 = 6;
 
-/// What is filled in is merged by the engines for a while, in bursts with pauses: nothing is measured before they have
-/// used less than this share of a core for so long, ...
+/// The engines compact the initial data in bursts. Measurement starts once the servers use less than this fraction of a
+/// core for this long.
 const IDLE: (f64, Duration) = (0.05, Duration::from_secs(15));
 
-/// ... or this has passed.
+/// The longest wait for the servers to go idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long the load goes on before it is measured.
+/// How long the load runs before it is measured.
 const WARM_UP: Duration = Duration::from_secs(15);
 
-/// What is measured.
+/// Arguments of `grow`.
 #[derive(Args)]
 pub struct GrowArguments {
-    /// What the cluster holds, counted once, before it grows.
+    /// Data size in MiB, before replication.
     #[arg(long, default_value_t = 1_024)]
     mib: u64,
-    /// Shards it is spread over.
+    /// Number of shards.
     #[arg(long, default_value_t = 64)]
     shards: u32,
-    /// Operations a second meanwhile, half puts of 256 bytes, half linearizable gets of 4 KiB.
+    /// Operations per second: half 256-byte puts, half linearizable 4 KiB gets.
     #[arg(long, default_value_t = 200.0)]
     rate: f64,
-    /// MiB a second of snapshots that a node sends, all of its groups together: balance.move_bytes_per_second; 0 = no
-    /// limit.
+    /// Snapshot send rate per node in MiB/s (balance.move_bytes_per_second); 0 is unlimited.
     #[arg(long, default_value_t = 64)]
     pace_mib: u64,
-    /// Moves at once, per node: balance.moves_per_node.
+    /// Concurrent moves per node (balance.moves_per_node).
     #[arg(long, default_value_t = 2)]
     moves_per_node: u32,
-    /// Seconds of the phases before and after.
+    /// Duration of the `before` and `after` phases, in seconds.
     #[arg(long, default_value_t = 30.0)]
     seconds: f64,
-    /// Seconds after which a silent node is replaced; 0 = none is killed.
+    /// Seconds after which an unreachable node is replaced; 0 skips killing a node.
     #[arg(long, default_value_t = 10)]
     replace_after: u32,
-    /// How long growing and healing may take, each, in seconds.
+    /// Timeout of the growing and healing phases, in seconds each.
     #[arg(long, default_value_t = 1_200)]
     patience: u64,
-    /// The `kvd` to start; by default the one beside this program.
+    /// Path of `kvd` (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Writes every operation to this file, as CSV: phase, when it was meant in ms, how long it took in us.
+    /// Write every operation to this CSV file: phase, scheduled time in ms, latency in us.
     #[arg(long)]
     samples: Option<PathBuf>,
-    /// Do not pin: by default the servers share core 0 and the generator has core 1.
+    /// Do not pin to cores. By default the servers share core 0 and the generator uses core 1.
     #[arg(long)]
     unpinned: bool,
 }
 
-/// What came of it.
+/// The JSON output.
 #[derive(Serialize)]
 struct Results {
     mib: u64,
@@ -110,7 +108,7 @@ struct Results {
     rate: f64,
     fill_seconds: f64,
     grown: GrowResults,
-    /// Of the p99 before.
+    /// p99 latency while growing, relative to the `before` phase.
     growing_p99_ratio: f64,
     healed: Option<HealResults>,
     phases: Vec<PhaseStats>,
@@ -118,10 +116,10 @@ struct Results {
 
 #[derive(Serialize)]
 struct GrowResults {
-    /// From the start of the process until nothing was left to do.
+    /// From the start of the new node until the cluster was balanced.
     seconds: f64,
     moves: usize,
-    /// The least that makes the nodes hold about as many.
+    /// The fewest moves that balance the replica counts.
     moves_least: usize,
     bytes_received: u64,
     bytes_held: u64,
@@ -132,7 +130,7 @@ struct GrowResults {
 #[derive(Serialize)]
 struct HealResults {
     replace_after: u32,
-    /// From the kill until every shard has all its replicas again and nothing is left to do; `replace_after` is in it.
+    /// From the kill until every shard is fully replicated and no operator is open. Includes `replace_after`.
     seconds: f64,
     replicas_made: usize,
     replicas: BTreeMap<u64, usize>,
@@ -150,17 +148,19 @@ impl GrowArguments {
             bail!("--rate is {} and --seconds {}: 1 to 100,000 and 1 to 600", self.rate, self.seconds);
         }
         if self.replace_after == 1 {
-            bail!("--replace-after is 1: 0 (nobody is killed), or 2 and more: a node that restarts is not lost");
+            bail!(
+                "--replace-after is 1: use 0 (kill no node) or at least 2, so that a restarting node is not replaced"
+            );
         }
         Ok(())
     }
 }
 
-/// Runs it.
+/// Runs the benchmark.
 pub async fn run(arguments: GrowArguments) -> Result<()> {
     arguments.check()?;
     if let Some(path) = &arguments.samples {
-        // Said now and not after the run.
+        // Fail now rather than after the run.
         std::fs::File::create(path).with_context(|| format!("--samples {} cannot be written", path.display()))?;
     }
     let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
@@ -175,20 +175,20 @@ pub async fn run(arguments: GrowArguments) -> Result<()> {
     let client = Client::connect(cluster.endpoints.clone(), Options::default()).await?;
     let (admin, keyspace) = (client.admin(), client.keyspace("load"));
     let keys = (arguments.mib << 20) / VALUE_BYTES;
-    progress(&format!("fills {} MiB into {} shards", arguments.mib, arguments.shards));
+    progress(&format!("loading {} MiB into {} shards", arguments.mib, arguments.shards));
     let started = Instant::now();
     fill(&keyspace, keys).await?;
     let fill_seconds = started.elapsed().as_secs_f64();
 
-    // What the engine still has to do with what was filled in is not what callers see every day.
+    // Compaction of the initial data is not typical load, so wait for it.
     progress(&format!(
-        "rests after {:.0} s",
+        "servers idle after {:.0} s",
         wait_until_idle(&cluster.target(Driver::Stream).server_pids).await?.as_secs_f64()
     ));
     let pause = Duration::from_secs_f64(arguments.seconds);
     let spec =
         LoadSpec { keyspace: keyspace.with_timeout(REQUEST_TIMEOUT), rate: arguments.rate, keys, value_bytes: 256 };
-    // Shards that rest are opened by their first request, and all of them at once take a moment.
+    // The first requests wake all hibernated shards at once, which is excluded from the baseline.
     let load = OpenLoop::begin(spec, "waking");
     sleep(WARM_UP).await;
     load.enter("before");
@@ -203,7 +203,7 @@ pub async fn run(arguments: GrowArguments) -> Result<()> {
     let healed = match arguments.replace_after {
         0 => None,
         replace_after => {
-            progress("a founder is killed");
+            progress("killing an initial member");
             load.enter("healing");
             let healed = heal(&mut cluster, &admin, replace_after, timeout).await?;
             progress(&format!("healed after {:.1} s", healed.seconds));
@@ -237,7 +237,7 @@ async fn fill(keyspace: &Keyspace<Cp>, keys: u64) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the servers have nothing left to do; gives how long that took.
+/// Waits until the servers are idle and returns how long that took.
 async fn wait_until_idle(pids: &[u32]) -> Result<Duration> {
     let (share_max, pause) = IDLE;
     let started = Instant::now();
@@ -248,7 +248,7 @@ async fn wait_until_idle(pids: &[u32]) -> Result<Duration> {
             return Ok(started.elapsed());
         }
     }
-    progress("the servers are still at work: what is measured first is not what a quiet cluster does");
+    progress("the servers are still busy: the first measurements will include background work");
     Ok(started.elapsed())
 }
 
@@ -264,10 +264,10 @@ async fn grow(
     let has_joined = |statuses: &[proto::NodeStatusReply]| statuses.len() == 4 && is_even(&replicas(statuses));
     let Balanced { statuses, seconds, moves } =
         wait_until_balanced(admin, (started, before), timeout, has_joined).await?;
-    let new_node = statuses.iter().map(|status| status.node).max().context("there are four")?;
+    let new_node = statuses.iter().map(|status| status.node).max().context("no node reported its status")?;
     let held = statuses.iter().filter(|status| status.node == new_node).flat_map(|status| &status.replicas);
     let held: Vec<u64> = held.filter(|replica| replica.shard != 0).filter_map(|replica| replica.bytes).collect();
-    let address = cluster.metrics.last().context("it was started just now")?;
+    let address = cluster.metrics.last().context("the new node has no metrics address")?;
     let bytes_received = metric(address, "kv_server_peer_bytes_total{direction=\"in\"}").await?;
     let all: usize = replicas(&statuses).values().sum();
     let bytes_held = held.iter().sum::<u64>();
@@ -299,17 +299,17 @@ async fn heal(cluster: &mut Cluster, admin: &Admin, replace_after: u32, timeout:
     Ok(HealResults { replace_after, seconds, replicas_made: moves, replicas: replicas(&statuses) })
 }
 
-/// A cluster that has nothing left to do.
+/// The state of a cluster that has finished rebalancing.
 struct Balanced {
     statuses: Vec<proto::NodeStatusReply>,
-    /// Until the first of the quiet looks.
+    /// Until the first of the quiet polls.
     seconds: f64,
-    /// Replicas of data that were made meanwhile.
+    /// Data replicas created in the meantime.
     moves: usize,
 }
 
-/// Waits until the living nodes are as wanted and no operator is open, several looks in a row; `before` is the last
-/// operator there was when it `started`.
+/// Waits until `is_as_wanted` holds and no operator is open, for several polls in a row. `before` is the id of the last
+/// operator that existed at the start.
 async fn wait_until_balanced(
     admin: &Admin,
     (started, before): (Instant, u64),
@@ -321,7 +321,7 @@ async fn wait_until_balanced(
     loop {
         let open = admin.operators(ListOperatorsRequest::default()).await;
         let is_over = open.as_ref().is_ok_and(Vec::is_empty);
-        // Only the last few hundred that have ended are kept, so all are noted as they end.
+        // Only the last few hundred finished operators are kept, so collect them periodically.
         if (is_over || reviewed.elapsed() >= FULL_LIST_INTERVAL)
             && let Ok(all) = all_operators(admin).await
         {
@@ -346,13 +346,13 @@ async fn wait_until_balanced(
         if late {
             let blocked: Vec<&String> = statuses.iter().flat_map(|status| &status.held_up).collect();
             let waits = open.map(|open| open.into_iter().map(|one| (one.cause, one.waits_for)).collect::<Vec<_>>());
-            bail!("not settled within {timeout:?}: {:?}, {blocked:?}, {waits:?}", replicas(&statuses));
+            bail!("not balanced within {timeout:?}: {:?}, {blocked:?}, {waits:?}", replicas(&statuses));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Replicas of data on each node.
+/// The number of data replicas on each node.
 fn replicas(statuses: &[proto::NodeStatusReply]) -> BTreeMap<u64, usize> {
     let of = |status: &proto::NodeStatusReply| status.replicas.iter().filter(|replica| replica.shard != 0).count();
     statuses.iter().map(|status| (status.node, of(status))).collect()
@@ -371,7 +371,7 @@ async fn last_operator(admin: &Admin) -> Result<u64> {
     Ok(all_operators(admin).await?.iter().map(|operator| operator.id).max().unwrap_or(0))
 }
 
-/// Whether a replica of data was made on another node by it.
+/// Whether the operator created a data replica on another node.
 fn is_move(operator: &proto::OperatorDescription) -> bool {
     operator.shard != 0 && operator.state == "done" && operator.task != "lead" && operator.to_node.is_some()
 }

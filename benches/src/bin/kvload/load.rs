@@ -1,16 +1,12 @@
-//! How fast it is asked.
+//! Closed-loop and open-loop load generation.
 //!
-//! ```text
-//!   closed   each of N clients sends, waits for the answer, sends again          latency = answered − sent
-//!   open     requests are meant for moments that no answer changes ─▶ queue ─▶   latency = answered − meant
-//!            the first of N clients that is free sends it
-//! ```
+//! - Closed loop: each of N clients sends a request, waits for the response and sends the next. Latency is measured
+//!   from sending. This shows a system's throughput.
+//! - Open loop: requests are scheduled independently of responses and queued for the first free client. Latency is
+//!   measured from the scheduled time. This shows what independent callers experience.
 //!
-//! A closed loop says what a system can do when it is never asked faster than it answers; an open one what callers wait
-//! who do not know of each other.
-//!
-//! **Invariant.** A request that was sent late still counts from when it was meant. How late an idle client was in
-//! sending is the generator's own doing: it is measured, and above [`LAG_MAX`] the cell is void.
+//! **Invariant.** A late request is still timed from its scheduled start, which avoids coordinated omission. The lag of
+//! a free client is the generator's fault: it is measured, and above [`LAG_MAX`] it invalidates the case.
 
 use crate::workload::Rng;
 use anyhow::{Result, bail};
@@ -21,45 +17,44 @@ use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
 
-/// By how much one request in a hundred may be late before an open loop says more about the generator than about
-/// whoever is asked.
+/// The highest p99 lag at which an open loop still measures the system rather than the generator.
 pub const LAG_MAX: Duration = Duration::from_micros(1_000);
 
-/// Clients of an open loop unless the cell says otherwise: enough that a free one is found.
+/// The default client count of an open loop, enough that one is usually free.
 pub const OPEN_CLIENTS: usize = 256;
 
-/// Requests that are sent to nobody, to learn how many a second there can be.
+/// The number of dummy requests used to measure the generator's maximum rate.
 const PROBE_REQUESTS: u32 = 20_000;
 
-/// When the requests of an open loop are meant.
+/// The arrival process of an open loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Arrivals {
-    /// Independent of each other, as of many people: sometimes many at once.
+    /// Independent arrivals, sometimes in bursts.
     #[default]
     Poisson,
-    /// One after the other, always as far apart.
+    /// Evenly spaced arrivals.
     Fixed,
 }
 
-/// How fast it is asked.
+/// The load model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Load {
-    /// Each client has one request under way.
+    /// Each client has one request in flight.
     Closed { clients: usize },
-    /// So many requests a second, whatever the answers do.
+    /// `rate` requests per second, regardless of responses.
     Open { rate: f64, arrivals: Arrivals, clients: usize },
 }
 
 impl Load {
-    /// Those who send.
+    /// The number of clients.
     pub fn clients(self) -> usize {
         match self {
             Load::Closed { clients } | Load::Open { clients, .. } => clients,
         }
     }
 
-    /// Says what of it no generator does.
+    /// Validates the client count.
     pub fn check(self) -> Result<()> {
         match self.clients() {
             1..=10_000 => Ok(()),
@@ -68,7 +63,7 @@ impl Load {
     }
 }
 
-/// A request that is meant for a moment.
+/// A scheduled request.
 #[derive(Clone, Copy, Debug)]
 pub struct Scheduled {
     pub at: Instant,
@@ -76,7 +71,7 @@ pub struct Scheduled {
     pub is_measured: bool,
 }
 
-/// Requests whose moment has come, for whoever is free.
+/// Requests that are due and waiting for a free client.
 pub struct Queue {
     due: Mutex<VecDeque<Scheduled>>,
     count: Semaphore,
@@ -94,27 +89,27 @@ impl Queue {
         self.count.add_permits(1);
     }
 
-    /// The next, and whether somebody was free when it came: then nobody but the generator made it late. `None` once
-    /// the last has been given out.
+    /// The next request, and whether the caller was already waiting when it became due, in which case any lag is the
+    /// generator's. `None` after the last.
     pub async fn next(&self) -> Option<(Scheduled, bool)> {
         let was_free = match self.count.try_acquire() {
             Ok(permit) => {
                 permit.forget();
                 false
             }
-            // Closed: whatever is left is late already.
+            // If the queue is closed, the remaining requests are already late.
             Err(_) => self.count.acquire().await.map(|permit| permit.forget()).is_ok(),
         };
         self.due.lock().pop_front().map(|scheduled| (scheduled, was_free))
     }
 
-    /// How many nobody has taken.
+    /// The number of measured requests that no client has taken.
     pub fn pending_measured(&self) -> u64 {
         self.due.lock().iter().filter(|scheduled| scheduled.is_measured).count() as u64
     }
 }
 
-/// A second of requests, and for how long.
+/// The request rate and durations of an open loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
     pub rate: f64,
@@ -126,10 +121,10 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Puts each request into the queue at its moment, on a thread of its own: the timers of the runtime know only
-    /// milliseconds.
+    /// Enqueues each request at its scheduled time. Needs its own thread, because the runtime's timers have only
+    /// millisecond resolution.
     pub fn run(self, queue: &Queue) {
-        // Else the system may wake this thread 50 µs late, to save power. Where that is refused, it is seen as lag.
+        // The default timer slack may wake this thread 50 µs late. If the call fails, that shows up as lag.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         let mut rng = Rng::new(self.rate.to_bits());
         let mut at = self.started;
@@ -150,7 +145,7 @@ impl Schedule {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "this thread has nothing to do but to keep the time")]
+#[expect(clippy::disallowed_methods, reason = "a dedicated scheduler thread")]
 fn wait_until(at: Instant) {
     let ahead = at.saturating_duration_since(Instant::now());
     if !ahead.is_zero() {
@@ -163,23 +158,23 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 600_000_000, 3).expect("the bounds are in order")
 }
 
-/// Notes a time.
+/// Records a duration, as at least 1 µs.
 pub fn record_latency(histogram: &mut Histogram<u64>, took: Duration) {
     histogram.saturating_record((took.as_micros() as u64).max(1));
 }
 
-/// Whether this machine can send that often at all, found out by sending as fast as it can without anybody who answers.
-/// Whether it is in time is another question, which every cell answers for itself.
+/// Checks that this machine can generate `rate` requests per second at all, by running the scheduler flat out without a
+/// server. Each case checks its lag separately.
 pub async fn check_rate(rate: f64) -> Result<()> {
     if !(0.1..=10_000_000.0).contains(&rate) {
-        bail!("a rate of {rate} a second: 0.1 to 10,000,000");
+        bail!("a rate of {rate} per second: must be 0.1 to 10,000,000");
     }
     let (queue, mut tasks, started) = (Arc::new(Queue::default()), JoinSet::new(), Instant::now());
     for _ in 0..16 {
         let queue = queue.clone();
         tasks.spawn(async move { while queue.next().await.is_some() {} });
     }
-    // All of them are overdue: nothing waits.
+    // The schedule starts in the past, so nothing sleeps.
     let (arrivals, measured) = (Arrivals::Fixed, Duration::from_secs(1));
     let schedule = Schedule {
         rate: f64::from(PROBE_REQUESTS),
@@ -195,7 +190,7 @@ pub async fn check_rate(rate: f64) -> Result<()> {
     let rate_max = f64::from(PROBE_REQUESTS) / started.elapsed().as_secs_f64();
     if rate > rate_max {
         bail!(
-            "a rate of {rate:.0} a second is more than this generator can keep: with nobody to answer it sends \
+            "a rate of {rate:.0} per second is more than this generator can keep up: its maximum without a server is \
              {rate_max:.0}"
         );
     }
@@ -206,11 +201,11 @@ pub async fn check_rate(rate: f64) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// How many are meant within the measured time, with nobody who takes them.
+    /// The number of requests scheduled within the measured time, with no client taking them.
     fn scheduled_count(arrivals: Arrivals) -> u64 {
         let queue = Queue::default();
         let measured = Duration::from_millis(50);
-        // Begun in the past: nothing waits.
+        // The schedule starts in the past, so nothing sleeps.
         let started = Instant::now() - Duration::from_secs(1);
         Schedule { rate: 20_000.0, arrivals, started, warm_up: measured, measured }.run(&queue);
         queue.pending_measured()
@@ -232,7 +227,7 @@ mod tests {
         assert_eq!(queue.pending_measured(), 1);
         assert!(queue.next().await.is_some_and(|(scheduled, was_free)| scheduled.is_measured && !was_free));
         queue.count.close();
-        assert!(queue.next().await.is_some(), "what was due before the end is given out");
+        assert!(queue.next().await.is_some(), "requests queued before closing are still delivered");
         assert!(queue.next().await.is_none());
     }
 

@@ -1,22 +1,11 @@
-//! # kvload: load on a whole cluster, and on its peers beside it
+//! `kvload`: a load generator that benchmarks Kvorum clusters, alone or against etcd, Redis and ZooKeeper.
 //!
-//! ```text
-//!   suite     a TOML file of peers and cells: starts everybody, runs every cell in turn, again and again
-//!             ──▶ JSON lines, medians with their spread, ratios, promises judged, plots, a part of a document
-//!   run       one cell on a cluster that is up ──▶ one JSON line
-//!   compare   a suite made of flags: Kvorum beside etcd, or beside Redis for AP keyspaces
-//!   calibrate each driver beside the native tool of its peer ──▶ is the driver what limits?
-//!   groups    starts Kvorum with a thousand shards ──▶ memory, idle CPU, first requests, sixteen busy ones
-//!   slow      starts Kvorum and makes one replica slow ──▶ what readers of an AP keyspace notice
-//!   grow      starts Kvorum, fills it, adds a node, kills one ──▶ time, bytes moved, what callers saw meanwhile
+//! The subcommands are listed in `Command`. A benchmark case combines a workload (which operations and keys) with a
+//! load (closed or open loop), and sends it through a driver to a cluster.
 //!
-//!   workload.rs  what is asked  ┐
-//!   load.rs      how fast       ├─▶ cell.rs ─▶ Caller (drivers/) ─▶ Target ◀─ Cluster (peers/)
-//! ```
+//! **Invariant.** A ratio compares cases of one run on one machine, and is not printed if their ranges overlap.
 //!
-//! **Invariant.** A ratio compares cells of one run on one machine, and is not printed when their ranges overlap.
-//!
-//! **Deliberately absent.** Several machines: the generator has one core, and whoever needs more of it is told so.
+//! The generator runs on one core of one machine; rates that need more are rejected.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
@@ -45,7 +34,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 use workload::{Distribution, Level, Mix, Operation, Workload};
 
-/// Load generator for Kvorum and its peers.
+/// Load generator for Kvorum, etcd, Redis and ZooKeeper.
 #[derive(Parser)]
 #[command(name = "kvload", version, about)]
 struct Arguments {
@@ -55,72 +44,72 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs a suite: starts every peer it names, measures every cell, and writes a report.
+    /// Run a suite file: start its systems, measure every case and write a report.
     Suite(suite::SuiteArguments),
-    /// Puts load on a cluster that runs already, and prints one JSON line.
+    /// Load a running cluster and print one JSON line.
     Run(RunArguments),
-    /// Starts Kvorum and etcd, or Redis, side by side and compares them.
+    /// Start Kvorum and etcd or Redis, and compare them.
     Compare(compare::CompareArguments),
-    /// Starts each peer and compares its driver with the peer's own tool.
+    /// Compare the etcd and Redis drivers with those systems' own benchmark tools.
     Calibrate(calibrate::CalibrateArguments),
-    /// Starts Kvorum and measures what many shards cost: idle, closed, busy.
+    /// Measure the cost of many shards: idle, waking from hibernation, and busy.
     Groups(groups::GroupsArguments),
-    /// Starts Kvorum, makes one replica slow and measures what readers of an AP keyspace notice.
+    /// Measure how one slow replica affects reads of an AP keyspace.
     Slow(slow::SlowArguments),
-    /// Starts Kvorum and etcd, and measures the CPU of many watchers and the memory of idle ones.
+    /// Measure the CPU of many watchers and the memory of idle ones, for Kvorum and etcd.
     Watch(watch::WatchArguments),
-    /// Starts Kvorum, and measures each cache strategy and row cache policy under zipf.
+    /// Measure each cache strategy and row cache policy under a Zipf distribution.
     Cache(cache::CacheArguments),
-    /// Starts Kvorum, adds a node and loses one, and measures how it fills up and heals.
+    /// Measure rebalancing under load when a node joins and when one fails.
     Grow(grow::GrowArguments),
 }
 
 #[derive(Args)]
 struct RunArguments {
-    /// Client addresses of the cluster, host:port, separated by commas; of Redis the primary first.
+    /// Client addresses (host:port), comma-separated; for Redis, the primary first.
     #[arg(long, value_delimiter = ',', required = true)]
     endpoints: Vec<String>,
-    /// How requests travel.
+    /// System and protocol to use.
     #[arg(long, visible_alias = "transport", value_enum, default_value = "unary")]
     driver: Driver,
-    /// Keyspace (of Kvorum).
+    /// Keyspace (Kvorum only).
     #[arg(long, default_value = "demo")]
     keyspace: String,
-    /// What is asked for; without it the strongest there is. `one`, `quorum` and `all` are of ap keyspaces.
+    /// Consistency level (default: the driver's strongest). `one`, `quorum` and `all` are for AP keyspaces.
     #[arg(long, value_enum)]
     level: Option<Level>,
     /// What each client does: put, get, scan, or ycsb-a to ycsb-f.
     #[arg(long, visible_alias = "operation", default_value = "put", value_parser = Mix::parse)]
     workload: &'static Mix,
-    /// Which keys; by default as the workload has it.
+    /// Key distribution (default: the workload's).
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
-    /// Clients, each with one request under way.
+    /// Number of clients, each with one request in flight.
     #[arg(long, default_value_t = 64)]
     clients: usize,
-    /// Requests a second, whatever the answers do; without it, each client asks as soon as it is answered.
+    /// Requests per second (open loop). Without it, each client sends as soon as it gets a response.
     #[arg(long)]
     rate: Option<f64>,
-    /// When they are meant.
+    /// Arrival process of the open loop.
     #[arg(long, value_enum, default_value = "poisson", requires = "rate")]
     arrivals: Arrivals,
-    /// Seconds that are measured.
+    /// Measured seconds.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Seconds before them that are not.
+    /// Warm-up seconds.
     #[arg(long, default_value_t = 1.0)]
     warm_up: f64,
-    /// Different keys.
+    /// Number of distinct keys.
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
-    /// Bytes of a value.
+    /// Value size in bytes.
     #[arg(long, default_value_t = 256)]
     value_bytes: usize,
-    /// Keys of one request. Puts: etcd sends them as one transaction, `unary` as one atomic batch, the others as many
-    /// at once. Gets: etcd sends them as one transaction, the others as many at once.
+    /// Keys per request. etcd sends them as one transaction and `unary` sends puts as one atomic batch; otherwise they
+    /// are sent concurrently.
     #[arg(long, default_value_t = 1)]
     batch: usize,
-    /// Process ids of the servers, to charge their CPU time.
+    /// Process ids of the servers, to measure their CPU time.
     #[arg(long, value_delimiter = ',')]
     server_pids: Vec<u32>,
 }
@@ -128,7 +117,7 @@ struct RunArguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // A request that is due comes from another thread, and must not wait behind a burst of answers.
+    // Due requests are queued from another thread and must not wait behind a burst of responses.
     let runtime = match runtime.worker_threads(1).global_queue_interval(2).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -137,7 +126,7 @@ fn main() -> ExitCode {
         }
     };
     let outcome = runtime.block_on(async {
-        // Whoever is interrupted still stops what it has started.
+        // On a signal the command's future is dropped, which stops the servers that it started.
         tokio::select! {
             biased;
             interrupted = interrupted() => interrupted,
@@ -206,7 +195,7 @@ impl RunArguments {
             batch: self.batch,
             level: self.level,
         };
-        // Who names a level of ap keyspaces has one.
+        // An AP level implies an AP keyspace.
         let is_leaderless = matches!(self.level, Some(Level::One | Level::Quorum | Level::All));
         let driver = match self.driver {
             Driver::Unary if is_leaderless => Driver::ApUnary,
@@ -232,26 +221,26 @@ impl RunArguments {
     }
 }
 
-/// A program beside this one, or on the path.
+/// The path of a program next to this one, or else its bare name for a PATH lookup.
 fn find_program(name: &str) -> PathBuf {
     let here = std::env::current_exe().ok().and_then(|path| path.parent().map(|folder| folder.join(name)));
     here.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from(name))
 }
 
-/// Puts this process on a core of its own: every thread there is, and with them those that they start.
+/// Pins all threads of this process to `core`; new threads inherit that.
 fn pin(core: usize) -> Result<()> {
     let mut cores = rustix::thread::CpuSet::new();
     cores.set(core);
     for thread in std::fs::read_dir("/proc/self/task")? {
         let thread = thread?.file_name().to_string_lossy().parse().ok().and_then(rustix::thread::Pid::from_raw);
         if let Err(error) = rustix::thread::sched_setaffinity(thread, &cores) {
-            bail!("core {core} cannot be had ({error}): a machine with one core measures without pinning");
+            bail!("cannot pin to core {core} ({error}): on a machine with one core, run without pinning");
         }
     }
     Ok(())
 }
 
-/// Puts this process on core 1; gives the core of the servers.
+/// Pins this process to core 1 and returns the core for the servers.
 fn pin_generator() -> Result<usize> {
     pin(1)?;
     Ok(0)

@@ -1,12 +1,7 @@
-//! Load of `grow` at a fixed rate, whatever the answers do, told apart by the phase in which a request was meant to be
-//! sent.
+//! Fixed-rate open-loop load for `grow`, with latency reported per phase.
 //!
-//! ```text
-//!   every 1/rate seconds: a request is meant ─▶ sent ─▶ answered        latency = answered − meant
-//! ```
-//!
-//! **Invariant.** A request that could not be sent in time still counts from when it was meant: a stall is seen by all
-//! who would have come during it.
+//! **Invariant.** A request belongs to the phase in which it was scheduled and is timed from its scheduled start, so a
+//! stall affects every request that was due during it.
 
 use crate::{
     drivers::{error_reason, key},
@@ -25,21 +20,21 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Requests under way at most; more than that is no load but a pile.
+/// The most requests in flight; beyond that the run fails as overloaded.
 const IN_FLIGHT_MAX: usize = 10_000;
 
-/// Keys that are put again and again.
+/// The number of keys that puts overwrite.
 const HOT_KEYS: u64 = 10_000;
 
-/// What one phase saw.
+/// The latency and errors of one phase.
 #[derive(Clone, Debug, Serialize)]
 pub struct PhaseStats {
     pub phase: &'static str,
     pub seconds: f64,
-    /// All of them, with the time that each took, those that failed as well.
+    /// All operations, including failed ones, which also count towards latency.
     pub operations: u64,
     pub failed: u64,
-    /// By reason.
+    /// Failure counts by reason.
     pub failures: BTreeMap<String, u64>,
     pub p50_us: u64,
     pub p99_us: u64,
@@ -58,10 +53,10 @@ struct Phase {
 
 /// One operation.
 struct Sample {
-    /// When it was meant to be sent, from the beginning of the load.
+    /// The scheduled time, relative to the start of the load.
     scheduled: Duration,
     took: Duration,
-    /// Else a get.
+    /// False for a get.
     is_put: bool,
     has_failed: bool,
 }
@@ -88,26 +83,26 @@ impl Phase {
     }
 }
 
-/// What is asked, and how often.
+/// The requests to send and their rate.
 #[derive(Clone)]
 pub struct LoadSpec {
     pub keyspace: Keyspace<Cp>,
-    /// Of a second, half puts of keys of their own, half linearizable gets of what was filled in.
+    /// Requests per second: half puts of separate hot keys, half linearizable gets of the initial data.
     pub rate: f64,
-    /// Keys `key-000000000000` and so on, all of them there.
+    /// The number of initial keys, `key-000000000000` onwards, which must all exist.
     pub keys: u64,
-    /// Bytes of what is put.
+    /// The value size of puts.
     pub value_bytes: usize,
 }
 
-/// Load that goes on until it is ended.
+/// A running open-loop load.
 pub struct OpenLoop {
     phases: Arc<Mutex<Vec<Phase>>>,
     sender: JoinSet<Result<()>>,
 }
 
 impl OpenLoop {
-    /// Begins with the first phase.
+    /// Starts the load in its first phase.
     pub fn begin(spec: LoadSpec, phase: &'static str) -> Self {
         let phases = Arc::new(Mutex::new(vec![Phase::new(phase)]));
         let mut sender = JoinSet::new();
@@ -115,15 +110,14 @@ impl OpenLoop {
         OpenLoop { phases, sender }
     }
 
-    /// What is meant from now on belongs to another phase.
+    /// Starts a new phase.
     pub fn enter(&self, phase: &'static str) {
         let mut phases = self.phases.lock();
         end_last(&mut phases);
         phases.push(Phase::new(phase));
     }
 
-    /// Ends it, and waits for what is under way no longer than that.
-    /// Every operation goes to `samples`, a line each.
+    /// Stops the load, allowing `drain_time` for requests in flight. Writes one line per operation to `samples`.
     pub async fn end(mut self, drain_time: Duration, samples: Option<&Path>) -> Result<Vec<PhaseStats>> {
         end_last(&mut self.phases.lock());
         if let Some(ended) = self.sender.try_join_next() {
@@ -139,7 +133,7 @@ impl OpenLoop {
     }
 }
 
-/// `phase,meant_ms,took_us,operation,outcome`, in the order of their answers.
+/// CSV of `phase,meant_ms,took_us,operation,outcome`, in completion order within each phase.
 fn lines(phases: &[Phase]) -> String {
     let mut lines = String::from("phase,meant_ms,took_us,operation,outcome\n");
     for (phase, sample) in phases.iter().flat_map(|phase| phase.samples.iter().map(move |sample| (phase.name, sample)))
@@ -165,7 +159,7 @@ async fn send(spec: LoadSpec, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
         sleep_until(scheduled).await;
         while in_flight.try_join_next().is_some() {}
         if in_flight.len() >= IN_FLIGHT_MAX {
-            bail!("{IN_FLIGHT_MAX} requests were under way at once: lower --rate");
+            bail!("{IN_FLIGHT_MAX} requests are in flight at once: lower --rate");
         }
         let Some(phase) = running(&phases.lock()) else { return drain(in_flight).await };
         let (spec, phases) = (spec.clone(), phases.clone());
@@ -173,7 +167,7 @@ async fn send(spec: LoadSpec, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
             let outcome = send_one(&spec, number).await;
             let took = scheduled.elapsed();
             let phase = &mut phases.lock()[phase];
-            // One that failed took its time as well: else an outage would make the others look quick.
+            // Failed requests count too, or an outage would appear to improve latency.
             record_latency(&mut phase.latency, took);
             let (scheduled, is_put, has_failed) = (scheduled - started, is_put(number), outcome.is_err());
             phase.samples.push(Sample { scheduled, took, is_put, has_failed });
@@ -195,13 +189,13 @@ async fn drain(mut in_flight: JoinSet<()>) -> Result<()> {
     Ok(())
 }
 
-/// Every other one is.
+/// Every second operation is a put.
 fn is_put(number: u64) -> bool {
     number.is_multiple_of(2)
 }
 
 async fn send_one(spec: &LoadSpec, number: u64) -> Result<(), String> {
-    // Fibonacci hashing: spread, and no two runs differ.
+    // Fibonacci hashing spreads the keys deterministically.
     let chosen = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % spec.keys;
     let failed = |error: kvorum_client::ClientError| error_reason(&error.to_string());
     if is_put(number) {

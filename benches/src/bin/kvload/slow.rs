@@ -1,14 +1,9 @@
-//! What readers of an AP keyspace notice of one replica that has become slow.
+//! `kvload slow`: measures how one slow replica affects the tail latency of AP reads.
 //!
-//! ```text
-//!   clients ──────────────────▶ node 1, node 2
-//!      └───▶ detour ─ held back ─▶ node 3 ◀─ held back ─ detour ◀── node 1, node 2
-//! ```
+//! All traffic to node 3, from clients and from the other nodes, goes through proxies in this process. The proxies are
+//! used in both halves of the comparison and delay requests in one of them.
 //!
-//! Everything that node 3 is asked takes a detour through this process, in both halves of the comparison; in one of
-//! them it is held back there.
-//!
-//! **Invariant.** Nothing overtakes anything, and nothing is lost: the node is slow, not broken.
+//! **Invariant.** The proxies neither reorder nor drop bytes: the node is slow, not faulty.
 
 use crate::{
     cell::{CaseResult, CaseSpec, preload},
@@ -41,36 +36,36 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// Pieces that may be held back on one connection.
+/// The most chunks that may be queued on one connection.
 const HELD_MAX: usize = 4_096;
 
-/// What is measured.
+/// Arguments of `slow`.
 #[derive(Args)]
 pub struct SlowArguments {
-    /// By how much everything that one node is asked is held back, milliseconds.
+    /// Delay of every request to the slow node, in milliseconds.
     #[arg(long, default_value_t = 50)]
     delay_ms: u64,
-    /// Clients, each with one read under way.
+    /// Number of clients, each with one read in flight.
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// Seconds of each half.
+    /// Measured seconds of each half.
     #[arg(long, default_value_t = 5.0)]
     seconds: f64,
-    /// Seconds in which the client may learn who is slow.
+    /// Warm-up seconds, in which the client can detect the slow node.
     #[arg(long, default_value_t = 2.0)]
     warm_up: f64,
-    /// How often everything is repeated.
+    /// Number of repetitions.
     #[arg(long, default_value_t = 5)]
     repetitions: usize,
-    /// The `kvd` to start; by default the one beside this program.
+    /// Path of `kvd` (default: next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
 }
 
-/// Measures reads with all replicas well and with one that is slow, in turns.
+/// Measures reads with all replicas healthy and with one slow, alternately.
 pub async fn run(arguments: SlowArguments) -> Result<()> {
     if arguments.repetitions == 0 || arguments.clients == 0 {
         bail!("--repetitions and --clients: at least one");
@@ -92,7 +87,7 @@ pub async fn run(arguments: SlowArguments) -> Result<()> {
             for (delay_ms, found) in [(0, &mut healthy), (arguments.delay_ms, &mut slow)] {
                 proxies.set_delay(0);
                 preload(&target, &spec.workload).await?;
-                // The clients have begun when the node becomes slow, and learn it while they warm up.
+                // The node becomes slow after the clients have started, so they detect it during the warm-up.
                 let later = proxies.clone();
                 let becomes_slow = async move {
                     sleep(spec.warm_up / 4).await;
@@ -101,7 +96,7 @@ pub async fn run(arguments: SlowArguments) -> Result<()> {
                 let (cell, ()) = tokio::join!(CaseResult::measure(&target, &spec), becomes_slow);
                 let cell = cell?;
                 if let Some(reason) = cell.invalid_reason() {
-                    bail!("a half is void, and with it the run: {reason}");
+                    bail!("invalid measurement: {reason}");
                 }
                 found.push(cell.p999_us);
             }
@@ -121,7 +116,7 @@ fn summary(level: Level, healthy: &mut [u64], slow: &mut [u64]) -> String {
     format!("get at {}: p99.9 {healthy} µs with all well, {slow} µs with one slow: {times:.2} times", level.name())
 }
 
-/// The ways to one node that lead through this process.
+/// TCP proxies that delay the requests to one node.
 #[derive(Clone, Default)]
 pub struct DelayProxies {
     delay_ms: Arc<AtomicU64>,
@@ -129,19 +124,19 @@ pub struct DelayProxies {
 }
 
 impl DelayProxies {
-    /// From now on everything is held back for so long.
+    /// Sets the delay of all data read from now on.
     fn set_delay(&self, delay_ms: u64) {
         self.delay_ms.store(delay_ms, Ordering::Relaxed);
     }
 
-    /// Another address for one, for as long as this lives.
+    /// Starts a proxy for `address` and returns its own address. It runs until the last clone is dropped.
     pub async fn proxy(&self, address: String) -> Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let (proxy_address, delay_ms) = (listener.local_addr()?.to_string(), self.delay_ms.clone());
         self.listeners.lock().spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((from, _)) = listener.accept().await {
-                // Whoever is not there yet refuses, and so does this.
+                // If the node is not listening yet, drop the connection.
                 let Ok(to) = TcpStream::connect(&address).await else { continue };
                 if from.set_nodelay(true).and_then(|()| to.set_nodelay(true)).is_err() {
                     continue;
@@ -155,7 +150,7 @@ impl DelayProxies {
     }
 }
 
-/// Carries bytes on, each piece after its time, until either end has gone.
+/// Forwards bytes, each chunk after the delay, until either end closes.
 async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay_ms: Arc<AtomicU64>) {
     let (hold, mut held) = mpsc::channel::<(Instant, Bytes)>(HELD_MAX);
     let carry = async move {

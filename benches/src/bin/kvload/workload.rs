@@ -1,16 +1,9 @@
-//! What is asked, the same for every driver.
+//! Benchmark workloads: operation mixes (including YCSB), key distributions, value sizes and consistency levels.
 //!
-//! ```text
-//!   workload = a mix of operations × which keys × how large the values × how many a request × at which level
-//!                                      │
-//!                     uniform │ zipf (0.99, as YCSB) │ latest (zipf from the newest) │ hot (one key)
-//! ```
+//! **Invariant.** A workload requests the same keys with the same probabilities from every driver: each client has its
+//! own random generator, seeded with its number.
 //!
-//! **Invariant.** Two cells of one workload ask for the same keys with the same chances, whoever is asked: every client
-//! draws from a generator of its own, seeded by its number.
-//!
-//! **Deliberately absent.** Inserts that are new in every repetition: a repetition inserts the same keys again, which
-//! all of these systems do as they do a put.
+//! Each repetition inserts the same keys again, which all these systems handle like a put.
 
 use anyhow::{Result, bail};
 use clap::ValueEnum;
@@ -21,20 +14,20 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// Longest scan; lengths are drawn from 1 to it, as YCSB does.
+/// The longest scan. Lengths are drawn from 1 up to this, as in YCSB.
 const SCAN_MAX: u64 = 100;
 
 /// How skewed `zipf` and `latest` are: YCSB's constant.
 const ZIPF: f64 = 0.99;
 
-/// One thing that a client does.
+/// An operation type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Stores a value under a key that is there.
+    /// Overwrites an existing key.
     Put,
-    /// Reads a key that is there.
+    /// Reads an existing key.
     Get,
-    /// Stores a value under a key behind all others.
+    /// Writes a key after all existing ones.
     Insert,
     /// Reads up to [`SCAN_MAX`] entries in key order.
     Scan,
@@ -42,31 +35,31 @@ pub enum Operation {
     ReadThenPut,
 }
 
-/// Which keys are asked for.
+/// The key distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Distribution {
-    /// Each as often as any other.
+    /// Every key is equally likely.
     Uniform,
-    /// A few of them most of the time, spread over the key space.
+    /// A few popular keys, scattered over the key space.
     Zipf,
-    /// The newest most of the time.
+    /// Zipf-distributed, favouring the newest keys.
     Latest,
-    /// Always the same one.
+    /// Always the same key.
     Hot,
 }
 
-/// A mix that has a name.
+/// A named operation mix.
 #[derive(Debug, PartialEq)]
 pub struct Mix {
     pub name: &'static str,
     /// Operations and their shares, in percent.
     pub mix: &'static [(Operation, u64)],
-    /// Unless the cell says otherwise.
+    /// The default key distribution.
     pub distribution: Distribution,
 }
 
-/// Every mix there is.
+/// All operation mixes.
 pub const MIXES: [Mix; 9] = [
     Mix { name: "put", mix: &[(Operation::Put, 100)], distribution: Distribution::Uniform },
     Mix { name: "get", mix: &[(Operation::Get, 100)], distribution: Distribution::Uniform },
@@ -84,7 +77,7 @@ pub const MIXES: [Mix; 9] = [
 ];
 
 impl Mix {
-    /// The mix of that name.
+    /// Looks up a mix by name.
     pub fn parse(name: &str) -> Result<&'static Mix> {
         match MIXES.iter().find(|kind| kind.name == name) {
             Some(kind) => Ok(kind),
@@ -92,18 +85,18 @@ impl Mix {
         }
     }
 
-    /// Whether this operation is part of it.
+    /// Whether the mix contains `operation`.
     pub fn includes(&self, operation: Operation) -> bool {
         self.mix.iter().any(|(known, _)| *known == operation)
     }
 
-    /// Whether it does nothing else.
+    /// Whether the mix contains only `operation`.
     pub fn is_only(&self, operation: Operation) -> bool {
         self.mix.iter().all(|(known, _)| *known == operation)
     }
 }
 
-/// How fresh a read must be, and in keyspaces without leaders on how many replicas a write.
+/// The read consistency level. For AP keyspaces it also sets the write acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -113,18 +106,18 @@ pub enum Level {
     Session,
     /// At most 200 ms old.
     Bounded,
-    /// Whatever the replica has that is asked.
+    /// The local state of the replica that is contacted.
     Local,
-    /// One replica, without leaders.
+    /// One replica (AP).
     One,
-    /// A majority of replicas, without leaders.
+    /// A majority of replicas (AP).
     Quorum,
-    /// Every replica, without leaders.
+    /// Every replica (AP).
     All,
 }
 
 impl Level {
-    /// As requests and reports have it.
+    /// The level's name in requests and reports.
     pub fn name(self) -> &'static str {
         match self {
             Level::Linearizable => "linearizable",
@@ -138,30 +131,30 @@ impl Level {
     }
 }
 
-/// What is asked of whoever is measured.
+/// The requests that a benchmark case sends.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     pub kind: &'static Mix,
     pub distribution: Distribution,
-    /// Different keys, all of them there before anything is measured.
+    /// The number of distinct keys, all preloaded before the measurement.
     pub keys: u64,
-    /// Bytes of a value.
+    /// The value size in bytes.
     pub value_bytes: usize,
-    /// Keys of one request.
+    /// Keys per request.
     pub batch: usize,
     /// `None`: the strongest that the driver has.
     pub level: Option<Level>,
 }
 
 impl Workload {
-    /// Ten thousand keys with values of 256 bytes, one a request.
+    /// The defaults: 10,000 keys, 256-byte values, one key per request.
     pub fn plain(name: &str) -> Result<Self> {
         let kind = Mix::parse(name)?;
         let distribution = kind.distribution;
         Ok(Workload { kind, distribution, keys: 10_000, value_bytes: 256, batch: 1, level: None })
     }
 
-    /// Says what of it nobody could be asked for.
+    /// Validates the sizes.
     pub fn check(&self) -> Result<()> {
         if !(1..=1 << 32).contains(&self.keys) {
             bail!("{} keys: 1 to {}", self.keys, 1_u64 << 32);
@@ -182,7 +175,7 @@ pub enum Request {
     Put(Vec<u64>),
     Get(Vec<u64>),
     ReadThenPut(Vec<u64>),
-    /// So many entries, from that key on.
+    /// Up to `limit` entries starting at key `from`.
     Scan {
         from: u64,
         limit: u64,
@@ -190,7 +183,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// What an answer counts for: a batch as many operations as it holds, a scan as one.
+    /// The operations that this request counts as: one per key, and one for a scan.
     pub fn operations(&self) -> u64 {
         match self {
             Request::Put(keys) | Request::Get(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
@@ -198,7 +191,7 @@ impl Request {
         }
     }
 
-    /// Keys it writes.
+    /// The number of keys that it writes.
     pub fn writes(&self) -> u64 {
         match self {
             Request::Put(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
@@ -207,20 +200,20 @@ impl Request {
     }
 }
 
-/// What one client asks for next.
+/// Generates one client's requests.
 #[derive(Clone)]
 pub struct RequestGenerator {
     workload: Workload,
     zipf: Zipf,
     rng: Rng,
-    /// Keys that are there or being inserted, by all clients of the cell.
+    /// The number of keys that exist or are being inserted, shared by all clients.
     inserted: Arc<AtomicU64>,
-    /// Of the newest keys, how many may still be on their way.
+    /// How many of the newest keys may still be in flight.
     in_flight_max: u64,
 }
 
 impl RequestGenerator {
-    /// Of the first client; the others have [`RequestGenerator::of_client`].
+    /// The generator of client 0. Use [`RequestGenerator::of_client`] for the others.
     pub fn new(workload: Workload, clients: usize) -> Self {
         let is_skewed = matches!(workload.distribution, Distribution::Zipf | Distribution::Latest);
         RequestGenerator {
@@ -232,7 +225,7 @@ impl RequestGenerator {
         }
     }
 
-    /// The same choice, drawn by another client.
+    /// The generator of client `number`, with its own seed.
     pub fn of_client(&self, number: usize) -> Self {
         RequestGenerator { rng: Rng::new(number as u64), ..self.clone() }
     }
@@ -266,7 +259,7 @@ impl RequestGenerator {
         match self.workload.distribution {
             Distribution::Uniform => self.rng.below(keys),
             Distribution::Hot => keys / 2,
-            // Neighbours in rank are none in the key space.
+            // Scramble the rank so that popular keys are not adjacent.
             Distribution::Zipf => scramble(self.zipf.rank(self.rng.fraction())) % keys,
             Distribution::Latest => {
                 let newest = self.inserted.load(Ordering::Relaxed).saturating_sub(self.in_flight_max).max(1);
@@ -276,7 +269,7 @@ impl RequestGenerator {
     }
 }
 
-/// A bijection on 64 bits that leaves no order (the finalizer of splitmix64).
+/// A bijective 64-bit mixer (the finalizer of splitmix64).
 fn scramble(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -299,7 +292,7 @@ impl Zipf {
         Zipf { count: count as f64, zeta: of_all, eta }
     }
 
-    /// The rank, from 0 on, that belongs to a share of all draws.
+    /// The zero-based rank at cumulative probability `share`.
     fn rank(self, share: f64) -> u64 {
         let scaled = share * self.zeta;
         if scaled < 1.0 {
@@ -313,7 +306,7 @@ impl Zipf {
     }
 }
 
-/// xorshift64*: cheap, and every client has its own.
+/// A xorshift64* random generator, cheap enough for each client to have its own.
 #[derive(Clone)]
 pub struct Rng(u64);
 
@@ -327,7 +320,7 @@ impl Rng {
         self.next() % end.max(1)
     }
 
-    /// A number from 0 to less than 1.
+    /// A number in `[0, 1)`.
     pub fn fraction(&mut self) -> f64 {
         self.next() as f64 / (1_u64 << 53) as f64
     }
@@ -364,7 +357,7 @@ mod tests {
         let mut generator = RequestGenerator::new(workload("ycsb-b"), 1);
         let requests: Vec<Request> = (0..10_000).map(|_| generator.next()).collect();
         let puts = requests.iter().filter(|request| matches!(request, Request::Put(_))).count();
-        assert!((350..650).contains(&puts), "{puts} of 10,000 are no 5 %");
+        assert!((350..650).contains(&puts), "{puts} of 10,000 is not about 5 %");
     }
 
     #[test]
@@ -397,7 +390,7 @@ mod tests {
                     assert!(keys[0] < newest - 4, "{keys:?} may not be there yet");
                     reads += u64::from(keys[0] + 100 > newest);
                 }
-                other => panic!("{other:?} is no part of the mix"),
+                other => panic!("{other:?} is not in the mix"),
             }
         }
         assert!(reads > 800, "{reads} reads were of the newest hundred");

@@ -1,14 +1,11 @@
-//! Who dials: which of our processes holds the other end of a connection.
+//! Finds the process that opened a loopback connection.
 //!
-//! ```text
-//!   /proc/net/tcp: from → to is socket 4711        /proc/PID/fd/*: socket:[4711]
-//! ```
-//!
-//! **Invariant.** Nobody is guessed: a connection whose process cannot be found is nobody's.
+//! `/proc/net/tcp` maps the address pair to a socket inode, and `/proc/<pid>/fd` shows which process holds that inode.
+//! There is no guessing: if no known process holds it, the result is `None`.
 
 use std::{fs, net::SocketAddr};
 
-/// The process among `known` that dialled `to` from `from`.
+/// The process among `known` that connected from `from` to `to`.
 pub fn find_process(from: SocketAddr, to: SocketAddr, known: &[u32]) -> Option<u32> {
     let inode = inode(&fs::read_to_string("/proc/net/tcp").ok()?, from, to)?;
     let wanted = format!("socket:[{inode}]");
@@ -20,7 +17,7 @@ fn holds(process: u32, socket: &str) -> bool {
     entries.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == socket))
 }
 
-/// The socket between two addresses, as its dialler's row of the table names it.
+/// The inode of the connecting side's socket in `/proc/net/tcp`.
 fn inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
     let (local, remote) = (format_address(local)?, format_address(remote)?);
     let row = table.lines().skip(1).find(|row| {
@@ -30,7 +27,7 @@ fn inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
     row.split_ascii_whitespace().nth(9)?.parse().ok().filter(|inode| *inode > 0)
 }
 
-/// An address as the table writes it: the bytes of the host as one number of this machine, in hexadecimal.
+/// Formats an address like `/proc/net/tcp`: the IP as a native-endian number, in hexadecimal.
 fn format_address(address: SocketAddr) -> Option<String> {
     match address {
         SocketAddr::V4(address) => {

@@ -1,10 +1,7 @@
-//! Datagrams between nodes, carried from door to door.
+//! UDP relay for gossip between nodes.
 //!
-//! ```text
-//!   node 1 ──▶ door 2 ··· sent on from door 1 ──▶ node 2: it answers to door 1
-//! ```
-//!
-//! **Invariant.** A node sees others' doors only, so its answers come back through here.
+//! A datagram from node 1 to the proxy port of node 2 is forwarded from the proxy port of node 1. Nodes therefore see
+//! only proxy addresses, and replies pass through the relay too.
 
 use super::links::Links;
 use crate::real::fabric::Link;
@@ -18,11 +15,11 @@ use tokio::{
 /// Bytes of the largest datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// Datagrams on their way to one node; more are dropped, as a full buffer would.
+/// Datagrams in flight to one node. More are dropped, as by a full buffer.
 const IN_FLIGHT_MAX: usize = 1_024;
 
-/// Carries what comes to one node's door, as long as the fabric lives. `proxies` are all nodes' sockets, `nodes` says who
-/// sends from which address.
+/// Relays the datagrams sent to one node's proxy port. `proxies` holds the proxy socket of every node; `nodes` maps
+/// source addresses to nodes.
 pub async fn relay(
     node: u64,
     target: SocketAddr,
@@ -34,7 +31,7 @@ pub async fn relay(
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         while in_flight.try_join_next().is_some() {}
-        // An error tells of a datagram sent earlier to a node that is down.
+        // An error here refers to an earlier datagram sent to a node that is down.
         let Ok((length, from)) = proxies[&node].recv_from(&mut buffer).await else { continue };
         let Some(sender) = nodes.get(&from).copied().filter(|sender| *sender != node) else { continue };
         let link = Link::between(sender, node);

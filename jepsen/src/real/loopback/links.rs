@@ -1,6 +1,6 @@
-//! The state of every directed link, and what it has carried.
+//! The fault state and counters of every directed link of the loopback proxies.
 //!
-//! **Invariant.** Whoever waits for a link to open is woken by every change: no cut outlives its healing.
+//! **Invariant.** Every change wakes the tasks that wait for a link, so healing takes effect at once.
 
 use crate::real::fabric::{End, Link, LinkFaults, LinkStats, NetworkStats};
 use parking_lot::Mutex;
@@ -11,31 +11,29 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// How long a lost piece of a connection is late at least: a sender's first patience, as TCP has it.
+/// Minimum delay of a lost chunk: TCP's initial retransmission timeout.
 const RETRANSMIT: Duration = Duration::from_millis(200);
 
-/// How a link is.
+/// The fault state of one link.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct State {
-    /// How often it is cut: nothing passes above zero.
+    /// Number of active cuts.
     pub cuts: u32,
-    /// What is done to that which passes.
     pub faults: LinkFaults,
 }
 
 impl State {
-    /// Whether nothing passes.
     pub fn is_cut(&self) -> bool {
         self.cuts > 0
     }
 }
 
-/// What becomes of one piece.
+/// What happens to one chunk of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// It arrives after this long.
+    /// Delivered after this delay.
     Arrives(Duration),
-    /// It is lost so badly that its connection breaks.
+    /// Lost so often that the connection is reset.
     Breaks,
 }
 
@@ -43,13 +41,13 @@ pub enum Delivery {
 pub struct Links {
     states: BTreeMap<Link, watch::Sender<State>>,
     stats: Mutex<NetworkStats>,
-    /// Until when each sends what is queued, under a bandwidth limit.
+    /// When each bandwidth-limited link finishes sending its queue.
     busy_until: Mutex<BTreeMap<Link, Instant>>,
     rng: Mutex<SmallRng>,
 }
 
 impl Links {
-    /// Open links between nodes 1 to `nodes` and clients.
+    /// Healthy links between nodes 1 to `nodes` and the clients.
     pub fn new(nodes: u64, seed: u64) -> Self {
         let ends: Vec<End> = (1..=nodes).map(End::Node).chain([End::Clients]).collect();
         let pairs = ends.iter().flat_map(|from| ends.iter().map(|to| Link { from: *from, to: *to }));
@@ -62,36 +60,34 @@ impl Links {
         }
     }
 
-    /// Changes one; unknown links are nobody's.
+    /// Changes one link. Unknown links are ignored.
     pub fn change(&self, link: Link, change: impl FnOnce(&mut State)) {
         if let Some(state) = self.states.get(&link) {
             state.send_modify(change);
         }
     }
 
-    /// Changes every one.
     pub fn change_all(&self, change: impl Fn(&mut State)) {
         self.states.values().for_each(|state| state.send_modify(&change));
     }
 
-    /// How one is now.
     pub fn state(&self, link: Link) -> State {
         self.states.get(&link).map(|state| *state.borrow()).unwrap_or_default()
     }
 
-    /// Waits until something may pass; says whether it had to wait.
+    /// Waits until the link is not cut. Returns whether it had to wait.
     pub async fn until_open(&self, link: Link) -> bool {
         let Some(state) = self.states.get(&link) else { return false };
         let mut changes = state.subscribe();
         if !changes.borrow_and_update().is_cut() {
             return false;
         }
-        // The sender lives as long as this.
+        // Cannot fail: `self` owns the sender.
         let _ = changes.wait_for(|state| !state.is_cut()).await;
         true
     }
 
-    /// Waits until a link with a bandwidth limit has sent so many bytes. Its connections take turns.
+    /// Waits until `bytes` have been sent under the link's bandwidth limit, which its connections share.
     pub async fn send(&self, link: Link, bytes: usize) {
         let takes = self.state(link).faults.transfer_time(bytes);
         if takes.is_zero() {
@@ -107,19 +103,18 @@ impl Links {
         sleep_until(sent).await;
     }
 
-    /// Notes something.
+    /// Updates a link's counters.
     pub fn count(&self, link: Link, update: impl FnOnce(&mut LinkStats)) {
         if let Some(stats) = self.stats.lock().get_mut(&link) {
             update(stats);
         }
     }
 
-    /// What every link has carried.
     pub fn stats(&self) -> NetworkStats {
         self.stats.lock().clone()
     }
 
-    /// Draws what happens to the next piece of a connection.
+    /// Draws the outcome of the next chunk of a connection.
     pub fn draw_delivery(&self, link: Link) -> Delivery {
         let LinkFaults { delay, jitter, loss_percent, .. } = self.state(link).faults;
         if delay.is_zero() && jitter.is_zero() && loss_percent <= 0.0 {
@@ -130,7 +125,7 @@ impl Links {
         let mut retransmit = RETRANSMIT;
         let mut lost = 0;
         while rng.random::<f64>() * 100.0 < loss_percent {
-            // Seven times in a row: a sender gives up.
+            // The sender gives up after seven consecutive losses.
             lost += 1;
             if lost == 7 {
                 return Delivery::Breaks;
@@ -141,7 +136,7 @@ impl Links {
         Delivery::Arrives(wait)
     }
 
-    /// Draws whether a datagram gets through, and after how long.
+    /// Draws a datagram's delay, or `None` if it is lost.
     pub fn datagram(&self, link: Link) -> Option<Duration> {
         let state = self.state(link);
         let LinkFaults { delay, jitter, loss_percent, .. } = state.faults;
@@ -150,7 +145,6 @@ impl Links {
         (!is_lost).then(|| delay + jitter.mul_f64(rng.random()))
     }
 
-    /// A coin.
     pub fn coin(&self) -> bool {
         self.rng.lock().random()
     }

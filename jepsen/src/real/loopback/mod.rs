@@ -1,19 +1,14 @@
-//! Loopback proxies: every connection to a node goes through this process.
+//! A test network of loopback proxies: every connection to a node passes through this process.
 //!
-//! ```text
-//!   node 1 ──TCP──▶ ┌ door of node 2 ┐ ──TCP──▶ node 2        bytes: pump.rs, by the state of the directed link
-//!   node 1 ──UDP──▶ └────────────────┘ ──UDP──▶ node 2        datagrams: gossip.rs
-//!   clients ─TCP──▶   client door of node 2 ──▶ node 2
-//! ```
+//! Each node listens on one address and advertises that of its proxy. `pump` forwards TCP and `gossip` forwards UDP.
+//! The source of a connection is the process that holds its other end (`dialler`); the source of a datagram is given by
+//! its port.
 //!
-//! A node listens at one address and tells others another, its door here. Who dials a door is found out by whose
-//! process holds the other end of the connection (`dialler`); datagrams are told apart by the port they come from.
+//! **Invariant.** Each direction of a connection obeys its own link: a cut from 1 to 2 blocks only what 1 sends to 2,
+//! whichever side connected.
 //!
-//! **Invariant.** Both directions of a connection obey their own link: a cut from 1 to 2 stops what 1 says to 2, on
-//! connections either of them dialled, and nothing else.
-//!
-//! **Deliberately absent.** Packets: a cut link still takes a connection and keeps silent, what is lost is late, and
-//! nothing is reordered within a connection. [`Network::limitations`] says so in every report.
+//! Proxies do not see packets: a cut link still accepts connections, lost data arrives late, and nothing is reordered
+//! within a connection. Every report states this ([`Network::limitations`]).
 
 mod dialler;
 mod gossip;
@@ -32,23 +27,23 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Connections one door carries at once; a node has three lanes to each peer, a client a handful.
+/// Connections per proxy. A node has three lanes to each peer, and a client a few.
 const CONNECTIONS_MAX: usize = 1_024;
 
-/// Which process is which node.
+/// Node number by process id.
 type Processes = Arc<Mutex<BTreeMap<u32, u64>>>;
 
-/// Proxies on loopback, for all nodes.
+/// The loopback proxies of all nodes.
 pub struct LoopbackProxies {
     addresses: BTreeMap<u64, Addresses>,
     links: Arc<Links>,
     processes: Processes,
-    // The doors close when the fabric is dropped.
+    // Dropping this closes the proxies.
     _proxies: JoinSet<()>,
 }
 
 impl LoopbackProxies {
-    /// Opens the doors of nodes 1 to `nodes`.
+    /// Starts the proxies of nodes 1 to `nodes`.
     pub async fn start(nodes: u64, seed: u64) -> Result<Self> {
         let mut ports = PortRange::default();
         let links = Arc::new(Links::new(nodes, seed));
@@ -56,8 +51,8 @@ impl LoopbackProxies {
         let (mut addresses, mut proxies) = (BTreeMap::new(), JoinSet::new());
         let mut gossip = BTreeMap::new();
         for node in 1..=nodes {
-            let (client_listener, client) = ports.listen().await.context("a client door cannot be opened")?;
-            let (peer_listener, socket, peer) = ports.listen_both().await.context("a peer door cannot be opened")?;
+            let (client_listener, client) = ports.listen().await.context("cannot open a client proxy port")?;
+            let (peer_listener, socket, peer) = ports.listen_both().await.context("cannot open a peer proxy port")?;
             let [listen_client, listen_peer, listen_admin] = [ports.free()?, ports.free()?, ports.free()?];
             let watch = listen_client;
             addresses.insert(node, Addresses { listen_client, listen_peer, listen_admin, client, peer, watch });
@@ -83,8 +78,8 @@ impl Network for LoopbackProxies {
 
     fn limitations(&self) -> Option<String> {
         Some(
-            "a cut link still takes new connections and keeps silent; what is lost on a connection arrives late or \
-             breaks it; nothing is reordered or duplicated within a connection"
+            "a cut link still accepts connections but forwards nothing; lost data arrives late or resets the \
+             connection; nothing is reordered or duplicated within a connection"
                 .to_owned(),
         )
     }
@@ -129,10 +124,10 @@ impl Network for LoopbackProxies {
     }
 }
 
-/// How a door finds out who dials.
+/// Identifies the source of a proxy's connections.
 struct SourceResolver {
     listener_at: SocketAddr,
-    /// `None` = it is for clients only.
+    /// `None` for a client proxy.
     processes: Option<Processes>,
 }
 
@@ -145,14 +140,14 @@ impl SourceResolver {
     }
 }
 
-/// Takes connections to a node as long as the fabric lives.
+/// Accepts and proxies connections to one node.
 async fn run_proxy(listener: TcpListener, resolver: SourceResolver, node: u64, target: SocketAddr, links: Arc<Links>) {
     let mut connections = JoinSet::new();
     loop {
-        // Finished ones first: the set must not grow with every connection ever made.
+        // Reap finished connections so that the set does not grow without bound.
         while connections.try_join_next().is_some() {}
         let Ok((stream, from)) = listener.accept().await else { continue };
-        // Somebody who is no node, or whose process is gone already: nobody waits for an answer.
+        // Drop connections from unknown or exited processes.
         let Some(end) = resolver.source(from) else { continue };
         if connections.len() < CONNECTIONS_MAX {
             connections.spawn(connection(stream, end, node, target, links.clone()));

@@ -1,7 +1,7 @@
-//! Free ports, below the range the system gives to outgoing connections: a restarted node finds its own again.
+//! Allocates ports below the ephemeral range, so that a restarted node finds its ports still free.
 //!
-//! **Invariant.** No port is handed out twice by this process until it has tried all of them: one that was found free
-//! belongs to a node that may listen there only later.
+//! **Invariant.** This process does not reuse a port until it has tried them all: an allocated port may be bound only
+//! later.
 
 use anyhow::{Result, bail};
 use std::{
@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, UdpSocket};
 const FIRST: u16 = 10_000;
 const COUNT: u16 = 22_000;
 
-/// How many ports this process has tried, in all its ranges.
+/// Ports tried by this process, across all ranges.
 static TRIED: AtomicU32 = AtomicU32::new(0);
 
 /// Hands out ports, each once.
@@ -33,7 +33,7 @@ impl PortRange {
             bail!("no port between {FIRST} and {} is free", FIRST + COUNT);
         }
         self.left -= 1;
-        // Processes side by side begin elsewhere.
+        // Concurrent processes start at different ports.
         let begin = std::process::id().wrapping_mul(7_919);
         let place = begin.wrapping_add(TRIED.fetch_add(1, Relaxed)) % u32::from(COUNT);
         Ok((Ipv4Addr::LOCALHOST, FIRST + place as u16).into())
@@ -49,7 +49,7 @@ impl PortRange {
         }
     }
 
-    /// A listener, and where.
+    /// Binds a TCP listener on a free port.
     pub async fn listen(&mut self) -> Result<(TcpListener, SocketAddr)> {
         loop {
             let address = self.candidate()?;
@@ -59,7 +59,7 @@ impl PortRange {
         }
     }
 
-    /// A listener and a socket for datagrams on one port.
+    /// Binds a TCP listener and a UDP socket on the same free port.
     pub async fn listen_both(&mut self) -> Result<(TcpListener, UdpSocket, SocketAddr)> {
         loop {
             let address = self.candidate()?;

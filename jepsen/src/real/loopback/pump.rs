@@ -1,14 +1,9 @@
-//! Two connections joined: what comes in at one goes out at the other, as the links allow.
+//! Forwards bytes between two TCP connections and applies the link faults.
 //!
-//! ```text
-//!   read ─▶ piece, due at … ─▶ queue ─▶ wait until due ─▶ wait until the link is open ─▶ write
-//! ```
+//! A cut holds back data in flight. On healing, a coin flip decides whether the connection delivers that data or is
+//! reset. Real networks do both, and the first case tests the effect of very old messages.
 //!
-//! A cut holds back what is under way. When it heals, a coin decides whether the connection goes on with all that was
-//! held (it was only late) or breaks (it had timed out): both happen in real networks, and the first shows what a
-//! message of long ago does.
-//!
-//! **Invariant.** Order within a connection is kept. A piece leaves only while its link is open.
+//! **Invariant.** Bytes stay in order, and a chunk is written only while its link is not cut.
 
 use super::links::{Delivery, Links};
 use crate::real::fabric::Link;
@@ -20,10 +15,9 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Bytes of one piece.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Pieces on their way: beyond them the sender waits, as it does for a full window.
+/// Chunks in flight. Beyond this the sender blocks, as on a full TCP window.
 const CHUNKS_MAX: usize = 64;
 
 struct Chunk {
@@ -31,13 +25,13 @@ struct Chunk {
     bytes: Vec<u8>,
 }
 
-/// Carries both directions until one side ends, or a link breaks the connection.
+/// Forwards both directions until one side closes or a fault resets the connection.
 pub async fn join(dialler: TcpStream, node: TcpStream, forward: Link, back: Link, links: &Links) {
-    // Without it a small message waits for the other side's word on the one before.
+    // Disable Nagle's algorithm, which would delay small messages.
     let _ = (dialler.set_nodelay(true), node.set_nodelay(true));
     let (from_dialler, to_dialler) = dialler.into_split();
     let (from_node, to_node) = node.into_split();
-    // Whichever direction ends first ends both: an HTTP/2 connection that is half closed is of no use.
+    // The first direction to end closes both: a half-closed HTTP/2 connection is useless.
     tokio::select! {
         biased;
         _ = carry(from_dialler, to_node, forward, links) => {}
@@ -58,7 +52,7 @@ async fn carry(
         loop {
             let length = from.read(&mut buffer).await?;
             if length == 0 {
-                // What was said before goes out first; the silence of a cut link swallows the end as well.
+                // Queued data is written first, so a cut link also delays the close.
                 drop(queue);
                 return io::Result::Ok(());
             }
@@ -81,7 +75,7 @@ async fn carry(
     };
     let writing = async {
         while let Some(chunk) = chunks.recv().await {
-            // A timer rounds up to a millisecond, also for a moment that has passed.
+            // Timers round up to a millisecond, even for a deadline that has passed.
             if chunk.due > Instant::now() {
                 sleep_until(chunk.due).await;
             }

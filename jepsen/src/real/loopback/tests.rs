@@ -1,4 +1,4 @@
-//! Proxies between echoing "nodes" of this process.
+//! Tests of the loopback proxies, with in-process echo servers as nodes.
 
 use super::*;
 use std::time::Duration;
@@ -8,11 +8,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Long enough for a message on loopback, short enough to wait for one that must not come.
+/// How long to wait for a message that must not arrive.
 const SHORT: Duration = Duration::from_millis(200);
 const LONG: Duration = Duration::from_secs(20);
 
-/// Answers whatever it is told with the same.
 async fn echo(listener: TcpListener) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
@@ -39,7 +38,7 @@ async fn setup() -> (LoopbackProxies, JoinSet<()>) {
             nodes.spawn(echo(TcpListener::bind(listens).await.unwrap()));
         }
     }
-    // This process dials for node 1.
+    // This process plays node 1.
     network.started(1, std::process::id());
     (network, nodes)
 }
@@ -52,7 +51,7 @@ async fn cut_blocks_one_direction_until_restored() {
     assert_eq!(round_trip(&mut stream, b"open", LONG).await.as_ref(), Some(b"open"));
     network.cut(back);
     assert_eq!(round_trip(&mut stream, b"late", SHORT).await, None);
-    // The answer comes as far as the cut, on a busy machine only later.
+    // The response reaches the cut, possibly late on a busy machine.
     let held = async {
         while network.stats()[&back].held_bytes < 4 {
             sleep(Duration::from_millis(5)).await;
@@ -63,10 +62,10 @@ async fn cut_blocks_one_direction_until_restored() {
     assert_eq!((stats[&forward].passed_bytes, stats[&back].passed_bytes), (8, 4));
     network.cut(back);
     network.uncut(back);
-    assert_eq!(round_trip(&mut stream, b"late", SHORT).await, None, "cut twice, mended once");
+    assert_eq!(round_trip(&mut stream, b"late", SHORT).await, None, "cut twice, restored once");
     network.uncut(back);
     let mut response = [0; 4];
-    // Either it was late or the connection broke; a new one works.
+    // The data was either delayed or lost in a reset. A new connection works.
     if timeout(LONG, stream.read_exact(&mut response)).await.unwrap().is_ok() {
         assert_eq!(&response, b"late");
     }
@@ -122,5 +121,5 @@ async fn connection_from_unknown_process_is_closed() {
     let (network, _nodes) = setup().await;
     network.started(1, u32::MAX);
     let mut stranger = TcpStream::connect(network.addresses(2).peer).await.unwrap();
-    assert_eq!(round_trip(&mut stranger, b"who?", LONG).await, None, "the door closes");
+    assert_eq!(round_trip(&mut stranger, b"who?", LONG).await, None, "the proxy closes the connection");
 }

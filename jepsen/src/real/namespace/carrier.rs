@@ -1,11 +1,6 @@
-//! Carries packets from device to device, as the switch decides.
+//! Moves packets between the TUN devices as the switch directs.
 //!
-//! ```text
-//!   device of n1 ─ read ─▶ switch ─ now ────────────────▶ write ─ device of n2
-//!                            └─ later ─▶ deliver, when due ─▶ write
-//! ```
-//!
-//! **Invariant.** Nothing waits for a device: what it does not take at once is lost, as on a real wire, and counted.
+//! **Invariant.** Writes never block: a packet that a device does not accept at once is dropped and counted.
 
 use super::switch::{Delivery, Forwarding, Switch};
 use crate::real::fabric::End;
@@ -18,18 +13,17 @@ use tokio::{
 };
 use tun_rs::AsyncDevice;
 
-/// Bytes of the largest packet there is.
 const PACKET_BYTES_MAX: usize = 65_535;
 
-/// The wires in this process' hands.
+/// The devices and the switch, shared by the forwarding tasks.
 struct Forwarder {
     devices: BTreeMap<End, AsyncDevice>,
     switch: Arc<Mutex<Switch>>,
-    /// Told when something is due earlier than anything before.
+    /// Notified when a queued packet becomes the next one due.
     deadline_changed: Notify,
 }
 
-/// Carries until the tasks are dropped.
+/// Forwards packets until the returned tasks are dropped.
 pub fn carry(devices: BTreeMap<End, AsyncDevice>, switch: Arc<Mutex<Switch>>) -> JoinSet<()> {
     let ends: Vec<End> = devices.keys().copied().collect();
     let forwarder = Arc::new(Forwarder { devices, switch, deadline_changed: Notify::new() });
@@ -47,8 +41,8 @@ async fn read(from: End, forwarder: Arc<Forwarder>) {
         let length = match forwarder.devices[&from].recv(&mut buffer).await {
             Ok(length) => length,
             Err(error) => {
-                // Somebody removed the device: this end keeps silent from now on, and everybody will see that.
-                tracing::error!(end = %from, %error, "device of the switch is gone");
+                // The device was removed externally. This end is unreachable from now on.
+                tracing::error!(end = %from, %error, "cannot read from the TUN device; this end is now unreachable");
                 return;
             }
         };
@@ -65,7 +59,7 @@ async fn read(from: End, forwarder: Arc<Forwarder>) {
 async fn deliver(forwarder: Arc<Forwarder>) {
     loop {
         let next = forwarder.switch.lock().next_due();
-        // The word of something sooner first: it moves the moment that is waited for.
+        // Check the notification first: it changes the deadline.
         tokio::select! {
             biased;
             () = forwarder.deadline_changed.notified() => continue,

@@ -1,6 +1,6 @@
-//! What a machine must have for namespaces, and the program `ip`, which makes them.
+//! Host requirements for network namespaces, and a wrapper of the `ip` program.
 //!
-//! **Invariant.** A refusal says what is missing and what to do.
+//! Every error says what is missing and how to get it.
 
 use anyhow::{Context, Result, bail};
 use std::{
@@ -9,19 +9,18 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-/// What the machine lets us do.
+/// The capabilities of this machine.
 #[derive(Clone, Debug)]
 pub struct Host {
-    /// Whether this process is root's.
     pub is_root: bool,
-    /// Where TUN devices come from, if the kernel has them.
+    /// The TUN clone device, if the kernel has one.
     pub tun: Option<PathBuf>,
-    /// The program `ip`, if it is installed.
+    /// Path of `ip`, if installed.
     pub ip: Option<PathBuf>,
 }
 
 impl Host {
-    /// This machine.
+    /// Probes this machine.
     #[must_use]
     pub fn here() -> Self {
         let tun = PathBuf::from("/dev/net/tun");
@@ -30,7 +29,7 @@ impl Host {
         Host { is_root: rustix::process::geteuid().is_root(), tun: tun.exists().then_some(tun), ip }
     }
 
-    /// The program, if everything else is there as well.
+    /// Returns `ip` if all requirements are met.
     pub fn ip(&self) -> Result<Ip> {
         if !self.is_root {
             bail!("network namespaces need root: run jepsen as root");
@@ -50,13 +49,13 @@ impl Host {
 pub struct Ip(PathBuf);
 
 impl Ip {
-    /// One command; what it prints.
+    /// Runs one command and returns its output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         let output = Command::new(&self.0).args(arguments).stdin(Stdio::null()).output();
         self.check_output(&arguments.join(" "), output)
     }
 
-    /// Several commands at once, in a namespace or outside all.
+    /// Runs several commands in one batch, optionally inside a namespace.
     pub fn batch(&self, namespace: Option<&str>, lines: &[String]) -> Result<()> {
         let mut command = Command::new(&self.0);
         if let Some(namespace) = namespace {
@@ -66,14 +65,14 @@ impl Ip {
         let text = lines.join("\n") + "\n";
         let run = || {
             let mut child = command.spawn()?;
-            // Dropped at once: the program waits for the end of what it is told.
+            // Dropping stdin closes it, which ends the batch.
             child.stdin.take().expect("it is piped").write_all(text.as_bytes())?;
             child.wait_with_output()
         };
         self.check_output(&lines.join("; "), { run }()).map(drop)
     }
 
-    /// How to start a program in a namespace: it replaces `ip` and keeps its process id.
+    /// A command that runs `program` in a namespace. `ip` execs it, so the process id stays the same.
     pub fn inside(&self, namespace: &str, program: &Path) -> Command {
         let mut command = Command::new(&self.0);
         command.args(["netns", "exec", namespace]).arg(program);

@@ -1,13 +1,9 @@
-//! Names of namespaces, and what killed runs left of them.
+//! Names network namespaces, and removes those left by killed runs.
 //!
-//! ```text
-//!   kvorum-4711-98765-3-n1     the harness' process, when it was started, its pair of subnets, the node
-//! ```
+//! A name such as `kvorum-4711-98765-3-n1` holds the harness's process id and start time, its subnet pair and the node.
+//! When a harness is killed the kernel removes its TUN devices, but its namespaces and the nodes in them remain.
 //!
-//! A killed harness takes its TUN devices with it: the kernel removes a device that nobody holds open. The names of
-//! namespaces stay, and so do nodes in them.
-//!
-//! **Invariant.** Only what carries our mark is touched, and only if the process that made it is gone.
+//! **Invariant.** Only namespaces with our prefix are touched, and only if their owner process is gone.
 
 use super::host::{Host, Ip};
 use crate::real::directory::ProcessIdentity;
@@ -15,10 +11,10 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 
-/// Where `ip` keeps names of namespaces.
+/// Where `ip` stores named namespaces.
 const NAMES: &str = "/run/netns";
 
-/// Begins every name of ours.
+/// Prefix of our namespace names.
 const PREFIX: &str = "kvorum";
 
 /// The name of a node's namespace.
@@ -26,14 +22,14 @@ pub fn name(harness: ProcessIdentity, subnets: u16, node: u64) -> String {
     format!("{PREFIX}-{}-{}-{subnets}-n{node}", harness.id, harness.started_ticks)
 }
 
-/// Who made it, if it carries our mark.
+/// The process that created a namespace, if the name is one of ours.
 fn owner(name: &str) -> Option<ProcessIdentity> {
     let mut parts = name.strip_prefix(PREFIX)?.strip_prefix('-')?.splitn(3, '-');
     let (id, started_ticks) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
     Some(ProcessIdentity { id, started_ticks })
 }
 
-/// Names that nobody uses any more.
+/// The names whose owner is gone.
 fn orphaned(names: impl Iterator<Item = String>) -> Vec<String> {
     names.filter(|name| owner(name).is_some_and(|owner| !owner.is_alive())).collect()
 }
@@ -43,16 +39,16 @@ fn orphaned(names: impl Iterator<Item = String>) -> Vec<String> {
 pub struct Cleaned {
     /// Namespaces that were removed.
     pub namespaces: usize,
-    /// Processes in them that were ended.
+    /// Processes killed in them.
     pub killed: usize,
 }
 
-/// Ends what runs in the namespaces of killed runs, and removes them.
+/// Kills the processes in the namespaces of killed runs and removes the namespaces.
 ///
 /// # Errors
-/// There are some, and they cannot be removed: not as this user.
+/// There are such namespaces, and this user cannot remove them.
 pub fn clean(host: &Host) -> Result<Cleaned> {
-    // No directory: nobody ever made one.
+    // The directory does not exist until the first namespace is created.
     let Ok(entries) = fs::read_dir(NAMES) else { return Ok(Cleaned::default()) };
     let names = orphaned(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
     let mut cleaned = Cleaned::default();

@@ -1,21 +1,16 @@
-//! Network namespaces: every node has a network of its own, and every packet goes through this process.
+//! A test network of namespaces: each node has its own network namespace, and every packet passes through a user-space
+//! switch in this process.
 //!
-//! ```text
-//!   namespace of node 1 ─ TUN ─┐
-//!   namespace of node 2 ─ TUN ─┤ switch (switch.rs), fed by carrier.rs ├─ TUN ─ clients, in the harness' own namespace
-//!   namespace of node 3 ─ TUN ─┘
-//! ```
+//! Each namespace has a TUN device. The clients and the harness run in this process, so they stay in its namespace and
+//! have a device there.
 //!
-//! Clients stay where the harness is: they are this process, which can be in one namespace only, and whoever watches
-//! nodes needs the way to them as well. A device with an address of the subnet is all they need.
+//! Each device has addresses in two subnets. Nodes and clients use the faulty one. Readiness and status requests use
+//! the monitoring one, which the switch always forwards, so a fault never hides a node's state.
 //!
-//! Each device has two addresses (`subnets`). Nodes and clients talk on the attacked subnet. Readiness and status are
-//! asked on the watched one, whose packets the switch passes whatever happens: a fault never hides what a node is like.
+//! **Invariant.** Dropping the network removes its namespaces and devices. `leftovers` cleans up after a killed
+//! harness.
 //!
-//! **Invariant.** Nothing of this outlives the fabric: namespaces are deleted by name, devices go with whoever holds
-//! them open. What a killed harness leaves is found by its mark (`leftovers`).
-//!
-//! **Deliberately absent.** Bandwidth: a link takes what two cores can carry. Name resolution: addresses only.
+//! Throughput is bounded by the CPU, and there is no name resolution.
 
 mod carrier;
 mod host;
@@ -39,30 +34,30 @@ use switch::Switch;
 use tokio::task::JoinSet;
 use tun_rs::{AsyncDevice, DeviceBuilder};
 
-/// Bytes of the largest packet on a link: a node's usual message in one, a snapshot in many.
+/// A typical message fits in one packet; a snapshot takes many.
 const MTU_BYTES: u16 = 9_000;
 
-/// Packets a device holds for us.
+/// Transmit queue length of a device.
 const QUEUE_PACKETS: u32 = 2_000;
 
-/// Ports in a namespace of one's own are free.
+/// Fixed ports work because each node has its own namespace.
 const CLIENT_PORT: u16 = 7_101;
 const PEER_PORT: u16 = 7_201;
 const ADMIN_PORT: u16 = 7_301;
 
-/// Nodes in namespaces of their own.
+/// A network with one namespace per node.
 pub struct Namespaces {
     subnets: Subnets,
     switch: Arc<Mutex<Switch>>,
-    // Before the ground: devices are closed before their namespaces go.
+    // Declared before `resources`, so that devices close before their namespaces are deleted.
     _carrier: JoinSet<()>,
     resources: HostResources,
 }
 
-/// What was made on this machine, and is removed with this.
+/// The namespaces and the device created on the host; removed on drop.
 struct HostResources {
     ip: Ip,
-    /// Of nodes, from 1.
+    /// In node order.
     namespaces: Vec<String>,
     /// The clients' device.
     device: String,
@@ -70,7 +65,7 @@ struct HostResources {
 
 impl Drop for HostResources {
     fn drop(&mut self) {
-        // What cannot be removed now is found by `jepsen clean`.
+        // If this fails, `jepsen clean` removes them later.
         for namespace in &self.namespaces {
             let _ = self.ip.run(&["netns", "delete", namespace]);
         }
@@ -79,10 +74,10 @@ impl Drop for HostResources {
 }
 
 impl Namespaces {
-    /// Makes namespaces for nodes 1 to `nodes`, and joins them. Needs a runtime to carry packets on.
+    /// Creates and connects namespaces for nodes 1 to `nodes`. Must be called inside a Tokio runtime.
     ///
     /// # Errors
-    /// The machine does not let us: what is missing, or what `ip` said.
+    /// A host requirement is missing, or `ip` failed.
     pub fn start(host: &Host, nodes: u64, seed: u64) -> Result<Self> {
         let ip = host.ip()?;
         let harness = ProcessIdentity::of(std::process::id()).context("/proc does not show this process")?;
@@ -104,11 +99,11 @@ impl Namespaces {
     }
 }
 
-/// Subnets nobody uses, and the clients' device in them. Its name says which they are: two runs side by side cannot
-/// make the same.
+/// Finds a free subnet pair and opens the clients' device. The device name contains the pair's number, so concurrent
+/// runs cannot claim the same pair.
 fn claim(ip: &Ip) -> Result<(Subnets, AsyncDevice)> {
     let routes = ip.run(&["-4", "-oneline", "route", "show", "table", "all"])?;
-    // Runs side by side begin elsewhere.
+    // Concurrent runs start at different pairs.
     let begin = std::process::id() % u32::from(subnets::COUNT);
     let mut refused = None;
     for step in 0..subnets::COUNT {
@@ -129,10 +124,10 @@ fn claim(ip: &Ip) -> Result<(Subnets, AsyncDevice)> {
 
 fn open(name: &str) -> Result<AsyncDevice> {
     let device = DeviceBuilder::new().name(name).enable(false).build_async();
-    device.with_context(|| format!("no TUN device {name} (a container needs the capability NET_ADMIN)"))
+    device.with_context(|| format!("cannot create TUN device {name} (a container needs the capability NET_ADMIN)"))
 }
 
-/// At most 15 bytes.
+/// Linux limits device names to 15 bytes.
 fn device_name(subnets: Subnets, end: End) -> String {
     match end {
         End::Clients => format!("kvorum{}-c", subnets.0),
@@ -140,7 +135,7 @@ fn device_name(subnets: Subnets, end: End) -> String {
     }
 }
 
-/// Commands of `ip` that bring a device up.
+/// The `ip` commands that configure a device and bring it up.
 fn settings(subnets: Subnets, end: End) -> Vec<String> {
     let name = device_name(subnets, end);
     let mut lines: Vec<String> = [Plane::Faulty, Plane::Monitoring]
@@ -171,7 +166,7 @@ impl Network for Namespaces {
         let at = |plane, port| SocketAddr::from((self.subnets.address(plane, End::Node(node)), port));
         let (client, peer) = (at(Plane::Faulty, CLIENT_PORT), at(Plane::Faulty, PEER_PORT));
         Addresses {
-            // On both subnets: clients come on one, who watches on the other.
+            // Listen on both subnets: clients use one and the harness the other.
             listen_client: SocketAddr::from(([0, 0, 0, 0], CLIENT_PORT)),
             listen_peer: peer,
             listen_admin: at(Plane::Monitoring, ADMIN_PORT),

@@ -1,34 +1,31 @@
-//! What a packet says on its outside: from whom, to whom, and whether it resets a connection.
+//! Parses the addresses and the TCP reset flag of an IPv4 packet.
 //!
-//! **Invariant.** Any bytes can be looked at: what is no packet of the fourth version is none.
+//! Any input is safe: what is not an IPv4 packet gives `None`.
 
 use std::net::Ipv4Addr;
 
 const TCP: u8 = 6;
 
-/// The bit of TCP's flags that resets.
+/// The RST bit of the TCP flags.
 const RESET: u8 = 0x04;
 
-/// The outside of a packet.
+/// The header fields that the switch needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketHeader {
-    /// Who sent it.
     pub from: Ipv4Addr,
-    /// Who shall have it.
     pub to: Ipv4Addr,
-    /// Whether it breaks a connection.
+    /// Whether the TCP RST flag is set.
     pub is_reset: bool,
 }
 
 impl PacketHeader {
-    /// Reads it.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let header = packet.first_chunk::<20>()?;
         if header[0] >> 4 != 4 {
             return None;
         }
         let length = usize::from(header[0] & 0x0f) * 4;
-        // Only the first fragment has a header of TCP.
+        // Only the first fragment has a TCP header.
         let is_first = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
         let flags = packet.get(length + 13).filter(|_| header[9] == TCP && is_first);
         Some(PacketHeader {
@@ -39,7 +36,7 @@ impl PacketHeader {
     }
 }
 
-/// A packet as tests need it: TCP with these flags, and so many bytes in it.
+/// Builds a TCP packet for tests.
 #[cfg(test)]
 pub fn test_packet(from: Ipv4Addr, to: Ipv4Addr, flags: u8, payload_bytes: usize) -> Vec<u8> {
     let mut packet = vec![0; 40 + payload_bytes];
@@ -66,7 +63,7 @@ mod tests {
         assert!(read(0x14).is_reset);
         let mut fragment = test_packet(FROM, TO, RESET, 10);
         fragment[7] = 1;
-        assert!(!PacketHeader::parse(&fragment).unwrap().is_reset, "these bytes are somebody's data");
+        assert!(!PacketHeader::parse(&fragment).unwrap().is_reset, "a later fragment has payload at that offset");
         let mut other = test_packet(FROM, TO, RESET, 10);
         other[0] = 0x60;
         assert_eq!(PacketHeader::parse(&other), None);

@@ -1,32 +1,28 @@
-//! Addresses of nodes and clients: two subnets, of which one is attacked.
+//! Address allocation: each run uses a pair of /24 subnets, one with faults and one for monitoring.
 //!
-//! ```text
-//!   198.18.6.0/24  attacked: nodes and clients talk here     .1 node 1  .2 node 2 …  .254 clients
-//!   198.18.7.0/24  watched: nodes are asked here how they are, past every fault
-//! ```
+//! Node n has host number n in both, and the clients have 254. The pairs come from 198.18.0.0/15, which RFC 2544
+//! reserves for network tests.
 //!
-//! 198.18.0.0/15 is set apart for tests of networks (RFC 2544): a machine has it in use only if somebody tests there.
-//!
-//! **Invariant.** An address is one end's, on one of the two.
+//! **Invariant.** An address belongs to exactly one end and one subnet.
 
 use crate::real::fabric::End;
 use std::net::Ipv4Addr;
 
-/// Pairs of subnets there are.
+/// Number of subnet pairs.
 pub const COUNT: u16 = 256;
 
-/// How many leading bits of an address name its subnet.
+/// Prefix length of a subnet.
 pub const PREFIX: u8 = 24;
 
-/// The last number of the clients.
+/// Host number of the clients.
 const CLIENTS: u8 = 254;
 
 /// Which of the two subnets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plane {
-    /// Faults happen here.
+    /// Carries node and client traffic, subject to faults.
     Faulty,
-    /// Nothing ever happens here.
+    /// Carries monitoring traffic, without faults.
     Monitoring,
 }
 
@@ -40,7 +36,6 @@ impl Subnets {
         [198, 18 + (number >> 8) as u8, number as u8]
     }
 
-    /// Where an end is.
     pub fn address(self, plane: Plane, end: End) -> Ipv4Addr {
         let [first, second, third] = self.base(plane);
         let last = match end {
@@ -50,7 +45,7 @@ impl Subnets {
         Ipv4Addr::new(first, second, third, last)
     }
 
-    /// Who is there, if it is an address of ours.
+    /// The subnet and end of an address, if it belongs to this pair.
     pub fn end(self, address: Ipv4Addr) -> Option<(Plane, End)> {
         let [first, second, third, last] = address.octets();
         let planes = [Plane::Faulty, Plane::Monitoring];
@@ -62,11 +57,11 @@ impl Subnets {
         }
     }
 
-    /// Whether nobody has a route to any of it, by what `ip route` prints.
+    /// Whether no route in the output of `ip route` overlaps this pair.
     pub fn is_free(self, routes: &str) -> bool {
         let ours = u32::from(self.address(Plane::Faulty, End::Node(1))) >> 9;
         let taken = routes.split_whitespace().filter_map(network);
-        // A route to everywhere is nobody's network.
+        // Ignore the default route.
         taken.filter(|(_, bits)| *bits > 0).all(|(address, bits)| {
             let shared = bits.min(23);
             u32::from(address) >> (32 - shared) != (ours << 9) >> (32 - shared)
@@ -74,7 +69,7 @@ impl Subnets {
     }
 }
 
-/// `10.1.0.0/16` or `10.1.2.3`, if a word is one.
+/// Parses `10.1.0.0/16` or `10.1.2.3`.
 fn network(word: &str) -> Option<(Ipv4Addr, u32)> {
     let (address, bits) = word.split_once('/').unwrap_or((word, "32"));
     let bits = bits.parse().ok().filter(|bits| *bits <= 32)?;
@@ -96,7 +91,7 @@ mod tests {
             }
         }
         assert_eq!(Subnets(COUNT - 1).address(Plane::Monitoring, End::Node(3)), Ipv4Addr::new(198, 19, 255, 3));
-        assert_eq!(Subnets(3).end(Ipv4Addr::new(198, 18, 6, 255)), None, "everybody is nobody");
+        assert_eq!(Subnets(3).end(Ipv4Addr::new(198, 18, 6, 255)), None, "the broadcast address");
         assert_eq!(Subnets(3).end(Ipv4Addr::new(198, 18, 8, 1)), None);
     }
 

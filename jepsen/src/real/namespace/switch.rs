@@ -1,15 +1,9 @@
-//! The switch: what becomes of each packet, by the state of its directed link.
+//! The user-space packet switch: forwards, delays, duplicates or drops each packet according to its directed link.
 //!
-//! ```text
-//!   take ─┬─ cut, lost ──────────────▶ gone, counted
-//!         ├─ calm ───────────────────▶ now
-//!         └─ delayed, held, doubled ─▶ under way ─ due ─▶ cut meanwhile? gone : now
-//! ```
+//! It does no I/O: the caller supplies the packets, the time and the seed.
 //!
-//! **Invariant.** Nothing passes a link while it is cut, what was sent before included. A packet counts as passed once
-//! it arrived, and every packet between two ends is counted once: passed or dropped.
-//!
-//! **Deliberately absent.** Devices and time: packets, moments and the seed are handed in.
+//! **Invariant.** Nothing passes a cut link, not even packets sent before the cut. Every packet between two ends is
+//! counted once, as delivered (on arrival) or dropped.
 
 use super::{
     packet::PacketHeader,
@@ -24,41 +18,40 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Packets under way; more are dropped, as a full queue would.
+/// Packets in flight. More are dropped, as by a full queue.
 const IN_FLIGHT_MAX: usize = 16_384;
 
-/// The queue in front of a link with a bandwidth limit; more is dropped.
+/// Maximum queueing delay on a bandwidth-limited link. Packets beyond it are dropped.
 const QUEUE_TIME_MAX: Duration = Duration::from_millis(100);
 
-/// How long a packet is held back at most so that later ones overtake it.
+/// Maximum time that a packet is held back to reorder it.
 const HOLD_MAX: Duration = Duration::from_millis(30);
 
-/// A link, and what it has carried.
+/// The faults and counters of one link.
 #[derive(Clone, Copy, Debug, Default)]
 struct LinkState {
-    /// How often it is cut: nothing passes above zero.
+    /// Number of active cuts.
     cuts: u32,
     faults: LinkFaults,
     stats: LinkStats,
-    /// The highest number that has arrived.
+    /// The highest packet number delivered.
     latest: u64,
-    /// Until when it sends what is queued, under a bandwidth limit.
+    /// When the link finishes sending its queue under a bandwidth limit.
     busy_until: Option<Instant>,
 }
 
-/// A packet that may go on: hand it over, then tell with [`Switch::arrived`] or [`Switch::lost`].
+/// A packet to deliver. Write it, then call [`Switch::arrived`] or [`Switch::lost`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Delivery {
-    /// To whom.
     pub to: End,
-    /// `None` = it is nobody's business.
+    /// `None` for monitoring traffic, which is not counted.
     link: Option<Link>,
     number: u64,
     length: u64,
     is_reset: bool,
 }
 
-/// A packet on its way.
+/// A delayed packet.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DelayedPacket {
     due: Instant,
@@ -66,21 +59,21 @@ struct DelayedPacket {
     bytes: Vec<u8>,
 }
 
-/// What is done with a packet.
+/// What the caller must do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forwarding {
-    /// It goes on.
+    /// Deliver it now.
     Now(Delivery),
-    /// It was kept; it may be the next that is due.
+    /// The switch has queued it.
     Later {
-        /// Whether nothing is due before it.
+        /// Whether it is the next one due.
         is_next: bool,
     },
-    /// It is no packet of ours, or it is lost.
+    /// It was dropped, or is not ours.
     Dropped,
 }
 
-/// All links.
+/// The state of all links.
 pub struct Switch {
     subnets: Subnets,
     links: BTreeMap<Link, LinkState>,
@@ -90,7 +83,7 @@ pub struct Switch {
 }
 
 impl Switch {
-    /// Open links between nodes 1 to `nodes` and clients.
+    /// Healthy links between nodes 1 to `nodes` and the clients.
     pub fn new(subnets: Subnets, nodes: u64, seed: u64) -> Self {
         let ends: Vec<End> = (1..=nodes).map(End::Node).chain([End::Clients]).collect();
         let pairs = ends.iter().flat_map(|from| ends.iter().map(|to| Link { from: *from, to: *to }));
@@ -99,7 +92,7 @@ impl Switch {
         Switch { subnets, links, in_flight: BinaryHeap::new(), number: 0, rng }
     }
 
-    /// Takes a packet that came from the device of `from`.
+    /// Routes a packet read from the device of `from`.
     pub fn route(&mut self, from: End, packet: &[u8], now: Instant) -> Forwarding {
         let Some((plane, to, is_reset)) = self.destination(from, packet) else { return Forwarding::Dropped };
         self.number += 1;
@@ -145,19 +138,20 @@ impl Switch {
         Forwarding::Later { is_next: next != self.next_due() }
     }
 
-    /// To whom, if it is between two ends of ours and says truly from whom.
+    /// The subnet, destination and reset flag of a packet, if it is between two of our ends and its source address
+    /// matches `from`.
     fn destination(&self, from: End, packet: &[u8]) -> Option<(Plane, End, bool)> {
         let header = PacketHeader::parse(packet)?;
         let (plane, to) = self.subnets.end(header.to)?;
         (self.subnets.end(header.from) == Some((plane, from)) && to != from).then_some((plane, to, header.is_reset))
     }
 
-    /// When the next packet under way is due.
+    /// When the next delayed packet is due.
     pub fn next_due(&self) -> Option<Instant> {
         self.in_flight.peek().map(|Reverse(next)| next.due)
     }
 
-    /// The next packet that is due by now, unless its link was cut meanwhile.
+    /// The next packet due by `now`. Drops those whose link has been cut meanwhile.
     pub fn due(&mut self, now: Instant) -> Option<(Delivery, Vec<u8>)> {
         while self.next_due().is_some_and(|due| due <= now) {
             let Reverse(DelayedPacket { delivery, bytes, .. }) = self.in_flight.pop()?;
@@ -170,7 +164,7 @@ impl Switch {
         None
     }
 
-    /// It was handed over.
+    /// Counts a packet as delivered.
     pub fn arrived(&mut self, delivery: &Delivery) {
         let Some(state) = delivery.link.and_then(|link| self.links.get_mut(&link)) else { return };
         state.stats.passed_bytes += delivery.length;
@@ -179,35 +173,34 @@ impl Switch {
         state.latest = state.latest.max(delivery.number);
     }
 
-    /// It could not be handed over.
+    /// Counts a packet as dropped.
     pub fn lost(&mut self, delivery: &Delivery) {
         if let Some(state) = delivery.link.and_then(|link| self.links.get_mut(&link)) {
             state.stats.dropped_bytes += delivery.length;
         }
     }
 
-    /// Cuts a link once more, or undoes one cut. Links nobody has are nobody's.
+    /// Adds or removes one cut. Unknown links are ignored.
     pub fn cut(&mut self, link: Link, is_cut: bool) {
         if let Some(state) = self.links.get_mut(&link) {
             state.cuts = if is_cut { state.cuts + 1 } else { state.cuts.saturating_sub(1) };
         }
     }
 
-    /// Gives a link this weather.
+    /// Sets the faults of a link.
     pub fn degrade(&mut self, link: Link, faults: LinkFaults) {
         if let Some(state) = self.links.get_mut(&link) {
             state.faults = faults;
         }
     }
 
-    /// Every link is whole and calm.
+    /// Removes all cuts and faults.
     pub fn heal(&mut self) {
         for state in self.links.values_mut() {
             (state.cuts, state.faults) = (0, LinkFaults::default());
         }
     }
 
-    /// What every link has carried.
     pub fn stats(&self) -> NetworkStats {
         self.links.iter().map(|(link, state)| (*link, state.stats)).collect()
     }

@@ -1,4 +1,4 @@
-//! The switch on plain packets: no device, no clock of its own.
+//! Tests of the switch with synthetic packets and explicit time.
 
 use super::{super::packet::test_packet, *};
 
@@ -14,7 +14,7 @@ fn send(switch: &mut Switch, link: Link, now: Instant) -> Forwarding {
     switch.route(link.from, &packet_on(Plane::Faulty, link, 0x10), now)
 }
 
-/// Sends one and hands it over at once if it may go on.
+/// Sends one packet and returns whether it was delivered at once.
 fn pass(switch: &mut Switch, link: Link, now: Instant) -> bool {
     match send(switch, link, now) {
         Forwarding::Now(delivery) => {
@@ -25,7 +25,7 @@ fn pass(switch: &mut Switch, link: Link, now: Instant) -> bool {
     }
 }
 
-/// Everything due by then, handed over.
+/// Delivers all packets due by `now` and returns their numbers.
 fn arrivals(switch: &mut Switch, now: Instant) -> Vec<u64> {
     let mut numbers = Vec::new();
     while let Some((delivery, _)) = switch.due(now) {
@@ -42,12 +42,16 @@ fn switch() -> (Switch, Instant) {
 #[test]
 fn healthy_link_forwards_at_once_and_counts_on_arrival() {
     let (mut switch, now) = switch();
-    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else { panic!("it waits") };
+    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else {
+        panic!("the packet was not forwarded at once")
+    };
     assert_eq!(delivery.to, End::Node(2));
     assert_eq!(switch.stats()[&FORWARD].passed_bytes, 0, "it has not arrived yet");
     switch.arrived(&delivery);
     assert_eq!(switch.stats()[&FORWARD], LinkStats { passed_bytes: 100, ..LinkStats::default() });
-    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else { panic!("it waits") };
+    let Forwarding::Now(delivery) = send(&mut switch, FORWARD, now) else {
+        panic!("the packet was not forwarded at once")
+    };
     switch.lost(&delivery);
     assert_eq!(switch.stats()[&FORWARD].dropped_bytes, 100);
 }
@@ -59,7 +63,7 @@ fn cut_drops_one_direction_until_every_cut_is_undone() {
     switch.cut(FORWARD, true);
     assert!(!pass(&mut switch, FORWARD, now) && pass(&mut switch, BACK, now));
     switch.cut(FORWARD, false);
-    assert!(!pass(&mut switch, FORWARD, now), "cut twice, mended once");
+    assert!(!pass(&mut switch, FORWARD, now), "cut twice, restored once");
     switch.cut(FORWARD, false);
     assert!(pass(&mut switch, FORWARD, now));
     let stats = switch.stats();
@@ -157,7 +161,7 @@ fn spoofed_or_unroutable_packets_are_ignored() {
 fn resets_that_arrive_are_counted() {
     let (mut switch, now) = switch();
     let Forwarding::Now(delivery) = switch.route(BACK.from, &packet_on(Plane::Faulty, BACK, 0x14), now) else {
-        panic!("it waits");
+        panic!("the packet was not forwarded at once");
     };
     switch.arrived(&delivery);
     assert_eq!(switch.stats()[&BACK].resets, 1);

@@ -1,9 +1,8 @@
-//! Clocks that are wrong: `clock-offset` jumps and stays, `clock-strobe` jumps to and fro. The process's own, never the
-//! machine's.
+//! Clock skew nemeses: `clock-offset` shifts a process's wall clock, and `clock-strobe` flips it back and forth.
 //!
-//! **Invariant.** It is installed once the process was told a time that is not true.
+//! The machine's clock and the monotonic clock are never changed.
 //!
-//! **Deliberately absent.** The monotonic clock: no machine sets it.
+//! **Invariant.** The fault counts as installed only once the process has read a skewed time.
 
 use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, numbers, pick_targets};
 use crate::{
@@ -16,30 +15,29 @@ use rand::{Rng as _, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How far, unless the experiment says.
+/// Default offset range.
 const OFFSET: &str = "100ms..288s";
 
-/// How long it stays on one side, unless the experiment says.
+/// Default range of the strobe period.
 const PERIOD: &str = "4ms..1s";
 
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
-/// Wrong clocks of some nodes.
+/// Skews the clocks of some nodes.
 pub struct ClockSkew {
     target: String,
     offset_ms: i64,
-    /// It jumps to and fro so often.
+    /// The strobe period; `None` for a constant offset.
     period: Option<Duration>,
     rng: SmallRng,
     targets: Vec<(u64, u64)>,
 }
 
 impl ClockSkew {
-    /// Hits nobody yet.
     pub fn new(is_strobe: bool, spec: &NemesisSpec, target: &str, mut rng: SmallRng) -> Result<Self> {
         let range = units::duration_range(spec.offset.as_deref().unwrap_or(OFFSET)).context("offset")?;
         let (least, most) = (range.start().as_secs_f64().max(0.001), range.end().as_secs_f64().max(0.001));
-        // As many small ones as large ones: what a node tolerates and what it does not.
+        // Log-uniform, to cover both offsets that a node tolerates and those it does not.
         let magnitude_ms = (rng.random_range(least.ln()..=most.ln()).exp() * 1_000.0) as i64;
         let offset_ms = if rng.random() { magnitude_ms } else { -magnitude_ms };
         let period = units::duration_range(spec.period.as_deref().unwrap_or(PERIOD)).context("period")?;
@@ -51,7 +49,7 @@ impl ClockSkew {
         self.reads(cluster).into_iter().map(|(_, reads)| reads).sum()
     }
 
-    /// By node, those that were told none left out.
+    /// Skewed clock reads per node, omitting nodes with none.
     fn reads(&self, cluster: &mut Cluster) -> Vec<(u64, u64)> {
         let reads = self.targets.iter().map(|(node, before)| {
             let now = cluster.node(*node).shim().map_or(0, |shim| shim.count(Counter::ClockReads));
@@ -94,7 +92,7 @@ impl Nemesis for ClockSkew {
             let until = Instant::now() + READ_WITHIN;
             while self.total_reads(cluster) == 0 {
                 if Instant::now() > until {
-                    return Ok(Outcome::Indeterminate(format!("{nodes:?} asked nobody what time it is")));
+                    return Ok(Outcome::Indeterminate(format!("nodes {nodes:?} did not read the clock")));
                 }
                 sleep(Duration::from_millis(20)).await;
             }

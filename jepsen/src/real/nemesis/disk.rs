@@ -1,10 +1,9 @@
-//! Disks that are slow, refuse, forget or are full: `slow-sync`, `failing-sync`, `write-error`, `disk-full`.
+//! Disk fault nemeses: `slow-sync`, `failing-sync`, `write-error` and `disk-full`.
 //!
-//! A node that has nothing to sync or to make room for while its disk is bad is killed and started on it: a start
-//! always does.
+//! If no node hits the fault by itself, one is restarted, because startup always syncs and allocates.
 //!
-//! **Invariant.** It is installed once the shim has counted that it struck. When it is over, whoever ended or promises
-//! nothing more is started again, as an operator would once the disk is well.
+//! **Invariant.** The fault counts as installed only once the shim has counted a hit. Afterwards, nodes that exited or
+//! are poisoned are restarted, as an administrator would do.
 
 use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, numbers, pick_targets};
 use crate::{
@@ -22,24 +21,19 @@ use rand::{Rng as _, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a node that runs may take to run into it.
+/// Time for a running node to hit the fault.
 const HIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How long one that is started may take.
+/// Time for a restarted node to hit the fault.
 const RESTART_HIT_TIMEOUT: Duration = Duration::from_secs(6);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Which of the four.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFaultKind {
-    /// Syncs take longer.
     SlowSync,
-    /// Syncs fail.
     FailingSync,
-    /// Writes fail.
     WriteError,
-    /// There is no room.
     DiskFull,
 }
 
@@ -63,7 +57,7 @@ impl DiskFaultKind {
     }
 }
 
-/// Bad disks of some nodes.
+/// Injects a disk fault on some nodes.
 pub struct DiskFault {
     kind: DiskFaultKind,
     target: String,
@@ -71,12 +65,11 @@ pub struct DiskFault {
     times: Option<u64>,
     delay: Duration,
     rng: SmallRng,
-    /// Whom it hit, with what had been counted before.
+    /// The target nodes, each with its hit count before the fault.
     targets: Vec<(u64, u64)>,
 }
 
 impl DiskFault {
-    /// Hits nobody yet.
     pub fn new(kind: DiskFaultKind, spec: &NemesisSpec, target: &str, mut rng: SmallRng) -> Result<Self> {
         let parts = match spec.part.as_deref() {
             None | Some("all") => ALL_PARTS,
@@ -92,7 +85,7 @@ impl DiskFault {
         };
         let delay = match (kind, &spec.delay) {
             (DiskFaultKind::SlowSync, None) => {
-                bail!("faults: slow-sync: delay is missing: without it, it does nothing")
+                bail!("faults: slow-sync: delay is missing: without it the fault does nothing")
             }
             (DiskFaultKind::SlowSync, Some(delay)) => {
                 let range = units::duration_range(delay)?;
@@ -111,7 +104,7 @@ impl DiskFault {
         self.hits_by_node(cluster).into_iter().map(|(_, hits)| hits).sum()
     }
 
-    /// How often it struck, those left out whom it did not.
+    /// Hits per node, omitting nodes with none.
     fn hits_by_node(&self, cluster: &mut Cluster) -> Vec<(u64, u64)> {
         let (_, counter) = self.kind.counter();
         let counts = self.targets.iter().map(|(node, before)| {
@@ -167,7 +160,9 @@ impl Nemesis for DiskFault {
                 }
                 was_restarted = true;
                 if !self.wait_for_hit(cluster, RESTART_HIT_TIMEOUT).await {
-                    return Ok(Outcome::Indeterminate(format!("{nodes:?} did not run into it, nor at a start")));
+                    return Ok(Outcome::Indeterminate(format!(
+                        "nodes {nodes:?} did not hit the fault, even after a restart"
+                    )));
                 }
             }
             let by_node = self.hits_by_node(cluster);

@@ -1,10 +1,10 @@
-//! Bits of a stopped node's journal are flipped, as a disk does that rots.
+//! Journal corruption nemesis: flips bits in the write-ahead log of a stopped node.
 //!
-//! The place is drawn from the older nine tenths of what the journal holds: at its very end a flipped bit cannot be
-//! told from a write that power loss tore, and a node may drop that.
+//! Only the oldest nine tenths of a segment's data are corrupted. At the very end, corruption looks like a torn write,
+//! which a node may discard.
 //!
-//! **Invariant.** The node refuses to start, or recovers from bytes nobody needs any more. What it refused is flipped
-//! back before it is started again, because a disk that is gone for good is another fault.
+//! **Invariant.** The node either refuses to start or recovers because it no longer needs those bytes. After a refusal
+//! the bits are flipped back before the restart: permanent disk loss is a different fault.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{history::Value, real::node::Readiness};
@@ -21,10 +21,10 @@ use std::{
 /// Bytes flipped.
 const BYTES: usize = 3;
 
-/// How long a node may take to refuse or to recover.
+/// Time for the node to become ready or exit.
 const START_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Flipped bits of one node.
+/// Corrupts the journal of one node.
 pub struct CorruptJournal {
     target: String,
     rng: SmallRng,
@@ -34,7 +34,6 @@ pub struct CorruptJournal {
 }
 
 impl CorruptJournal {
-    /// Flips nothing yet.
     pub fn new(target: &str, rng: SmallRng) -> Self {
         CorruptJournal { target: target.to_owned(), rng, node: 0, is_held_down: false, flipped: Vec::new() }
     }
@@ -74,7 +73,7 @@ pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Segments are made in full size: what is used ends with the last byte that is not zero.
+/// Segments are preallocated, so the data ends at the last non-zero byte.
 fn used_bytes(file: &Path) -> Result<u64> {
     let bytes = fs::read(file)?;
     Ok(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1))
@@ -107,13 +106,16 @@ impl Nemesis for CorruptJournal {
             let (effect, message) = match readiness {
                 Readiness::Ready => ("recovered", String::new()),
                 Readiness::Exited(last_line) => {
-                    // Started by anybody else, it would refuse again.
+                    // Keep other faults from restarting it: it would refuse again.
                     cluster.node(self.node).hold_down(true);
                     self.is_held_down = true;
                     ("refused", last_line)
                 }
                 Readiness::NotReady(why) => {
-                    return Ok(Outcome::Indeterminate(format!("n{} neither refuses nor serves: {why}", self.node)));
+                    return Ok(Outcome::Indeterminate(format!(
+                        "n{} neither exited nor became ready: {why}",
+                        self.node
+                    )));
                 }
             };
             let fields = [

@@ -1,4 +1,4 @@
-//! `kill -9`: of one node, the leader, a minority, all.
+//! Kill nemesis: `kill -9` of one node, the leader, a minority or all nodes.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::history::Value;
@@ -7,7 +7,6 @@ use futures::future::BoxFuture;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
-/// Killed nodes.
 pub struct Kill {
     target: String,
     rng: SmallRng,
@@ -16,7 +15,6 @@ pub struct Kill {
 }
 
 impl Kill {
-    /// Kills nobody yet.
     pub fn new(target: &str, rng: SmallRng) -> Self {
         Kill { target: target.to_owned(), rng, killed: Vec::new(), since: Instant::now() }
     }

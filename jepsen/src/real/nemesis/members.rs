@@ -1,16 +1,15 @@
-//! Members: nodes join, are drained and taken back, replicas move, one is lost for good and replaced.
+//! Membership nemeses.
 //!
-//! ```text
-//!   join     the next machine that waits is let in
-//!   drain    a node is emptied; taken back at the end
-//!   move     a replica, or the lead of a shard, goes to another node
-//!   replace  a node is killed for good, the next machine comes in its place if one waits; it is forgotten at the end
-//!   trial    all of it, in order
-//! ```
+//! - `join` adds the next waiting machine.
+//! - `drain` drains a node and recommissions it at the end.
+//! - `move` moves a replica or a shard's leadership to another node.
+//! - `replace` kills a node permanently, adds the next waiting machine if there is one, and removes the dead node at
+//!   the end.
+//! - `grow-and-drain` runs a scripted sequence of these.
 //!
-//! **Invariant.** A node that is gone stays gone, and none goes before the cluster has got over the last one. What was
-//! refused says why, and is skipped. Nobody waits long, as other faults wait meanwhile: what people do not get at once
-//! is wanted of the cluster until everything is whole, and then it is due.
+//! **Invariant.** A lost node never returns, and no node is lost before the previous one has been removed. A rejected
+//! action is skipped with its reason. Timeouts are short because other faults wait meanwhile: a node state that is not
+//! accepted at once stays pending and must succeed after healing.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, trial::run_lifecycle};
 use crate::{
@@ -30,45 +29,43 @@ use rand::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one thing of the trial may take, on a machine that is busy with other work.
+/// Timeout of one step of the scripted lifecycle, allowing for a busy machine.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long people wait while other faults do.
+/// Timeout of an admin request that blocks other faults.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Nodes that must be left when one is killed for good: every shard has three replicas, and on three nodes nothing can
-/// be drained or moved any more.
+/// Members that must remain after a permanent loss. Shards have three replicas, so with three nodes nothing could be
+/// drained or moved.
 const REMAINING_MIN: usize = 4;
 
-/// What is done.
+/// A membership action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The next machine is let in.
+    /// Adds the next waiting machine.
     Join,
-    /// A node is drained.
     Drain,
-    /// A replica moves.
+    /// Moves a replica.
     Move,
-    /// A leader moves.
+    /// Transfers leadership.
     TransferLeader,
-    /// A node is lost for good.
+    /// Kills a node permanently and replaces it.
     Replace,
-    /// All of it, in order.
+    /// Runs the scripted lifecycle.
     Lifecycle,
 }
 
-/// One change of members.
+/// One membership change.
 pub struct MembershipChange {
     action: Action,
     rng: SmallRng,
     node: Option<u64>,
     operator: Option<u64>,
-    /// Replicas of the node when it began.
+    /// The node's replica count when the drain began.
     held: u64,
 }
 
 impl MembershipChange {
-    /// Changes nothing yet.
     pub fn new(action: Action, rng: SmallRng) -> Self {
         MembershipChange { action, rng, node: None, operator: None, held: 0 }
     }
@@ -95,7 +92,7 @@ impl MembershipChange {
     async fn drain(&mut self, cluster: &mut Cluster) -> Result<Value, String> {
         let node = self.pick(cluster)?;
         let held = people::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
-        self.held = held.filter(|held| *held > 0).ok_or_else(|| format!("n{node} has nothing to give away"))?;
+        self.held = held.filter(|held| *held > 0).ok_or_else(|| format!("n{node} has no replicas to drain"))?;
         people::change_node(cluster, node, "draining", SHORT_TIMEOUT).await?;
         self.node = Some(node);
         Ok(details(&[], [("drained", name(node)), ("replicas", count(self.held))]))
@@ -105,10 +102,10 @@ impl MembershipChange {
         let up = running(cluster);
         let leaders = cluster.observer.leaders();
         let candidates = leaders.iter().flat_map(|(shard, leader)| up.iter().map(|to| (*shard, *leader, *to)));
-        // To lead what one leads is granted, and moves nothing.
+        // A transfer to the current leader would succeed without doing anything.
         let mut candidates: Vec<(u64, u64, u64)> = candidates.filter(|(_, leader, to)| leader != to).collect();
         candidates.shuffle(&mut self.rng);
-        let mut refused = "nobody leads, or no other node is up".to_owned();
+        let mut refused = "no shard has a leader, or no other node is up".to_owned();
         let until = Instant::now() + SHORT_TIMEOUT;
         for (shard, leader, to) in candidates {
             if Instant::now() >= until {
@@ -132,11 +129,11 @@ impl MembershipChange {
         Err(refused)
     }
 
-    /// Kills a node for good and lets another machine come in its place.
+    /// Kills a node permanently and adds a replacement.
     async fn replace(&mut self, cluster: &mut Cluster) -> Result<Outcome> {
         let chosen = match self.pick(cluster) {
             Ok(_) if cluster.members().len() <= REMAINING_MIN && waiting(cluster).is_none() => {
-                Err("no machine waits that could come in its place".to_owned())
+                Err("no spare machine is left to replace it".to_owned())
             }
             Ok(node) => match people::check_lost_nodes_removed(cluster, SHORT_TIMEOUT).await {
                 Ok(()) => people::check_all_joined(cluster, SHORT_TIMEOUT).await.map(|()| node),
@@ -179,7 +176,7 @@ impl MembershipChange {
                             inconclusive: is_aborted.then_some(description),
                         }
                     }
-                    Ok(None) => Value::from("not there any more").into(),
+                    Ok(None) => Value::from("the operator is no longer listed").into(),
                     Err(why) => Value::Text(why).into(),
                 }
             }
@@ -187,11 +184,11 @@ impl MembershipChange {
         })
     }
 
-    /// A node that gave nothing away until then was not drained.
+    /// Recommissions the node. The drain is inconclusive if no replica has left it.
     async fn recommission(&self, cluster: &mut Cluster, node: u64) -> Observation {
         let left = people::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
         let given = match cluster.node(node).member_state() {
-            MemberState::Gone => Value::from("it is lost for good"),
+            MemberState::Gone => Value::from("the node was lost permanently"),
             MemberState::Waiting | MemberState::Member => request_state(cluster, node, "active").await,
         };
         let fields =
@@ -202,7 +199,7 @@ impl MembershipChange {
     }
 }
 
-/// Asks for a state of a node; where it is not given, it is wanted from now on.
+/// Requests a node state. If that fails, records it as pending.
 async fn request_state(cluster: &mut Cluster, node: u64, state: &'static str) -> Value {
     match people::change_node(cluster, node, state, SHORT_TIMEOUT).await {
         Ok(()) => Value::Bool(true),
@@ -223,7 +220,7 @@ impl Nemesis for MembershipChange {
     }
 }
 
-/// What it leads, as last heard.
+/// The shards that a node was last seen to lead.
 pub(super) fn led_by(cluster: &Cluster, node: u64) -> Vec<u64> {
     let leaders = cluster.observer.leaders();
     leaders.into_iter().filter(|(_, leader)| *leader == node).map(|(shard, _)| shard).collect()
@@ -238,17 +235,17 @@ fn running(cluster: &Cluster) -> Vec<u64> {
     up.map(|node| node.number).collect()
 }
 
-/// The next machine that was not let in yet.
+/// The next machine that has not joined yet.
 pub(super) fn waiting(cluster: &Cluster) -> Option<u64> {
     cluster.nodes.iter().find(|node| node.member_state() == MemberState::Waiting).map(|node| node.number)
 }
 
-/// Lets it in. Who is not ready in time goes on asking, and must be once everything is whole.
+/// Joins the next waiting machine. If it is not ready in time it keeps retrying, and must be ready after healing.
 pub(super) async fn join_next(cluster: &mut Cluster, timeout: Duration) -> Result<Outcome> {
     let Some(number) = waiting(cluster) else {
-        return Ok(Outcome::Skipped("no machine waits to be let in".to_owned()));
+        return Ok(Outcome::Skipped("no machine is waiting to join".to_owned()));
     };
-    // One after the other: each is called by the number it will be given.
+    // Join one at a time, so that each machine's number matches the node id it gets.
     if let Err(why) = people::check_all_joined(cluster, SHORT_TIMEOUT).await {
         return Ok(Outcome::Skipped(why));
     }
@@ -257,12 +254,12 @@ pub(super) async fn join_next(cluster: &mut Cluster, timeout: Duration) -> Resul
     cluster.launch(number)?;
     match cluster.node(number).readiness(timeout).await {
         Readiness::Ready => {}
-        Readiness::NotReady(why) => return Ok(Outcome::Indeterminate(format!("n{number} is not let in yet: {why}"))),
+        Readiness::NotReady(why) => return Ok(Outcome::Indeterminate(format!("n{number} has not joined yet: {why}"))),
         Readiness::Exited(why) => return Ok(Outcome::Indeterminate(format!("n{number} ended: {why}"))),
     }
     let given = people::status_of(cluster, number).await.map(|status| status.node);
     if given.is_some_and(|given| given != number) {
-        bail!("the machine n{number} was let in as node {given:?}: what follows would be asked of another one");
+        bail!("machine n{number} joined as node {given:?}: later requests would target the wrong node");
     }
     Ok(Outcome::Installed(details(&[], [("joined", name(number)), ("ready_after_ms", millis(began))])))
 }
@@ -271,7 +268,7 @@ pub(super) fn millis(since: Instant) -> Value {
     count(u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Kills a node for good. Nobody wants anything of it any more.
+/// Kills a node permanently and drops its pending state changes.
 pub(super) fn remove(cluster: &mut Cluster, node: u64) -> Result<()> {
     let shards = led_by(cluster, node);
     let at = Instant::now();

@@ -1,14 +1,9 @@
-//! # Nemesis: what is done to a cluster
+//! Nemeses: the faults injected into a real cluster.
 //!
-//! ```text
-//!   experiment ─▶ Wish ─▶ KINDS (by name) ─▶ Nemesis { start … stop } ─▶ Outcome: installed | skipped | indeterminate
-//! ```
+//! An experiment names a fault kind from [`KINDS`], which builds a [`Nemesis`]. To add a fault, implement that trait in
+//! a new file and add a row to the table. [`super::schedule`] decides when faults run.
 //!
-//! A new fault is a file with a type that implements [`Nemesis`] and a row in [`KINDS`].
-//!
-//! **Invariant.** What is reported is what was seen, not what was wanted: a fault that did not take hold says so.
-//!
-//! **Deliberately absent.** When: that is drawn in [`super::schedule`].
+//! **Invariant.** A nemesis reports what it observed, not what it attempted: a fault that had no effect says so.
 
 mod clock;
 mod disk;
@@ -33,23 +28,23 @@ use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// What became of an attempt to do something bad.
+/// The result of starting a fault.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// It took hold, as seen.
+    /// The fault was observed to take effect.
     Installed(Value),
-    /// It was not tried.
+    /// The fault was not attempted.
     Skipped(String),
-    /// It was tried, and nobody can say whether it took hold.
+    /// The fault was attempted, but its effect could not be confirmed.
     Indeterminate(String),
 }
 
-/// What was seen of a fault until its end.
+/// What a nemesis observed while its fault was active.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observation {
-    /// All of it.
+    /// Details for the history.
     pub value: Value,
-    /// Why nobody can say any more that it took hold, although its beginning looked so.
+    /// Why the fault cannot be confirmed after all, although it started as installed.
     pub inconclusive: Option<String>,
 }
 
@@ -59,52 +54,51 @@ impl From<Value> for Observation {
     }
 }
 
-/// One fault, once.
+/// One injection of one fault.
 pub trait Nemesis: Send {
-    /// Begins.
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>>;
 
-    /// Ends, and says what was seen meanwhile.
+    /// Ends the fault and returns what was observed.
     fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>>;
 }
 
-/// A fault as an experiment writes it.
+/// A fault as written in an experiment file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NemesisSpec {
-    /// Its kind.
+    /// The fault kind.
     pub fault: String,
-    /// At whom; the kind's first target unless given.
+    /// Defaults to the kind's first target.
     pub target: Option<String>,
-    /// Mean time from the end of one to the beginning of the next.
+    /// Mean time from the end of one injection to the start of the next.
     pub every: String,
-    /// How long it lasts, `2s` or `1s..5s`.
+    /// Duration of one injection: `2s` or `1s..5s`.
     pub hold: String,
-    /// `weather`: added to every message. `slow-sync`: to every sync, `20ms` or `20ms..2s`. `power-loss`: to every sync
-    /// just before.
+    /// `weather`: added to every message. `slow-sync`: added to every sync (`20ms` or `20ms..2s`). `power-loss`: added
+    /// to every sync just before the loss.
     pub delay: Option<String>,
-    /// `weather`: added on top, at random up to this.
+    /// `weather`: maximum random extra delay.
     pub jitter: Option<String>,
-    /// `weather`: of a hundred messages so many are lost.
+    /// `weather`: share of messages lost.
     pub loss_percent: Option<f64>,
-    /// `weather`: of a hundred packets so many arrive twice.
+    /// `weather`: share of packets duplicated.
     pub duplicate_percent: Option<f64>,
-    /// `weather`: of a hundred packets so many are overtaken by later ones.
+    /// `weather`: share of packets reordered.
     pub reorder_percent: Option<f64>,
-    /// `weather`: the most that each direction of a link carries, in Mbit/s.
+    /// `weather`: bandwidth limit per direction, in Mbit/s.
     pub bandwidth_mbit: Option<f64>,
-    /// Disks: which part is bad, `journal`, `engine` or `all`.
+    /// Disk faults: the files affected, `journal`, `engine` or `all`.
     pub part: Option<String>,
-    /// Disks: how often; until the hold ends unless given.
+    /// Disk faults: maximum number of hits; unlimited by default.
     pub times: Option<u64>,
-    /// Clocks: by how much they are off, `1s` or `100ms..288s`; before or behind is drawn.
+    /// Clock faults: the offset, `1s` or `100ms..288s`. Its sign is random.
     pub offset: Option<String>,
-    /// `clock-strobe`: how long the clock stays on one side.
+    /// `clock-strobe`: the time between jumps.
     pub period: Option<String>,
 }
 
 impl NemesisSpec {
-    /// The fields of single kinds that are given.
+    /// The names of the kind-specific fields that are set.
     fn set_fields(&self) -> impl Iterator<Item = &'static str> {
         let fields = [
             ("delay", self.delay.is_some()),
@@ -122,14 +116,13 @@ impl NemesisSpec {
     }
 }
 
-/// What a kind of fault needs of the way nodes are started.
+/// How nodes must be started for a fault kind to work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Requirement {
-    /// Nothing.
     Nothing,
-    /// The shim.
+    /// With the shim preloaded.
     Shim,
-    /// The shim, writing down whatever is not synced.
+    /// With the shim recording unsynced writes.
     Recording,
 }
 
@@ -137,24 +130,23 @@ pub enum Requirement {
 pub struct FaultKind {
     /// Its name in experiments.
     pub name: &'static str,
-    /// What it does, for people.
+    /// Description for the user.
     pub about: &'static str,
-    /// At whom it can be aimed, the usual one first.
+    /// Valid targets; the first is the default.
     pub targets: &'static [&'static str],
-    /// The fields it takes beside those that all take.
+    /// The kind-specific fields that it accepts.
     pub fields: &'static [&'static str],
-    /// What it needs.
     pub needs: Requirement,
-    /// Draws one.
+    /// Builds one nemesis, drawing its random parameters.
     pub build: fn(&NemesisSpec, &str, SmallRng) -> Result<Box<dyn Nemesis>>,
 }
 
-/// Every kind there is.
+/// All fault kinds.
 pub const KINDS: &[FaultKind] = &[
     FaultKind {
         name: "partition",
-        about: "cuts links between nodes: one node off, the leader off, two halves, a ring in which each sees a \
-                majority, one direction only, the leader off from clients as well",
+        about: "cuts links: isolates one node or the leader, splits the cluster in halves or into a ring of majorities, \
+             cuts one direction only, or cuts the leader off from clients too",
         targets: &["one", "leader", "halves", "ring", "one-way", "deaf", "deaf-leader", "unreachable"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -162,7 +154,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "weather",
-        about: "delays, jitters, loses, duplicates and reorders what nodes say to each other",
+        about: "adds delay, jitter, loss, duplication and reordering to traffic between nodes",
         targets: &["all", "one", "leader"],
         fields: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
         needs: Requirement::Nothing,
@@ -170,7 +162,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "kill",
-        about: "ends processes as a crash would, and starts them again",
+        about: "kills processes with SIGKILL and restarts them",
         targets: &["one", "leader", "minority", "all"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -178,7 +170,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "pause",
-        about: "stops the time of processes, and lets them go on",
+        about: "pauses processes with SIGSTOP and resumes them",
         targets: &["one", "leader", "minority"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -186,7 +178,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "restart-storm",
-        about: "kills and starts every node, one after the other, again and again, without waiting for it to be ready",
+        about: "kills and restarts every node in turn, repeatedly, without waiting for readiness",
         targets: &["all"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -203,7 +195,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "join",
-        about: "a machine that waits is let in, and stays",
+        about: "adds a waiting machine to the cluster",
         targets: &["next"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -211,7 +203,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "drain",
-        about: "a node is drained, and taken back",
+        about: "drains a node and then recommissions it",
         targets: &["one"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -219,7 +211,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "move",
-        about: "the replica of whoever leads a shard goes to another node, or the lead alone",
+        about: "moves a shard leader's replica, or only its leadership, to another node",
         targets: &["replica", "lead"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -230,7 +222,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "replace",
-        about: "a node is killed for good, another machine comes in its place, and it is forgotten",
+        about: "kills a node permanently, adds a replacement and removes the dead node",
         targets: &["one"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -238,8 +230,8 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "grow-and-drain",
-        about: "all machines that wait are let in, two old nodes are drained, one is forgotten and another one killed for \
-                good and forgotten, and the rest are restarted one after the other",
+        about: "adds all waiting machines, drains two original nodes, removes one, kills and removes another, then \
+             restarts the rest one by one",
         targets: &["all"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -247,7 +239,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "flip-journal",
-        about: "kills a node, flips bits of its journal, starts it: it must refuse, or recover",
+        about: "kills a node, flips bits in its journal and restarts it: it must refuse to start or recover",
         targets: &["one", "leader"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -255,8 +247,8 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "flip-engine",
-        about: "stops a node, flips bits of its engine's files, starts it: it must refuse and name the file, or never \
-                show garbage",
+        about: "stops a node, flips bits in its SST files and restarts it: it must refuse to start and name the file, or \
+             never return corrupt data",
         targets: &["one", "leader"],
         fields: &[],
         needs: Requirement::Nothing,
@@ -272,7 +264,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "failing-sync",
-        about: "syncs fail (EIO), and what they should have covered is never synced; then the node is started anew",
+        about: "syncs fail (EIO) and their data is never made durable; then the node is restarted",
         targets: &["one", "leader", "minority", "all"],
         fields: &["part", "times"],
         needs: Requirement::Shim,
@@ -280,7 +272,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "write-error",
-        about: "writes fail (EIO); then the node is started anew",
+        about: "writes fail (EIO); then the node is restarted",
         targets: &["one", "leader", "minority", "all"],
         fields: &["part", "times"],
         needs: Requirement::Shim,
@@ -288,7 +280,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "disk-full",
-        about: "files do not grow and none are made (ENOSPC); then the node is started anew if it gave up",
+        about: "files cannot grow or be created (ENOSPC); then the node is restarted if necessary",
         targets: &["one", "leader", "minority", "all"],
         fields: &["part", "times"],
         needs: Requirement::Shim,
@@ -296,7 +288,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "power-loss",
-        about: "ends processes, and what they had not synced is gone, torn, or partly there",
+        about: "kills processes and discards or tears their unsynced writes",
         targets: &["one", "leader", "minority", "all"],
         fields: &["delay"],
         needs: Requirement::Recording,
@@ -304,7 +296,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "clock-offset",
-        about: "the time of day of a process jumps, and back",
+        about: "shifts a process's wall clock, then restores it",
         targets: &["one", "leader", "minority", "all"],
         fields: &["offset"],
         needs: Requirement::Shim,
@@ -312,7 +304,7 @@ pub const KINDS: &[FaultKind] = &[
     },
     FaultKind {
         name: "clock-strobe",
-        about: "the time of day of a process jumps to and fro",
+        about: "flips a process's wall clock back and forth",
         targets: &["one", "leader", "minority", "all"],
         fields: &["offset", "period"],
         needs: Requirement::Shim,
@@ -324,19 +316,17 @@ fn disk_fault(kind: disk::DiskFaultKind, spec: &NemesisSpec, target: &str, rng: 
     Ok(Box::new(disk::DiskFault::new(kind, spec, target, rng)?))
 }
 
-/// A wish that can be granted.
+/// A validated fault specification.
 #[derive(Clone)]
 pub struct FaultPlan {
-    /// The wish, its target filled in.
     pub spec: NemesisSpec,
-    /// Its kind.
     pub kind: &'static FaultKind,
-    /// At whom.
+    /// The target, with the default applied.
     pub target: String,
 }
 
 impl FaultPlan {
-    /// Refuses what no kind can do.
+    /// Validates a specification against its kind.
     pub fn of(spec: &NemesisSpec) -> Result<Self> {
         let Some(kind) = KINDS.iter().find(|kind| kind.name == spec.fault) else {
             bail!("faults: {}", names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
@@ -350,7 +340,7 @@ impl FaultPlan {
                 KINDS.iter().filter(|kind| kind.fields.contains(&field)).map(|kind| kind.name).collect();
             bail!("faults: {}: {field} is for {}", kind.name, candidates.join(", "));
         }
-        // What cannot be drawn is refused now, not in the middle of a run.
+        // Build one nemesis now, so that invalid parameters fail before the run.
         (kind.build)(spec, &target, rand::SeedableRng::seed_from_u64(0))?;
         Ok(FaultPlan { spec: spec.clone(), kind, target })
     }
@@ -362,7 +352,7 @@ impl FaultPlan {
     }
 }
 
-/// The nodes a target means now, among those that can be aimed at.
+/// Resolves a target to nodes that are running and not paused.
 fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<Vec<u64>, String> {
     let candidates: Vec<u64> =
         cluster.nodes.iter().filter(|node| node.is_running() && !node.is_paused()).map(|node| node.number).collect();
@@ -370,8 +360,8 @@ fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<V
     match target {
         "leader" => match cluster.leader() {
             Some(leader) if candidates.contains(&leader) => Ok(vec![leader]),
-            Some(leader) => Err(format!("n{leader} leads and is not up")),
-            None => Err("nobody leads".to_owned()),
+            Some(leader) => Err(format!("the leader n{leader} is not up")),
+            None => Err("there is no leader".to_owned()),
         },
         "one" => candidates.choose(rng).map(|node| vec![*node]).ok_or_else(|| "no node is up".to_owned()),
         "minority" => Ok(candidates.choose_multiple(rng, minority).copied().collect()),
@@ -379,19 +369,19 @@ fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<V
     }
 }
 
-/// `{"nodes": ["n1"], …}`.
+/// Builds the history value `{"nodes": ["n1"], …}`.
 fn details(nodes: &[u64], more: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     let nodes = nodes.iter().map(|node| Value::Text(format!("n{node}"))).collect();
     let fields = more.into_iter().chain([("nodes", Value::List(nodes))]);
     Value::Map(fields.map(|(name, value)| (name.to_owned(), value)).collect::<BTreeMap<_, _>>())
 }
 
-/// Nodes of which something was counted.
+/// The node numbers of (node, count) pairs.
 fn numbers(counted: &[(u64, u64)]) -> Vec<u64> {
     counted.iter().map(|(node, _)| *node).collect()
 }
 
-/// A count as histories write it.
+/// A count as a history value.
 fn count(number: u64) -> Value {
     Value::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }

@@ -1,13 +1,14 @@
-//! Partitions: links between nodes are cut.
+//! Network partition nemesis.
 //!
-//! ```text
-//!   one, leader   1 │ 2 3            halves   1 2 │ 3 4 5          one-way   1 ──✕─▶ 2 3, 1 ◀── 2 3
-//!   deaf, deaf-leader   1 ──▶ 2 3, 1 ◀─✕── 2 3: it is heard, and hears nobody
-//!   unreachable   the leader, for nodes and clients alike: as if its machine had lost its cable
-//!   ring          each node keeps its neighbours: everybody sees a majority, no two the same (five nodes and more)
-//! ```
+//! - `one`, `leader`: isolates one node from its peers.
+//! - `halves`: splits a minority from the majority.
+//! - `one-way`: cuts one node's outbound links.
+//! - `deaf`, `deaf-leader`: cuts one node's inbound links.
+//! - `unreachable`: isolates the leader from peers and clients.
+//! - `ring`: each node keeps its neighbours, so every node sees a different majority (five or more nodes).
 //!
-//! **Invariant.** Clients reach every node but an unreachable one: who is on the wrong side must say so by itself.
+//! **Invariant.** Except with `unreachable`, clients still reach every node, so a node in the minority must reject
+//! requests by itself.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{
@@ -20,28 +21,26 @@ use rand::{rngs::SmallRng, seq::SliceRandom as _};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Nodes of which a ring can be made: with fewer, keeping both neighbours is keeping everybody.
+/// Minimum cluster size for a ring of distinct majorities.
 const RING_NODES_MIN: usize = 5;
 
-/// How long what was under way when a link was cut may still arrive.
+/// Grace period for data that was in flight when a link was cut.
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(50);
 
-/// Cut links.
 pub struct Partition {
     target: String,
     rng: SmallRng,
-    /// Who is on the smaller side, if there is one.
+    /// The minority side, if there is one.
     isolated: Vec<u64>,
     cut: Vec<Link>,
     before: NetworkStats,
-    /// A moment after the cut.
+    /// The counters just after the grace period.
     after: NetworkStats,
     since: Instant,
     leader: Option<u64>,
 }
 
 impl Partition {
-    /// Cuts nothing yet.
     pub fn new(target: &str, rng: SmallRng) -> Self {
         Partition {
             target: target.to_owned(),
@@ -111,7 +110,7 @@ fn with_clients(node: u64) -> [Link; 2] {
     [Link { from: node, to: clients }, Link { from: clients, to: node }]
 }
 
-/// Each node keeps as many neighbours as make a majority with it, half of them on either side.
+/// The links to cut so that each node keeps just enough neighbours for a majority, half on each side.
 fn ring(numbers: &[u64]) -> Vec<Link> {
     let reach = numbers.len() / 2 / 2;
     let mut links = Vec::new();
@@ -127,7 +126,7 @@ fn ring(numbers: &[u64]) -> Vec<Link> {
     links
 }
 
-/// What the cut links did meanwhile, together.
+/// The summed counters of `links` between two samples.
 pub(super) fn stats_between(links: &[Link], before: &NetworkStats, now: &NetworkStats) -> LinkStats {
     let mut sum = LinkStats::default();
     for link in links {
@@ -137,7 +136,7 @@ pub(super) fn stats_between(links: &[Link], before: &NetworkStats, now: &Network
     sum
 }
 
-/// Why nobody can say that these links were cut: something passed although they were, or nothing was to be stopped.
+/// Why the partition is inconclusive: bytes passed a cut link, or there was no traffic to block.
 fn inconclusive_reason(
     links: &[Link],
     before: &NetworkStats,
@@ -150,7 +149,7 @@ fn inconclusive_reason(
     }
     let LinkStats { held_bytes, dropped_bytes, disturbed, resets, .. } = stats_between(links, before, now);
     let is_idle = held_bytes + dropped_bytes + disturbed + resets == 0;
-    is_idle.then(|| "nobody said anything over the links that were cut".to_owned())
+    is_idle.then(|| "no traffic was sent over the cut links".to_owned())
 }
 
 impl Nemesis for Partition {
@@ -221,11 +220,11 @@ mod tests {
             ])
         };
         let inconclusive = |before, after, now| inconclusive_reason(&[link], &before, &after, &now);
-        assert_eq!(inconclusive(seen(5, 0), seen(9, 0), seen(9, 20)), None, "what was under way may arrive");
+        assert_eq!(inconclusive(seen(5, 0), seen(9, 0), seen(9, 20)), None, "data in flight may still arrive");
         let passed = inconclusive(seen(5, 0), seen(9, 0), seen(12, 20));
         assert_eq!(passed.as_deref(), Some("3 bytes passed n1→n2 although it was cut"));
         let idle = inconclusive(seen(5, 7), seen(9, 7), seen(9, 7));
-        assert_eq!(idle.as_deref(), Some("nobody said anything over the links that were cut"));
+        assert_eq!(idle.as_deref(), Some("no traffic was sent over the cut links"));
     }
 
     #[test]

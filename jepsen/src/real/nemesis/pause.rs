@@ -1,4 +1,4 @@
-//! Pauses: a process stands still and then goes on, believing that no time has passed.
+//! Pause nemesis: stops processes with `SIGSTOP` and resumes them with `SIGCONT`.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::history::Value;
@@ -7,7 +7,6 @@ use futures::future::BoxFuture;
 use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
-/// Paused nodes.
 pub struct Pause {
     target: String,
     rng: SmallRng,
@@ -16,7 +15,6 @@ pub struct Pause {
 }
 
 impl Pause {
-    /// Pauses nobody yet.
     pub fn new(target: &str, rng: SmallRng) -> Self {
         Pause { target: target.to_owned(), rng, paused: Vec::new(), since: Instant::now() }
     }

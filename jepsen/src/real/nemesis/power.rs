@@ -1,9 +1,9 @@
-//! Power loss: nodes are killed, and what they had not synced is gone, torn, or partly there.
+//! Power loss nemesis: kills nodes and discards or tears their unsynced writes.
 //!
-//! For a moment before, syncs are slow: so that there is something to lose when a disk is quick.
+//! Syncs may be slowed just before, so that a fast disk still has unsynced data.
 //!
-//! **Invariant.** Only nodes whose every change was written down lose power: what cannot be undone would make the
-//! result one that no disk shows.
+//! **Invariant.** Power loss is applied only if the shim recorded every change. Otherwise the result could be a state
+//! that no real disk produces.
 
 use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, pick_targets};
 use crate::{
@@ -24,10 +24,9 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How slow syncs are before, unless the experiment says.
+/// Default range of the sync delay before the loss.
 const DELAY: &str = "0ms..300ms";
 
-/// Nodes without power.
 pub struct PowerLoss {
     target: String,
     delay: Duration,
@@ -36,16 +35,15 @@ pub struct PowerLoss {
 }
 
 impl PowerLoss {
-    /// Hits nobody yet.
     pub fn new(spec: &NemesisSpec, target: &str, mut rng: SmallRng) -> Result<Self> {
         let range = units::duration_range(spec.delay.as_deref().unwrap_or(DELAY)).context("delay")?;
-        // As often a disk as it is.
+        // Use the minimum delay half of the time.
         let delay = if rng.random() { rng.random_range(range) } else { *range.start() };
         Ok(PowerLoss { target: target.to_owned(), delay, rng, powered_off: Vec::new() })
     }
 }
 
-/// Whether there was nothing at stake: such a loss is no more than a kill.
+/// Whether nothing was unsynced, which makes the power loss a plain kill.
 fn nothing_was_unsynced(lost: &LossStats) -> bool {
     lost.unsynced_sectors + lost.unsynced_names == 0
 }
@@ -76,7 +74,7 @@ impl Nemesis for PowerLoss {
                 shims.iter().try_for_each(|(_, shim)| shim.arm(Fault::SlowSync, ALL_PARTS, None, delay_ns))?;
             }
             sleep(self.delay).await;
-            // All of them at once, before anything of a disk is looked at.
+            // Kill all nodes at once, before any disk is modified.
             self.powered_off = cluster.bring_down(&nodes)?;
             for (number, shim) in shims.iter().filter(|_| delay_ns > 0) {
                 shim.disarm(Fault::SlowSync)?;
@@ -91,10 +89,10 @@ impl Nemesis for PowerLoss {
                 return Ok(Outcome::Skipped("no node is up".to_owned()));
             }
             if let Some(why) = shims.iter().find_map(|shim| shim.coverage_gap()) {
-                return Ok(Outcome::Indeterminate(format!("killed, and nothing lost: {why}")));
+                return Ok(Outcome::Indeterminate(format!("killed without discarding unsynced data: {why}")));
             }
             let mut rng = SmallRng::seed_from_u64(self.rng.random());
-            // Now and then nothing survives anywhere: no other node helps out then.
+            // Sometimes drop all unsynced data on every node, so that no replica can make up for another.
             let loses_all = rng.random_bool(0.3);
             let lose = move || {
                 let mut all = LossStats::default();
@@ -103,7 +101,7 @@ impl Nemesis for PowerLoss {
                 }
                 anyhow::Ok(all)
             };
-            let lost = tokio::task::spawn_blocking(lose).await?.context("what is not synced cannot be undone")?;
+            let lost = tokio::task::spawn_blocking(lose).await?.context("cannot discard the unsynced data")?;
             if nothing_was_unsynced(&lost) {
                 return Ok(Outcome::Indeterminate("killed, and nothing was unsynced".to_owned()));
             }
@@ -136,7 +134,7 @@ mod tests {
     fn power_loss_needs_unsynced_data() {
         assert!(nothing_was_unsynced(&LossStats::default()));
         assert!(!nothing_was_unsynced(&LossStats { unsynced_names: 1, ..LossStats::default() }));
-        // At stake, and all of it survived.
+        // Unsynced data counts even if all of it survived.
         assert!(!nothing_was_unsynced(&LossStats { unsynced_sectors: 1, ..LossStats::default() }));
     }
 }

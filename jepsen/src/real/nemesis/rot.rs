@@ -1,18 +1,14 @@
-//! Bits of a stopped node's engine are flipped, in its sorted files, as a disk does that rots.
+//! Engine corruption nemesis: flips bits in the SST files of a stopped node.
 //!
-//! ```text
-//!   nothing flushed yet: stopped in order ─┐                    ┌─ refuses, and names the file
-//!   else: killed                          ─┴▶ bits flip ▶ start ┼─ serves, and errors where it meets them
-//!                                                               └─ promises nothing more
-//! ```
+//! The node is killed, or stopped gracefully if it has not flushed yet. After the restart it refuses to start, serves
+//! and fails the reads of corrupt blocks, or becomes poisoned.
 //!
-//! The places are drawn from the first three quarters of a file, where its rows are; behind them stand filters and
-//! indexes. Rows lie in blocks with a checksum each: a block is read only when somebody asks for one of its rows, so a
-//! node may serve for long before it finds out, and what nobody asks for is never found.
+//! Bits are flipped in the first three quarters of a file, which hold the data blocks; filters and indexes follow. A
+//! block's checksum is verified only when it is read, so corruption may be found late or never.
 //!
-//! **Invariant.** Nobody is shown garbage: that is for the checks of the workloads to say. A node that refuses to start
-//! says which file it was; one that does not say so has no excuse. When it is over every bit that is still there is
-//! flipped back, because a disk that is gone for good is another fault.
+//! **Invariant.** Corrupt data is never returned, which the workload checkers verify. A node that refuses to start must
+//! name the file. At the end the bits are flipped back where they still exist: permanent disk loss is a different
+//! fault.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, flip, pick_targets};
 use crate::{
@@ -31,27 +27,27 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Files hit, if there are as many.
+/// Maximum number of files to corrupt.
 const FILES: usize = 3;
 
-/// Bytes flipped in each, close together.
+/// Bytes corrupted per file.
 const BYTES: u64 = 4;
 
-/// How far apart they are at most.
+/// Size of the window that contains them.
 const WINDOW_BYTES: u64 = 64;
 
 /// Files shorter than this hold no rows.
 const FILE_BYTES_MIN: u64 = 256;
 
-/// How long an orderly stop may take.
+/// Timeout of a graceful stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a node may take to refuse or to serve.
+/// Time for the node to become ready or exit.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is in the answer of a node that promises nothing more.
+/// Appears in the readiness response of a poisoned node.
 const POISONED: &str = "poisoned";
 
 /// A flipped byte.
@@ -61,23 +57,22 @@ struct Flipped {
     inode: u64,
     at: u64,
     mask: u8,
-    /// What it is now.
+    /// The byte's value after the flip.
     now: u8,
 }
 
-/// Rot in one node's engine.
+/// Corrupts the engine of one node.
 pub struct CorruptEngine {
     target: String,
     rng: SmallRng,
     node: u64,
     is_held_down: bool,
-    /// How often it had fallen before.
+    /// The node's crash count before the fault.
     crashes_before: usize,
     flipped: Vec<Flipped>,
 }
 
 impl CorruptEngine {
-    /// Flips nothing yet.
     pub fn new(target: &str, rng: SmallRng) -> Self {
         let (target, flipped) = (target.to_owned(), Vec::new());
         CorruptEngine { target, rng, node: 0, is_held_down: false, crashes_before: 0, flipped }
@@ -98,12 +93,12 @@ impl CorruptEngine {
         Ok(())
     }
 
-    /// Makes good what is still there, the newest first; says how much is.
+    /// Undoes the flips that still exist, newest first, and returns their number.
     fn flip_back(&mut self) -> Result<u64> {
         let mut flipped_back = 0;
         for flipped in self.flipped.drain(..).rev() {
             let Flipped { file, inode, at, mask, now } = flipped;
-            // The engine may have replaced the file, or power loss the byte: what is there now is not what was flipped.
+            // A compaction may have replaced the file, or a power loss the byte.
             let is_same = fs::metadata(&file).is_ok_and(|found| found.ino() == inode);
             if is_same && byte(&file, at).is_ok_and(|found| found == now) {
                 flip::flip_at(&file, at, mask)?;
@@ -113,13 +108,13 @@ impl CorruptEngine {
         Ok(flipped_back)
     }
 
-    /// What a node makes of it, and what it says.
+    /// Waits for the node's reaction. Returns the effect and the node's message.
     async fn reaction(&mut self, cluster: &mut Cluster, timeout: Duration) -> Result<(&'static str, String), String> {
         let node = cluster.node(self.node);
         let until = Instant::now() + timeout;
         let readiness = loop {
             match node.readiness(Duration::ZERO).await {
-                // One that promises nothing more does not get ready.
+                // A poisoned node never becomes ready.
                 Readiness::NotReady(why) if !why.contains(POISONED) && Instant::now() < until => {
                     sleep(POLL_INTERVAL).await;
                 }
@@ -129,15 +124,17 @@ impl CorruptEngine {
         match readiness {
             Readiness::Ready => Ok(("serves", node.find_log_line(CORRUPTION_LOG).unwrap_or_default())),
             Readiness::Exited(_) if node.check_exit().is_err() || node.crashes().len() == self.crashes_before => {
-                // Another fault ended it.
+                // Another fault killed it.
                 Ok(("is down", String::new()))
             }
             Readiness::Exited(last_line) => {
-                // Started by anybody else, it would refuse again.
+                // Keep other faults from restarting it: it would refuse again.
                 node.hold_down(true);
                 self.is_held_down = true;
                 if !names_a_file(&last_line) {
-                    node.record_violation(format!("was rotten, ended, and named no file of its engine: {last_line}"));
+                    node.record_violation(format!(
+                        "exited after engine corruption without naming an SST file: {last_line}"
+                    ));
                 }
                 Ok(("refused", last_line))
             }
@@ -145,12 +142,12 @@ impl CorruptEngine {
                 let line = why.lines().find(|line| line.contains(POISONED)).unwrap_or_default();
                 Ok(("promises nothing more", line.to_owned()))
             }
-            Readiness::NotReady(why) => Err(format!("n{} neither refuses nor serves: {why}", self.node)),
+            Readiness::NotReady(why) => Err(format!("n{} neither exited nor became ready: {why}", self.node)),
         }
     }
 }
 
-/// What a node writes into its log when it has read what is not what was written.
+/// Logged by a node that detects engine corruption.
 const CORRUPTION_LOG: &str = "corruption in engine";
 
 fn names_a_file(last_line: &str) -> bool {
@@ -163,7 +160,7 @@ fn byte(file: &Path, at: u64) -> io::Result<u8> {
     Ok(byte[0])
 }
 
-/// The engine's sorted files, in the order of their names.
+/// The engine's SST files, sorted by name.
 fn sst_files(data: &Path) -> Result<Vec<PathBuf>> {
     let mut found = flip::files(&data.join("engine"))?;
     found.retain(|file| file.extension().is_some_and(|kind| kind == "sst"));
@@ -194,7 +191,7 @@ impl Nemesis for CorruptEngine {
                 cluster.node(hit).unlock_fault(FaultLock::Engine);
                 cluster.launch(hit)?;
                 self.node = 0;
-                return Ok(Outcome::Skipped(format!("n{hit} has no sorted file, nor after an orderly stop")));
+                return Ok(Outcome::Skipped(format!("n{hit} has no SST file, even after a graceful stop")));
             }
             self.flip(&files)?;
             self.crashes_before = cluster.node(hit).crashes().len();
@@ -219,7 +216,7 @@ impl Nemesis for CorruptEngine {
             if self.node == 0 {
                 return Ok(details(&[], []).into());
             }
-            // It may have come across it meanwhile.
+            // The node may have hit the corruption meanwhile.
             let is_refused = self.is_held_down;
             let (effect, message) = match self.reaction(cluster, Duration::ZERO).await {
                 Ok((_, message)) if is_refused => ("refused", message),
@@ -230,7 +227,7 @@ impl Nemesis for CorruptEngine {
             node.kill()?;
             let flipped_back = self.flip_back()?;
             node.unlock_fault(FaultLock::Engine);
-            // Whom another fault holds down, that one starts.
+            // If another fault holds the node down, that fault restarts it.
             if self.is_held_down || !node.is_held_down() {
                 cluster.bring_back(&[self.node])?;
             }

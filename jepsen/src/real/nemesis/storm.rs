@@ -1,4 +1,4 @@
-//! Restart storms: every node is killed and started, again and again, faster than it gets ready.
+//! Restart storm nemesis: repeatedly kills and restarts every node without waiting for readiness.
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use anyhow::Result;
@@ -13,14 +13,13 @@ const ROUNDS: u64 = 3;
 /// Between two restarts.
 const PAUSE_MS: std::ops::Range<u64> = 20..400;
 
-/// A storm. It is over when it has begun: holding it only makes the calm after it longer.
+/// All restarts happen in `start`; the hold time only adds a quiet period.
 pub struct Storm {
     rng: SmallRng,
     restarts: u64,
 }
 
 impl Storm {
-    /// Has not begun.
     pub fn new(rng: SmallRng) -> Self {
         Storm { rng, restarts: 0 }
     }
@@ -33,7 +32,7 @@ impl Nemesis for Storm {
             for _ in 0..ROUNDS {
                 numbers.shuffle(&mut self.rng);
                 for number in &numbers {
-                    // Who was brought down by another fault stays so.
+                    // A node that another fault holds down stays down.
                     self.restarts += u64::from(cluster.node(*number).kill()?);
                     cluster.launch(*number)?;
                     let pause_ms = self.rng.random_range(PAUSE_MS);

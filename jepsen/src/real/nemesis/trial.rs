@@ -1,12 +1,12 @@
-//! The trial: what a cluster of three lives through, in order.
+//! The scripted cluster lifecycle of the `grow-and-drain` fault.
 //!
-//! ```text
-//!   three founders ─ all that wait join ─ 1 and 2 drained until empty ─ 1 stopped, forgotten; 2 taken back
-//!      ─ 2 or 3 made to lead, killed for good, forgotten ─ the rest stopped and started, one after the other
-//! ```
+//! - Start with three nodes and join all waiting machines.
+//! - Drain nodes 1 and 2; stop and remove node 1; recommission node 2.
+//! - Make node 2 or 3 a leader, kill it permanently and remove it.
+//! - Restart the remaining nodes one by one.
 //!
-//! **Invariant.** The first thing that cannot be done ends it and is a violation: half a trial shows nothing. No step
-//! begins before the cluster is settled and well after the one before.
+//! **Invariant.** Each step starts only once the cluster is settled and healthy. The first step that fails ends the
+//! script and is a violation.
 
 use super::{
     count, details,
@@ -19,32 +19,32 @@ use crate::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a node that ends in order may take.
+/// Timeout of a graceful stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long somebody may take to lead what it was given.
+/// Timeout of one round of leader transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often it is asked for.
+/// Maximum rounds of leader transfers.
 const TRANSFER_ATTEMPTS: usize = 4;
 
-/// The shard most clients write to, the only one of its keyspace.
+/// The shard that most clients write to: the only one of its keyspace.
 const BUSIEST: u64 = 1;
 
-/// How long each step took, and what was done.
+/// Durations and counts of the steps, for the history.
 type Steps = Vec<(&'static str, Value)>;
 
-/// All of it.
+/// Runs the whole script.
 pub async fn run_lifecycle(cluster: &mut Cluster) -> Result<Value, String> {
     if waiting(cluster).is_none() {
-        return Err("it was done already".to_owned());
+        return Err("the lifecycle script has already run".to_owned());
     }
     let mut steps = Steps::new();
     match run_steps(cluster, &mut steps).await {
         Ok(lost) => Ok(details(&[lost], steps)),
         Err(why) => {
             let done = steps.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-            cluster.pending_ops.failures.push(format!("the trial could not go on after {done:?}: {why}"));
+            cluster.pending_ops.failures.push(format!("the lifecycle script failed after {done:?}: {why}"));
             Err(why)
         }
     }
@@ -89,7 +89,7 @@ async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, Stri
     Ok(lost)
 }
 
-/// All that wait are let in, and given something to hold.
+/// Joins all waiting machines and checks that every member gets a replica.
 async fn grow(cluster: &mut Cluster) -> Result<(), String> {
     while waiting(cluster).is_some() {
         match join_next(cluster, STEP_TIMEOUT).await.map_err(describe)? {
@@ -101,13 +101,13 @@ async fn grow(cluster: &mut Cluster) -> Result<(), String> {
     for node in cluster.members() {
         let held = people::status_of(cluster, node).await.map_or(0, |status| status.replicas.len());
         if held == 0 {
-            return Err(format!("n{node} was given nothing to hold"));
+            return Err(format!("n{node} was assigned no replicas"));
         }
     }
     Ok(())
 }
 
-/// Of the old nodes left, the one that holds what most clients write to; if both do, the one that leads more.
+/// Of nodes 2 and 3, the one with a voter of the busiest shard; if both have one, the one that leads more shards.
 async fn victim(cluster: &Cluster) -> Result<u64, String> {
     let mut candidates = Vec::new();
     for node in [2, 3] {
@@ -120,15 +120,14 @@ async fn victim(cluster: &Cluster) -> Result<u64, String> {
     most.ok_or_else(|| format!("neither n2 nor n3 holds shard {BUSIEST}, although three of four nodes do"))
 }
 
-/// Has a node lead what it can, above all what most clients write to: the loss of one that leads nothing shows nothing.
-/// The cluster may take leads from it again, so it is asked for more than once. What it leads in the end is for the
-/// verdict.
+/// Transfers as many leaderships as possible to a node, above all that of the busiest shard, so that losing it forces
+/// elections. Retries, because the balancer may move them away again. The verdict checks what the node led in the end.
 async fn make_lead(cluster: &mut Cluster, node: u64) {
     for _ in 0..TRANSFER_ATTEMPTS {
         let led = led_by(cluster, node);
         let mut others: Vec<u64> =
             cluster.observer.leaders().into_keys().filter(|shard| !led.contains(shard)).collect();
-        // The one that matters most comes last, and is least likely to be taken away again.
+        // Transfer the busiest shard last, so that it is least likely to be moved away again.
         others.sort_unstable_by(|one, other| other.cmp(one));
         let mut transfers = Vec::new();
         for shard in others {
@@ -146,7 +145,7 @@ async fn make_lead(cluster: &mut Cluster, node: u64) {
     }
 }
 
-/// Stops a node in order and starts it, and waits until the cluster is well again.
+/// Restarts a node gracefully and waits until the cluster is settled.
 async fn restart(cluster: &mut Cluster, node: u64) -> Result<(), String> {
     stop(cluster, node).await?;
     cluster.launch(node).map_err(describe)?;
@@ -159,7 +158,7 @@ async fn restart(cluster: &mut Cluster, node: u64) -> Result<(), String> {
 async fn stop(cluster: &mut Cluster, node: u64) -> Result<(), String> {
     match cluster.node(node).stop_gracefully(STOP_TIMEOUT).await.map_err(describe)? {
         true => Ok(()),
-        false => Err(format!("n{node} did not end within {} s of being told to", STOP_TIMEOUT.as_secs())),
+        false => Err(format!("n{node} did not exit within {} s of SIGTERM", STOP_TIMEOUT.as_secs())),
     }
 }
 

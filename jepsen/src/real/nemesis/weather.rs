@@ -1,4 +1,5 @@
-//! Bad weather on the links between nodes: delay, jitter, loss, duplicates, reordering, a bandwidth limit.
+//! Link degradation nemesis (the fault named "weather"): delay, jitter, loss, duplication, reordering and bandwidth
+//! limits between nodes.
 
 use super::{
     Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, partition::stats_between, pick_targets,
@@ -15,7 +16,7 @@ use futures::future::BoxFuture;
 use rand::rngs::SmallRng;
 use std::time::Duration;
 
-/// Weather on some links.
+/// Degrades the links of some nodes.
 pub struct DegradeLinks {
     target: String,
     rng: SmallRng,
@@ -25,7 +26,7 @@ pub struct DegradeLinks {
 }
 
 impl DegradeLinks {
-    /// Changes nothing yet. Refuses weather that is none.
+    /// Validates the parameters; at least one must be set.
     pub fn new(spec: &NemesisSpec, target: &str, rng: SmallRng) -> Result<Self> {
         let read = |field: &Option<String>, name: &str| match field {
             None => Ok(Duration::ZERO),
@@ -56,13 +57,13 @@ impl DegradeLinks {
     }
 }
 
-/// Whether nothing that was said meanwhile was disturbed in any way.
+/// Whether no traffic was affected.
 fn had_no_effect(stats: &LinkStats) -> bool {
     let LinkStats { disturbed, dropped_bytes, resets, duplicated, overtaken, .. } = stats;
     [disturbed, dropped_bytes, resets, duplicated, overtaken].iter().all(|seen| **seen == 0)
 }
 
-/// `40 ms + 60 ms, 5 % lost`.
+/// For example `40 ms + 60 ms, 5 % lost`.
 fn describe(faults: &LinkFaults) -> String {
     let mut text = format!("{} ms + {} ms", faults.delay.as_millis(), faults.jitter.as_millis());
     let shares =
@@ -108,7 +109,7 @@ impl Nemesis for DegradeLinks {
                 ("duplicated", count(stats.duplicated)),
                 ("overtaken", count(stats.overtaken)),
             ];
-            let inconclusive = had_no_effect(&stats).then(|| "no message met this weather".to_owned());
+            let inconclusive = had_no_effect(&stats).then(|| "no message was affected by the link faults".to_owned());
             Ok(Observation { value: details(&[], seen), inconclusive })
         })
     }

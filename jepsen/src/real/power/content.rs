@@ -1,37 +1,33 @@
-//! What the loss of power leaves of one file's content.
+//! Models the effect of a power loss on one file's contents.
 //!
-//! ```text
-//!   last sync ── write ── write ── cut ── write ── now        each sector: as it is now, or as it was before one of
-//!       │                                          │          these, back to what the sync promised; so the length
-//!       └────────────── may be lost ───────────────┘
-//! ```
+//! Each sector, and the length, keeps its current value or reverts to its value before any write or truncation since
+//! the last sync.
 //!
-//! After a sync that failed, the system takes for clean what it wrote back in vain: no later sync covers that, unless
-//! the same sector is written again. Where syncs of one file overlap, and one of them fails, see `Syncs`.
+//! After a failed sync the kernel marks the affected pages clean, so no later sync covers them unless they are written
+//! again. See `Syncs` for overlapping syncs of which one fails.
 //!
-//! **Invariant.** What a successful sync covered is left alone, unless a failed one may have taken it away from it; and
-//! every sector is one that once was.
+//! **Invariant.** Data covered by a successful sync is kept, unless a failed sync may have marked it clean first. Every
+//! sector ends with a value that it really had.
 
 use super::super::shim::record::{Inode, Record};
 use rand::{Rng as _, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Bytes that survive or fall back together.
+/// The unit of atomic writes.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// How much survives.
+/// Which unsynced changes survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Survival {
-    /// Nothing that was not synced.
     Nothing,
     /// Any subset.
     Anything,
-    /// What came first; of one write, any of its sectors.
+    /// A prefix of the changes, and any sectors of the next one.
     Prefix,
 }
 
 impl Survival {
-    /// Any of them.
+    /// Picks a variant uniformly.
     pub fn draw(rng: &mut SmallRng) -> Self {
         match rng.random_range(0..3) {
             0 => Survival::Nothing,
@@ -41,23 +37,23 @@ impl Survival {
     }
 }
 
-/// One change that may be lost.
+/// A write or length change that may be lost.
 #[derive(Clone, Debug)]
 struct Change {
-    /// Its place in the log.
+    /// Its index in the log.
     at: usize,
     offset: u64,
     bytes: u64,
     old_length: u64,
     new_length: u64,
     before: Vec<u8>,
-    /// A sync of it failed: these sectors, and no others any more, may still be lost.
+    /// Set after a failed sync: the sectors that may still be lost.
     abandoned: Option<BTreeSet<u64>>,
-    /// Whether its length may be lost too.
+    /// Whether its length change may be lost too.
     has_length: bool,
 }
 
-/// Which changes versions are from before; the first version is from after all of them.
+/// The change that each version precedes. Skips the first version, which is the current one.
 fn numbers<V>(versions: &[(usize, V)]) -> Vec<usize> {
     versions.iter().skip(1).map(|(number, _)| *number).collect()
 }
@@ -72,40 +68,39 @@ impl Change {
     }
 }
 
-/// When syncs were under way, as places in the log.
+/// The start and end of every completed sync, as log indexes.
 ///
-/// A sync writes dirty sectors back, takes them for clean whether that succeeds or not, and leaves the failure where
-/// one caller finds it, once. So where a failed sync F and a successful one S of the same file overlap,
+/// A sync writes dirty sectors back and marks them clean even if that fails. The error is reported once, to one caller.
+/// So if a failed sync F and a successful sync S of one file overlap:
 ///
-/// - F may have written back any sector that was dirty at any moment until it *ended*, also what was written after it
-///   had begun. All of that may be lost, although a later sync succeeds: that one finds it clean.
-/// - S, ending while F is under way, may have found sectors clean that F took in vain, and F's caller the failure.
-///   S then promised what nobody kept. In which order the two ended says nothing: the failure goes to whoever looks
-///   first, which is not who returns first.
-/// - S, having ended before F began, has what it covers on disk: it was clean when F came.
-/// - What was written after F ended is dirty, F knows nothing of it, and any S that began later covers it.
+/// - F may have taken any sector that was dirty before it *ended*, including those written after it began. These may be
+///   lost even if a later sync succeeds, because that sync finds them clean.
+/// - If S ends while F is running, S may have skipped sectors that F marked clean, while F's caller got the error. S
+///   then guarantees nothing. The order in which they return does not matter: the error goes to the first to check for
+///   it.
+/// - If S ended before F began, the data it covers is on disk.
+/// - Data written after F ended is dirty, and any S that begins later covers it.
 ///
-/// A sync that has not ended when the power fails is taken for sound: it failed before nobody.
+/// A sync still running at the power loss is assumed not to have failed, because no caller saw an error.
 ///
-/// This is the worst a system may do that reports a failure once, to one of two callers with the same open file. One
-/// with an open file of its own hears of it too, and does not succeed.
+/// This is the worst case for two callers that share an open file. A caller with its own open file gets the error too.
 struct Syncs(BTreeMap<(Inode, u64), SyncSpan>);
 
-/// One sync that ended.
+/// One completed sync.
 struct SyncSpan {
     begun: usize,
     ended: usize,
     is_ok: bool,
 }
 
-/// What a sync that ended has done.
+/// The effect of a completed sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Everything before this place is on disk.
+    /// Everything before this log index is durable.
     Covered(usize),
-    /// So are lengths before this place, which no failed sync takes away; of content nobody knows.
+    /// Lengths before this log index are durable, since a failed sync cannot affect them; contents may not be.
     LengthsOnly(usize),
-    /// What was dirty passes for clean.
+    /// The dirty sectors are now marked clean without being durable.
     Failed,
 }
 
@@ -140,13 +135,13 @@ impl Syncs {
     }
 }
 
-/// What of one file may be lost.
+/// The changes to one file that may be lost.
 #[derive(Clone, Debug, Default)]
 pub struct UnsyncedChanges {
     changes: Vec<Change>,
 }
 
-/// What was done, by file.
+/// Computes the unsynced changes of each file from the shim's log.
 pub fn unsynced_changes(records: &[Record]) -> BTreeMap<Inode, UnsyncedChanges> {
     let mut by_file: BTreeMap<Inode, UnsyncedChanges> = BTreeMap::new();
     let syncs = Syncs::of(records);
@@ -180,12 +175,11 @@ pub fn unsynced_changes(records: &[Record]) -> BTreeMap<Inode, UnsyncedChanges> 
     by_file
 }
 
-/// What is left of a file.
+/// A file's state after the power loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileAfterLoss {
-    /// Its length.
     pub length: u64,
-    /// Sectors that are not as they were, by number.
+    /// The reverted sectors, by number.
     pub sectors: BTreeMap<u64, Vec<u8>>,
     /// How many sectors could have been lost.
     pub unsynced_sectors: u64,
@@ -206,11 +200,11 @@ impl UnsyncedChanges {
         });
     }
 
-    /// A sync ended.
+    /// Applies a completed sync.
     fn synced(&mut self, outcome: Outcome) {
         let (from, overlaps_failure) = match outcome {
             Outcome::Failed => {
-                // Whatever is known by now was written before this end.
+                // Every change seen so far was written before this sync ended.
                 self.changes.iter_mut().for_each(|change| change.abandoned = Some(change.sectors()));
                 return;
             }
@@ -238,10 +232,11 @@ impl UnsyncedChanges {
             .retain(|change| change.at >= from || change.abandoned.as_ref().is_some_and(|left| !left.is_empty()));
     }
 
-    /// Decides what is left of a file that now holds `now`.
+    /// Chooses the state after the power loss, given the file's current contents `now`.
     pub fn lose(&self, now: &[u8], survives: Survival, rng: &mut SmallRng) -> FileAfterLoss {
         let torn = rng.random_range(0..=self.changes.len());
-        // How many of the newest fall back: those after the torn one, and it too, or not.
+        // Chooses how many of the newest changes revert. For `Prefix`: all after the torn one, and possibly that one
+        // too.
         let mut first_lost = |numbers: &[usize]| {
             let keeps_torn: bool = rng.random();
             match survives {
@@ -258,7 +253,7 @@ impl UnsyncedChanges {
         let mut sectors = BTreeMap::new();
         for (sector, versions) in &versions {
             let numbers = numbers(versions);
-            // What was cut off has its old blocks as long as the cut is not on disk, and new ones afterwards.
+            // A truncated range keeps its old blocks if the truncation is lost, and has only new ones if it survives.
             let truncations = numbers.iter().enumerate().filter(|(_, number)| self.changes[**number].is_truncation());
             let (lost, kept): (Vec<_>, Vec<_>) = truncations.partition(|(_, number)| **number >= lost_from);
             let least = lost.last().map_or(0, |(place, _)| place + 1);
@@ -271,15 +266,14 @@ impl UnsyncedChanges {
         FileAfterLoss { length, sectors, unsynced_sectors: versions.len() as u64 }
     }
 
-    /// The length now, then before each change, the newest first.
+    /// The current length, then the length before each change, newest first.
     fn lengths(&self, now: u64) -> Vec<(usize, u64)> {
         let earlier = self.changes.iter().enumerate().rev();
         let earlier = earlier.filter(|(_, change)| change.has_length && change.old_length != change.new_length);
         std::iter::once((usize::MAX, now)).chain(earlier.map(|(n, change)| (n, change.old_length))).collect()
     }
 
-    /// Each sector that may be lost: as it is now, then as it was before each change that changed it, the newest
-    /// first.
+    /// For each sector that may be lost: its current value, then its value before each change to it, newest first.
     fn versions(&self, now: &[u8]) -> BTreeMap<u64, Vec<(usize, Vec<u8>)>> {
         let most = self.changes.iter().map(|change| (change.offset + change.bytes).max(change.old_length)).max();
         let whole = most.unwrap_or(0).max(now.len() as u64).next_multiple_of(SECTOR_BYTES);
@@ -306,7 +300,7 @@ impl Change {
         self.new_length < self.old_length
     }
 
-    /// Makes a sector what it was before.
+    /// Reverts this change in one sector.
     fn undo(&self, sector: u64, content: &mut [u8]) {
         let start = sector * SECTOR_BYTES;
         let from = self.offset.max(start);
@@ -354,7 +348,7 @@ mod tests {
         records.extend(sync(2, true));
         let left = lost(&records, &[9; 1024]);
         assert_eq!((left.length, left.sectors), (1024, BTreeMap::from([(0, vec![1; 512])])));
-        // Written again, it is dirty again.
+        // A new write makes the sector dirty again.
         records.push(write(0, 10, 1024, &[9; 10]));
         records.extend(sync(3, true));
         assert!(unsynced_changes(&records).is_empty());
@@ -367,7 +361,7 @@ mod tests {
         let [failed_begun, failed_ended] = sync(2, false);
         let later = || write(512, 512, 1024, &[2; 512]);
         let taken = FileAfterLoss { length: 1024, sectors: BTreeMap::from([(0, vec![1; 512])]), unsynced_sectors: 1 };
-        // Whichever begins or ends first.
+        // The order of starts and ends does not matter.
         for order in [
             [&begun, &failed_begun, &failed_ended, &ended],
             [&begun, &failed_begun, &ended, &failed_ended],
@@ -377,11 +371,11 @@ mod tests {
             let records: Vec<Record> = std::iter::once(first()).chain(order.into_iter().cloned()).collect();
             assert_eq!(lost(&records, &[9; 1024]), taken, "{order:?}");
         }
-        // The good one ended before the other began.
+        // The successful sync ended before the failed one began.
         let [succeeded, failed] = [[begun.clone(), ended.clone()], [failed_begun.clone(), failed_ended.clone()]];
         let records: Vec<Record> = std::iter::once(first()).chain(succeeded).chain(failed).collect();
         assert!(unsynced_changes(&records).is_empty());
-        // Written while the failing one was under way: it may have been taken with the rest.
+        // A write during the failing sync may be lost too.
         let records = [failed_begun, first(), failed_ended, later(), begun, ended];
         assert_eq!(lost(&records, &[9; 1024]), taken);
     }

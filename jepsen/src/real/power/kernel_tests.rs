@@ -1,9 +1,7 @@
-//! A page cache in miniature, against which the judgement on overlapping syncs is held.
+//! Property test of the model of overlapping syncs against a miniature page cache.
 //!
-//! ```text
-//!   write ─▶ dirty ─┬─ a sync that will succeed, some time before it ends ─▶ on disk
-//!                   └─ one that will fail, some time before it ends ───────▶ clean, and not on disk
-//! ```
+//! A write dirties a sector. A running sync may write it back at any time, which marks it clean; it reaches the disk
+//! only if that sync succeeds.
 
 use super::*;
 use proptest::prelude::*;
@@ -15,9 +13,9 @@ const SYNCS: usize = 3;
 #[derive(Clone, Debug)]
 enum Step {
     Write(u64),
-    /// Begins this sync if it is not under way, and otherwise ends it; it succeeds, or not.
+    /// Starts this sync, which will succeed or fail as given, or ends it if it is running.
     Sync(usize, bool),
-    /// This sync writes a sector back, if it is under way.
+    /// This sync, if running, writes one sector back.
     WriteBack(usize, u64),
 }
 
@@ -29,7 +27,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A sync under way.
 #[derive(Clone, Copy)]
 struct RunningSync {
     number: u64,
@@ -37,7 +34,7 @@ struct RunningSync {
     is_ok: bool,
 }
 
-/// Every sector holds one byte, over and over: the number of the write.
+/// A page cache and a disk. Each sector is filled with one byte: the number of its last write.
 #[derive(Default)]
 struct Kernel {
     log: Vec<Record>,
@@ -46,7 +43,7 @@ struct Kernel {
     is_dirty: [bool; SECTORS as usize],
     syncs: [Option<RunningSync>; SYNCS],
     ended: Vec<(RunningSync, usize)>,
-    /// Where each sector was written.
+    /// Log indexes of the writes to each sector.
     writes: [Vec<usize>; SECTORS as usize],
     number: u64,
 }
@@ -89,7 +86,7 @@ impl Kernel {
         }
     }
 
-    /// What is dirty still is written back before it returns; one that fails gives up somewhere.
+    /// Ends a sync. A successful one first writes back all dirty sectors; a failing one stops where it is.
     fn end(&mut self, sync: RunningSync) {
         if sync.is_ok {
             (0..SECTORS as usize).for_each(|sector| self.write_back(sync, sector));
@@ -98,8 +95,8 @@ impl Kernel {
         self.log.push(Record::SyncEnded { file: 1, number: sync.number, is_ok: sync.is_ok });
     }
 
-    /// Whether a successful sync began after the last write of a sector, and no failed one can have been in its way:
-    /// each was over before the write, or began after the success.
+    /// Whether a successful sync began after the sector's last write, and every failed sync ended before that write or
+    /// began after that success.
     fn is_durable(&self, sector: usize) -> bool {
         let Some(written) = self.writes[sector].last() else { return true };
         let failed = |success_ended: usize| {
@@ -117,15 +114,14 @@ impl Kernel {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
-    /// Nothing that must be on disk may be lost, and whatever such a system has on disk is among what may be left.
+    /// The model never loses durable data, and its possible outcomes include the real disk contents.
     #[test]
     fn model_matches_page_cache_for_overlapping_syncs(
         steps in proptest::collection::vec(step(), 1..30), seed: u64,
     ) {
         let mut kernel = Kernel::default();
         steps.iter().for_each(|step| kernel.act(step));
-        // One that is under way when the power fails told nobody anything. The model takes it for sound: those that
-        // would fail end first.
+        // The model assumes that a sync still running at the power loss has not failed, so end the failing ones first.
         let syncs = kernel.syncs.iter_mut();
         let failing: Vec<RunningSync> = syncs.filter_map(|sync| sync.take_if(|sync| !sync.is_ok)).collect();
         failing.into_iter().for_each(|sync| kernel.end(sync));

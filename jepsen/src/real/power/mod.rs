@@ -1,15 +1,12 @@
-//! Power loss: what a node's files are after it, decided when its process is gone.
+//! Simulated power loss: rewrites a killed node's data directory to a state that a real disk could have.
 //!
-//! ```text
-//!   log of the shim ─┬▶ names     changes undone, the newest first ─┐
-//!                    └▶ content   sectors and lengths               ├─▶ data directory as a disk would show it
-//!   held/ ───────────────────────────────────────────────────────▶──┘   log and held/ empty: all of it is synced now
-//! ```
+//! The shim's log lists every change. [`names`] undoes directory changes, newest first, restoring deleted files from
+//! `held/`. [`content`] reverts sectors and lengths. Afterwards the log and `held/` are emptied, because everything
+//! left counts as synced.
 //!
-//! **Invariant.** What a completed sync covered is there afterwards; of everything else some of it, as drawn.
+//! **Invariant.** Data covered by a completed sync survives; a random part of the rest does.
 //!
-//! **Deliberately absent.** Bits that flip by themselves: those are [`super::nemesis`]'s `flip-journal` and
-//! `flip-engine`.
+//! Bit flips are separate faults: `flip-journal` and `flip-engine` in [`super::nemesis`].
 
 pub mod content;
 pub mod names;
@@ -33,23 +30,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What was lost.
+/// Statistics of one power loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LossStats {
     /// Sectors whose content was not synced.
     pub unsynced_sectors: u64,
-    /// Sectors that fell back.
+    /// Sectors that were reverted.
     pub sectors: u64,
-    /// Files that became shorter or longer.
+    /// Files whose length was reverted.
     pub lengths: u64,
-    /// Changes of names that were not synced.
+    /// Directory changes that were not synced.
     pub unsynced_names: u64,
-    /// Changes of names that were undone.
+    /// Directory changes that were undone.
     pub names: u64,
 }
 
 impl LossStats {
-    /// Adds another node's.
     pub fn add(&mut self, other: &LossStats) {
         self.unsynced_sectors += other.unsynced_sectors;
         self.sectors += other.sectors;
@@ -59,7 +55,7 @@ impl LossStats {
     }
 }
 
-/// Loses what is not synced below `data`: all of it, or what is drawn. The log lies in `home`.
+/// Discards all or a random part of the unsynced changes under `data`. `home` contains the shim's log.
 pub fn lose(data: &Path, home: &Path, loses_all: bool, rng: &mut SmallRng) -> Result<LossStats> {
     let records = read_log(&home.join(LOG))?;
     let of_names = names::renumber_reused_inodes(&records);
@@ -81,8 +77,8 @@ pub fn lose(data: &Path, home: &Path, loses_all: bool, rng: &mut SmallRng) -> Re
     Ok(lost)
 }
 
-/// Cuts off the record that a killed process did not finish: the next one appends behind it, and nobody could tell any
-/// more where records begin. Not for a log that somebody still writes to.
+/// Truncates a record that a killed process left incomplete, which would otherwise misalign the next process's records.
+/// The log must have no writer.
 pub fn truncate_torn_record(home: &Path) -> Result<()> {
     let path = home.join(LOG);
     let file = match OpenOptions::new().read(true).write(true).open(&path) {
@@ -109,7 +105,7 @@ pub fn truncate_torn_record(home: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What stands in a log; an incomplete record at its end describes nothing.
+/// Reads the log, ignoring an incomplete last record.
 fn read_log(path: &Path) -> Result<Vec<Record>> {
     let bytes = fs::read(path).with_context(|| path.display().to_string())?;
     let Some((version, mut rest)) = bytes.split_first() else { return Ok(Vec::new()) };
@@ -146,7 +142,7 @@ fn lose_content(
     })
 }
 
-/// Files and directories by number, as they lie now.
+/// The current paths of files and directories, by inode.
 struct Tree {
     data: PathBuf,
     held: PathBuf,
@@ -155,8 +151,8 @@ struct Tree {
 
 impl Tree {
     fn scan(&mut self) -> io::Result<()> {
-        // A directory that was removed and made again has a new number; what was noted by the old one stays true. If
-        // that happens to be the number of one whose making was undone: nothing older was done in that.
+        // A removed directory that was recreated has a new inode, so keep the entry for its old one. If the new inode
+        // is that of a directory whose creation was undone, no older record refers to that directory.
         self.paths.retain(|_, path| path.is_dir());
         let mut to_visit = vec![self.data.clone()];
         while let Some(path) = to_visit.pop() {
@@ -169,7 +165,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Where a name stands now; `None` = its directory is gone for good.
+    /// The current path of a directory entry; `None` if the directory no longer exists.
     fn path_of(&mut self, directory: Inode, name: &[u8]) -> io::Result<Option<PathBuf>> {
         let is_there = |path: &PathBuf| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
         if !self.paths.get(&directory).is_some_and(is_there) {
@@ -203,7 +199,7 @@ impl Tree {
                 let (Some(old), Some(new)) = (self.path_of(from.0, &from.1)?, self.path_of(to.0, &to.1)?) else {
                     return Ok(());
                 };
-                // It was about to be done, and was not.
+                // The rename was logged but never executed.
                 let is_done = fs::symlink_metadata(&new).is_ok_and(|found| found.ino() == *file || found.is_dir());
                 if !is_done || old.exists() {
                     return Ok(());
@@ -222,7 +218,7 @@ impl Tree {
         }
     }
 
-    /// Gives a held file a name again.
+    /// Links a file from `held/` back into the tree.
     fn restore(&self, file: Inode, path: &Path) -> io::Result<()> {
         fs::hard_link(self.held.join(file.to_string()), path)
     }

@@ -1,29 +1,24 @@
-//! What the loss of power leaves of names.
+//! Models the effect of a power loss on directory entries.
 //!
-//! ```text
-//!   one directory:   sync ── create ── rename ── remove ── now       the changes before some point survive, those
-//!                      └─────────── may be lost ──────────┘          after it do not
-//! ```
+//! In each directory, a prefix of the unsynced creates, renames and removals survives, as on a journaling file system.
+//! Syncing a directory does not sync other directories, and syncing a file does not sync its name. That is all POSIX
+//! guarantees, though real file systems do more.
 //!
-//! Names change in order, directory by directory, as on file systems with a journal; a sync of one directory says
-//! nothing about another, and the sync of a file nothing about its name. That is less than today's file systems
-//! promise, and all that POSIX does.
+//! Directories are identified by inode, and inodes are reused, so [`renumber_reused_inodes`] first gives each use of an
+//! inode its own number.
 //!
-//! Directories are known by their numbers, and a file system gives the number of one that is gone to the next one that
-//! is made. [`renumber_reused_inodes`] gives each life of a number a number of its own, before anything is judged.
-//!
-//! **Invariant.** What a directory's sync covered is left alone; a change of two directories is lost in both or in
-//! none. What happened in a directory that is gone is no concern of the one that has its number now.
+//! **Invariant.** Changes covered by a directory's sync are kept. A rename across directories is lost in both or
+//! neither. A deleted directory's records never affect a later one with its inode.
 
 use super::super::shim::record::{Inode, Record};
 use rand::{Rng as _, rngs::SmallRng};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No file system gives numbers from here on.
+/// Synthetic inode numbers start here, above any real one.
 const SYNTHETIC_INODE_BASE: Inode = 1 << 63;
 
-/// The same records, in which a directory that is gone does not share its number with a later one: the last to have a
-/// number keeps it, those before it get numbers that no file system gives. Only what is said of directories changes.
+/// Rewrites records so that a deleted directory does not share its inode with a later one. The last user of an inode
+/// keeps it; earlier ones get synthetic numbers. Only references to directories change.
 #[must_use]
 pub fn renumber_reused_inodes(records: &[Record]) -> Vec<Record> {
     let mut reuses_left: BTreeMap<Inode, u64> = BTreeMap::new();
@@ -58,7 +53,7 @@ pub fn renumber_reused_inodes(records: &[Record]) -> Vec<Record> {
                 name(file);
                 syncs.insert(*number, *file);
             }
-            // Of what it was begun for, whatever has that number by now.
+            // Use the inode that the sync began on, even if it has been reused since.
             Record::SyncEnded { file, number, .. } => *file = syncs.remove(number).unwrap_or(*file),
             Record::Born { file } => {
                 reuses_left.entry(*file).and_modify(|left| *left -= 1);
@@ -69,7 +64,7 @@ pub fn renumber_reused_inodes(records: &[Record]) -> Vec<Record> {
     renumbered
 }
 
-/// The directories a change of names is about.
+/// The directories that a record changes.
 fn directories(record: &Record) -> Vec<Inode> {
     match record {
         Record::Created { directory, .. } | Record::Removed { directory, .. } | Record::Linked { directory, .. } => {
@@ -85,7 +80,7 @@ fn directories(record: &Record) -> Vec<Inode> {
     }
 }
 
-/// Changes of names that no sync covered, by directory, as places in the log.
+/// Log indexes of the unsynced changes, by directory.
 fn unsynced(records: &[Record]) -> BTreeMap<Inode, Vec<usize>> {
     let mut open: BTreeMap<Inode, Vec<usize>> = BTreeMap::new();
     let mut begun = BTreeMap::new();
@@ -108,7 +103,7 @@ fn unsynced(records: &[Record]) -> BTreeMap<Inode, Vec<usize>> {
     open
 }
 
-/// A directory is synced: a rename takes what came before it in its other directory along.
+/// Marks a directory's changes as synced. A synced rename also syncs the earlier changes in its other directory.
 fn mark_synced(records: &[Record], open: &mut BTreeMap<Inode, Vec<usize>>, directory: Inode, before: usize) {
     let mut to_mark = vec![(directory, before)];
     while let Some((directory, before)) = to_mark.pop() {
@@ -122,7 +117,7 @@ fn mark_synced(records: &[Record], open: &mut BTreeMap<Inode, Vec<usize>>, direc
     }
 }
 
-/// Places in the log of the changes that are lost, the newest first, and how many could have been.
+/// Chooses the lost changes. Returns their log indexes, newest first, and the number of unsynced changes.
 pub fn lose(records: &[Record], loses_all: bool, rng: &mut SmallRng) -> (Vec<usize>, usize) {
     let open = unsynced(records);
     let all: BTreeSet<usize> = open.values().flatten().copied().collect();
@@ -170,8 +165,8 @@ mod tests {
         let [begun, ended] = synced(7, 5);
         let gone = Record::Removed { directory: 1, name: "old".into(), file: 7, is_directory: true };
         let records = [created(7, "a"), gone, created(1, "new"), born, created(7, "b"), begun, ended];
-        assert_eq!(lose_all(&renumber_reused_inodes(&records)), [2, 1, 0], "in the new one, b is there for good");
-        assert_eq!(lose_all(&records), [2, 1], "taken for one directory, a would be too");
+        assert_eq!(lose_all(&renumber_reused_inodes(&records)), [2, 1, 0], "b is durable in the new directory");
+        assert_eq!(lose_all(&records), [2, 1], "without renumbering, a would count as durable too");
     }
 
     #[test]
@@ -187,7 +182,7 @@ mod tests {
         ]);
         let numbers: Vec<Inode> = renumbered.iter().flat_map(directories).collect();
         assert_eq!(numbers, [SYNTHETIC_INODE_BASE, SYNTHETIC_INODE_BASE + 1, 7, 8]);
-        // A sync that outlives its directory is its own.
+        // A sync that outlives its directory still belongs to it.
         let [begun, ended] = synced(7, 5);
         let renumbered = renumber_reused_inodes(&[begun, born(), ended]);
         assert!(matches!(renumbered[2], Record::SyncEnded { file: SYNTHETIC_INODE_BASE, .. }), "{renumbered:?}");
@@ -204,7 +199,7 @@ mod tests {
     fn cross_directory_rename_is_synced_by_either_and_lost_in_both() {
         let [begun, ended] = synced(2, 5);
         let records = [created(1, "x"), moved(1, 2), created(1, "y"), begun, ended];
-        assert_eq!(lose_all(&records), [2], "what came before the move in the other directory is settled with it");
+        assert_eq!(lose_all(&records), [2], "the rename also syncs earlier changes in its source directory");
         let records = [created(1, "x"), moved(1, 2), created(2, "y")];
         for seed in 0..50 {
             let (lost, all) = lose(&records, false, &mut SmallRng::seed_from_u64(seed));

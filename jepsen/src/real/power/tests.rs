@@ -1,4 +1,4 @@
-//! Invented logs: a program that does to files what is drawn, and writes down what the shim would.
+//! Power loss tests with a fake program that performs random file operations and logs them as the shim would.
 
 use super::*;
 use proptest::prelude::*;
@@ -33,15 +33,15 @@ fn op() -> impl Strategy<Value = FileOp> {
 
 type Names = BTreeMap<String, usize>;
 
-/// The program, and what it knows to be synced.
+/// The fake program and its model of what is synced.
 struct Program {
     data: PathBuf,
     home: PathBuf,
     log: Vec<u8>,
     syncs: u64,
-    /// What each file it ever made held: since its last sync, the oldest first.
+    /// For each file ever created, its versions since its last sync, oldest first.
     contents: Vec<Vec<Vec<u8>>>,
-    /// The names since the directory's last sync, the oldest first.
+    /// The directory's listings since its last sync, oldest first.
     names: Vec<Names>,
     held: Vec<Inode>,
 }
@@ -84,7 +84,7 @@ impl Program {
         self.held.push(file);
     }
 
-    /// Changes a file's content, by its record.
+    /// Changes a file's contents and logs the record that `change` returns.
     fn change(&mut self, name: &str, change: impl FnOnce(&mut Vec<u8>) -> Record) {
         let mut content = fs::read(self.path(name)).unwrap();
         let record = change(&mut content);
@@ -199,7 +199,7 @@ impl Program {
     }
 }
 
-/// Whether every sector, and the length, are of some version.
+/// Whether the length and every sector of `found` each match some version.
 fn is_of(versions: &[Vec<u8>], found: &[u8]) -> bool {
     let sector = |content: &[u8], number: usize| {
         let mut bytes = content.get(number * 512..).unwrap_or_default().to_vec();
@@ -238,7 +238,7 @@ proptest! {
                 prop_assert_eq!(&found[name], &contents[*object][0]);
             }
         }
-        // Nothing is left to lose.
+        // A second power loss changes nothing.
         let again = lose(&program.data, &program.home, loses_all, &mut SmallRng::seed_from_u64(seed)).unwrap();
         prop_assert_eq!(again, LossStats::default());
         prop_assert_eq!(found, program.found());
@@ -246,7 +246,7 @@ proptest! {
 
 }
 
-/// `one/a` is synced. Then `one` goes, with all that is in it, and `two` gets its number, and a sync of its own.
+/// `one/a` is synced. Then `one` is removed with its contents, and `two` reuses its inode and is synced.
 #[test]
 fn removed_directory_is_restored_despite_inode_reuse() {
     let root = tempfile::tempdir().unwrap();
@@ -254,7 +254,7 @@ fn removed_directory_is_restored_despite_inode_reuse() {
     let [one, two] = ["one", "two"].map(|name| root.path().join("data").join(name));
     fs::create_dir(&two).unwrap();
     fs::write(two.join("x"), b"new").unwrap();
-    // Which number the next directory gets is the file system's: the log says that it was this one.
+    // Inode reuse cannot be forced, so the log pretends that `one` had the inode of `two`.
     let (data, number, x) =
         (program.directory(), fs::metadata(&two).unwrap().ino(), fs::metadata(two.join("x")).unwrap().ino());
     let held = program.home.join(HELD).join("held");
@@ -301,7 +301,7 @@ fn one_of_each() -> Vec<Record> {
     ]
 }
 
-/// What is read of a log is what was written, byte for byte, and a log of it is mended to the same records.
+/// Decoded records re-encode to the same bytes, and truncating a torn record keeps the same records.
 #[test]
 fn fuzz_record_decoding_round_trips_or_fails() {
     let mut valid = Vec::new();
@@ -345,7 +345,7 @@ fn records_appended_after_a_torn_tail_are_readable() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join(LOG);
     truncate_torn_record(home.path()).unwrap();
-    assert!(!path.exists(), "there was none");
+    assert!(!path.exists(), "a missing log is not created");
     let mut log = vec![VERSION];
     one_of_each().iter().for_each(|record| record.encode(&mut log));
     let later = Record::Born { file: 77 };

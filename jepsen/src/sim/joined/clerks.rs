@@ -1,6 +1,6 @@
-//! Clerks: clients of the keyspace that loses no write. Each adds what nobody else does, and repeats nothing.
+//! Simulated clients of the CRDT keyspace. Each adds unique elements and never retries.
 //!
-//! **Invariant.** What a clerk takes away it has seen.
+//! **Invariant.** A client removes only elements that it has read.
 
 use super::{
     NAME, rule_of,
@@ -21,22 +21,22 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The number of the first clerk: all others have lower ones.
+/// Id of the first CRDT client; all other clients have lower ids.
 const FIRST_ID: u64 = 201;
 
 const CLIENTS: u64 = 2;
 const KEYS: u64 = 3;
 
-/// Somebody who adds things.
+/// A client of the CRDT keyspace.
 pub struct CrdtClient {
     client: Client,
     keyspace: KeyspaceId,
     rule: MergeRule,
-    /// What was read last: the key, what was shown, and what says so to the store.
+    /// The last read: its key, its elements and its causal context.
     seen: Option<(Bytes, BTreeSet<Bytes>, VersionVector)>,
 }
 
-/// Has them come, if there is such a keyspace.
+/// Spawns the CRDT clients, if the keyspace exists.
 pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) {
     for actor in (0..CLIENTS).filter_map(|number| CrdtClient::new(number, seed, ctx)) {
         tasks.spawn(actor.run());
@@ -104,7 +104,7 @@ impl CrdtClient {
         let Target { node, boot, replicator, placement, context } = target;
         let context = RequestContext { timeout: self.client.rng.millis(300..5_000), ..context };
         let Some((operation, ack)) = self.operation(key, placement.clone(), op) else {
-            let CrdtInvocation::Read(level) = op else { unreachable!("only reads write nothing") };
+            let CrdtInvocation::Read(level) = op else { unreachable!("only a read has no write operation") };
             let found = tokio::select! {
                 biased;
                 () = boot.ended() => return CrdtCompletion::Nothing,
@@ -148,7 +148,7 @@ impl CrdtClient {
         CrdtCompletion::Found(elements)
     }
 
-    /// What is written; `None` = it is a read.
+    /// The write to send, or `None` for a read.
     fn operation(&self, key: &Key, placement: Bytes, op: &CrdtInvocation) -> Option<(Operation, WriteAck)> {
         let (condition, return_previous) = (Condition::Always, false);
         let (key, name) = (placement, &key.name);
@@ -173,7 +173,7 @@ impl CrdtClient {
     }
 }
 
-/// Writes until everybody has it, for a whole world.
+/// Retries a write until all replicas acknowledge it. Call after all faults are healed.
 pub async fn write_to_all(seed: u64, ctx: &WorkloadContext, timeout: Duration) -> bool {
     let Some(mut actor) = CrdtClient::new(CLIENTS, seed, ctx) else { return true };
     let deadline = Instant::now() + timeout;

@@ -1,16 +1,10 @@
-//! # Joined: a keyspace without leaders that loses no write, whoever writes to it, and what must be true of it
+//! The simulated CRDT keyspace, with its workload and checks.
 //!
-//! One world has siblings, another a counter or a set. Clerks add what nobody else adds, through any node, and take
-//! away what they have seen; in the end everything that was acknowledged is there, or somebody who had seen it took it
-//! away.
+//! The seed selects siblings, a counter or a set. Clients add unique elements through any node and remove elements they
+//! have read. At the end every acknowledged element must be present, unless a client that had seen it removed it.
 //!
-//! ```text
-//!   draw ─▶ clerks ──add, take away, read──▶ any node ─▶ tallies: what they were told, judged
-//! ```
-//!
-//! **Invariant.** There is one wherever there is a keyspace without leaders, on as many replicas.
-//!
-//! **Deliberately absent.** How replicas come together: that is as where the last writer wins (`leaderless`).
+//! **Invariant.** The keyspace exists whenever the LWW keyspace does, with the same replication factor. Convergence is
+//! checked for both together.
 
 pub mod clerks;
 pub mod tallies;
@@ -18,10 +12,10 @@ pub mod tallies;
 use super::chance::SimRng;
 use kvorum_api::MergeRule;
 
-/// Its name.
+/// Name of the CRDT keyspace.
 pub const NAME: &str = "tallies";
 
-/// By which rule it merges under a seed.
+/// The merge rule that `seed` selects.
 #[must_use]
 pub fn rule_of(seed: u64) -> MergeRule {
     *SimRng::new(seed, "joined").pick(&[MergeRule::Siblings, MergeRule::Counter, MergeRule::Set])

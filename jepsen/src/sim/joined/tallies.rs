@@ -1,55 +1,49 @@
-//! Tallies: what clerks asked of the keyspace that loses no write, what they were told, and what must be true of it.
+//! The operation history of CRDT clients, and its checks.
 //!
-//! ```text
-//!   added and acknowledged                      ─▶ there at the end, unless somebody took it away who may have seen it
-//!   added for a quorum before a quorum was read ─▶ shown, with the same exception
-//!   refused with proof                          ─▶ nowhere, ever
-//! ```
+//! - An acknowledged element is present at the end, unless a client that may have seen it removed it.
+//! - With the same exception, a quorum read returns every element acknowledged by a quorum before the read began.
+//! - An element whose write was definitely rejected never appears.
 //!
-//! A counter is a set of increments of which only the sum is seen: it lies between what must be in it and what may be.
-//!
-//! **Invariant.** Pure: entries in, sentences out. No sentence, no violation.
+//! A counter shows only the sum of its increments, which must lie between the sum of those that must be included and
+//! the sum of those that may be. The checks are pure and return one message per violation.
 
 use bytes::Bytes;
 use kvorum_api::{MergeRule, ReadLevel, WriteAck};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a clerk asked.
+/// An operation of a CRDT client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrdtInvocation {
-    /// Add this, which nobody else adds, and take away what was seen before (siblings), or nothing.
+    /// Adds a unique element. For siblings, it replaces the given elements of an earlier read.
     Add(Bytes, BTreeSet<Bytes>, WriteAck),
-    /// Take this away (set).
+    /// Removes an element from a set.
     Remove(Bytes, WriteAck),
-    /// Count on (counter).
+    /// Increments a counter.
     Count(i64, WriteAck),
-    /// A read.
     Read(ReadLevel),
 }
 
-/// What it was told.
+/// The result of a CRDT operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CrdtCompletion {
-    /// It was done.
+    /// The write was acknowledged.
     Written,
-    /// This is there.
+    /// The elements that a read returned.
     Found(BTreeSet<Bytes>),
-    /// Refused, with proof that nothing happened.
+    /// The request definitely had no effect.
     Nothing,
-    /// It may have happened.
+    /// The write may have been applied.
     Unknown,
 }
 
-/// One request of one clerk.
+/// One operation of one CRDT client.
 #[derive(Clone, Debug)]
 pub struct CrdtOpRecord {
     /// The key.
     pub name: Bytes,
-    /// What was asked.
     pub op: CrdtInvocation,
-    /// What was told.
     pub result: CrdtCompletion,
-    /// When it was sent, and when the answer came, as numbers of their own.
+    /// Logical times of the invocation and the completion.
     pub ticks: (u64, u64),
 }
 
@@ -63,13 +57,13 @@ impl CrdtOpRecord {
         }
     }
 
-    /// Whether it must be there for whoever looks when as many replicas as answered are gone.
+    /// Whether the write must survive. If a replica was lost, only quorum writes must.
     fn must_survive(&self, had_replica_loss: bool) -> bool {
         let is_quorum = self.ack().is_some_and(|ack| ack >= WriteAck::Quorum);
         self.result == CrdtCompletion::Written && (is_quorum || !had_replica_loss)
     }
 
-    /// Whether a read at that level must show it.
+    /// Whether `read` must reflect this write.
     fn must_be_visible_to(&self, read: &CrdtOpRecord) -> bool {
         let is_before = self.ticks.1 < read.ticks.0;
         let asks_all = matches!(read.op, CrdtInvocation::Read(ReadLevel::All));
@@ -77,8 +71,8 @@ impl CrdtOpRecord {
     }
 }
 
-/// What cannot be true of an honest store. `held`: what is shown of each key at the end. `had_replica_loss`: a replica was
-/// replaced although its node did not answer, so what only that one had may be gone.
+/// Checks a history. `held` is the final value of each key. `had_replica_loss` means that a replica on an unresponsive
+/// node was replaced, so writes that only it had may be gone.
 #[must_use]
 pub fn violations(
     rule: MergeRule,
@@ -99,7 +93,7 @@ pub fn violations(
             else {
                 continue;
             };
-            // What nobody had asked for yet cannot be shown.
+            // A read cannot reflect writes invoked after it completed.
             let began: Vec<&CrdtOpRecord> =
                 records.iter().copied().filter(|record| record.ticks.0 < read.ticks.1).collect();
             let wrong = check_value(rule, &began, shown, &|record| {
@@ -111,7 +105,7 @@ pub fn violations(
     found
 }
 
-/// What is wrong with what is shown of one key, when some of what was asked of it must be there.
+/// Checks one value of a key. `is_required` selects the writes that it must reflect.
 fn check_value(
     rule: MergeRule,
     records: &[&CrdtOpRecord],
@@ -131,7 +125,7 @@ fn check_value(
         let is_wrong = !(least..=most).contains(&shown);
         return is_wrong.then(|| format!("{shown} is counted, and {least} to {most} were")).into_iter().collect();
     }
-    // Whoever took something away had seen it, or may have.
+    // A client that removed or replaced an element may have seen it.
     let is_removed = |element: &Bytes| {
         records.iter().filter(|record| record.result != CrdtCompletion::Nothing).any(|record| match &record.op {
             CrdtInvocation::Add(_, seen, _) => seen.contains(element),

@@ -1,13 +1,11 @@
-//! Dots: what replicas without a leader issue, cover and hold, looked at after every step.
+//! Per-step invariants of AP replicas: dots, version vectors and rows.
 //!
-//! ```text
-//!   logs ─▶ dot ─▶ one write of one key ◀─ version          vector ─▶ what it claims is in the rows, or newer
-//!                                                          rows   ─▶ never go back, not even by a loss of power
-//!                                                          floor  ─▶ only deletes go below it
-//! ```
+//! - A dot or a version identifies exactly one write of one key.
+//! - If a version vector covers a write, the replica holds that write or a newer one.
+//! - A row never goes back to an older version, even after a power loss.
+//! - Only keys deleted below the GC watermark disappear.
 //!
-//! **Invariant.** Looks at the log, the vector and the rows of a replica at one moment, from outside; keeps what it saw
-//! of all lives.
+//! A replica's log, vector and rows are read at the same instant. Observations are kept across restarts.
 
 use super::handoff::Logged;
 use bytes::Bytes;
@@ -22,35 +20,35 @@ use std::{
     sync::Arc,
 };
 
-/// What was ever seen of dots and versions.
+/// All dots and versions observed so far.
 #[derive(Default)]
 pub struct DotChecker {
-    /// What was written under each dot.
+    /// The write that each dot identifies.
     writes: BTreeMap<Dot, (Bytes, Version)>,
-    /// What each version is.
+    /// The entry that each version identifies.
     entries: BTreeMap<Version, (Bytes, Entry)>,
-    /// Dots that a replica has covered by their numbers. One that none has when its life ends was lost with the power
-    /// of who issued it, and stands for nothing.
+    /// Dots that some replica covered explicitly, before their actor was retired. Any other dot of a retired actor was
+    /// lost in its coordinator's power failure and identifies nothing.
     explicitly_covered: BTreeSet<Dot>,
     replicas: BTreeMap<(NodeId, ReplicaId), ReplicaState>,
 }
 
-/// What was seen of one replica.
+/// The observed state of one replica.
 #[derive(Default)]
 struct ReplicaState {
-    /// Its rows, as they were seen last in any life.
+    /// Its rows as last seen; kept across restarts, unlike the other fields.
     held: BTreeMap<Bytes, Version>,
-    /// In this life: the last record of its log that was read.
+    /// Index of the last log record read.
     read: u64,
-    /// In this life: its vector, and how many dots were known then.
+    /// Its vector at the last check, and the number of dots known then.
     covered: (Arc<VersionVector>, usize),
-    /// In this life: dots that it covers, and that were found in its rows.
+    /// Covered dots that were already checked against its rows.
     checked: BTreeSet<Dot>,
 }
 
 impl DotChecker {
-    /// Looks at a replica, and at its rows if they must never go back. Returns the violations, and the writes that it
-    /// has coordinated since the last look.
+    /// Checks a replica's log and, if `has_durable_rows`, its rows. Returns the violations and the writes it has
+    /// coordinated since the last check.
     pub fn check(
         &mut self,
         id: NodeId,
@@ -60,14 +58,14 @@ impl DotChecker {
     ) -> (Vec<String>, Vec<Logged>) {
         let (mut violations, mut own) = (Vec::new(), Vec::new());
         let (shard, id) = (replica.shard(), (id, replica.id()));
-        // What cannot be read is for the node to say.
+        // Read errors are left to the node to report.
         if self.read_log(id, shard, journal, &mut violations, &mut own).is_ok() && has_durable_rows {
             drop(self.check_rows(id, shard, &mut violations));
         }
         (violations, own)
     }
 
-    /// A life has ended: its log may end earlier than it did.
+    /// Resets the per-boot state of a node: after a restart its log may be shorter.
     pub fn on_crash(&mut self, id: NodeId) {
         for (_, state) in self.replicas.iter_mut().filter(|((node, _), _)| *node == id) {
             *state = ReplicaState { held: std::mem::take(&mut state.held), ..ReplicaState::default() };
@@ -99,7 +97,7 @@ impl DotChecker {
         Ok(())
     }
 
-    /// Takes one record in.
+    /// Registers the writes of one log record.
     fn register(&mut self, id: NodeId, merge: ApRecord, violations: &mut Vec<String>) {
         for write in merge.writes {
             let version = write.entry.version;
@@ -120,8 +118,8 @@ impl DotChecker {
         }
     }
 
-    /// Whether a key may be forgotten that had this version: it was deleted since, or by it, and the floor has passed
-    /// that.
+    /// Whether a key with this version may be garbage-collected: this or a later version is a delete at or below the GC
+    /// watermark.
     fn may_be_collected(&self, key: &Bytes, version: Version, watermark: Stamp) -> bool {
         let since = self.entries.range(version..).take_while(|(version, _)| version.stamp <= watermark);
         since.into_iter().any(|(_, (deleted, entry))| deleted == key && entry.value.is_none())

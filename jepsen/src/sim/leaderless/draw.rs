@@ -1,36 +1,35 @@
-//! Draw: whether a world has a keyspace without leaders, and how it is used.
+//! Scenario parameters of the AP keyspace.
 //!
-//! **Invariant.** Drawn apart from everything else: a world without one is what it was.
+//! **Invariant.** They use their own random stream, so they do not affect the rest of the scenario.
 
 use crate::sim::{chance::SimRng, moving::MembershipScenario};
 use std::{fmt, time::Duration};
 
-/// Of a thousand worlds, those that have one.
+/// Share of scenarios with an AP keyspace.
 const LEADERLESS_PER_MILLE: u32 = 700;
 
-/// What is drawn.
+/// The AP part of a scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApScenario {
-    /// Replicas of its one shard.
+    /// Replication factor of its single shard.
     pub replicas: u32,
-    /// Who uses it.
     pub clients: u64,
-    /// How many keys they share.
+    /// Number of keys that the clients share.
     pub keys: u64,
-    /// How long one of them thinks between two requests, milliseconds, at most.
+    /// Maximum think time between two requests of a client.
     pub think_ms_max: u64,
-    /// How long deletes are remembered at least.
+    /// Minimum time that tombstones are kept.
     pub gc_delay: Duration,
-    /// Whether faults are aimed at it.
+    /// Whether AP-specific faults are injected.
     pub has_nemesis: bool,
-    /// The zones that nodes are in, in turn.
+    /// Zones, assigned to nodes round-robin.
     pub zones: &'static [&'static str],
-    /// Within how many milliseconds a write that is acknowledged from memory is durable.
+    /// Sync interval, if writes are acknowledged from memory.
     pub interval_ms: Option<u32>,
 }
 
 impl ApScenario {
-    /// What `seed` draws for a world of so many nodes; `None` = it has none.
+    /// `None` if the seed has no AP keyspace.
     #[must_use]
     pub fn new(seed: u64, membership: Option<&MembershipScenario>, nodes: u64) -> Option<Self> {
         let mut rng = SimRng::new(seed, "leaderless");

@@ -1,4 +1,4 @@
-//! Founding: the first keyspaces are known everywhere, and those without leaders are made.
+//! Cluster bootstrap in the simulator: waits for the initial keyspaces and creates the AP ones.
 
 use super::NAME;
 use crate::sim::{
@@ -14,11 +14,11 @@ use kvorum_storage::command::ChangeImages;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long one attempt may take.
+/// Timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    /// Waits until every node knows the first keyspaces, and holds what it should of those without leaders.
+    /// Waits until every node knows the initial keyspaces and has opened its AP replicas. Returns false on timeout.
     pub(in crate::sim) async fn bootstrap(&mut self) -> bool {
         if !self.wait_until(CONVERGE_TIMEOUT, World::is_bootstrapped).await {
             return false;
@@ -45,12 +45,12 @@ impl World {
         false
     }
 
-    /// Whether every node knows the first keyspaces.
+    /// Whether every node knows the initial keyspaces.
     fn is_bootstrapped(&self) -> bool {
         self.running().all(|(_, node)| node.map().keyspaces.len() >= self.scenario.keyspaces.len())
     }
 
-    /// Whether every node that should hold a replica without a leader does.
+    /// Whether every node has opened the AP replicas assigned to it.
     fn ap_replicas_are_open(&self) -> bool {
         self.running().all(|(id, node)| {
             let map = node.map();
@@ -63,13 +63,13 @@ impl World {
     }
 }
 
-/// The one shard of a keyspace, if a map has it.
+/// The shard of a single-shard keyspace, if the map has it.
 pub(super) fn shard_in<'a>(map: &'a ClusterMap, name: &str) -> Option<&'a ShardRow> {
     let keyspace = map.keyspace(name)?.id;
     map.shards.values().find(|row| row.keyspace == keyspace)
 }
 
-/// Asks for it; an attempt that was made before is seen on the map.
+/// Creates a keyspace unless an earlier attempt already did.
 async fn create_keyspace(node: &Node, name: &str, spec: KeyspaceSpec) -> Result<(), String> {
     if node.map().keyspace(name).is_some() {
         return Ok(());

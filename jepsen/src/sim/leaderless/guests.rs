@@ -1,6 +1,7 @@
-//! Guests: clients that write, delete and read through any node, and never repeat a write.
+//! Simulated clients of the LWW keyspace. They write, delete and read through any node, and never retry a write.
 //!
-//! **Invariant.** Whoever forgets its stamp begins a new session: nothing says any more that its writes win.
+//! **Invariant.** A client that drops its stamp starts a new session, because its writes are no longer guaranteed to
+//! supersede its earlier ones.
 
 use super::{
     NAME,
@@ -26,13 +27,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// The number of the first guest: other clients have lower ones.
+/// Id of the first AP client; CP clients have lower ids.
 const FIRST_ID: u64 = 101;
 
-/// Of a thousand visits, those that begin a new session.
+/// Share of operations that start a new session.
 const NEW_SESSIONS_PER_MILLE: u32 = 20;
 
-/// Somebody who uses the keyspace without leaders.
+/// A client of the LWW keyspace.
 pub struct ApClient {
     client: Client,
     keyspace: KeyspaceId,
@@ -40,7 +41,7 @@ pub struct ApClient {
     scenario: ApScenario,
 }
 
-/// Has everybody come who was drawn, and the clerks of the keyspace beside it.
+/// Spawns the scenario's LWW clients, CRDT clients and AP nemesis.
 pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) {
     clerks::spawn_clients(tasks, seed, ctx);
     if ctx.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.has_nemesis) {
@@ -53,7 +54,7 @@ pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) 
 }
 
 impl ApClient {
-    /// One who has seen nothing; `None` = there is no such keyspace.
+    /// `None` if the keyspace does not exist.
     pub fn new(number: u64, seed: u64, ctx: &WorkloadContext) -> Option<Self> {
         let scenario = ctx.scenario.leaderless.clone()?;
         let known = |id| shard_in(&ctx.network.node(id)?.0.map(), NAME).map(|row| (row.keyspace, row.shard));
@@ -69,7 +70,7 @@ impl ApClient {
         }
     }
 
-    /// Writes until everybody has it, for a whole world.
+    /// Retries a write until all replicas acknowledge it. Call after all faults are healed.
     pub(super) async fn write_to_all(&mut self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
@@ -110,7 +111,7 @@ impl ApClient {
         let (session_version, began, began_at) = (client.session_version(&key), client.ctx.tick(), Instant::now());
         client.ctx.trace.event(format_args!("guest {} asks {op:?} of {key}", client.id));
         let target = client.pick_target(&key, false).await;
-        // A clock too far ahead is not handed on: what it stamped may win over what comes after it.
+        // A stamp from a clock too far ahead is not propagated, so such a write may win over later ones.
         let is_above = |session_version: &Version| {
             target.as_ref().is_some_and(|target| target.context.stamp >= session_version.stamp)
         };
@@ -139,7 +140,7 @@ impl ApClient {
         let context = RequestContext { timeout: client.rng.millis(300..5_000), ..context };
         let (operation, ack) = match op {
             ApInvocation::Read(level) => {
-                // Every other read goes the way of keys that are asked for together.
+                // Every other read uses the multi-get path.
                 let is_single_get = client.sequence.is_multiple_of(2);
                 let read = async {
                     match is_single_get {

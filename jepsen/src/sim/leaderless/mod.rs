@@ -1,15 +1,11 @@
-//! # Leaderless: a keyspace without leaders, whoever visits it, and what must be true of it
+//! The simulated LWW keyspace, with its workload and checks.
 //!
-//! ```text
-//!   draw ─▶ founding ─▶ guests ──write, delete, read──▶ any node ─▶ visits: what they were told, judged
-//!                                                          │
-//!                        dots: at every step, what each replica issues, covers and holds
-//!                        together: at the end all hold the same
-//! ```
+//! Clients write, delete and read through any node, and their history is checked at the end. Dots, version vectors and
+//! rows are checked at every step. After healing, all replicas must converge.
 //!
-//! **Invariant.** Drawn apart from everything else, so that a world without it is what it was.
+//! **Invariant.** Its parameters use their own random stream, so they do not affect the rest of the scenario.
 //!
-//! **Deliberately absent.** Expiry, and several shards: each is a replica like any other.
+//! Expiry and multiple shards are not simulated: every shard's replicas behave the same.
 
 mod acks;
 pub mod dots;
@@ -21,5 +17,5 @@ mod nemesis;
 mod together;
 pub mod visits;
 
-/// Its name.
+/// Name of the LWW keyspace.
 pub const NAME: &str = "carts";

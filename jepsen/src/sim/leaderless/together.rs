@@ -1,6 +1,6 @@
-//! Together: what must be true of replicas without a leader once the world is whole again.
+//! Convergence and history checks of the AP keyspaces, run after all faults are healed.
 //!
-//! **Invariant.** They hold the same rows and cover the same within a bound of simulated time, or it is a violation.
+//! **Invariant.** Within a bounded simulated time, all replicas have the same rows and version vectors.
 
 use super::{
     NAME,
@@ -23,14 +23,14 @@ use std::{
     time::Duration,
 };
 
-/// The number of the last guest.
+/// Number of the client that makes the final write.
 const FINAL_CLIENT: u64 = 99;
 
 /// How long slow disks and pauses can keep a write from being durable.
 const SYNC_DELAY_MAX: Duration = Duration::from_secs(6);
 
 impl World {
-    /// Judges the keyspace without leaders, if there is one.
+    /// Checks the AP keyspaces, if the scenario has them.
     pub(in crate::sim) async fn check_ap_convergence(&mut self, ctx: &WorkloadContext) {
         let Some(count) = ctx.scenario.leaderless.as_ref().map(|scenario| scenario.replicas as usize) else { return };
         let is_written = match ApClient::new(FINAL_CLIENT, self.seed, ctx) {
@@ -60,7 +60,7 @@ impl World {
         let replicas = match self.scenario.has_ap_interval() {
             true => {
                 records.iter_mut().for_each(|record| self.relax_for_power_loss(record, ctx));
-                // Only what a majority had is promised, as when a replica is given up.
+                // Only writes on a majority are guaranteed, as after the loss of a replica.
                 ReplicaHistory { have_changed: true, had_replica_loss: true, ..replicas }
             }
             false => replicas,
@@ -77,8 +77,8 @@ impl World {
         }
     }
 
-    /// Takes back what an acknowledgement from memory does not promise: anything if two nodes lost power before it was
-    /// durable, and a session's reads once any has.
+    /// Weakens a record to what interval durability guarantees: nothing if two nodes lost power before it was durable,
+    /// and no session guarantee once any node has.
     fn relax_for_power_loss(&self, record: &mut ApOpRecord, ctx: &WorkloadContext) {
         let (began, ended) = (ctx.began + record.times.0, ctx.began + record.times.1);
         let at_risk = self.crashes.iter().filter(|(_, at)| (began..ended + SYNC_DELAY_MAX).contains(at));
@@ -92,21 +92,21 @@ impl World {
         record.session_version = record.session_version.filter(|_| self.crashes.iter().all(|(_, at)| *at > ended));
     }
 
-    /// How many visits had an outcome that is known; `None` = there was nothing to visit.
+    /// Number of AP operations with a definite result; `None` without an AP keyspace.
     pub(in crate::sim) fn ap_decided_count(&self) -> Option<usize> {
         let is_decided = |result: &ApCompletion| matches!(result, ApCompletion::Written(..) | ApCompletion::Found(_));
         let records = self.ap_history.lock();
         self.scenario.leaderless.as_ref().map(|_| records.iter().filter(|record| is_decided(&record.result)).count())
     }
 
-    /// What became of the replicas of a keyspace, as far as the map remembers.
+    /// Derives the replica changes of a keyspace from the operators on the map.
     fn replica_history(&self, name: &str) -> ReplicaHistory {
         let map = self.observer.newest_map();
         let shard = map.and_then(|map| shard_in(map, name)).map(|row| row.shard);
         let operators = map.into_iter().flat_map(|map| map.operators.values());
         let mut origins = operators.filter(|row| Some(row.shard) == shard).map(|row| row.origin).peekable();
         let have_changed = origins.peek().is_some();
-        // What an old image of a disk has acknowledged before it was refused is nobody's.
+        // Writes acknowledged by a restored disk image before it was rejected are lost.
         let is_lost = self.scenario.membership.as_ref().is_some_and(|membership| membership.loss.is_some());
         let had_replica_loss = is_lost || origins.any(|origin| origin != Origin::Balance);
         let has_zones = self.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.zones.len() > 1);
@@ -129,7 +129,7 @@ impl World {
     }
 }
 
-/// What a reader is shown of each key.
+/// The visible CRDT elements of each key.
 fn crdt_elements(replica: &ApReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeSet<Bytes>> {
     let elements = |key: &Bytes| {
         let state = replica.shard().entry(key).ok()??.crdt()?;
@@ -138,13 +138,13 @@ fn crdt_elements(replica: &ApReplica, rule: MergeRule) -> BTreeMap<Bytes, BTreeS
     rows(replica).into_keys().map(|key| (key.clone(), elements(&key).unwrap_or_default())).collect()
 }
 
-/// What tells the entry of each key that a replica holds from others, tombstones among them.
+/// The digest of each entry, including tombstones.
 fn digests(replica: &ApReplica) -> BTreeMap<Bytes, EntryDigest> {
     let rows = replica.shard().versions(&PlacementRange::all(), usize::MAX);
     rows.map(|rows| rows.into_iter().collect()).unwrap_or_default()
 }
 
-/// The newest version of each of these keys.
+/// The version of each key.
 fn rows(replica: &ApReplica) -> BTreeMap<Bytes, Version> {
     digests(replica).into_iter().map(|(key, digest)| (key, digest.version)).collect()
 }

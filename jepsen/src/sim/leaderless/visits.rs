@@ -1,76 +1,67 @@
-//! Visits: what guests asked of the keyspace without leaders, what they were told, and what must be true of it.
+//! The operation history of LWW clients, and its checks.
 //!
-//! ```text
-//!   held by so many, then asked of so many: more than there are, so they share one replica ─▶ no older than that
-//!   seen or written by a session, then asked by it ─▶ no older than that
-//!   acknowledged or shown ─▶ there at the end, or a newer one
-//! ```
+//! - If W replicas held a version and a later read contacts R, with W + R > N, the read returns that version or a newer
+//!   one.
+//! - A session never reads a version older than one it has read or written.
+//! - Every acknowledged or observed version, or a newer one, is present at the end.
 //!
-//! Where replicas change, numbers of replicas say nothing across a change: there an acknowledgement and a level are
-//! what was asked for, a quorum and a quorum share a replica, and what only some had may go with a node that was given
-//! up.
+//! Replica counts are not comparable across a membership change. If there was one, the checks use the requested levels
+//! instead: two quorums intersect, and a write held by a minority may vanish with a lost node.
 //!
-//! **Invariant.** Pure: visits in, sentences out. No sentence, no violation.
-//!
-//! **Deliberately absent.** What replicas hold and cover (`dots`).
+//! The checks are pure and return one message per violation. Replica state is checked by the dot invariants.
 
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, Stamp, Version, WriteAck};
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-/// What a guest asked.
+/// An operation of an LWW client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApInvocation {
-    /// Set the key to a value that nobody else writes.
+    /// Writes a unique value.
     Put(Bytes, WriteAck),
-    /// Delete it.
     Delete(WriteAck),
-    /// A read.
     Read(ReadLevel),
 }
 
-/// What it was told.
+/// The result of an LWW operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApCompletion {
-    /// The write has this version, and so many replicas have it.
+    /// The version written, and the number of replicas that have it.
     Written(Version, usize),
-    /// The read found this.
+    /// The result of a read.
     Found(Option<(Version, Bytes)>),
-    /// Refused, with proof that nothing happened.
+    /// The request definitely had no effect.
     Nothing,
-    /// It may have happened.
+    /// The write may have been applied.
     Unknown,
 }
 
-/// What is known of the replicas while there were visits.
+/// What happened to the replica set during the run.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaHistory {
-    /// How many there are.
+    /// The replication factor.
     pub count: usize,
-    /// Whether any of them came or went.
+    /// Whether a replica was added or removed.
     pub have_changed: bool,
-    /// Whether one was replaced although its node did not answer.
+    /// Whether a replica on an unresponsive node was replaced.
     pub had_replica_loss: bool,
-    /// Whether they are in several zones.
+    /// Whether the replicas span several zones.
     pub has_zones: bool,
-    /// Deletes below it may be forgotten.
+    /// The GC watermark: tombstones below it may be gone.
     pub gc_watermark: Stamp,
 }
 
-/// One request of one guest. Moments are counted, not timed: two events never share one.
+/// One operation of one LWW client.
 #[derive(Clone, Debug)]
 pub struct ApOpRecord {
-    /// Whose.
     pub client: u64,
     /// The key.
     pub name: Bytes,
-    /// What was asked.
     pub op: ApInvocation,
-    /// When it was sent, and when the answer came.
+    /// Logical times of the invocation and the completion. No two events share one.
     pub ticks: (u64, u64),
-    /// The same, as times since the clients began.
+    /// The same in simulated time since the workload began.
     pub times: (Duration, Duration),
-    /// What was told.
     pub result: ApCompletion,
     /// The newest version of the key that the session had seen or written before.
     pub session_version: Option<Version>,
@@ -84,7 +75,7 @@ impl fmt::Display for ApOpRecord {
 }
 
 impl ApOpRecord {
-    /// The newest version that it proves to have existed when it completed.
+    /// The version that this operation shows to have existed at its completion.
     #[must_use]
     pub fn observed_version(&self) -> Option<Version> {
         match &self.result {
@@ -94,7 +85,7 @@ impl ApOpRecord {
         }
     }
 
-    /// How many replicas had what it proves when it completed, at least.
+    /// A lower bound on the replicas that held the observed version at completion.
     fn held_by(&self, replicas: ReplicaHistory) -> usize {
         let ack = match &self.op {
             ApInvocation::Put(_, ack) | ApInvocation::Delete(ack) => *ack,
@@ -108,7 +99,8 @@ impl ApOpRecord {
         }
     }
 
-    /// Of how many replicas a read has the newest entry. One that is asked alone may be none any more, and not know it.
+    /// Number of replicas that a read reflects. After a membership change a single replica counts as none: it may have
+    /// been removed without knowing.
     fn read_replicas(&self, replicas: ReplicaHistory) -> usize {
         match self.op {
             ApInvocation::Read(ReadLevel::Quorum) => replicas.count / 2 + 1,
@@ -118,7 +110,7 @@ impl ApOpRecord {
         }
     }
 
-    /// The value that was written, or found.
+    /// The value written or read.
     fn value(&self) -> Option<&Bytes> {
         match (&self.op, &self.result) {
             (ApInvocation::Put(value, _), _) | (_, ApCompletion::Found(Some((_, value)))) => Some(value),
@@ -126,7 +118,7 @@ impl ApOpRecord {
         }
     }
 
-    /// Whether it may be the delete that hides a version.
+    /// Whether this may be a delete that supersedes `version`.
     fn may_hide(&self, version: Version) -> bool {
         let may_be_newer = match self.result {
             ApCompletion::Written(deleted, _) => deleted >= version,
@@ -137,8 +129,7 @@ impl ApOpRecord {
     }
 }
 
-/// What cannot be true of an honest store with so many replicas. `held`: what all of them hold at the end, tombstones
-/// included.
+/// Checks a history. `held` is the final version of each key on all replicas, including tombstones.
 #[must_use]
 pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTreeMap<Bytes, Version>) -> Vec<String> {
     let mut names: BTreeMap<&Bytes, Vec<&ApOpRecord>> = BTreeMap::new();
@@ -172,7 +163,7 @@ pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTree
     found
 }
 
-/// A version is one write of one key, and what was refused is nowhere.
+/// A version identifies one write of one key, and a rejected write is never visible.
 fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
     let mut writes: BTreeMap<Version, (&Bytes, Option<&Bytes>)> = BTreeMap::new();
     let refused = |record: &&ApOpRecord| record.result == ApCompletion::Nothing;
@@ -189,7 +180,7 @@ fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
     }
 }
 
-/// Whether a read shows this version of the key or a newer one; a key that is gone may have been deleted since.
+/// Whether a read returned `version` or a newer one. An absent key counts if it may have been deleted since.
 fn shows(read: &ApOpRecord, version: Version, records: &[&ApOpRecord]) -> bool {
     match &read.result {
         ApCompletion::Found(Some((found, _))) => *found >= version,
@@ -200,7 +191,7 @@ fn shows(read: &ApOpRecord, version: Version, records: &[&ApOpRecord]) -> bool {
     }
 }
 
-/// A session reads nothing older than what it saw or wrote, and what it writes wins over that.
+/// A session reads nothing older than what it has read or written, and its writes supersede that.
 fn check_session(record: &ApOpRecord, records: &[&ApOpRecord], found: &mut Vec<String>) {
     let Some(session_version) = record.session_version else { return };
     if record.op == ApInvocation::Read(ReadLevel::Session) && !shows(record, session_version, records) {
@@ -211,7 +202,7 @@ fn check_session(record: &ApOpRecord, records: &[&ApOpRecord], found: &mut Vec<S
     }
 }
 
-/// Whoever asks enough replicas finds what enough of them had.
+/// A read whose replicas overlap those of an earlier operation must reflect it.
 fn check_quorum_overlap(read: &ApOpRecord, records: &[&ApOpRecord], replicas: ReplicaHistory, found: &mut Vec<String>) {
     if !matches!(read.result, ApCompletion::Found(_)) {
         return;
@@ -328,7 +319,7 @@ mod tests {
             assert_eq!(run_check(&records, 6).contains("went back"), must_see, "{durable} and {level}, nothing there");
         }
         let seen = [put(1, "a", 5, 1), read(3, ReadLevel::Quorum, Some((5, "a"))), read(5, ReadLevel::Quorum, None)];
-        assert!(run_check(&seen, 5).contains("went back"), "a quorum holds what a quorum was told");
+        assert!(run_check(&seen, 5).contains("went back"), "a quorum read repairs a quorum");
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Registers that one client writes and deletes, and all read, at quorum: what was deleted stays deleted.
+//! The "carts" workload: single-writer LWW registers that are written, deleted and read at quorum.
 //!
-//! **Invariant.** A key has one writer, and after a write of unknown outcome it is written no more: two writes at once,
-//! one of which is made again above the other, may be seen in turns. So its reads at quorum are held to what
-//! linearizable ones promise, and name no level.
+//! **Invariant.** A key has one writer and is retired after a failed write, because with two concurrent writes, one of
+//! which is reissued above the other, reads could alternate between them. Quorum reads must then be linearizable, so
+//! they are recorded without a level.
 
 use super::super::{
     Call, Caller, Workload,
@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use std::collections::BTreeMap;
 
-/// Writes of one key, so that a search for an order stays short.
+/// Writes per key, to keep the linearizability search small.
 const WRITES_MAX: u64 = 60;
 
 /// Registers with one writer each.
 #[derive(Default)]
 pub struct ApRegisters {
-    /// By writer: which of its keys it writes now, and how often it has.
+    /// For each writer: its current key number and the writes to that key.
     writers: Mutex<BTreeMap<u64, (u64, u64)>>,
 }
 
@@ -49,14 +49,14 @@ impl ApRegisters {
         }
     }
 
-    /// Every key that was ever written: what was lost shows in those that are written no more.
+    /// Every key ever written: lost writes show in the retired ones.
     fn names(&self) -> Vec<String> {
         let writers = self.writers.lock();
         let keys = writers.iter().flat_map(|(writer, (last, _))| (0..=*last).map(move |key| (*writer, key)));
         keys.map(|(writer, key)| format!("cart/{writer}/{key}")).collect()
     }
 
-    /// One to read: of a writer's keys rather a late one.
+    /// A random key to read, biased towards a writer's recent keys.
     fn random_key(&self, caller: &mut Caller) -> Option<String> {
         let writers = self.writers.lock();
         let (writer, (last, _)) = writers.iter().nth(caller.rng.random_range(0..writers.len().max(1)))?;

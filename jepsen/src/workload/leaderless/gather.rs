@@ -1,4 +1,5 @@
-//! Sets that every side of a partition adds to: in the end every node has all of it, without being asked to.
+//! The `gather` workload: grow-only CRDT sets, written on all sides of a partition. In the end every replica must have
+//! all elements without read repair.
 
 use super::super::{
     Call, Caller, Workload,
@@ -15,16 +16,16 @@ use std::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Elements of a set, about: then the next one begins. Each add sends all of it.
+/// Approximate size at which a new set is started, because each add sends the whole set.
 const ELEMENTS_MAX: u64 = 100;
 
-/// How long the replicas have to come together by themselves, once everything is whole.
+/// Time for the replicas to converge after healing.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Replicas of a set.
 const REPLICAS: usize = 3;
 
-/// Sets that grow on one replica each.
+/// Sets whose adds are acknowledged by one replica.
 #[derive(Default)]
 pub struct ApSets {
     adds: AtomicU64,
@@ -37,7 +38,7 @@ async fn read_set(get: Get) -> CallResult {
 }
 
 impl ApSets {
-    /// What one node has, by itself.
+    /// A read of one replica's own state.
     fn local_get(caller: &Caller, set: &str, node: usize) -> Get {
         caller.keyspace_at(TAGS, node).sets().get(set).level(ReadLevel::One)
     }
@@ -59,7 +60,8 @@ impl Workload for ApSets {
             let until = Instant::now() + CONVERGE_TIMEOUT;
             for set in (0..=sets).map(|set| format!("tags/{set}")) {
                 loop {
-                    // By who has answered: a client may have asked another one, and some nodes have no replica.
+                    // Key by the responding node: the client may have contacted another one, and some nodes have no
+                    // replica.
                     let mut by_node = BTreeMap::new();
                     for node in 0..caller.nodes() {
                         if let Ok((value, Some(receipt))) = read_set(ApSets::local_get(caller, &set, node)).await {
@@ -74,7 +76,7 @@ impl Workload for ApSets {
                     if Instant::now() > until {
                         let (nodes, after) = (by_node.len(), CONVERGE_TIMEOUT.as_secs());
                         bail!(
-                            "{set:?} is not the same on {REPLICAS} nodes {after} s after everything was whole ({nodes} answered)"
+                            "{set:?} has not converged on {REPLICAS} nodes {after} s after healing ({nodes} responded)"
                         );
                     }
                     sleep(Duration::from_millis(100)).await;

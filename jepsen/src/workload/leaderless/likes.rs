@@ -1,4 +1,5 @@
-//! Counters that several nodes count on at once: every increment counts, and counts once.
+//! The `likes` workload: CRDT counters incremented through several nodes at once. Every increment must count exactly
+//! once.
 
 use super::super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::LIKES};
@@ -7,7 +8,6 @@ use futures::future::BoxFuture;
 use kvorum_client::{Get, Increment, ReadLevel, Write, WriteAck};
 use rand::Rng as _;
 
-/// Counters without a leader.
 pub struct ApCounters {
     keys: KeyRing,
 }
@@ -18,7 +18,7 @@ impl Default for ApCounters {
     }
 }
 
-/// The number it is told is what one replica knows, and no bound of what all do.
+/// Discards the returned number: it reflects only one replica and bounds nothing.
 async fn run_increment(increment: Write<Increment, kvorum_client::Ap>) -> CallResult {
     let result = increment.await?;
     Ok((Value::Nil, Some(result.written.receipt)))

@@ -1,7 +1,7 @@
-//! Workloads of keyspaces without leaders: any node takes reads and writes, and all come together afterwards.
+//! Workloads for AP keyspaces, where any node accepts reads and writes and replicas converge later.
 //!
-//! **Invariant.** Only what is promised is judged: what was acknowledged by a quorum is shown to a quorum; what one
-//! replica has is on all of them once everything is whole.
+//! They check only what is guaranteed: a quorum read reflects quorum writes, and after healing every replica has every
+//! acknowledged write.
 
 mod carts;
 mod gather;

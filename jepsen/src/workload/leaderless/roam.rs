@@ -1,4 +1,4 @@
-//! Sessions that go from node to node of a keyspace without leaders, and read their own writes wherever they are.
+//! The `roam` workload: read-your-writes sessions on an AP keyspace that move from node to node.
 
 use super::super::{
     Call, Caller, Workload,
@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 /// Keys all sessions share.
 const KEYS: u32 = 6;
 
-/// Roaming sessions.
 #[derive(Default)]
 pub struct ApSessions {
     tokens: Mutex<BTreeMap<u64, Bytes>>,
@@ -38,7 +37,7 @@ impl Workload for ApSessions {
         Box::pin(async move {
             let key = format!("roam/{}", caller.rng.random_range(0..KEYS));
             let name = Some(format!("session {}", caller.number));
-            let session = self.resume(caller).expect("a token that a session gave is one");
+            let session = self.resume(caller).expect("the token came from a session");
             if caller.rng.random_bool(0.6) {
                 let level = Some(ReadLevel::Session);
                 let call = Call { session: name, level, ..Call::read(key.as_str()) };

@@ -1,7 +1,7 @@
-//! etcd, by its own gRPC interface, asked at its leader.
+//! etcd driver: uses the gRPC API and sends every request to the leader.
 //!
-//! **Invariant.** A request of one key is a `Put` or a `Range`, one of many keys is a single `Txn`: what etcd's own
-//! clients would send.
+//! **Invariant.** A single-key request is a `Put` or a `Range` and a multi-key request is one `Txn`, as with etcd's own
+//! clients.
 
 use super::{CONNECTIONS_MAX, Values, channel, key};
 use anyhow::{Result, bail};
@@ -22,7 +22,7 @@ use interface::{
 pub struct Etcd {
     kv: KvClient<Channel>,
     values: Values,
-    /// Reads whatever the member has: etcd calls it serializable.
+    /// Read the member's local state (a serializable read, in etcd's terms).
     is_local: bool,
 }
 
@@ -40,7 +40,7 @@ pub async fn callers(endpoints: &[String], values: Values, is_local: bool, clien
     Ok((0..clients).map(caller).collect())
 }
 
-/// The address of the member that leads.
+/// The leader's address.
 pub async fn leader(endpoints: &[String]) -> Result<String> {
     for address in endpoints {
         let mut maintenance = MaintenanceClient::new(channel(address).await?);
@@ -49,10 +49,10 @@ pub async fn leader(endpoints: &[String]) -> Result<String> {
             return Ok(address.clone());
         }
     }
-    bail!("none of {} leads: is every member named?", endpoints.join(", "))
+    bail!("none of {} is the leader: are all members listed?", endpoints.join(", "))
 }
 
-/// Whether there is a leader that takes a write.
+/// Succeeds if there is a leader that accepts a write.
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
     let mut callers = callers(endpoints, Values::of(8), false, 1).await?;
     for caller in &mut callers {
@@ -72,7 +72,7 @@ impl Etcd {
         if let [one] = keys {
             return self.kv.put(put(*one)).await.map(drop).map_err(reason);
         }
-        // A transaction may write a key once.
+        // A transaction may write each key only once.
         let mut many = keys.to_vec();
         many.sort_unstable();
         many.dedup();
@@ -81,7 +81,7 @@ impl Etcd {
         self.kv.txn(TxnRequest { success }).await.map(drop).map_err(reason)
     }
 
-    /// Reads every key; gives whether all are there.
+    /// Reads the keys and returns whether all exist.
     pub async fn get(&mut self, keys: &[u64]) -> Result<bool, String> {
         let range =
             |number: &u64| RangeRequest { key: key(*number), serializable: self.is_local, ..RangeRequest::default() };
@@ -99,11 +99,11 @@ impl Etcd {
         Ok(found.count() == keys.len())
     }
 
-    /// Reads so many entries, from that key on.
+    /// Reads up to `limit` entries starting at key `from`.
     pub async fn scan(&mut self, from: u64, limit: u64) -> Result<(), String> {
         let request = RangeRequest {
             key: key(from),
-            // etcd walks its index through the whole range, whatever the limit: all drivers name the end.
+            // etcd scans its index over the whole range regardless of the limit, so all drivers pass an end key.
             range_end: key(from + limit),
             limit: limit as i64,
             serializable: self.is_local,

@@ -1,7 +1,7 @@
-//! Kvorum through its client library, as programs use it by default.
+//! Kvorum driver that uses the client library with its defaults.
 //!
-//! **Invariant.** All callers of a cell share one client, as the tasks of one program do; in a session each is one of
-//! its own.
+//! **Invariant.** All callers of a case share one client, like the tasks of one program. At session level each has its
+//! own session.
 
 use super::{Driver, REQUEST_TIMEOUT, Target, Values, error_reason, key};
 use crate::workload::{Level, Workload};
@@ -23,7 +23,7 @@ enum Mode {
 
 /// One caller per client.
 pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Result<Vec<Library>> {
-    // One process stands for many: their puts together may be more than one client has under way by default.
+    // One process simulates many clients, whose combined puts may exceed the default in-flight limit.
     let mut options = Options::default();
     options.in_flight_operations_max = options.in_flight_operations_max.max(clients * workload.batch);
     let client = Client::connect(target.endpoints.clone(), options).await?;
@@ -50,7 +50,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
 
 const BOUNDED: ReadLevel = ReadLevel::Bounded(Duration::from_millis(200));
 
-/// How a keyspace with leaders is read; `None` = in a session.
+/// The read level for a CP keyspace; `None` means session reads.
 fn cp_level(level: Option<Level>) -> Option<ReadLevel> {
     match level {
         Some(Level::Session) => None,
@@ -60,7 +60,7 @@ fn cp_level(level: Option<Level>) -> Option<ReadLevel> {
     }
 }
 
-/// How a keyspace without leaders is read (`None` = in a session) and written.
+/// The read level (`None` means session reads) and write acknowledgement for an AP keyspace.
 fn ap_levels(level: Option<Level>) -> (Option<ReadLevel>, WriteAck) {
     match level {
         Some(Level::Session) => (None, WriteAck::Quorum),
@@ -76,7 +76,7 @@ fn reason(error: ClientError) -> String {
 }
 
 impl Library {
-    /// Stores a value under every key, each for itself, all under way at once.
+    /// Writes the keys as concurrent single puts.
     pub async fn put(&self, keys: &[u64]) -> Result<(), String> {
         let values = self.values;
         let done = match &self.keyspace {
@@ -98,7 +98,7 @@ impl Library {
         done.map(drop).map_err(reason)
     }
 
-    /// Reads every key, all at once; gives whether all are there.
+    /// Reads the keys concurrently and returns whether all exist.
     pub async fn get(&self, keys: &[u64]) -> Result<bool, String> {
         let found = keys.iter().map(|number| {
             let get = match &self.keyspace {
@@ -111,7 +111,7 @@ impl Library {
         Ok(found.into_iter().all(|exists| exists))
     }
 
-    /// Reads so many entries, from that key on.
+    /// Reads up to `limit` entries starting at key `from`.
     pub async fn scan(&self, from: u64, limit: u64) -> Result<(), String> {
         let scan = match &self.keyspace {
             Mode::Cp(keyspace) => keyspace.scan(),

@@ -1,4 +1,4 @@
-//! Who sends: one caller per client, whatever the target.
+//! Benchmark drivers: one `Caller` per client, for each system under test.
 //!
 //! ```text
 //!   Request ─▶ Caller ─┬─ unary.rs      Kvorum, one gRPC call per request
@@ -8,9 +8,9 @@
 //!                      └─ zookeeper.rs  its own protocol
 //! ```
 //!
-//! **Invariant.** Every caller of one comparison asks for the same promise, or the table names it. Where no level is
-//! named, a put is durable on a majority and a get is the strongest that the driver has. Each kind goes where it is
-//! answered without a detour: to the leader, or to any replica where there is none.
+//! **Invariant.** All drivers in a comparison request the same guarantee, or the table names the difference. Without a
+//! level, a put is durable on a majority and a get is the strongest that the driver has. Requests are never forwarded:
+//! they go to the leader, or to any replica if there is none.
 
 pub mod etcd;
 mod library;
@@ -33,13 +33,13 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
-/// Connections that the clients of one cell share, where a connection carries many requests.
+/// The most connections that a case's clients share, for protocols that multiplex requests.
 pub const CONNECTIONS_MAX: usize = 8;
 
 /// A request that takes longer counts as an error.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How requests travel, and to whom.
+/// The system and protocol that requests are sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Driver {
@@ -47,11 +47,11 @@ pub enum Driver {
     Unary,
     /// Kvorum, the client library's framed stream, batched naturally.
     Stream,
-    /// As `unary`, a keyspace without leaders.
+    /// Like `unary`, on a leaderless keyspace.
     ApUnary,
-    /// As `stream`, a keyspace without leaders.
+    /// Like `stream`, on a leaderless keyspace.
     ApStream,
-    /// etcd's own interface.
+    /// etcd's gRPC API.
     Etcd,
     /// Redis' own protocol; a put waits for one replica.
     Redis,
@@ -60,7 +60,7 @@ pub enum Driver {
 }
 
 impl Driver {
-    /// What it is called in suites and reports.
+    /// The driver's name in suites and reports.
     pub fn name(self) -> &'static str {
         match self {
             Driver::Unary => "unary",
@@ -73,7 +73,7 @@ impl Driver {
         }
     }
 
-    /// Whom it asks.
+    /// The system that it drives.
     pub fn system(self) -> System {
         match self {
             Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => System::Kvorum,
@@ -83,7 +83,7 @@ impl Driver {
         }
     }
 
-    /// How the same keys are stored most quickly.
+    /// The fastest driver for preloading the same keys.
     pub fn preload_driver(self) -> Driver {
         match self {
             Driver::Unary | Driver::Stream => Driver::Stream,
@@ -92,7 +92,7 @@ impl Driver {
         }
     }
 
-    /// The levels it knows besides its strongest.
+    /// The levels that can be requested explicitly.
     fn levels(self) -> &'static [Level] {
         match self {
             Driver::Unary => &[Level::Linearizable, Level::Bounded, Level::Local],
@@ -104,7 +104,7 @@ impl Driver {
         }
     }
 
-    /// Says what of this workload cannot be asked this way.
+    /// Fails if the driver does not support the workload.
     pub fn check(self, workload: &Workload) -> Result<()> {
         let name = self.name();
         if let Some(level) = workload.level.filter(|level| !self.levels().contains(level)) {
@@ -117,7 +117,7 @@ impl Driver {
             bail!("{name} has no scan in key order: leave it out of {}", workload.kind.name);
         }
         if self == Driver::ApUnary && workload.batch > 1 {
-            bail!("a batch of {}: a keyspace without leaders has no atomic batches, use ap-stream", workload.batch);
+            bail!("a batch of {}: a leaderless keyspace has no atomic batches, use ap-stream", workload.batch);
         }
         Ok(())
     }
@@ -126,15 +126,15 @@ impl Driver {
 /// A cluster under load.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// How requests travel.
+    /// The driver to use.
     pub driver: Driver,
-    /// Client addresses; of Redis the primary first.
+    /// Client addresses; for Redis, the primary first.
     pub endpoints: Vec<String>,
     /// Keyspace, for Kvorum.
     pub keyspace: String,
-    /// Whose CPU is charged.
+    /// The server processes whose CPU time is measured.
     pub server_pids: Vec<u32>,
-    /// Where the servers tell their figures; empty if they do not.
+    /// The servers' metrics addresses; empty if they have none.
     pub metrics: Vec<String>,
 }
 
@@ -164,7 +164,7 @@ impl Target {
             }
             Driver::Redis => {
                 let primary = self.endpoints.first().context("no endpoint was given")?;
-                // Who has no replicas waits for none.
+                // Without replicas there is nothing to wait for.
                 let replicas = u8::from(self.endpoints.len() > 1);
                 let mut callers = Vec::new();
                 for _ in 0..clients {
@@ -185,7 +185,7 @@ impl Target {
         })
     }
 
-    /// Whether it takes writes, with all its members.
+    /// Succeeds if the cluster accepts writes and all members are up.
     pub async fn is_ready(&self) -> Result<()> {
         match self.driver {
             Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => unary::is_ready(self).await,
@@ -197,7 +197,7 @@ impl Target {
 }
 
 impl Caller {
-    /// Sends one request and waits for its answer; the error is its reason.
+    /// Sends one request and waits for the response. The error is a short reason.
     pub async fn send(&mut self, request: &Request) -> Result<(), String> {
         match request {
             Request::Put(keys) => self.put(keys).await,
@@ -228,7 +228,7 @@ impl Caller {
         }
     }
 
-    /// Reads every key; all must be there.
+    /// Reads the keys, all of which must exist.
     async fn get(&mut self, keys: &[u64]) -> Result<(), String> {
         let are_found = match self {
             Caller::Unary(unary) => unary.get(keys).await?,
@@ -243,23 +243,23 @@ impl Caller {
     }
 }
 
-/// The key of that number: 16 bytes.
+/// The 16-byte key with this number.
 pub fn key(number: u64) -> Bytes {
     Bytes::from(format!("key-{number:012}"))
 }
 
-/// The first words of an error: reasons are counted, sentences are not.
+/// Shortens an error message to its first words, so that errors can be counted by reason.
 pub fn error_reason(sentence: &str) -> String {
     sentence.split([':', ',']).next().unwrap_or(sentence).chars().take(60).collect()
 }
 
 pub async fn channel(address: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .with_context(|| format!("{address:?} is no host:port"))?
+        .with_context(|| format!("{address:?} is not host:port"))?
         .tcp_nodelay(true)
         .timeout(REQUEST_TIMEOUT)
         .connect_timeout(Duration::from_secs(5));
-    endpoint.connect().await.with_context(|| format!("{address} does not answer"))
+    endpoint.connect().await.with_context(|| format!("cannot connect to {address}"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Redis, spoken to in its own protocol: all commands of a request in one write, then as many answers.
+//! Redis driver: speaks RESP directly and pipelines all commands of a request in one write.
 //!
-//! **Deliberately absent.** A client library: on one core it would be measured with the server.
+//! It uses no client library, whose overhead would be measured along with the server.
 
 use super::{Values, key};
 use anyhow::{Context as _, Result, bail};
@@ -10,7 +10,7 @@ use tokio::{
     net::TcpStream,
 };
 
-/// How long one `WAIT` may take, milliseconds.
+/// The timeout of `WAIT`, in milliseconds.
 const WAIT_MS: &[u8] = b"10000";
 
 /// One client.
@@ -19,11 +19,11 @@ pub struct Redis {
     request: Vec<u8>,
     reply: Vec<u8>,
     values: Values,
-    /// Who must have a put besides the primary; 0 = it is not waited for anybody.
+    /// Replicas that must acknowledge a put besides the primary; 0 skips `WAIT`.
     replicas: u8,
 }
 
-/// Whether the primary has its replicas, and they take a write.
+/// Succeeds if the primary and all its replicas accept a write.
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
     let primary = endpoints.first().context("no endpoint was given")?;
     let replicas = endpoints.len() as u8 - 1;
@@ -33,7 +33,7 @@ pub async fn is_ready(endpoints: &[String]) -> Result<()> {
 impl Redis {
     /// Connects to the primary.
     pub async fn connect(address: &str, values: Values, replicas: u8) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
+        let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
         Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), reply: Vec::new(), values, replicas })
     }
@@ -57,14 +57,15 @@ impl Redis {
         Ok(())
     }
 
-    /// Reads every key. Gives whether all are there.
+    /// Reads the keys and returns whether all exist.
     pub async fn get(&mut self, keys: &[u64]) -> Result<bool> {
         keys.iter().for_each(|number| self.push_command(&[b"GET", &key(*number)]));
         self.send().await?;
         Ok(self.replies(keys.len()).await?.iter().all(Option::is_some))
     }
 
-    /// So many answers, or the first that is an error. All are read: they would be taken for those of later requests.
+    /// Reads `count` replies and fails with the first error among them. All are read, or later requests would receive
+    /// the rest.
     async fn replies(&mut self, count: usize) -> Result<Vec<Option<usize>>> {
         let mut replies = Vec::with_capacity(count);
         for _ in 0..count {
@@ -75,9 +76,9 @@ impl Redis {
 
     fn push_command(&mut self, words: &[&[u8]]) {
         let request = &mut self.request;
-        write!(request, "*{}\r\n", words.len()).expect("memory takes it");
+        write!(request, "*{}\r\n", words.len()).expect("writing to a Vec cannot fail");
         for word in words {
-            write!(request, "${}\r\n", word.len()).expect("memory takes it");
+            write!(request, "${}\r\n", word.len()).expect("writing to a Vec cannot fail");
             request.extend_from_slice(word);
             request.extend_from_slice(b"\r\n");
         }
@@ -89,8 +90,8 @@ impl Redis {
         Ok(())
     }
 
-    /// One answer: a number, the length of a value, or 0 for a word; `None` = nothing is there. Or what Redis says is
-    /// wrong.
+    /// Reads one reply: an integer, the length of a value, 0 for a status, or `None` for nil. The inner error is an
+    /// error reply.
     async fn reply(&mut self) -> Result<Result<Option<usize>, String>> {
         self.reply.clear();
         self.connection.read_until(b'\n', &mut self.reply).await?;
@@ -106,7 +107,7 @@ impl Redis {
                 Ok(Ok(Some(length)))
             }
             Some(("-", message)) => Ok(Err(message.to_owned())),
-            _ => bail!("an answer that is none: {line:?}"),
+            _ => bail!("invalid reply: {line:?}"),
         }
     }
 }
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
     use tokio::{net::TcpListener, task::JoinSet};
 
-    /// Answers with those bytes, and gives what it was sent.
+    /// Runs the closure against a mock server that sends the given replies, and returns what the server received.
     async fn with_mock_server(
         replies: &'static [u8],
         run: impl AsyncFnOnce(&mut Redis) -> Result<()>,

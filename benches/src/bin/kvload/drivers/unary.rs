@@ -1,7 +1,7 @@
-//! Kvorum without its client library: one gRPC call per request, with a routing table of its own.
+//! Kvorum driver without the client library: one gRPC call per request, with its own routing table.
 //!
-//! **Invariant.** Every write of a keyspace with leaders carries a request id, as the library's do: what is measured is
-//! a write that may be repeated safely.
+//! **Invariant.** Every CP write carries a request id, as the library's do, so the benchmark measures writes that are
+//! safe to retry.
 
 use super::{CONNECTIONS_MAX, Target, Values, channel, error_reason, key};
 use crate::{
@@ -31,12 +31,12 @@ pub struct Unary {
     values: Values,
 }
 
-/// Where each shard's leader is.
+/// A connection to each shard's leader.
 struct RoutingTable {
     keyspace: String,
     sharding: Sharding,
     shards: Vec<(PlacementRange, KvClient<Channel>)>,
-    /// The highest stamp of any answer.
+    /// The highest stamp of any response.
     stamp: AtomicU64,
 }
 
@@ -61,7 +61,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     Ok((0..clients).map(caller).collect())
 }
 
-/// The map of the keyspace, with a connection of its own to every leader.
+/// Fetches the keyspace's shard map and opens a new connection to every leader.
 async fn map(target: &Target) -> Result<RoutingTable> {
     let mut last = None;
     for address in &target.endpoints {
@@ -87,7 +87,7 @@ async fn routing_table_from(keyspace: &str, reply: proto::HandshakeReply) -> Res
     let mut shards = Vec::new();
     for shard in &found.shards {
         let leader = shard.replicas.iter().find(|replica| Some(replica.node) == shard.leader);
-        // Any replica of a shard without a leader: each table another one.
+        // For a leaderless shard, each routing table picks a different replica.
         let any = || shard.replicas.get(next_id() as usize % shard.replicas.len().max(1));
         let leader = leader.or_else(any).context("a shard has no replica")?;
         if !connections.contains_key(&leader.address) {
@@ -104,7 +104,7 @@ async fn routing_table_from(keyspace: &str, reply: proto::HandshakeReply) -> Res
     })
 }
 
-/// A number that this process has not given out yet.
+/// A number that is unique within this process.
 fn next_id() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
@@ -146,7 +146,7 @@ impl Unary {
     pub async fn put(&mut self, keys: &[u64]) -> Result<(), String> {
         self.sequence += 1;
         let stamp = self.map.stamp.load(Ordering::Relaxed);
-        // Without a leader nobody remembers what was answered: the same blind put again does no harm.
+        // AP keyspaces have no request deduplication; repeating a blind put is harmless.
         let request_id = (!self.is_leaderless).then(|| proto::RequestId {
             client: self.client.clone(),
             sequence: self.sequence,
@@ -170,7 +170,7 @@ impl Unary {
         if reply.applied { Ok(()) } else { Err("not applied".to_owned()) }
     }
 
-    /// Reads every key, each by a call of its own, all at once; gives whether all are there.
+    /// Reads the keys with concurrent calls and returns whether all exist.
     pub async fn get(&self, keys: &[u64]) -> Result<bool, String> {
         let found = futures::future::try_join_all(keys.iter().map(|number| self.get_one(*number))).await?;
         Ok(found.into_iter().all(|exists| exists))
@@ -185,7 +185,7 @@ impl Unary {
         Ok(reply.entry.is_some())
     }
 
-    /// Reads so many entries of the first shard from that key on.
+    /// Reads up to `limit` entries starting at key `from`, from that key's shard only.
     pub async fn scan(&self, from: u64, limit: u64) -> Result<(), String> {
         let (start, end) = (key(from), key(from + limit));
         let mut leader = self.leader_of(&start);
@@ -209,7 +209,7 @@ fn reason(status: &tonic::Status) -> String {
     format!("{:?}: {}", status.code(), error_reason(status.message()))
 }
 
-/// Whether every shard of the keyspace has a leader that takes a write.
+/// Succeeds if every shard of the keyspace accepts a write.
 pub async fn is_ready(target: &Target) -> Result<()> {
     let mut map = map(target).await?;
     for (_, client) in &mut map.shards {

@@ -1,13 +1,14 @@
-//! ZooKeeper, spoken to in its own protocol: every message is its length, then numbers and buffers in network order.
+//! ZooKeeper driver: speaks the wire protocol directly. A message is its length, then numbers and buffers in network
+//! order.
 //!
 //! ```text
 //!   connect ─▶ session          then          request = xid, type, record ─▶ answer = xid, zxid, error, record
 //! ```
 //!
-//! **Invariant.** Answers come in the order of the requests, so those of one request are all read before the next is
-//! sent. A linearizable get is a `sync` and a `getData` behind it.
+//! **Invariant.** Responses arrive in request order, so all those of one batch are read before the next is sent. A
+//! linearizable get is a `sync` followed by `getData`.
 //!
-//! **Deliberately absent.** Watches, and pings: a session lives for one cell, which asks all the time.
+//! There are no watches or pings: a session lasts for one case, which sends requests continuously.
 
 use super::{Values, key};
 use anyhow::{Context as _, Result, bail};
@@ -22,16 +23,16 @@ const GET_DATA: i32 = 4;
 const SET_DATA: i32 = 5;
 const SYNC: i32 = 9;
 
-/// All that anybody may do.
+/// All ACL permissions.
 const PERMISSIONS: i32 = 0x1f;
 
 const NO_NODE: i32 = -101;
 const NODE_EXISTS: i32 = -110;
 
-/// How long the session outlives a silent client, milliseconds.
+/// The session timeout, in milliseconds.
 const SESSION_MS: i32 = 30_000;
 
-/// An answer above this is none.
+/// Larger responses are rejected as invalid.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// One client with a session of its own.
@@ -40,31 +41,31 @@ pub struct Zookeeper {
     request: Vec<u8>,
     response: Vec<u8>,
     values: Values,
-    /// Reads whatever the server has.
+    /// Read the server's local state, without a `sync`.
     is_local: bool,
     xid: i32,
 }
 
-/// The server that leads, by its own account.
+/// The address of the server that reports being the leader.
 pub async fn leader(endpoints: &[String]) -> Result<String> {
     for address in endpoints {
         if four_letter_command(address, "srvr").await?.contains("Mode: leader") {
             return Ok(address.clone());
         }
     }
-    bail!("none of {} leads: is every server named?", endpoints.join(", "))
+    bail!("none of {} is the leader: are all servers listed?", endpoints.join(", "))
 }
 
-/// What a server says to one of its four-letter words.
+/// Sends a four-letter command and returns the reply.
 pub async fn four_letter_command(address: &str, command: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
+    let mut stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
     stream.write_all(command.as_bytes()).await?;
     let mut reply = String::new();
     stream.read_to_string(&mut reply).await?;
     Ok(reply)
 }
 
-/// Whether there is a leader that takes a write.
+/// Succeeds if there is a leader that accepts a write.
 pub async fn is_ready(endpoints: &[String]) -> Result<()> {
     for address in endpoints {
         if !four_letter_command(address, "srvr").await?.contains("Mode: ") {
@@ -78,7 +79,7 @@ pub async fn is_ready(endpoints: &[String]) -> Result<()> {
 impl Zookeeper {
     /// Connects and begins a session.
     pub async fn connect(address: &str, values: Values, is_local: bool) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("{address} does not answer"))?;
+        let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
         stream.set_nodelay(true)?;
         let connection = BufReader::new(stream);
         let mut client = Zookeeper { connection, request: Vec::new(), response: Vec::new(), values, is_local, xid: 0 };
@@ -95,14 +96,14 @@ impl Zookeeper {
         Ok(client)
     }
 
-    /// Stores a value under every key, all under way at once. A key that is not there is created.
+    /// Writes the keys with pipelined requests, creating those that do not exist.
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;
         for number in keys {
             self.push_request(SET_DATA, |out| {
                 buffer(out, &path(*number));
                 buffer(out, &values.next_value());
-                out.put_i32(-1); // whatever its version
+                out.put_i32(-1); // any version
             });
         }
         self.send().await?;
@@ -123,22 +124,22 @@ impl Zookeeper {
             self.push_request(CREATE, |out| {
                 buffer(out, &path(*number));
                 buffer(out, &values.next_value());
-                out.put_i32(1); // one rule of access
+                out.put_i32(1); // one ACL entry
                 out.put_i32(PERMISSIONS);
                 buffer(out, b"world");
                 buffer(out, b"anyone");
-                out.put_i32(0); // stays when the session ends
+                out.put_i32(0); // persistent, not ephemeral
             });
         }
         self.send().await?;
-        // Somebody else was faster: then there is a value.
+        // `NODE_EXISTS` means that another client created the key first, which is fine.
         match self.errors(keys.len()).await?.into_iter().find(|error| ![0, NODE_EXISTS].contains(error)) {
             Some(other) => bail!("error {other} to create"),
             None => Ok(()),
         }
     }
 
-    /// Reads every key, all at once. Gives whether all are there.
+    /// Reads the keys with pipelined requests and returns whether all exist.
     pub async fn get(&mut self, keys: &[u64]) -> Result<bool> {
         let mut responses = keys.len();
         if !self.is_local {
@@ -160,7 +161,7 @@ impl Zookeeper {
     }
 
     fn push_request(&mut self, kind: i32, record: impl FnOnce(&mut Vec<u8>)) {
-        // Numbers below 0 have a meaning of their own.
+        // Negative xids are reserved.
         self.xid = self.xid.checked_add(1).unwrap_or(1);
         let xid = self.xid;
         self.message(|out| {
@@ -184,18 +185,18 @@ impl Zookeeper {
         Ok(())
     }
 
-    /// One message, in `self.response`.
+    /// Reads one message into `self.response`.
     async fn receive(&mut self) -> Result<()> {
         let length = self.connection.read_u32().await? as usize;
         if length > RESPONSE_BYTES_MAX {
-            bail!("an answer of {length} bytes");
+            bail!("response too large: {length} bytes");
         }
         self.response.resize(length, 0);
         self.connection.read_exact(&mut self.response).await?;
         Ok(())
     }
 
-    /// The error of each of so many answers; 0 = none.
+    /// Reads `count` responses and returns their error codes; 0 is success.
     async fn errors(&mut self, count: usize) -> Result<Vec<i32>> {
         let first = self.xid - count as i32 + 1;
         let mut errors = Vec::with_capacity(count);
@@ -203,11 +204,11 @@ impl Zookeeper {
             self.receive().await?;
             let mut response = self.response.as_slice();
             if response.len() < 16 {
-                bail!("an answer of {} bytes", response.len());
+                bail!("response too short: {} bytes", response.len());
             }
             let xid = response.get_i32();
             if xid != first + number as i32 {
-                bail!("an answer to request {xid}: expected was {}", first + number as i32);
+                bail!("response has xid {xid}, expected {}", first + number as i32);
             }
             response.advance(8);
             errors.push(response.get_i32());
@@ -230,7 +231,8 @@ mod tests {
     use super::*;
     use tokio::{net::TcpListener, task::JoinSet};
 
-    /// Answers a new session, then request after request with those errors; gives the types it was asked for.
+    /// Runs the closure against a mock server that accepts a session and responds with `errors` in turn. Returns the
+    /// request types received.
     async fn with_mock_server(
         errors: &'static [i32],
         run: impl AsyncFnOnce(&mut Zookeeper) -> Result<()>,

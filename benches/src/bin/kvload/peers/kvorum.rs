@@ -1,8 +1,7 @@
-//! Kvorum as a cluster of its own: N `kvd`, with a keyspace for every way in which it is asked.
+//! Starts a Kvorum cluster of N `kvd` processes for benchmarks.
 //!
-//! ```text
-//!   load      cp, sharded by hash          load-ap     ap          load-range     cp, one shard in key order
-//! ```
+//! Its keyspaces are `load` (CP, hash-sharded) and, on request, `load-ap` (AP) and `load-range` (CP, one shard in key
+//! order).
 
 use super::{Cluster, ClusterOptions, System, free_ports, local};
 use crate::{drivers::Driver, slow::DelayProxies};
@@ -14,26 +13,26 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
 };
 
-/// For the configuration of a `kvd`: an AP keyspace of so many shards beside the one that is always there.
+/// Configuration of the AP keyspace `load-ap` with `shards` shards.
 pub fn ap_keyspace_config(shards: u32) -> String {
     format!("[[keyspaces]]\nname = \"load-ap\"\nmode = \"ap\"\nshard_by = \"hash:{shards}\"\n\n")
 }
 
-/// The same for a keyspace that is scanned in key order.
+/// Configuration of the range-sharded keyspace `load-range`, for scans.
 pub fn range_keyspace_config() -> &'static str {
     "[[keyspaces]]\nname = \"load-range\"\nmode = \"cp\"\n\n"
 }
 
-/// Other addresses for the last node, that lead through this process.
+/// Delay proxies to put in front of the last node, if any.
 pub type OptionalProxies<'a> = Option<&'a DelayProxies>;
 
 impl Cluster {
-    /// Nodes with one keyspace `load` of `shards` shards, and what `extra_config` adds to their configuration.
+    /// Starts nodes with a keyspace `load` of `shards` shards. `extra_config` is appended to their configuration.
     pub async fn kvorum(setting: &ClusterOptions, shards: u32, extra_config: &str) -> Result<Self> {
         Self::kvorum_with_proxies(setting, shards, extra_config, None).await
     }
 
-    /// The same, and everything that the last node is asked takes a detour.
+    /// Like `kvorum`, with all traffic to the last node going through the proxies.
     pub async fn kvorum_with_proxies(
         setting: &ClusterOptions,
         shards: u32,
@@ -44,7 +43,7 @@ impl Cluster {
         let ports = setting.ports(3 * nodes)?;
         let address = |kind: usize, member: usize| local(ports[kind * nodes + member]);
         let key_file = cluster.directory.path().join("cluster.key");
-        // A key that others may read is refused.
+        // `kvd` rejects a key file that other users can read.
         let mut key = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key_file)?;
         key.write_all(format!("{}\n", "5a".repeat(32)).as_bytes())?;
         let mut all = format!("[cluster]\nid = \"{}\"\nkey_file = \"{}\"\n\n", "c0".repeat(16), key_file.display());
@@ -62,7 +61,7 @@ impl Cluster {
             let addresses = [0, 1, 2].map(|kind| address(kind, member));
             cluster.start_kvd(setting, addresses, (&format!("id = {}\n", member + 1), &all), &[])?;
         }
-        // Clients know the address that the others know.
+        // Clients must use the advertised address, which is the proxy's.
         if let (Some(last), Some(proxy_address)) = (cluster.endpoints.last_mut(), proxy_address) {
             *last = proxy_address;
         }
@@ -70,7 +69,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts one more `kvd`, that joins; returns before it is in.
+    /// Starts one more `kvd` that joins the cluster. Does not wait for it.
     pub fn join(&mut self, setting: &ClusterOptions, extra_config: &str) -> Result<()> {
         let ports = free_ports(3)?;
         let addresses = [0, 1, 2].map(|kind: usize| local(ports[kind]));
@@ -82,7 +81,7 @@ impl Cluster {
         self.start_kvd(setting, addresses, ("", extra_config), &join)
     }
 
-    /// Starts the next member, at its addresses for clients, peers and people.
+    /// Starts the next member on its client, peer and admin addresses.
     fn start_kvd(
         &mut self,
         setting: &ClusterOptions,

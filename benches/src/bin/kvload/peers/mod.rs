@@ -1,12 +1,9 @@
-//! Who is measured: how each is installed, started, asked for its figures, and stopped.
+//! The systems under test: how each is installed, started, queried for metrics and stopped.
 //!
-//! ```text
-//!   Peer ─ program, install command, native tool
-//!     └─▶ Cluster ─ N processes on loopback, on one core, their data in one temporary directory ─▶ Target
-//! ```
+//! A `Cluster` is N processes on loopback, sharing one core and one temporary directory.
 //!
-//! **Invariant.** What was started is stopped when its owner goes, whatever happened; its data lies on the same file
-//! system for everybody. All of them sync before they acknowledge.
+//! **Invariant.** Dropping a cluster stops its processes. All systems keep their data on the same file system and sync
+//! before they acknowledge.
 
 mod kvorum;
 mod others;
@@ -33,10 +30,10 @@ use tokio::time::{Instant, sleep};
 /// How long a cluster may take to elect its leaders.
 const READY_MAX: Duration = Duration::from_secs(90);
 
-/// Where Debian puts ZooKeeper.
+/// The path of Debian's ZooKeeper jar.
 const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
 
-/// One kind of system.
+/// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum System {
@@ -47,7 +44,7 @@ pub enum System {
 }
 
 impl System {
-    /// What it is called.
+    /// The display name.
     pub fn name(self) -> &'static str {
         match self {
             System::Kvorum => "Kvorum",
@@ -67,7 +64,7 @@ impl System {
         }
     }
 
-    /// The program, unless a suite names another one.
+    /// The default program; a suite may name another.
     pub fn program(self) -> PathBuf {
         match self {
             System::Kvorum => find_program("kvd"),
@@ -77,7 +74,7 @@ impl System {
         }
     }
 
-    /// What it says about itself; `None` = it is not installed.
+    /// The version that the program reports; `None` if it is not installed.
     pub fn version(self, program: Option<&Path>) -> Option<String> {
         let program = program.map_or_else(|| self.program(), Path::to_owned);
         let arguments: &[&str] = match self {
@@ -86,13 +83,13 @@ impl System {
         };
         let output = Command::new(program).args(arguments).stdin(Stdio::null()).output().ok()?;
         let first_line = String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned();
-        // Words that look like a version: the rest is decoration.
+        // Take the first word that starts with a digit.
         let version =
             first_line.split([' ', '=', ',']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
         output.status.success().then(|| format!("{} {}", self.name(), version.unwrap_or(&first_line)))
     }
 
-    /// Ports that so many members need.
+    /// The number of ports that `nodes` members need.
     pub fn ports(self, nodes: usize) -> usize {
         match self {
             System::Kvorum | System::Zookeeper => 3 * nodes,
@@ -101,7 +98,7 @@ impl System {
         }
     }
 
-    /// How often the members whose figures are there have synced, all together; `None` = it does not tell.
+    /// The total number of syncs of the members at these metrics addresses; `None` if the system does not report it.
     pub async fn syncs(self, metrics: &[String]) -> Result<Option<u64>> {
         if metrics.is_empty() {
             return Ok(None);
@@ -129,20 +126,20 @@ impl System {
 /// How the members of a cluster are started.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Another program than the usual one.
+    /// Overrides the default program.
     pub program: Option<PathBuf>,
     /// The core they share; `None` = all.
     pub core: Option<usize>,
-    /// Where their data goes.
+    /// The parent directory of their data.
     pub root: PathBuf,
-    /// Members.
+    /// The number of members.
     pub nodes: usize,
-    /// The first of their ports; `None` = whichever are free.
+    /// The first of their ports; `None` picks free ones.
     pub first_port: Option<u16>,
 }
 
 impl ClusterOptions {
-    /// Three of them, wherever ports are free.
+    /// Three members on free ports.
     pub fn three(program: Option<PathBuf>, core: Option<usize>, root: &Path) -> Self {
         ClusterOptions { program, core, root: root.to_owned(), nodes: 3, first_port: None }
     }
@@ -161,9 +158,9 @@ pub struct Cluster {
     members: Vec<Child>,
     /// Client addresses.
     pub endpoints: Vec<String>,
-    /// Where the members tell their figures, in their order.
+    /// The members' metrics addresses, in member order.
     pub metrics: Vec<String>,
-    /// Its data and logs; removed with it.
+    /// Holds the data and logs; removed on drop.
     directory: TempDir,
 }
 
@@ -175,7 +172,7 @@ impl Cluster {
         Ok(Cluster { system, members: Vec::new(), endpoints: Vec::new(), metrics: Vec::new(), directory })
     }
 
-    /// It as a target.
+    /// The cluster as a target for `driver`.
     pub fn target(&self, driver: Driver) -> Target {
         let keyspace = if matches!(driver, Driver::ApUnary | Driver::ApStream) { "load-ap" } else { "load" };
         Target {
@@ -187,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a member, which does not come back: it loses its number in the lists.
+    /// Kills a member and removes it from the lists, which shifts the later indices.
     pub fn kill(&mut self, member: usize) -> Result<()> {
         let mut child = self.members.remove(member);
         self.endpoints.remove(member);
@@ -197,7 +194,7 @@ impl Cluster {
         killed.context("the member ended before it was killed")
     }
 
-    /// Waits until all of it takes writes.
+    /// Waits until the cluster accepts writes.
     async fn wait_until_ready(&mut self, driver: Driver) -> Result<()> {
         let (until, target, name) = (Instant::now() + READY_MAX, self.target(driver), self.system.name());
         loop {
@@ -213,18 +210,18 @@ impl Cluster {
         }
     }
 
-    /// Says so if a member has ended by itself.
+    /// Fails if a member has exited.
     pub fn check(&mut self) -> Result<()> {
         for (number, member) in self.members.iter_mut().enumerate() {
             if let Some(status) = member.try_wait()? {
                 let (name, log_tail) = (self.system.name(), last_log_lines(self.directory.path()));
-                bail!("member {} of {name} has ended ({status}); last words: {log_tail}", number + 1);
+                bail!("member {} of {name} exited ({status}); last log lines: {log_tail}", number + 1);
             }
         }
         Ok(())
     }
 
-    /// Starts the next member; its words go to a log in the directory.
+    /// Starts the next member, with its output in a log file in the cluster's directory.
     fn start(&mut self, options: &ClusterOptions, arguments: &[&str]) -> Result<()> {
         let program = options.program.clone().unwrap_or_else(|| self.system.program());
         let log = self.directory.path().join(format!("m{}.log", self.members.len() + 1));
@@ -249,7 +246,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for member in &mut self.members {
-            // One that has ended already is as good.
+            // The member may have exited already.
             let _ = member.kill();
             let _ = member.wait();
         }
@@ -263,7 +260,7 @@ fn last_log_lines(directory: &Path) -> String {
     last.collect::<Vec<_>>().join(" | ")
 }
 
-/// Says who is in the way if that port of loopback is taken.
+/// Fails if the loopback port is in use.
 pub fn check_port_free(port: u16) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port));
     listener.map(drop).with_context(|| {
@@ -271,7 +268,7 @@ pub fn check_port_free(port: u16) -> Result<()> {
     })
 }
 
-/// Ports that nobody listens on now.
+/// Finds loopback ports that are currently free.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
     let held = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
     held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()

@@ -1,10 +1,8 @@
-//! The others, each with the settings under which it promises what Kvorum promises, and its defaults besides.
+//! Starts etcd, Redis and ZooKeeper clusters, configured for the same durability as Kvorum and with defaults otherwise.
 //!
-//! ```text
-//!   etcd        defaults; room for 8 GiB
-//!   Redis       a primary and its replicas, each syncs every command before it answers
-//!   ZooKeeper   defaults (a sync before every answer); 512 MiB of heap; any number of connections
-//! ```
+//! - etcd: defaults, with a backend quota of 8 GiB.
+//! - Redis: a primary and its replicas, each of which syncs every command before replying.
+//! - ZooKeeper: defaults (a sync before every reply), a 512 MiB heap and no connection limit.
 
 use super::{Cluster, ClusterOptions, System, ZOOKEEPER, local};
 use crate::drivers::Driver;
@@ -12,7 +10,7 @@ use anyhow::Result;
 use std::{fmt::Write as _, fs};
 
 impl Cluster {
-    /// Any of them but Kvorum.
+    /// Starts a cluster of any system; Kvorum gets one shard.
     pub async fn of_system(system: System, options: &ClusterOptions) -> Result<Self> {
         match system {
             System::Kvorum => Cluster::kvorum(options, 1, "").await,

@@ -1,9 +1,7 @@
-//! What is looked at before anything runs: a suite that would fail after ten minutes fails at once.
+//! Preflight checks, so that a suite fails at once rather than after ten minutes.
 //!
-//! ```text
-//!   installed?  (else left out, by name, with the command that installs it)
-//!   ports free?   room on the disk?   rates that the generator keeps?   cores there?
-//! ```
+//! Checks that the systems are installed (missing ones are skipped, with their install command), the ports are free,
+//! the disk has room and the generator can sustain the rates.
 
 use super::{
     file::{Plan, Suite},
@@ -20,27 +18,28 @@ use std::{
     path::Path,
 };
 
-/// Puts a second beyond which no peer was seen here: for the room on the disk.
+/// An upper bound on puts per second for any system, used to estimate disk space.
 const PUTS_MAX: f64 = 15_000.0;
 
-/// Bytes a second that no disk takes for longer.
+/// An upper bound on sustained disk throughput, in bytes per second.
 const BYTES_PER_SECOND_MAX: f64 = 100e6;
 
-/// What a member writes before it is asked anything: logs that are made in advance, and such.
+/// Disk space that a member uses before any request, such as preallocated logs.
 const BYTES_MIN: f64 = 256e6;
 
-/// Who can be started, with its version. Says who is left out, and ends with whatever would end the suite later.
+/// Returns the installed systems with their versions and reports the missing ones. Fails if the suite could not
+/// complete.
 pub async fn preflight(suite: &Suite, plans: &[Plan], data: &Path) -> Result<BTreeMap<System, String>> {
     let mut found = BTreeMap::new();
     for system in plans.iter().map(|plan| plan.driver.system()).collect::<BTreeSet<_>>() {
         let program = suite.peers.get(&system).and_then(|launch| launch.program.as_deref());
         match system.version(program) {
             Some(version) => drop(found.insert(system, version)),
-            None => eprintln!("{} is left out: it is not installed. {}", system.name(), system.install_command()),
+            None => eprintln!("skipping {}: not installed. {}", system.name(), system.install_command()),
         }
     }
     if found.is_empty() {
-        bail!("nobody is left who could be measured");
+        bail!("none of the suite's systems is installed");
     }
     let plans: Vec<&Plan> = plans.iter().filter(|plan| found.contains_key(&plan.driver.system())).collect();
     check_ports(suite, &plans)?;
@@ -74,25 +73,25 @@ fn check_disk_space(suite: &Suite, plans: &[&Plan], data: &Path) -> Result<()> {
     let mib = |bytes: u64| bytes >> 20;
     if free < needed {
         bail!(
-            "{} has {} MiB left, and this suite may write {} MiB: free some, or name another place (--directory)",
+            "{} has {} MiB left, and this suite may write {} MiB: free some, or choose another directory (--directory)",
             data.display(),
             mib(free),
             mib(needed),
         );
     }
     if file_system(data) == "tmpfs" {
-        eprintln!("{} is a RAM disk, which syncs for free: --directory names another place", data.display());
+        eprintln!("{} is a RAM disk, where syncs cost nothing: choose another with --directory", data.display());
     }
     Ok(())
 }
 
-/// What all members together may write on the stage that writes most: every stage is emptied before the next.
+/// The most bytes that all members may write in any one stage. Each stage's data is removed before the next.
 fn bytes_needed(suite: &Suite, plans: &[&Plan]) -> u64 {
     let mut stages: BTreeMap<_, BTreeMap<System, (f64, f64)>> = BTreeMap::new();
     for plan in plans {
         let workload = &plan.workload;
         let row = (workload.value_bytes + 64) as f64;
-        // Once in the log, once in the tables, once more while those are merged.
+        // Once in the log, once in the tables, and once more during compaction.
         let filled = 3.0 * row * workload.keys as f64;
         let is_writing = !workload.kind.includes(Operation::Scan) && workload.kind.mix != [(Operation::Get, 100)];
         let seconds = suite.repetitions as f64 * (suite.seconds + suite.warm_up);
@@ -122,7 +121,7 @@ mod tests {
     async fn preflight_fails_if_no_system_is_installed() {
         let (suite, plans) = suite("[peers.etcd]\nprogram = \"/no/such/etcd\"");
         let error = preflight(&suite, &plans, Path::new("/tmp")).await.unwrap_err().to_string();
-        assert!(error.contains("nobody is left"), "{error}");
+        assert!(error.contains("none of the suite's systems"), "{error}");
     }
 
     #[test]
@@ -133,7 +132,7 @@ mod tests {
         let plans: Vec<&Plan> = plans.iter().collect();
         let error = format!("{:#}", check_ports(&suite, &plans).unwrap_err());
         assert!(error.contains("etcd cannot be started") && error.contains("in use"), "{error}");
-        // Nothing can be written there, whoever asks.
+        // `/proc` reports no free space for any user.
         let error = format!("{:#}", check_disk_space(&suite, &plans, Path::new("/proc")).unwrap_err());
         assert!(error.contains("/proc has 0 MiB left, and this suite may write"), "{error}");
     }

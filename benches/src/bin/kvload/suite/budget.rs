@@ -1,12 +1,7 @@
-//! What we ask of ourselves: a floor, below which something is wrong, and an aim.
+//! Performance budgets: a required minimum (`floor`) and a target (`aim`) for a metric or a ratio of metrics.
 //!
-//! ```text
-//!   ratio of medians, or where the ranges overlap, all that the ratio may be:   ├───────────┤
-//!                                                                             floor?  ▲   aim?
-//! ```
-//!
-//! **Invariant.** Ranges that are apart are judged by the ratio of their medians. Where they overlap, a budget is
-//! reached only if the least favourable ratio reaches it, and missed only if the most favourable one does not.
+//! **Invariant.** If the two ranges are disjoint, the ratio of medians is judged. If they overlap, a budget is reached
+//! only if the least favourable ratio reaches it, and missed only if the most favourable one does not.
 
 use super::{
     file::Plan,
@@ -16,7 +11,7 @@ use crate::cell::CaseResult;
 use anyhow::{Result, bail};
 use serde::Deserialize;
 
-/// What is judged.
+/// The metric that a budget applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Metric {
@@ -31,7 +26,7 @@ pub enum Metric {
 }
 
 impl Metric {
-    /// In words.
+    /// The metric's label in reports.
     pub fn name(self) -> &'static str {
         match self {
             Metric::PerCpu => "ops per server CPU s",
@@ -41,7 +36,7 @@ impl Metric {
         }
     }
 
-    /// Of one cell; `None` = nobody measured it.
+    /// The metric's value in one result; `None` if it was not measured.
     pub fn of(self, cell: &CaseResult) -> Option<f64> {
         match self {
             Metric::PerCpu => cell.operations_per_server_cpu_second,
@@ -56,32 +51,32 @@ impl Metric {
     }
 }
 
-/// One promise.
+/// One performance budget.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Budget {
     pub what: String,
     pub cell: String,
     pub driver: String,
-    /// Whose figure it is a multiple of; without it the figure itself is judged.
+    /// The driver to take a ratio against; without it, the absolute value is judged.
     pub against: Option<String>,
     pub figure: Metric,
     pub floor: f64,
     pub aim: f64,
 }
 
-/// How it stands.
+/// The outcome of a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BudgetResult {
     Aim,
     Floor,
     Missed,
-    /// The ranges are too wide to say.
+    /// The ranges are too wide, or the repetitions too few, to decide.
     Undecided,
 }
 
 impl BudgetResult {
-    /// In words.
+    /// The outcome's label in reports.
     pub fn name(self) -> &'static str {
         match self {
             BudgetResult::Aim => "reached, and the aim",
@@ -93,7 +88,7 @@ impl BudgetResult {
 }
 
 impl Budget {
-    /// Says what it names that does not run.
+    /// Checks that the budget's drivers run in its cell and that its bounds are in the right order.
     pub fn check(&self, plans: &[Plan]) -> Result<()> {
         for driver_label in [Some(&self.driver), self.against.as_ref()].into_iter().flatten() {
             if !plans.iter().any(|plan| (&plan.cell, &plan.driver_label) == (&self.cell, driver_label)) {
@@ -102,7 +97,7 @@ impl Budget {
         }
         if (self.floor < self.aim) != self.figure.is_more_better() {
             bail!(
-                "of {} the floor is {} and the aim {}: the wrong way round",
+                "the floor of {} is {} and the aim {}: the aim must be better than the floor",
                 self.figure.name(),
                 self.floor,
                 self.aim
@@ -111,7 +106,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Judges a figure, or how many times another's it is.
+    /// Evaluates the budget on `mine`, or on its ratio to `theirs`.
     pub fn evaluate(&self, mine: &Spread, theirs: Option<&Spread>) -> BudgetResult {
         if mine.count.min(theirs.map_or(mine.count, |theirs| theirs.count)) < REPETITIONS_MIN {
             return BudgetResult::Undecided;

@@ -1,8 +1,5 @@
-//! The part of a document that belongs to a suite: between two marks, and nothing else is touched.
-//!
-//! ```text
-//!   <!-- kvload quick: begin -->   whatever the last run gave   <!-- kvload quick: end -->
-//! ```
+//! Replaces a suite's section of a document, between `<!-- kvload NAME: begin -->` and `<!-- kvload NAME: end -->`. The
+//! rest is left untouched.
 
 use anyhow::{Context as _, Result};
 
@@ -10,19 +7,19 @@ fn markers(suite: &str) -> [String; 2] {
     ["begin", "end"].map(|which| format!("<!-- kvload {suite}: {which} -->"))
 }
 
-/// Where the suite's part begins and ends in the text.
+/// The byte range between the suite's markers.
 fn section_range(text: &str, suite: &str) -> Result<(usize, usize)> {
     let [begin, end] = markers(suite);
     let found = text.find(&begin).map(|at| at + begin.len()).and_then(|at| Some((at, at + text[at..].find(&end)?)));
-    found.with_context(|| format!("it has no place for this suite: write {begin} and {end} where it belongs"))
+    found.with_context(|| format!("no section for this suite: add {begin} and {end} where it belongs"))
 }
 
-/// Says so if the text has no place for the suite.
+/// Fails if the text has no section for the suite.
 pub fn check(text: &str, suite: &str) -> Result<()> {
     section_range(text, suite).map(drop)
 }
 
-/// The text with another part.
+/// Returns the text with the suite's section replaced.
 pub fn replace_section(text: &str, suite: &str, part: &str) -> Result<String> {
     let (begin, end) = section_range(text, suite)?;
     Ok(format!("{}\n\n{}\n\n{}", &text[..begin], part.trim(), &text[end..]))

@@ -1,15 +1,9 @@
-//! A suite: one TOML file that says who is measured, and in which cells.
+//! The suite file: TOML that lists systems (`[peers.*]`), benchmark cases (`[[cells]]`) and budgets (`[[budgets]]`).
 //!
-//! ```text
-//!   [peers.etcd]                                     who; started and stopped by the suite
-//!   [[cells]]  workload × load × drivers ─▶ Plan     one for each driver, and for each value of a list
-//!   [[budgets]]  cell, driver, against ─▶ floor, aim
-//! ```
+//! A cell expands to one `Plan` per driver. One of `clients`, `keys`, `value_bytes`, `nodes` and `shards` may be a
+//! list; the cell then sweeps that parameter and is plotted as a line.
 //!
-//! One of `clients`, `keys`, `value_bytes`, `nodes` and `shards` may be a list: then the cell grows along it, and is
-//! drawn as a line.
-//!
-//! **Invariant.** Whatever is wrong in the file is said before anything runs, with the name of the cell.
+//! **Invariant.** Every error in the file is reported before anything runs, with the name of the cell.
 
 use super::budget::Budget;
 use crate::{
@@ -27,19 +21,19 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The file.
+/// A parsed suite file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Suite {
-    /// What it is called in reports, plots and documents.
+    /// The suite's name in reports, plots and documents.
     pub name: String,
-    /// Measured in each cell.
+    /// Measured seconds per cell.
     pub seconds: f64,
-    /// Before that, not measured.
+    /// Warm-up seconds per cell.
     pub warm_up: f64,
-    /// Every cell in turn, and all of it so often.
+    /// How many times all cells are run, interleaved.
     pub repetitions: usize,
-    /// The core that all servers share; without it they have all of them.
+    /// The core that all servers share; without it they are not pinned.
     pub servers_core: Option<usize>,
     /// The core of the generator.
     pub generator_core: Option<usize>,
@@ -49,7 +43,7 @@ pub struct Suite {
     pub budgets: Vec<Budget>,
 }
 
-/// How a peer is started; by default as it is installed, wherever ports are free.
+/// How a system is started. By default, the installed program on free ports.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaunchSpec {
@@ -57,13 +51,13 @@ pub struct LaunchSpec {
     pub first_port: Option<u16>,
 }
 
-/// A cell as it is written down.
+/// A `[[cells]]` entry.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CaseConfig {
     pub name: String,
     pub workload: String,
-    /// Each with `@level` behind it, or without: then its strongest.
+    /// Driver names, each with an optional `@level`; the default is the driver's strongest.
     pub drivers: Vec<String>,
     /// The driver to which the others are compared; by default the first that is not Kvorum.
     pub against: Option<String>,
@@ -80,12 +74,12 @@ pub struct CaseConfig {
     pub shards: Option<OneOrMany>,
 }
 
-/// Requests a second.
+/// Requests per second.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(untagged)]
 pub enum Rate {
     Fixed(f64),
-    /// A share of the median that this driver reached in that cell, in the same run.
+    /// A fraction of the median throughput of `driver` in the cell `of`, in the same run.
     Share {
         share: f64,
         of: String,
@@ -93,7 +87,7 @@ pub enum Rate {
     },
 }
 
-/// One number, or those along which a cell grows.
+/// One value, or a list of values to sweep.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(untagged)]
 pub enum OneOrMany {
@@ -101,7 +95,7 @@ pub enum OneOrMany {
     List(Vec<u64>),
 }
 
-/// A driver and what it is asked for.
+/// A driver and its consistency level.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DriverSpec {
     pub driver: Driver,
@@ -129,13 +123,13 @@ impl DriverSpec {
     }
 }
 
-/// On what cluster a cell runs. Those that grow have one for each point, shared by cells that grow alike.
+/// Identifies the cluster that a cell runs on. Each sweep point gets its own, shared by cells with the same point.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stage {
-    /// Empty: the one that all cells share that do not grow.
+    /// The swept parameter and its value; empty for the cluster shared by all cells without a sweep.
     pub sweep_point: String,
     pub nodes: usize,
-    /// Of Kvorum's keyspaces; the others have none.
+    /// Shards of Kvorum's keyspaces; ignored by the other systems.
     pub shards: u32,
 }
 
@@ -147,14 +141,14 @@ pub struct Plan {
     pub driver_label: String,
     pub driver: Driver,
     pub workload: Workload,
-    /// Its rate is 0 until it is known: see [`Plan::share`].
+    /// A relative rate is 0 until it is resolved: see [`Plan::share`].
     pub load: Load,
-    /// Of whose throughput its rate is a part: share, cell, way.
+    /// For a relative rate: the fraction, and the cell and driver whose throughput it refers to.
     pub share: Option<(f64, String, String)>,
-    /// Along what it grows, and where on it this is.
+    /// The swept parameter and its value in this plan.
     pub point: Option<(&'static str, u64)>,
     pub stage: Stage,
-    /// To whom it is compared.
+    /// The driver that it is compared with.
     pub against: Option<String>,
 }
 
@@ -162,10 +156,10 @@ impl Suite {
     /// Reads a file.
     pub fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).with_context(|| format!("{} cannot be read", path.display()))?;
-        toml::from_str(&text).with_context(|| format!("{} is no suite", path.display()))
+        toml::from_str(&text).with_context(|| format!("{} is not a valid suite file", path.display()))
     }
 
-    /// Leaves only these cells, and what is judged of them.
+    /// Keeps only the named cells and their budgets.
     pub fn retain_cells(&mut self, names: &[String]) -> Result<()> {
         for name in names {
             if !self.cells.iter().any(|cell| cell.name == *name) {
@@ -178,7 +172,7 @@ impl Suite {
         Ok(())
     }
 
-    /// Everything that is to run, or what is wrong.
+    /// Validates the suite and expands it into plans.
     pub fn plans(&self) -> Result<Vec<Plan>> {
         if !(0.1..=3_600.0).contains(&self.seconds) || !(0.0..=600.0).contains(&self.warm_up) {
             bail!("seconds = {} and warm_up = {}: 0.1 to 3,600 and 0 to 600", self.seconds, self.warm_up);
@@ -196,7 +190,7 @@ impl Suite {
         for plan in &plans {
             if !self.peers.contains_key(&plan.driver.system()) {
                 let peer = format!("{:?}", plan.driver.system()).to_lowercase();
-                bail!("cell {:?} asks {}, and [peers.{peer}] is missing", plan.cell, plan.driver_label);
+                bail!("cell {:?} uses {}, but [peers.{peer}] is missing", plan.cell, plan.driver_label);
             }
             if let Some((_, cell, driver_label)) = &plan.share {
                 let is_it =
@@ -234,7 +228,7 @@ impl CaseConfig {
         });
         let (parameter, points) = sweeps.next().map_or((None, vec![0]), |(name, points)| (Some(name), points));
         if let Some((second, _)) = sweeps.next() {
-            bail!("it grows along {} and {second}: one list is enough", parameter.unwrap_or_default());
+            bail!("both {} and {second} are lists: only one may be", parameter.unwrap_or_default());
         }
         if self.drivers.is_empty() || points.is_empty() {
             bail!("it has no driver, or an empty list: nothing would run");
@@ -292,7 +286,7 @@ impl CaseConfig {
         };
         let against = self.against.clone().or_else(first_other);
         if let Some(missing) = against.as_ref().filter(|against| !self.drivers.contains(against)) {
-            bail!("it is compared to {missing:?}, which is none of its drivers");
+            bail!("it is compared to {missing:?}, which is not one of its drivers");
         }
         let (cell, driver_label, driver) = (self.name.clone(), text.to_owned(), driver_label.driver);
         Ok(Plan { cell, driver_label, driver, workload, load, share, point, stage, against })
@@ -352,7 +346,7 @@ mod tests {
         let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nclinets = 3");
         assert!(error.contains("clinets"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"etcd\"]\nkeys = [1, 2]\nclients = [1, 2]");
-        assert!(error.contains("one list is enough"), "{error}");
+        assert!(error.contains("only one may be"), "{error}");
         let error = cell("workload = \"put\"\ndrivers = [\"unary\"]\nshards = 4\nbatch = 2");
         assert!(error.contains("use stream"), "{error}");
         let error =

@@ -1,9 +1,9 @@
-//! On what, and of what, the figures are: a figure without it is not written down.
+//! Describes the machine and commit that a report's results were measured on.
 
 use rustix::fs::statvfs;
 use std::{fs, path::Path, process::Command};
 
-/// One line about this machine, and where the data lies.
+/// A one-line description of this machine and of the data directory's file system.
 pub fn describe(data: &Path) -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
@@ -12,7 +12,7 @@ pub fn describe(data: &Path) -> String {
     };
     let (cpuinfo, memory) = (read("/proc/cpuinfo"), field(&read("/proc/meminfo"), "MemTotal"));
     let processor = field(&cpuinfo, "model name");
-    // All there are: this process may be bound to one.
+    // Count all cores, since this process may be pinned to one.
     let cores = cpuinfo.lines().filter(|line| line.starts_with("processor")).count();
     let gib = memory.trim_end_matches(" kB").parse::<f64>().unwrap_or(0.0) / f64::from(1 << 20);
     format!(
@@ -22,19 +22,19 @@ pub fn describe(data: &Path) -> String {
     )
 }
 
-/// How many wanted a core in the last minute: who measures beside others should know it.
+/// The one-minute load average, which shows whether other work disturbed the run.
 pub fn load_average() -> String {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     load.split(' ').next().unwrap_or("?").to_owned()
 }
 
-/// The kind of file system under a directory: a RAM disk syncs for free.
+/// The file system type of a directory. Syncs cost nothing on a RAM disk.
 pub fn file_system(directory: &Path) -> String {
     let output = Command::new("stat").args(["-f", "-c", "%T"]).arg(directory).output();
     output.map_or_else(|_| "?".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Bytes that may still be written there.
+/// The free bytes in a directory's file system.
 pub fn free_bytes(directory: &Path) -> std::io::Result<u64> {
     let found = statvfs(directory)?;
     Ok(found.f_bavail * found.f_frsize)

@@ -1,14 +1,11 @@
-//! A suite from its file to its report.
+//! `kvload suite`: runs a suite file and writes JSON lines, a report, plots and a document section.
 //!
-//! ```text
-//!   file ─▶ plans ─▶ looked at ─▶ for each stage: start everybody
-//!                                   for each repetition: every cell, one driver after the other
-//!                                   stop everybody              ─▶ records ─▶ JSON lines, report, plots, document
-//! ```
+//! The file is expanded into plans and checked. For each stage all systems are started, every cell is run once per
+//! repetition, driver by driver, and the systems are stopped.
 //!
-//! **Invariant.** What is compared ran in turn on one machine, so that what disturbs it disturbs all. A cell that is
-//! void is run once more, and up to five times if that is the generator's fault; then it is left out of every median,
-//! and named.
+//! **Invariant.** Compared cases run interleaved on one machine, so noise affects all of them. An invalid (`void`) run
+//! is repeated once, or for up to five attempts if the generator was at fault. After that it is reported and excluded
+//! from all medians.
 
 mod before;
 mod budget;
@@ -43,64 +40,64 @@ use std::{
     time::Duration,
 };
 
-/// What a cell costs besides its seconds: connections, the end of what is under way, and what servers had put off.
+/// Estimated overhead per cell: connecting, draining requests and waiting for the servers' deferred work.
 const OVERHEAD_SECONDS: f64 = 0.8;
 
-/// Keys that are filled in a second, merging included, where all servers share a core.
+/// Estimated keys preloaded per second, including compaction, with all servers on one core.
 const PRELOAD_KEYS_PER_SECOND: f64 = 10_000.0;
 
-/// Keys whose filling takes so long that it is announced.
+/// Preloading this many keys takes long enough to be announced.
 const KEYS_ANNOUNCED: u64 = 1_000_000;
 
-/// What runs, and where its results go.
+/// Arguments of `suite`.
 #[derive(Args)]
 pub struct SuiteArguments {
-    /// The suite: a TOML file, as those in benches/suites.
+    /// The suite file (TOML); see benches/suites for examples.
     file: PathBuf,
-    /// Folder for cells.jsonl, report.md and the plots.
+    /// Output directory for cells.jsonl, report.md and the plots.
     #[arg(long, default_value = "kvload-results")]
     output: PathBuf,
-    /// Replace the suite's part of this document, and put the plots into this checkout's benches/plots.
+    /// Replace the suite's section of this document, and write the plots to benches/plots in this checkout.
     #[arg(long)]
     document: Option<PathBuf>,
-    /// Only these cells, by name.
+    /// Run only the cells with these names.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Instead of the suite's own.
+    /// Override the suite's number of repetitions.
     #[arg(long)]
     repetitions: Option<usize>,
-    /// Instead of the suite's own.
+    /// Override the suite's measured seconds per cell.
     #[arg(long)]
     seconds: Option<f64>,
-    /// The `kvd` to start; by default the suite's, or the one beside this program.
+    /// Path of `kvd` (default: the suite's, or next to this program).
     #[arg(long)]
     kvd: Option<PathBuf>,
-    /// Where data goes; by default the temporary directory.
+    /// Data directory (default: the temporary directory).
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Look at everything, start nothing.
+    /// Run the preflight checks only.
     #[arg(long)]
     check: bool,
 }
 
-/// What one run of one cell gave. One JSON line.
+/// One run of one cell, written as a JSON line.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
     pub name: String,
     pub repetition: usize,
     pub nodes: usize,
     pub shards: u32,
-    /// Why its figures mean nothing.
+    /// Why the run is invalid, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub void: Option<String>,
     #[serde(flatten)]
     pub cell: CaseResult,
-    /// Of which plan, by number.
+    /// The index of its plan.
     #[serde(skip)]
     pub plan: usize,
 }
 
-/// Runs one.
+/// Runs a suite.
 pub async fn run(arguments: SuiteArguments) -> Result<()> {
     let mut suite = Suite::read(&arguments.file)?;
     suite.repetitions = arguments.repetitions.unwrap_or(suite.repetitions);
@@ -125,12 +122,12 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
         return Ok(());
     }
     fs::create_dir_all(&arguments.output).with_context(|| arguments.output.display().to_string())?;
-    // What was given by hand may be of any commit.
+    // A `kvd` given by path may have been built from any commit.
     let build = arguments.kvd.map_or_else(machine::commit, |kvd| format!("`{}`", kvd.display()));
     let (versions, machine) = (found.into_values().collect::<Vec<_>>().join(", "), machine::describe(&data));
     let only = if arguments.only.is_empty() { String::new() } else { format!(" --only {}", arguments.only.join(",")) };
     let command = format!("kvload suite {}{only}", arguments.file.display());
-    // Puts the plots into a folder, and gives the page that finds them under `link`.
+    // Writes the plots to `folder` and returns the report, which links to them under `link`.
     let page = |records: &[Record], folder: &Path, link: &str| -> Result<String> {
         let head = format!(
             "Kvorum is {build}; {versions}. {machine}; load average {load_before} at the beginning, {} at the end.",
@@ -144,12 +141,12 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     };
     let output = &arguments.output;
     let save_report = |records: &[Record]| {
-        // A full disk leaves the last one.
+        // Write and rename, so that a full disk leaves the previous report intact.
         let new = output.join("report.md.new");
         fs::write(&new, page(records, output, "")?)?;
         Ok(fs::rename(new, output.join("report.md"))?)
     };
-    // The report of an earlier run must not pass for this one's.
+    // Overwrite the report of any earlier run, so that it cannot be mistaken for this one's.
     save_report(&[])?;
     let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), save_report).await?;
     println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
@@ -161,7 +158,7 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     Ok(())
 }
 
-/// Without those who are not installed, and what needs their figures.
+/// Drops the plans of systems that are not installed, and those whose rate depends on them.
 fn runnable_plans(plans: Vec<Plan>, found: &BTreeMap<System, String>) -> Vec<Plan> {
     let is_installed = |driver_label: &str| {
         file::DriverSpec::parse(driver_label)
@@ -171,7 +168,7 @@ fn runnable_plans(plans: Vec<Plan>, found: &BTreeMap<System, String>) -> Vec<Pla
         let needs = plan.share.as_ref().map(|(_, _, driver_label)| driver_label);
         if let Some(driver_label) = needs.filter(|driver_label| !is_installed(driver_label)) {
             progress(&format!(
-                "{} of {} is left out: its rate is a share of what {driver_label} does",
+                "skipping {} of {}: its rate is relative to {driver_label}, which is not installed",
                 plan.driver_label, plan.cell
             ));
             return false;
@@ -188,14 +185,14 @@ fn minutes(suite: &Suite, plans: &[Plan]) -> f64 {
     (plans.len() as f64 * each + keys / PRELOAD_KEYS_PER_SECOND) / 60.0
 }
 
-/// Cells that take turns with each other, through all their repetitions.
+/// A set of cells that are interleaved with each other through all their repetitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
     /// Puts, mixes and scans.
     Writes,
-    /// Nothing but gets. Between writes they would pay for the flushes that come seconds after those.
+    /// Only gets. Interleaved with writes, they would be charged for the flushes that follow those.
     Gets,
-    /// Rates that are a share of something, which is known by then.
+    /// Cells with a relative rate, which is known by then.
     Shares,
 }
 
@@ -209,8 +206,8 @@ impl Pass {
     }
 }
 
-/// Runs every plan, repetition by repetition. Each record is a line of `output` as soon as it is known, and
-/// `keep` is given all that are known after each repetition: a long run that is ended early was not in vain.
+/// Runs every plan, one repetition at a time. Each record is appended to `output` at once, and `keep` is called with
+/// all records after each repetition, so an interrupted run keeps its results.
 pub async fn measure(
     suite: &Suite,
     plans: &[Plan],
@@ -241,7 +238,7 @@ pub async fn measure(
                     let record = match running.run(suite, plan, *number, repetition).await {
                         Ok(record) => record,
                         Err(reason) => {
-                            // A member that has gone explains more than what its callers saw.
+                            // An exited member is a better explanation than the clients' errors.
                             running.clusters.values_mut().try_for_each(Cluster::check)?;
                             return Err(reason);
                         }
@@ -259,7 +256,7 @@ pub async fn measure(
     Ok(records)
 }
 
-/// The plan with its rate.
+/// Resolves a relative rate from the records so far.
 fn with_resolved_rate(plan: &Plan, plans: &[Plan], records: &[Record]) -> Result<Plan> {
     let (Some((share, cell, driver_label)), Load::Open { arrivals, clients, .. }) = (&plan.share, plan.load) else {
         return Ok(plan.clone());
@@ -272,7 +269,7 @@ fn with_resolved_rate(plan: &Plan, plans: &[Plan], records: &[Record]) -> Result
     if reached.is_empty() {
         bail!("cell {:?} needs the throughput of {driver_label} in {cell:?}, and every run of it was void", plan.cell);
     }
-    // Two digits: a rate is chosen, not measured.
+    // Round to two significant digits.
     let rate = share * Spread::of(reached).median;
     let unit = 10_f64.powf(rate.log10().floor() - 1.0);
     Ok(Plan { load: Load::Open { rate: (rate / unit).round() * unit, arrivals, clients }, ..plan.clone() })
@@ -287,7 +284,7 @@ fn progress_line(suite: &Suite, record: &Record) -> String {
     format!("{repetition}/{} {name}, {}: {summary}", suite.repetitions, cell.driver)
 }
 
-/// Everybody who is asked on this stage.
+/// Starts every system that this stage's plans use.
 async fn start(
     suite: &Suite,
     stage: &Stage,
@@ -317,18 +314,18 @@ async fn start(
     Ok(clusters)
 }
 
-/// Runs of a cell whose generator is late: what disturbs a shared machine lasts for some seconds.
+/// The most attempts when the generator lags. Noise on a shared machine lasts a few seconds.
 const ATTEMPTS_MAX: usize = 5;
 
-/// How long ZooKeeper runs a workload before it is first measured: cold, it has half its speed.
+/// How long ZooKeeper runs a workload before its first measurement. Before JIT compilation it runs at half speed.
 const JIT_WARM_UP: Duration = Duration::from_secs(10);
 
-/// Running clusters and what they hold.
+/// The running clusters of a stage and the data that they hold.
 struct RunningStage {
     clusters: BTreeMap<System, Cluster>,
-    /// Keys of each keyspace, and the bytes of their values.
+    /// The key count and value size preloaded into each keyspace.
     preloaded: BTreeMap<(System, String), (u64, usize)>,
-    /// Workloads for which ZooKeeper's Java machine has had time to compile.
+    /// Workloads for which ZooKeeper's JVM has been warmed up.
     compiled: BTreeSet<&'static str>,
 }
 
@@ -353,7 +350,7 @@ impl RunningStage {
         for attempt in 1..ATTEMPTS_MAX {
             let is_generators_fault = cell.operations > 0 && cell.errors.is_empty();
             let Some(reason) = cell.invalid_reason().filter(|_| attempt == 1 || is_generators_fault) else { break };
-            progress(&format!("{}, {}: void, and run again: {reason}", plan.cell, plan.driver_label));
+            progress(&format!("{}, {}: void, running again: {reason}", plan.cell, plan.driver_label));
             cell = CaseResult::measure(&target, &spec).await?;
         }
         let name = match plan.point {
@@ -364,7 +361,7 @@ impl RunningStage {
         Ok(Record { name, repetition, nodes, shards, void: cell.invalid_reason(), cell, plan: number })
     }
 
-    /// Every key is there, with a value of that size.
+    /// Preloads the plan's keys, unless they already exist with the same value size.
     async fn fill(&mut self, target: &Target, plan: &Plan) -> Result<()> {
         let preloaded = self.preloaded.entry((plan.driver.system(), target.keyspace.clone())).or_default();
         let wanted = (plan.workload.keys, plan.workload.value_bytes);
@@ -372,7 +369,7 @@ impl RunningStage {
             if wanted.0 >= KEYS_ANNOUNCED {
                 let minutes = wanted.0 as f64 / PRELOAD_KEYS_PER_SECOND / 60.0;
                 progress(&format!(
-                    "{}, {}: filling in {} keys, about {minutes:.0} minutes",
+                    "{}, {}: preloading {} keys, about {minutes:.0} minutes",
                     plan.cell, plan.driver_label, wanted.0
                 ));
             }

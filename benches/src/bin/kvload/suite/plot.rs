@@ -1,11 +1,6 @@
-//! Figures as pictures: SVG, written by hand, since two kinds of chart need no library.
+//! SVG charts of benchmark results: a range plot with one mark per driver, and a line plot for parameter sweeps.
 //!
-//! ```text
-//!   rows    name ──├──●──┤──        one mark a driver, its range around it
-//!   lines   ●───●───●               one line a driver, along what grows
-//! ```
-//!
-//! Both axes of numbers are logarithmic: what is twice as much is as far apart everywhere.
+//! All numeric axes are logarithmic, so equal ratios have equal distances.
 
 use super::spread::Spread;
 use std::fmt::Write as _;
@@ -14,13 +9,13 @@ const WIDTH: f64 = 860.0;
 const MARGIN: f64 = 70.0;
 const COLOURS: [&str; 7] = ["#1764ab", "#2a9d8f", "#7b5ea7", "#d1495b", "#e08e0b", "#6c757d", "#3b3b3b"];
 
-/// One driver's figures along an axis.
+/// One driver's results along a swept parameter.
 pub struct Series {
     pub name: String,
     pub points: Vec<(f64, Spread)>,
 }
 
-/// Puts numbers on a length, each decade as long as any other.
+/// A logarithmic scale from values to coordinates.
 struct Scale {
     low: f64,
     high: f64,
@@ -40,7 +35,7 @@ impl Scale {
         self.from + share * (self.to - self.from)
     }
 
-    /// 1, 2 and 5 of every decade within the range; only the powers of ten where it is long.
+    /// Ticks at 1, 2 and 5 of every decade, or only at powers of ten for a wide range.
     fn ticks(&self) -> Vec<f64> {
         let steps: &[f64] = if self.high / self.low > 300.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
         let decades = (self.low.log10().floor() as i32)..=(self.high.log10().ceil() as i32);
@@ -73,7 +68,7 @@ fn begin(title: &str, height: f64) -> String {
 
 const GRID: &str = "stroke=\"#ddd\"";
 
-/// A row for every driver of every cell; a cell's name stands before its first.
+/// A range plot with one row per cell and driver. A cell's name labels its first row.
 pub fn rows(title: &str, rows: &[(String, String, Spread)]) -> String {
     let (left, height) = (300.0, 50.0 + 18.0 * rows.len() as f64);
     let mut svg = begin(title, height + 20.0);
@@ -97,7 +92,7 @@ pub fn rows(title: &str, rows: &[(String, String, Spread)]) -> String {
     svg + "</svg>\n"
 }
 
-/// A line for every driver.
+/// A line plot with one line per driver.
 pub fn lines(title: &str, parameter: &str, series: &[Series]) -> String {
     let (top, bottom) = (40.0, 330.0);
     let mut svg = begin(title, 390.0);
@@ -137,7 +132,7 @@ fn index_of<'a>(known: &mut Vec<&'a String>, name: &'a String) -> usize {
     })
 }
 
-/// A number as an axis has it.
+/// Formats a number as an axis label.
 fn axis_label(value: f64) -> String {
     match value {
         1e6.. => format!("{} M", (value / 1e4).round() / 1e2),

@@ -1,6 +1,7 @@
-//! Records as people read them: what was promised, every cell, and plots.
+//! Renders a suite's records as a Markdown report: budgets, all cells, and plots.
 //!
-//! **Invariant.** A ratio is one of [`Spread::ratio_text`]: none where the ranges overlap. Nothing is left out silently.
+//! **Invariant.** Ratios come from [`Spread::ratio_text`], so there is none where ranges overlap. Omitted runs are
+//! always listed.
 
 use super::{
     Record,
@@ -13,7 +14,7 @@ use crate::cell::CaseResult;
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// All runs of one driver in one cell that are not void.
+/// The valid runs of one driver in one cell.
 struct Row<'a> {
     plan: &'a Plan,
     name: &'a str,
@@ -21,14 +22,14 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// `None` = nobody measured it.
+    /// `None` if the metric was not measured.
     fn spread(&self, metric: impl Fn(&CaseResult) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.cells.iter().filter_map(|cell| metric(cell)).collect();
         (!values.is_empty()).then(|| Spread::of(values))
     }
 }
 
-/// In the order of the plans.
+/// The rows, in plan order.
 fn rows<'a>(plans: &'a [Plan], records: &'a [Record]) -> Vec<Row<'a>> {
     let mut by_plan: BTreeMap<usize, Vec<&Record>> = BTreeMap::new();
     for record in records.iter().filter(|record| record.void.is_none()) {
@@ -49,7 +50,7 @@ fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Every promise of the suite, and how it stands.
+/// The table of the suite's budgets and their outcomes.
 pub fn budgets(suite: &Suite, plans: &[Plan], records: &[Record]) -> String {
     let rows = rows(plans, records);
     let mut table = table(&["what", "figure", "measured", "beside", "times", "floor", "aim", ""]);
@@ -83,7 +84,7 @@ fn round_bound(bound: f64) -> String {
     format!("{}", (bound * 1e3).round() / 1e3)
 }
 
-/// One line for every driver of every cell, with ratios to the one it is compared to.
+/// The table of all cells, one line per driver, with ratios to the driver that it is compared with.
 pub fn cells(plans: &[Plan], records: &[Record]) -> String {
     let rows = rows(plans, records);
     let mut table = table(&[
@@ -131,7 +132,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
     table.to_string()
 }
 
-/// Names and contents of the plots: one of all cells that do not grow, two for each that does.
+/// File names and contents of the plots: one for all cells without a sweep, and two for each sweep.
 pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, String)> {
     let rows = rows(plans, records);
     let mut plots = Vec::new();
@@ -165,7 +166,7 @@ pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, 
             }
         }
         for (kind, what, series) in [
-            ("throughput", "operations a second", throughput),
+            ("throughput", "operations per second", throughput),
             ("cost", "CPU microseconds of all servers per operation", cost),
         ] {
             if !series.is_empty() {

@@ -1,11 +1,11 @@
-//! Repetitions of one figure, and when two of them may be compared.
+//! Median and range over repetitions, and the rule for comparing two of them.
 //!
-//! **Invariant.** No ratio where the ranges overlap, nor of fewer than [`REPETITIONS_MIN`] repetitions.
+//! **Invariant.** There is no ratio if the ranges overlap or have fewer than [`REPETITIONS_MIN`] repetitions.
 
-/// Repetitions below which nothing is compared: two points always lie apart.
+/// The fewest repetitions for a comparison; with fewer, ranges are too easily disjoint by accident.
 pub const REPETITIONS_MIN: usize = 3;
 
-/// Median, smallest, largest.
+/// Median, minimum and maximum of repeated measurements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spread {
     pub count: usize,
@@ -15,7 +15,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Of at least one value.
+    /// `values` must not be empty.
     pub fn of(mut values: Vec<f64>) -> Self {
         values.sort_by(f64::total_cmp);
         let last = values.len() - 1;
@@ -27,12 +27,12 @@ impl Spread {
         }
     }
 
-    /// Whether the ranges have nothing in common.
+    /// Whether the two ranges are disjoint.
     pub fn is_disjoint(&self, other: &Spread) -> bool {
         self.low > other.high || self.high < other.low
     }
 
-    /// How many times the other this is, or why that cannot be said.
+    /// The ratio of the medians, or the reason why there is none.
     pub fn ratio_text(&self, other: &Spread) -> String {
         match self.count.min(other.count) {
             0..REPETITIONS_MIN => format!("under {REPETITIONS_MIN} runs"),
@@ -47,7 +47,7 @@ impl Spread {
     }
 }
 
-/// Three digits at least, and none that say nothing.
+/// Formats a value with at least three digits and fewer decimals for larger values.
 pub fn format_value(value: f64) -> String {
     match value {
         100.0.. => format!("{value:.0}"),
@@ -66,7 +66,7 @@ mod tests {
         assert_eq!(slow, Spread { count: 3, median: 11.0, low: 10.0, high: 12.0 });
         assert_eq!(Spread::of(vec![22.0, 24.0, 23.0]).ratio_text(&slow), "2.09");
         assert_eq!(Spread::of(vec![12.0, 30.0, 20.0]).ratio_text(&slow), "overlap");
-        assert_eq!(Spread::of(vec![22.0, 24.0]).ratio_text(&slow), "under 3 runs", "two points always lie apart");
+        assert_eq!(Spread::of(vec![22.0, 24.0]).ratio_text(&slow), "under 3 runs", "too few repetitions");
         assert_eq!(slow.text(), "11.00 [10.00, 12.00]");
     }
 }
