@@ -32,4 +32,4 @@ mod text;
 pub mod timestamp;
 pub mod value;
 
-pub use value::{Value, ValueType};
+pub use value::{Kind, Value, ValueType};

@@ -29,8 +29,8 @@ pub use merge::MergeRule;
 pub use placement::{PlacementRange, Sharding};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
-pub use token::{SessionToken, ShardPosition};
-pub use vector::{Dot, VersionVector};
+pub use token::{Seen, SessionToken, ShardPosition};
+pub use vector::{Dot, Vector, VersionVector};
 pub use version::{LogPosition, Stamp, Version};
 pub use watch::{KeyFilter, WatchPosition};
 

@@ -30,6 +30,9 @@ const SHARD_BYTES: usize = 8 + 4 + 8 + 8;
 #[error("session token: {0}")]
 pub struct TokenDecodeError(pub String);
 
+/// Alias of [`TokenDecodeError`], kept for compatibility.
+pub use TokenDecodeError as TokenUnreadable;
+
 /// A session's position in one CP shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardPosition {
@@ -39,6 +42,9 @@ pub struct ShardPosition {
     pub position: LogPosition,
 }
 
+/// Alias of [`ShardPosition`], kept for compatibility.
+pub use ShardPosition as Seen;
+
 /// A session's version vector for one AP shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardVector {
@@ -47,6 +53,9 @@ pub struct ShardVector {
     /// The writes seen.
     pub writes: VersionVector,
 }
+
+/// Alias of [`ShardVector`], kept for compatibility.
+pub use ShardVector as SeenWrites;
 
 /// What a session has seen of one keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -110,11 +110,11 @@ pub use kvorum_api::{
 };
 pub use merged::{Counters, Element, Sets, Siblings};
 pub use operation::{Condition, Delete, Increment, Operation, Put};
-pub use operators::NodeState;
+pub use operators::{NodeFate, NodeState};
 pub use options::{Options, Routing, Transport};
 pub use read::Get;
 pub use reply::{Entry, GetReply, Incremented, OperationResult, OperationStatus, Written};
-pub use request_id::{ParseRequestIdError, RequestId};
+pub use request_id::{ParseRequestIdError, RequestId, RequestIdUnreadable};
 pub use scan::{Scan, ScanStream};
 pub use session::Session;
 pub use unknown::UnknownWrite;

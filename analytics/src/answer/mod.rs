@@ -18,6 +18,9 @@ pub struct ResultSet {
     rows: Vec<Vec<Value>>,
 }
 
+/// Alias of [`ResultSet`], kept for compatibility.
+pub use ResultSet as Answer;
+
 impl ResultSet {
     /// Finalizes the aggregates of every group.
     #[must_use]

@@ -63,6 +63,9 @@ pub struct ZoneMap {
     pub nans: u32,
 }
 
+/// Alias of [`ZoneMap`], kept for compatibility.
+pub use ZoneMap as Zone;
+
 /// One column of one chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {

@@ -10,7 +10,7 @@
 mod blocks;
 mod computer;
 
-pub use computer::Backend;
+pub use computer::{Backend, Computer};
 
 use crate::{
     chunk::Chunk,

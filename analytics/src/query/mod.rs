@@ -32,9 +32,9 @@ pub use compile::CompileOptions;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
 pub use parse::Text;
 pub use program::Program;
-pub use prune::{PruneResult, verdict};
+pub use prune::{PruneResult, Verdict, verdict};
 pub use statement::{Clauses, Outline, Statement, Table};
-pub use text::StringPredicate;
+pub use text::{StringPredicate, TextTest};
 
 use crate::value::ValueType;
 use std::fmt;
@@ -50,6 +50,9 @@ pub struct SourceLocation {
     /// Column, from 1.
     pub column: u64,
 }
+
+/// Alias of [`SourceLocation`], kept for compatibility.
+pub use SourceLocation as Place;
 
 impl fmt::Display for SourceLocation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -21,6 +21,9 @@ pub enum StringPredicate {
     },
 }
 
+/// Alias of [`StringPredicate`], kept for compatibility.
+pub use StringPredicate as TextTest;
+
 impl StringPredicate {
     /// Whether `text` passes.
     #[must_use]
