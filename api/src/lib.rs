@@ -6,6 +6,9 @@
 //!
 //! This crate does no I/O and needs no runtime.
 
+pub mod version_vector;
+/// Alias of [`version_vector`], kept for compatibility.
+pub use version_vector as vector;
 pub mod capabilities;
 pub mod error;
 pub mod frame;
@@ -17,7 +20,6 @@ pub mod placement;
 pub mod receipt;
 mod row_cache;
 pub mod token;
-pub mod vector;
 pub mod version;
 mod watch;
 
@@ -30,8 +32,8 @@ pub use placement::{PlacementRange, Sharding};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
 pub use token::{Seen, SessionToken, ShardPosition};
-pub use vector::{Dot, Vector, VersionVector};
 pub use version::{LogPosition, Stamp, Version};
+pub use version_vector::{Dot, Vector, VersionVector};
 pub use watch::{KeyFilter, WatchPosition};
 
 /// Generated from `api/proto`. Used only by the server's gRPC layer and the client.

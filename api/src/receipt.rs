@@ -3,8 +3,8 @@
 use crate::{
     ids::{NodeId, ShardId},
     level::{Mode, ReadLevel, WriteAck},
-    vector::VersionVector,
     version::{LogPosition, Stamp, Version},
+    version_vector::VersionVector,
 };
 use std::time::Duration;
 

@@ -13,8 +13,8 @@ use crate::{
     ids::{KeyspaceId, ShardId},
     level::Mode,
     receipt::Receipt,
-    vector::VersionVector,
     version::{LogPosition, Stamp},
+    version_vector::VersionVector,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::{cmp::Ordering, collections::BTreeMap};

@@ -32,8 +32,8 @@ use crate::{
     level::Mode,
     receipt::Receipt,
     token::SessionToken,
-    vector::VersionVector,
     version::{LogPosition, Version},
+    version_vector::VersionVector,
 };
 use bytes::Bytes;
 use std::{collections::BTreeMap, time::Duration};

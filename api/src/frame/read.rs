@@ -5,8 +5,8 @@
 use super::{FrameDecodeError, decode_error};
 use crate::{
     level::{ReadLevel, WriteAck},
-    vector::VersionVector,
     version::Version,
+    version_vector::VersionVector,
 };
 use bytes::{Buf as _, Bytes};
 use std::time::Duration;

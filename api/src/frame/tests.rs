@@ -5,8 +5,8 @@ use crate::{
     ids::{Actor, KeyspaceId, NodeId, ShardId, StartCount},
     level::{Mode, ReadLevel, WriteAck},
     receipt::Receipt,
-    vector::VersionVector,
     version::{LogPosition, Stamp, Version},
+    version_vector::VersionVector,
 };
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};

@@ -2,8 +2,8 @@
 
 use crate::{
     level::{ReadLevel, WriteAck},
-    vector::VersionVector,
     version::Version,
+    version_vector::VersionVector,
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 
