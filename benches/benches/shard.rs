@@ -7,9 +7,9 @@ use kvorum_benches::{proposal, put_with_request_id};
 use kvorum_storage::{
     CpShard, Engine,
     command::{ChangeImages, Command, Settings},
+    cp_shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
     engine::{Buffer, BufferOptions, mem::MemEngine},
     journal::BatchNumber,
-    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::sync::Arc;
 

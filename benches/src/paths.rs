@@ -20,12 +20,12 @@ use kvorum_consensus::{
 use kvorum_server::router::Router;
 use kvorum_storage::{
     ApShard, CpShard, Engine, Entry, Journal,
+    ap_shard::{ApRecord, ApShardSpec, ApWrite},
     codec::{decode_proposal, encode_proposal},
     command::{ChangeImages, Command, Settings},
+    cp_shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
     engine::{Buffer, BufferOptions, mem::MemEngine},
     journal::{BatchNumber, Completion, JournalOptions, LogRecord, MemDisk, MemJournal},
-    merging::{ApRecord, ApShardSpec, ApWrite},
-    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::{hint::black_box, sync::Arc};
 

@@ -217,7 +217,7 @@ impl Envelope {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     fn sample() -> Envelope {

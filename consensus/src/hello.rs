@@ -211,7 +211,7 @@ pub fn should_initialize_shard(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     const GROUP: GroupId = GroupId(7);

@@ -151,7 +151,7 @@ fn decode_boots(bytes: &[u8]) -> Option<(BootHistory, &[u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]

@@ -10,7 +10,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     Entry, Outcome, WriteCommand,
-    shard::{Row, ScanRange, ShardState},
+    cp_shard::{Row, ScanRange, ShardState},
 };
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 use kvorum_api::{ReadError, Receipt, ShardId};
 use kvorum_storage::{
     Blocking, StorageError,
-    shard::{Row, Scan},
+    cp_shard::{Row, Scan},
 };
 
 /// Returns the next page, given limits on bytes and rows. An empty page is the end.

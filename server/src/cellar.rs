@@ -15,10 +15,10 @@ use kvorum_storage::engine::{
 };
 use kvorum_storage::{
     ColumnFamily, CpShard, Engine, Journal, StorageError,
+    cp_shard::ShardSpec,
     engine::{Direction, KeyRange},
     journal::{BatchNumber, FileJournal, JournalOptions},
     keys::MetaKind,
-    shard::ShardSpec,
 };
 use std::{path::Path, sync::Arc};
 

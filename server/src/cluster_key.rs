@@ -191,7 +191,7 @@ impl ClusterKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     fn key() -> ClusterKey {

@@ -35,7 +35,7 @@ use kvorum_consensus::{
     Clock, Env, Node,
     metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
 };
-use kvorum_storage::{Blocking, shard::FEATURE_VERSION};
+use kvorum_storage::{Blocking, cp_shard::FEATURE_VERSION};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{

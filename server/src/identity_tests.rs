@@ -1,7 +1,7 @@
 //! Tests of the identity file and directory lock.
 
 use super::*;
-use kvorum_storage::spoil::mutate;
+use kvorum_storage::mutate::mutate;
 
 const CLUSTER: ClusterId = ClusterId(*b"0123456789abcdef");
 const DIRECTORY: u128 = 0x0011_2233_4455_6677_8899_aabb_ccdd_eeff;

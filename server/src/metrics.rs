@@ -273,7 +273,7 @@ mod tests {
     use super::*;
     use kvorum_api::{ReplicaId, ShardId};
     use kvorum_consensus::replicator::Role;
-    use kvorum_storage::shard::ShardState;
+    use kvorum_storage::cp_shard::ShardState;
 
     fn status(shard: u64) -> ReplicaStatus {
         ReplicaStatus {

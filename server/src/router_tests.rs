@@ -11,7 +11,7 @@ use kvorum_consensus::{
     metadata::{NO_NODE, NodeRow, ReplicaRow, ShardStage},
     replicator::{ReadResult, ReplicaStatus, Rows},
 };
-use kvorum_storage::{WriteCommand, command::ChangeImages, shard::ScanRange};
+use kvorum_storage::{WriteCommand, command::ChangeImages, cp_shard::ScanRange};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);

@@ -169,7 +169,7 @@ fn decode(bytes: Bytes) -> Result<StoredMap, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::mutate;
+    use kvorum_storage::mutate::mutate;
 
     const CLUSTER: ClusterId = ClusterId(*b"0123456789abcdef");
 

@@ -166,8 +166,7 @@ impl Change {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::entry::tests::any_entry;
-    use crate::spoil::raw_and_mutated;
+    use crate::{entry::tests::any_entry, mutate::raw_and_mutated};
     use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 

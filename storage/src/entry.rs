@@ -11,8 +11,8 @@
 
 use crate::{
     codec::{Reader, Writer, flag},
+    crdt::CrdtState,
     error::StorageError,
-    joined::CrdtState,
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, Version, VersionVector};
@@ -210,7 +210,7 @@ fn rule_of(number: u8) -> Option<MergeRule> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::{joined::CrdtOp, spoil::raw_and_mutated};
+    use crate::{crdt::CrdtOp, mutate::raw_and_mutated};
     use kvorum_api::{Actor, NodeId, Stamp, StartCount};
     use proptest::prelude::*;
 

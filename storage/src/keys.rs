@@ -4,14 +4,14 @@
 //! |---|---|---|
 //! | `data` | keyspace u32 · placement key | [`Entry`](crate::Entry) |
 //! | `changes` | shard u64 · last seq u64 | a page of [`Change`](crate::changelog::Change)s |
-//! | `meta` | 1 · shard u64 | the applied position: [`Applied`](crate::shard::Applied) |
+//! | `meta` | 1 · shard u64 | the applied position: [`Applied`](crate::cp_shard::Applied) |
 //! | `meta` | 2 · shard u64 | replicated scalars: last version, next seq, logged time, settings, rolling hash |
 //! | `meta` | 3 · shard u64 · expires_ms u64 · placement key | the expiry index (the value is its format alone) |
 //! | `meta` | 4 · shard u64 · client u128 | a client's ack watermark and last-seen time |
 //! | `meta` | 5 · shard u64 · client u128 · sequence u64 | the stored outcome of a request |
 //! | `meta` | 6 · shard u64 · seen_ms u64 · client u128 | clients by age (the value is its format alone) |
 //! | `meta` | 7 · shard u64 | the bounds of a CP replica's changelog |
-//! | `meta` | 8 · shard u64 | an AP replica's state, see [`crate::merging`] |
+//! | `meta` | 8 · shard u64 | an AP replica's state, see [`crate::ap_shard`] |
 //! | `meta` | 9 · shard u64 · replica u64 · placement key | a hint: the version of a write that the peer may lack |
 //! | `meta` | 10 · shard u64 | the bounds of an AP replica's changelog |
 //!
@@ -24,8 +24,8 @@
 //! no range and no rows.
 
 use crate::{
+    cp_shard::ShardSpec,
     engine::{ColumnFamily, KeyRange},
-    shard::ShardSpec,
 };
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId};

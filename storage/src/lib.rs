@@ -8,36 +8,35 @@
 //!   changelog  each shard's changes in order; readers keep their own position
 //! ```
 //!
-//! Start reading at [`shard`].
+//! Start reading at [`cp_shard`].
 //!
 //! **Invariant.** The engine is never ahead of the journal. Data, change records and the applied position are written
 //! in one batch.
 //!
 //! This crate does no network I/O and reads no wall clock: time arrives in the commands.
 
-pub mod blocking;
+pub mod ap_shard;
 pub mod changelog;
 pub mod codec;
 pub mod command;
+pub mod cp_shard;
+pub mod crdt;
 pub mod engine;
 pub mod entry;
 pub mod error;
-pub mod joined;
 pub mod journal;
 pub mod keys;
-pub mod merging;
-pub mod planted;
-pub mod shard;
 #[cfg(any(test, feature = "suite"))]
-pub mod spoil;
-mod turns;
+pub mod mutate;
+pub mod planted;
+pub mod runtime;
 
-pub use blocking::Blocking;
+pub use ap_shard::ApShard;
 pub use command::{Command, Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand};
+pub use cp_shard::CpShard;
 pub use engine::{ColumnFamily, Engine};
 pub use entry::{Entry, EntryDigest};
 pub use error::StorageError;
 pub use journal::Journal;
-pub use merging::ApShard;
-pub use shard::CpShard;
-pub use turns::mark_thread_as_background;
+pub use runtime::blocking::Blocking;
+pub use runtime::sched::mark_thread_as_background;

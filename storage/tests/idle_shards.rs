@@ -9,9 +9,9 @@ use kvorum_api::{Actor, GroupId, KeyspaceId, LogPosition, NodeId, PlacementRange
 use kvorum_storage::{
     Command, CpShard, Engine, Journal, Outcome,
     command::{ChangeImages, Proposal, Settings},
+    cp_shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
     engine::mem::MemEngine,
     journal::{BatchNumber, Completion, JournalOptions, LogRecord, MemDisk, MemJournal, MetaRecord},
-    shard::{FEATURE_VERSION, LogPayload, LoggedEntry, ShardSpec},
 };
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{ReplicaId, Stamp};
-use kvorum_storage::{Entry, StorageError, merging::ApRecord};
+use kvorum_storage::{Entry, StorageError, ap_shard::ApRecord};
 use std::{sync::Arc, time::Duration};
 
 /// The epoch reported by a replica that may have lost acknowledged writes. It matches no real epoch, so the response

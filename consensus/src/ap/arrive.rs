@@ -33,7 +33,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReplicaId, VersionVector};
 use kvorum_storage::{
-    merging::{ApRecord, DurableMarks},
+    ap_shard::{ApRecord, DurableMarks},
     planted,
 };
 use parking_lot::Mutex;

@@ -9,7 +9,7 @@ use super::{
 use crate::{hello::majority, message::MessageKind, replicator::RequestContext, transport::Lane};
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use kvorum_api::{ReadError, ReadLevel, Receipt, VersionVector};
-use kvorum_storage::{merging::RUNS_MAX, planted};
+use kvorum_storage::{ap_shard::RUNS_MAX, planted};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 

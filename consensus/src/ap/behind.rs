@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes};
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::{
     StorageError,
-    merging::{ApRecord, DurableMarks},
+    ap_shard::{ApRecord, DurableMarks},
 };
 use parking_lot::Mutex;
 use std::{

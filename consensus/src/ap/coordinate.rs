@@ -34,7 +34,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use kvorum_api::{Actor, Dot, Effect, MergeRule, NodeId, Refused, ReplicaId, StartCount, Version, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
-    merging::{ApRecord, ApWrite},
+    ap_shard::{ApRecord, ApWrite},
     planted,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

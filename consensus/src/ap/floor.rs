@@ -26,7 +26,7 @@ use crate::{durable::poison_if_fatal, message::MessageKind, metadata::ReplicaSta
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
-    merging::{ApRecord, DurableMarks, NEVER},
+    ap_shard::{ApRecord, DurableMarks, NEVER},
     planted,
 };
 use parking_lot::Mutex;

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
 use kvorum_storage::{
     Condition, Entry, Operation, WriteCommand,
-    joined::{CrdtOp, CrdtState},
-    merging::{ApRecord, ApWrite},
+    ap_shard::{ApRecord, ApWrite},
+    crdt::{CrdtOp, CrdtState},
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -17,8 +17,8 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::{
     StorageError,
+    ap_shard::{ApRecord, ApShard, Superseded},
     journal::{Completion, LogRecord, MetaRecord},
-    merging::{ApRecord, ApShard, Superseded},
 };
 use std::{
     collections::VecDeque,

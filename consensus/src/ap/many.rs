@@ -19,9 +19,13 @@ use crate::{
     transport::Lane,
 };
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, future::BoxFuture, stream, stream::FuturesUnordered};
+use futures::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{self, FuturesUnordered},
+};
 use kvorum_api::{ReadError, ReadLevel, Receipt, ReplicaId};
-use kvorum_storage::{Entry, StorageError, merging::ApLookup, planted};
+use kvorum_storage::{Entry, StorageError, ap_shard::ApLookup, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{Instant, timeout_at};
 

@@ -19,7 +19,7 @@
 use crate::cp::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
-use kvorum_storage::{Entry, EntryDigest, merging::Superseded};
+use kvorum_storage::{Entry, EntryDigest, ap_shard::Superseded};
 use std::sync::Arc;
 
 /// Decides which quorum a response counts towards.

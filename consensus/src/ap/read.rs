@@ -32,7 +32,7 @@ use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered}
 use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, VersionVector};
 use kvorum_storage::{
     Entry, StorageError,
-    merging::{ApLookup, ApRecord, ApWrite},
+    ap_shard::{ApLookup, ApRecord, ApWrite},
     planted,
 };
 use std::collections::BTreeSet;

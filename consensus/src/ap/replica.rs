@@ -23,9 +23,9 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     StorageError,
+    ap_shard::{ApShard, ApShardSpec, PeerHints},
     command::ChangeImages,
-    merging::{ApShard, ApShardSpec, PeerHints},
-    shard::{Applied, ShardState},
+    cp_shard::{Applied, ShardState},
 };
 use parking_lot::Mutex;
 use std::{

@@ -32,8 +32,8 @@ use futures::{
 use kvorum_api::{MergeRule, PlacementRange, ReadError, ReadLevel, Receipt, ReplicaId, VersionVector};
 use kvorum_storage::{
     Entry, EntryDigest,
-    merging::ScanPage,
-    shard::{Row, ScanRange},
+    ap_shard::ScanPage,
+    cp_shard::{Row, ScanRange},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

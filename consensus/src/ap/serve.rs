@@ -1,12 +1,14 @@
 //! The `Replicator` implementation of an AP replica.
 
 use super::{barrier, changelog, replica::ApReplica};
-use crate::feed::{Subscription, check_majority};
-use crate::replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Rows, WriteResult};
+use crate::{
+    feed::{Subscription, check_majority},
+    replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Rows, WriteResult},
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, WriteError};
-use kvorum_storage::{WriteCommand, shard::ScanRange};
+use kvorum_storage::{WriteCommand, cp_shard::ScanRange};
 use tracing::Instrument as _;
 
 impl ApReplica {

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReplicaId, Version};
 use kvorum_storage::{
     Journal, StorageError,
+    ap_shard::{ApRecord, ApShard, PeerHints},
     journal::{Completion, MetaRecord},
-    merging::{ApRecord, ApShard, PeerHints},
     planted,
 };
 use std::{

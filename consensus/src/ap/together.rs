@@ -26,7 +26,7 @@ use bytes::Bytes;
 use kvorum_api::{NodeId, PlacementRange, ReplicaId, VersionVector};
 use kvorum_storage::{
     EntryDigest, StorageError,
-    merging::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
+    ap_shard::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
     planted,
 };
 use std::time::Duration;

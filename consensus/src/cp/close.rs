@@ -299,7 +299,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]

@@ -37,7 +37,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, GroupId, NodeId, ReplicaId};
-use kvorum_storage::{CpShard, shard::ShardSpec};
+use kvorum_storage::{CpShard, cp_shard::ShardSpec};
 use openraft::{
     Config, Raft, SnapshotPolicy,
     async_runtime::watch::{RecvError, WatchReceiver},

@@ -17,9 +17,9 @@ use super::{
 use kvorum_api::GroupId;
 use kvorum_storage::{
     Blocking, CpShard, Engine, Journal, StorageError,
+    cp_shard::StagedSnapshot,
     journal::{Completion, MetaRecord},
     planted,
-    shard::StagedSnapshot,
 };
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -118,9 +118,9 @@ mod tests {
     use futures::FutureExt as _;
     use kvorum_api::{KeyspaceId, LogPosition, ShardId};
     use kvorum_storage::{
+        cp_shard::{LogPayload, LoggedEntry, ShardSpec},
         engine::mem::MemEngine,
         journal::{BatchNumber, JournalOptions, MemDisk, MemJournal},
-        shard::{LogPayload, LoggedEntry, ShardSpec},
     };
 
     const SPEC: ShardSpec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };

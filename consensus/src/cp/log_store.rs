@@ -236,14 +236,17 @@ impl RaftLogStorage<Types> for LogStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{cp::state_machine::StateMachine, cp::types::Payload, health::Health};
+    use crate::{
+        cp::{state_machine::StateMachine, types::Payload},
+        health::Health,
+    };
     use futures::stream;
     use kvorum_api::{GroupId, KeyspaceId, ShardId};
     use kvorum_storage::{
         Blocking, CpShard, Engine, Journal,
+        cp_shard::ShardSpec,
         engine::mem::{MemDisk as EngineDisk, MemEngine},
         journal::{JournalOptions, MemDisk, MemJournal},
-        shard::ShardSpec,
     };
     use openraft::{storage::RaftStateMachine, type_config::TypeConfigExt as _};
     use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::codec::raft::decode_stored_membership;
 use kvorum_api::ReplicaId;
-use kvorum_storage::shard::ShardState;
+use kvorum_storage::cp_shard::ShardState;
 use std::collections::BTreeSet;
 
 /// The members of a group.

@@ -14,9 +14,9 @@ use futures::future::try_join_all;
 use kvorum_api::{GroupId, KeyspaceId, ReplicaId, ShardId};
 use kvorum_storage::{
     CpShard, StorageError,
+    ap_shard::{ApShard, ApShardSpec},
+    cp_shard::{ShardSpec, StagedSnapshot, orphans::Orphans},
     journal::{Completion, MetaRecord},
-    merging::{ApShard, ApShardSpec},
-    shard::{ShardSpec, StagedSnapshot, orphans::Orphans},
 };
 use std::sync::Arc;
 use tokio::sync::oneshot;

@@ -20,7 +20,7 @@ use kvorum_api::{Effect, LogPosition, Mode, ReadError, ReadLevel, Receipt, Versi
 use kvorum_storage::{
     Outcome, StorageError, WriteCommand,
     command::{Command, RequestExpiry},
-    shard::{GetResult, Lookup, ScanRange},
+    cp_shard::{GetResult, Lookup, ScanRange},
 };
 use openraft::ServerState;
 use std::time::Duration;

@@ -11,8 +11,10 @@
 //! a stage is never deleted while it is being written.
 
 use super::{
-    codec::raft::decode_stored_membership,
-    codec::transfer::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
+    codec::{
+        raft::decode_stored_membership,
+        transfer::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
+    },
     core::GroupState,
     state_machine::{SnapshotBytes, StateMachine},
     types::{LogId, SnapshotMeta, Types, Vote, log_id},
@@ -20,7 +22,7 @@ use super::{
 use futures::future::BoxFuture;
 use kvorum_storage::{
     StorageError,
-    shard::{SnapshotReceiver, StagedSnapshot},
+    cp_shard::{SnapshotReceiver, StagedSnapshot},
 };
 use openraft::{Raft, Snapshot};
 use parking_lot::Mutex;

@@ -22,7 +22,7 @@ use crate::{
     transport::Lane,
 };
 use bytes::Bytes;
-use kvorum_storage::shard::ShardSnapshot;
+use kvorum_storage::cp_shard::ShardSnapshot;
 use openraft::{
     RPCTypes,
     errors::{NetworkError, StreamingError, Timeout, Unreachable},

@@ -17,9 +17,9 @@ use super::{
 use futures::{FutureExt, Stream, StreamExt};
 use kvorum_storage::{
     Outcome, StorageError,
+    cp_shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
     journal::BatchNumber,
     planted,
-    shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
 };
 use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot,

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::health::Health;
 use kvorum_api::{KeyspaceId, ShardId};
-use kvorum_storage::{Blocking, CpShard, Engine, Journal, shard::ShardSpec};
+use kvorum_storage::{Blocking, CpShard, Engine, Journal, cp_shard::ShardSpec};
 use openraft::{
     StorageError,
     testing::log::{StoreBuilder, Suite},

@@ -20,7 +20,7 @@ use kvorum_api::{Mode, ReadError, ShardId};
 use kvorum_storage::{
     StorageError,
     changelog::{ChangeSource, RingMiss, RingReader, RowSnapshot, SourceError},
-    shard::ScanRange,
+    cp_shard::ScanRange,
 };
 use std::sync::Arc;
 use thiserror::Error;

@@ -14,8 +14,8 @@ use kvorum_api::{Dot, KeyFilter, MergeRule, Mode, PlacementRange, ReadError, Sha
 use kvorum_storage::{
     Entry,
     changelog::{ChangeSource, RowSnapshot, SourceError},
+    cp_shard::{Row, ScanRange},
     planted,
-    shard::{Row, ScanRange},
 };
 use std::collections::BTreeMap;
 

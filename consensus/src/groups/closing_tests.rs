@@ -12,9 +12,9 @@ use kvorum_api::{ClusterId, GroupId, KeyspaceId, NodeId, PlacementRange, Replica
 use kvorum_storage::{
     Blocking, Journal as _,
     command::{ChangeImages, Settings},
+    cp_shard::FEATURE_VERSION,
     engine::mem::MemEngine,
     journal::{Completion, JournalOptions, MemDisk, MemJournal, MetaRecord},
-    shard::FEATURE_VERSION,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::sleep;

@@ -23,7 +23,7 @@ use crate::{
 };
 use futures::future::join_all;
 use kvorum_api::{GroupId, KeyspaceId, NodeId, ReplicaId, ShardId};
-use kvorum_storage::{StorageError, journal::NODE_GROUP, shard::ShardSpec};
+use kvorum_storage::{StorageError, cp_shard::ShardSpec, journal::NODE_GROUP};
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 

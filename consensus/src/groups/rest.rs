@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector};
 use kvorum_storage::{
     CpShard,
-    shard::{GetResult, Lookup, ScanRange},
+    cp_shard::{GetResult, Lookup, ScanRange},
 };
 
 /// Whether the shard alone can serve the read: always for `local`, and for `session` if it has reached the session's

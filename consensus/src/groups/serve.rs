@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, WriteError, error::LeaderHint};
-use kvorum_storage::{WriteCommand, shard::ScanRange};
+use kvorum_storage::{WriteCommand, cp_shard::ScanRange};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,

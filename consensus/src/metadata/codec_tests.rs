@@ -9,7 +9,7 @@ use super::{
 };
 use crate::metadata::recovered::{RecoveredShard, RecoveryRow};
 use kvorum_api::{LogPosition, MergeRule, PlacementRange};
-use kvorum_storage::spoil::raw_and_mutated;
+use kvorum_storage::mutate::raw_and_mutated;
 use proptest::{collection::vec, option, prelude::*};
 
 fn any_bytes() -> impl Strategy<Value = Bytes> {

@@ -380,11 +380,11 @@ mod tests {
     use kvorum_storage::{
         Condition, Operation, WriteCommand,
         command::{ChangeImages, Command},
-        engine::mem::MemDisk,
-        shard::{
+        cp_shard::{
             ShardSpec,
             suite::{BEGIN_MS, apply_next, settings},
         },
+        engine::mem::MemDisk,
     };
 
     /// A metadata shard without rows.

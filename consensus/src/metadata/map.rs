@@ -13,7 +13,7 @@ use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
     WriteAck,
 };
-use kvorum_storage::{command::ChangeImages, shard::FEATURE_VERSION};
+use kvorum_storage::{command::ChangeImages, cp_shard::FEATURE_VERSION};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster's metadata at one revision.

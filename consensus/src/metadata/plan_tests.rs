@@ -448,7 +448,7 @@ fn shard_settings_take_feature_version_from_map_not_build() {
     };
     assert_eq!(
         bootstrapped(3).feature_version.0,
-        kvorum_storage::shard::FEATURE_VERSION,
+        kvorum_storage::cp_shard::FEATURE_VERSION,
         "a new cluster starts at the highest"
     );
     assert_eq!(settings(&map).feature_version, 2);

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::metadata::{ClusterVersion, KeyspaceSpec, OperatorResult, OperatorSpec, PlannedMove, Recovery, Row, RowKey};
 use kvorum_api::{KeyspaceId, Mode, ReplicaId, ShardId, Sharding};
-use kvorum_storage::spoil::raw_and_mutated;
+use kvorum_storage::mutate::raw_and_mutated;
 use proptest::{collection::vec, option, prelude::*};
 
 fn any_keyspace_spec() -> impl Strategy<Value = KeyspaceSpec> {

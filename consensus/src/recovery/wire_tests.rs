@@ -2,8 +2,12 @@
 
 use super::*;
 use kvorum_api::{LogPosition, Stamp};
-use kvorum_storage::spoil::raw_and_mutated;
-use proptest::{collection::btree_set, collection::vec, option, prelude::*};
+use kvorum_storage::mutate::raw_and_mutated;
+use proptest::{
+    collection::{btree_set, vec},
+    option,
+    prelude::*,
+};
 
 fn any_nodes() -> impl Strategy<Value = BTreeSet<NodeId>> {
     btree_set(any::<u64>().prop_map(NodeId), 0..4)

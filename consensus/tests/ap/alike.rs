@@ -8,7 +8,7 @@ use kvorum_consensus::{
     peers::MessageKind,
     replicator::{RepairStatus, Rows},
 };
-use kvorum_storage::shard::ScanRange;
+use kvorum_storage::cp_shard::ScanRange;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 

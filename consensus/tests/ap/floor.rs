@@ -4,7 +4,7 @@ use super::table::{ApCluster, delete, session_after};
 use crate::support::{put, wait_until};
 use kvorum_api::{ReadLevel, WriteAck};
 use kvorum_consensus::{node::Timing, peers::MessageKind};
-use kvorum_storage::merging::NEVER;
+use kvorum_storage::ap_shard::NEVER;
 use std::time::Duration;
 use tokio::time::sleep;
 

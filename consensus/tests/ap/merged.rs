@@ -5,7 +5,7 @@ use crate::support::{context, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, ReadLevel, VersionVector, WriteAck, WriteError, limits::SIBLINGS_MAX};
 use kvorum_consensus::{Replicator as _, peers::MessageKind};
-use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, joined::CrdtState};
+use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, crdt::CrdtState};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -122,7 +122,7 @@ async fn set_remove_affects_only_observed_adds() {
     assert_eq!(cluster.values(3, "s", ReadLevel::One).await, ["a"]);
     cluster.write(3, delete("s"), WriteAck::All).await.unwrap();
     assert!(cluster.values(1, "s", ReadLevel::One).await.is_empty());
-    let range = kvorum_storage::shard::ScanRange::default();
+    let range = kvorum_storage::cp_shard::ScanRange::default();
     let mut rows = cluster.replica(1).scan(range, ReadLevel::One, context(5_000)).await.unwrap();
     assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty(), "a cleared set does not appear in scans");
 }

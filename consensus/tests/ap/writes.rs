@@ -66,7 +66,7 @@ async fn deleted_and_expired_keys_are_not_found() {
     }
     sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.get(1, "short", ReadLevel::All).await.unwrap(), None);
-    let range = kvorum_storage::shard::ScanRange::default();
+    let range = kvorum_storage::cp_shard::ScanRange::default();
     let mut rows = cluster.replica(1).scan(range, ReadLevel::One, context(5_000)).await.unwrap();
     assert!(rows.next(usize::MAX, usize::MAX).await.unwrap().is_empty());
 }

@@ -4,7 +4,7 @@ use crate::cp_group::world::{GroupCluster, context, put};
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadError, ReadLevel, Refused};
 use kvorum_consensus::Replicator;
-use kvorum_storage::shard::ScanRange;
+use kvorum_storage::cp_shard::ScanRange;
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{KeyspaceId, NodeId, ReadError, ReadLevel, Receipt, Refused, SessionToken};
 use kvorum_consensus::{Replicator, RequestContext, replicator::ReadResult};
-use kvorum_storage::shard::ScanRange;
+use kvorum_storage::cp_shard::ScanRange;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 

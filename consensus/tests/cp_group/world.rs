@@ -23,9 +23,9 @@ use kvorum_consensus::{
 use kvorum_storage::{
     CpShard, WriteCommand,
     command::{ChangeImages, Settings},
+    cp_shard::ShardSpec,
     engine::mem::MemEngine,
     journal::{BatchNumber, Journal, JournalOptions, MemJournal, NODE_GROUP},
-    shard::ShardSpec,
 };
 use parking_lot::Mutex;
 use std::{

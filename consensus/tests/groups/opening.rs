@@ -74,8 +74,8 @@ async fn local_and_covered_session_reads_do_not_wake() {
     assert_eq!(cluster.leader(SHARD), Some(leader), "the leader was asked to wake first");
 }
 
-fn everything() -> kvorum_storage::shard::ScanRange {
-    kvorum_storage::shard::ScanRange { start: Bytes::new(), end: None, ..Default::default() }
+fn everything() -> kvorum_storage::cp_shard::ScanRange {
+    kvorum_storage::cp_shard::ScanRange { start: Bytes::new(), end: None, ..Default::default() }
 }
 
 /// Followers must wait for the leader's first message, even when many groups wake at once.

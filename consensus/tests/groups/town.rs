@@ -16,9 +16,9 @@ use kvorum_consensus::{
 use kvorum_storage::{
     Outcome,
     command::ChangeImages,
+    cp_shard::suite::FaultyEngine,
     engine::{ColumnFamily, Direction, Engine as _, KeyRange},
     journal::{Journal as _, JournalOptions, MemJournal},
-    shard::suite::FaultyEngine,
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

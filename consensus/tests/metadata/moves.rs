@@ -188,7 +188,7 @@ async fn move_completes_after_leader_crash_at_any_step() {
         cluster.write(shard, "k3", "v").await;
         wait_until("equal hashes", || {
             let states = [1, 3, 4].map(|id| cluster.nodes[&id].replica(shard).map(|replica| replica.shard().state()));
-            let hash = |state: &kvorum_storage::shard::ShardState| (state.applied.position, state.rolling_hash);
+            let hash = |state: &kvorum_storage::cp_shard::ShardState| (state.applied.position, state.rolling_hash);
             let hashes: Option<Vec<_>> = states.iter().map(|state| state.as_ref().map(hash)).collect();
             hashes.is_some_and(|hashes| hashes.iter().all(|hash| *hash == hashes[0]))
         })

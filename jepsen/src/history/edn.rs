@@ -269,7 +269,7 @@ impl Parser {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
 
     fn one(text: &str) -> Edn {
         read_forms(text).unwrap().remove(0).1

@@ -260,7 +260,7 @@ pub(super) const fn effect_word(effect: Effect) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
 
     fn read(text: &str) -> Result<Vec<Record>, String> {
         JsonLines::new(text.as_bytes()).map(|next| next.map(|(_, record)| record).map_err(|e| e.to_string())).collect()

@@ -92,7 +92,7 @@ fn detect_format(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<Forma
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
 
     /// Fuzzes every format's parser, both with an explicit format and with detection.
     #[test]

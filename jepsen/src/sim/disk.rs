@@ -15,10 +15,10 @@ use super::{chance::SimRng, journal::SlowJournal, network::Boot};
 use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
     CpShard, Engine, Journal as _, StorageError,
+    ap_shard::{ApShard, ApShardSpec},
+    cp_shard::{Applied, ShardSpec},
     engine::{self, Buffer, BufferOptions},
     journal::{self, BatchNumber, GroupState, JournalOptions, LogRecord, MemJournal},
-    merging::{ApShard, ApShardSpec},
-    shard::{Applied, ShardSpec},
 };
 use std::sync::{
     Arc,
@@ -304,8 +304,8 @@ impl SimDisk {
             }
             Ok(corrupted) => {
                 // Compare whole batches, which covers both entries and meta records.
-                let kept = journal::contents(&corrupted.disk().image())?;
-                let held = journal::contents(&expected.disk().image())?;
+                let kept = journal::inspect(&corrupted.disk().image())?;
+                let held = journal::inspect(&expected.disk().image())?;
                 let mut lost = held.into_iter().filter(|(batch, records)| kept.get(batch) != Some(records));
                 match lost.next() {
                     // Corruption is indistinguishable from a torn tail only in the last synced batch.

@@ -126,7 +126,7 @@ impl LeadershipChecker {
 mod tests {
     use super::*;
     use kvorum_api::{LogPosition, ReplicaId};
-    use kvorum_storage::shard::ShardState;
+    use kvorum_storage::cp_shard::ShardState;
 
     fn sample(
         node: u64,

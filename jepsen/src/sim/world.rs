@@ -37,7 +37,7 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, METADATA_SHARD, NodeRow},
     node::{SizeLimits, StartError},
 };
-use kvorum_storage::{Blocking, Journal, StorageError, shard::ShardSpec};
+use kvorum_storage::{Blocking, Journal, StorageError, cp_shard::ShardSpec};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,

@@ -351,7 +351,7 @@ fn restricted_word_is_found() {
     let found = check_words(&rust("consensus/src/node.rs", "//! x\nuse openraft::Raft;\n"));
     assert_eq!(found, ["consensus/src/node.rs:2: `openraft` here: only the cp module may use the Raft library"]);
     assert!(check_words(&rust("consensus/src/cp/group.rs", "use openraft::Raft;\n")).is_empty());
-    assert_eq!(check_words(&rust("storage/src/shard.rs", "fn f() -> tonic::Status {}\n")).len(), 1);
+    assert_eq!(check_words(&rust("storage/src/cp_shard/mod.rs", "fn f() -> tonic::Status {}\n")).len(), 1);
     assert_eq!(check_words(&rust("consensus/src/node.rs", "use std::fs::File;\n")).len(), 1);
 }
 
@@ -359,9 +359,13 @@ fn restricted_word_is_found() {
 fn comments_and_literals_are_ignored() {
     let in_comments =
         "// openraft\n/* rocksdb\n rocksdb */\nlet a = \"tonic \\\" tonic\";\nlet b = r#\"openraft \" openraft\"#;\n";
-    assert!(check_words(&rust("storage/src/shard.rs", in_comments)).is_empty());
+    assert!(check_words(&rust("storage/src/cp_shard/mod.rs", in_comments)).is_empty());
     let in_code = "fn f<'a>(x: &'a str) { let q = '\"'; openraft::x(); let r = '\\''; tonic::y() }\n";
-    assert_eq!(check_words(&rust("storage/src/shard.rs", in_code)).len(), 2, "a quote character opens no string");
+    assert_eq!(
+        check_words(&rust("storage/src/cp_shard/mod.rs", in_code)).len(),
+        2,
+        "a quote character opens no string"
+    );
     assert_eq!(code_only(in_comments).lines().count(), in_comments.lines().count());
     assert!(!has_word("my_openraft_thing", "openraft"));
 }

@@ -63,7 +63,7 @@ impl GossipCipher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::mutate;
+    use kvorum_storage::mutate::mutate;
     use std::panic::AssertUnwindSafe;
 
     fn cipher(key: u8, cluster: u8) -> GossipCipher {

@@ -24,7 +24,7 @@ use kvorum_consensus::{
     Clock, Replicator,
     feed::{FeedError, Point, Subscription},
 };
-use kvorum_storage::{Blocking, Entry, planted, shard::ScanRange};
+use kvorum_storage::{Blocking, Entry, cp_shard::ScanRange, planted};
 use parking_lot::Mutex;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{

@@ -27,7 +27,7 @@ use kvorum_consensus::{
     feed::{FeedError, Point},
     replicator::Rows,
 };
-use kvorum_storage::{Entry, changelog::RowSnapshot, shard::ScanRange};
+use kvorum_storage::{Entry, changelog::RowSnapshot, cp_shard::ScanRange};
 use std::{borrow::Cow, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 

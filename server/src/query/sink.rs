@@ -20,7 +20,7 @@ use kvorum_analytics::{
     query::QueryError,
 };
 use kvorum_api::{Receipt, Sharding, proto};
-use kvorum_storage::shard::Row;
+use kvorum_storage::cp_shard::Row;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -1,7 +1,11 @@
 //! Test fixture: a frontend over in-memory fake shards.
 
 use super::door::Frontend;
-use crate::{admission::Admission, config::Config, router::Router, router::tests::LOCAL_NODE};
+use crate::{
+    admission::Admission,
+    config::Config,
+    router::{Router, tests::LOCAL_NODE},
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{
@@ -17,9 +21,9 @@ use kvorum_consensus::{
 use kvorum_storage::{
     Blocking, Entry, Operation, OperationResult, Outcome, WriteCommand,
     command::{OperationStatus, Previous},
+    cp_shard::ScanRange,
     engine,
     journal::{self, JournalOptions, MemJournal},
-    shard::ScanRange,
 };
 use parking_lot::Mutex;
 use std::{

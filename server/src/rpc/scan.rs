@@ -310,7 +310,7 @@ mod tests {
     use bytes::Bytes;
     use futures::future::BoxFuture;
     use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Version, VersionVector};
-    use kvorum_storage::{Entry, shard::Row};
+    use kvorum_storage::{Entry, cp_shard::Row};
 
     /// Returns one non-matching row per page, after a delay.
     struct SlowRows {

@@ -4,7 +4,7 @@ use crate::router::{Keyspace, ShardRoute};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kvorum_api::{Refused, ShardId, Sharding, proto};
 use kvorum_consensus::metadata::KeyspaceRow;
-use kvorum_storage::shard::ScanRange;
+use kvorum_storage::cp_shard::ScanRange;
 use std::sync::Arc;
 
 /// The range and filter of a scan.

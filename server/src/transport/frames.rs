@@ -232,7 +232,7 @@ impl Stream for FrameStream {
 mod tests {
     use super::*;
     use futures::{FutureExt as _, StreamExt as _};
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use prost::Message as _;
     use std::time::Duration;
     use tokio::time::timeout;

@@ -4,8 +4,9 @@ use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
 use crate::rpc::{convert::proto_out, door::RequestHeader, status};
 use bytes::Bytes;
 use kvorum_api::{
-    KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition, frame::Failure, proto,
-    proto::watch_event::Kind,
+    KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition,
+    frame::Failure,
+    proto::{self, watch_event::Kind},
 };
 use kvorum_client::forward::ShardRelay;
 use kvorum_consensus::{
@@ -13,7 +14,7 @@ use kvorum_consensus::{
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
     metadata::{ClusterMap, KeyspaceRow},
 };
-use kvorum_storage::shard::Row;
+use kvorum_storage::cp_shard::Row;
 use std::{
     convert::Infallible,
     pin::pin,

@@ -5,10 +5,9 @@
 
 use crate::image::image;
 use kvorum_storage::{
-    Engine,
+    Engine, ap_shard,
+    cp_shard::suite::{Case, Fixture, cases},
     engine::rocks::{RocksEngine, RocksOptions},
-    merging,
-    shard::suite::{Case, Fixture, cases},
 };
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -46,5 +45,5 @@ fn cp_shard_suite_passes_on_rocksdb() {
 
 #[test]
 fn ap_shard_suite_passes_on_rocksdb() {
-    run(merging::suite::cases());
+    run(ap_shard::suite::cases());
 }

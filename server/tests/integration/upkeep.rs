@@ -1,8 +1,7 @@
 //! Rolling restart and upgrade of a serving cluster, with the real `kvctl`.
 
-use crate::cluster;
 use crate::cluster::{
-    Cluster, WAIT_TIMEOUT,
+    self, Cluster, WAIT_TIMEOUT,
     program::{kvctl, kvctl_json, program},
     wait_until,
 };
@@ -10,7 +9,7 @@ use kvorum_api::ClusterId;
 use kvorum_client::{Client, Options};
 use kvorum_consensus::metadata::ClusterVersion;
 use kvorum_server::routing_copy::MapFile;
-use kvorum_storage::shard::FEATURE_VERSION;
+use kvorum_storage::cp_shard::FEATURE_VERSION;
 use serde_json::json;
 use std::{
     path::Path,

@@ -124,7 +124,7 @@ impl PageReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{changelog::tests::any_change, spoil::raw_and_mutated};
+    use crate::{changelog::tests::any_change, mutate::raw_and_mutated};
     use proptest::prelude::*;
 
     fn page(changes: &[Change]) -> Bytes {

@@ -12,10 +12,10 @@
 
 use super::{Change, page::PageReader};
 use crate::{
+    cp_shard::{CpShard, Scan, ScanRange},
     engine::{ColumnFamily, Direction},
     error::StorageError,
     keys,
-    shard::{CpShard, Scan, ScanRange},
 };
 use kvorum_api::LogPosition;
 use std::sync::Arc;

@@ -5,9 +5,9 @@ use super::{
     ring::{Changes, RingBudget, RingReader},
 };
 use crate::{
+    cp_shard::{Row, RowPager, ScanRange},
     entry::Entry,
     error::StorageError,
-    shard::{Row, RowPager, ScanRange},
 };
 use kvorum_api::{LogPosition, VersionVector};
 use std::sync::Arc;

@@ -234,10 +234,10 @@ fn condition(reader: &mut Reader) -> Result<Condition, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spoil::raw_and_mutated;
     use crate::{
         codec::settings::tests::any_settings,
         command::{ChangeImages, Settings},
+        mutate::raw_and_mutated,
     };
     use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
     use proptest::prelude::*;

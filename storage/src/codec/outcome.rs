@@ -161,8 +161,7 @@ fn result(reader: &mut Reader) -> Result<OperationResult, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::tests::any_entry;
-    use crate::spoil::raw_and_mutated;
+    use crate::{entry::tests::any_entry, mutate::raw_and_mutated};
     use kvorum_api::{Actor, MergeRule, NodeId, Stamp, StartCount, Version};
     use proptest::prelude::*;
 

@@ -16,9 +16,9 @@
 //!
 //! The buffer is not durable. Like the engine's own memtables, it is recovered from the journal.
 
-mod layer;
+mod memtable;
 mod row_cache;
-mod settler;
+mod writeback;
 
 pub use row_cache::{CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
@@ -28,10 +28,10 @@ use super::{
 };
 use crate::error::StorageError;
 use bytes::Bytes;
-use layer::{Memtable, Memtables};
+use memtable::{Memtable, Memtables};
 use parking_lot::{Mutex, RwLock};
-use settler::WritebackThread;
 use std::sync::Arc;
+use writeback::WritebackThread;
 
 /// Backlog, in memtables, at which a writer does the write-back itself.
 const BACKLOG_MAX: usize = 4;

@@ -15,7 +15,7 @@
 //! There is no clock and no randomness: faults happen only when a test injects them.
 
 mod disk;
-mod stage;
+mod ingest;
 
 pub use disk::MemDisk;
 
@@ -156,19 +156,19 @@ impl Engine for MemEngine {
     }
 
     fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
-        stage::MemIngestWriter::begin(self.disk.clone(), self.boot, id)
+        ingest::MemIngestWriter::begin(self.disk.clone(), self.boot, id)
     }
 
     fn verify_stage(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         self.disk.with_state(self.boot, |state| {
             state.begin_installation();
-            stage::verify(&state.stages, manifest)
+            ingest::verify(&state.stages, manifest)
         })
     }
 
     fn ingest(&self, manifest: &StageManifest) -> Result<(), StorageError> {
         self.disk.with_state(self.boot, |state| {
-            let rows = stage::rows(&state.stages, manifest)?;
+            let rows = ingest::rows(&state.stages, manifest)?;
             state.admit_flush()?;
             let mut live = self.live.write();
             for (column, key, value) in rows {

@@ -12,31 +12,31 @@
 //! RocksDB's automatic recovery from background errors, transactions and prefix extractors are not used. Shards are
 //! ranges rather than prefixes, so every seek is in total order.
 
-mod failure;
-mod foreign;
-mod graves;
+mod error;
+mod ffi;
+mod file_deleter;
+mod ingest;
 mod options;
-mod stage;
-mod view;
+mod snapshot;
 
 pub use options::RocksOptions;
 
 use super::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest, View};
 use crate::error::StorageError;
 use bytes::Bytes;
-use failure::{Health, engine_error};
+use error::{Health, engine_error};
+use ingest::{RocksIngestWriter, StageDirectory};
 use options::Tuning;
 use rocksdb::{
     BoundColumnFamily, Cache, DB, ErrorKind, FlushOptions, IngestExternalFileOptions, ReadOptions, ReadTier,
     WriteBatch, WriteOptions, properties,
 };
 use self_cell::self_cell;
-use stage::{RocksIngestWriter, StageDirectory};
+use snapshot::RocksView;
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
 };
-use view::RocksView;
 
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
@@ -82,14 +82,14 @@ impl RocksEngine {
     /// # Errors
     /// The directory is in use by another process, is not writable, or is corrupt.
     pub fn open(directory: &Path, options: &RocksOptions) -> Result<Self, StorageError> {
-        foreign::return_freed_memory();
+        ffi::return_freed_memory();
         let stages = StageDirectory::open(directory)?;
         let tuning = Tuning::new(options);
         let health = Arc::new(Health::default());
         let path = directory.join("db");
-        let map_open_error = |error: rocksdb::Error| failure::open_error(&path, &error);
+        let map_open_error = |error: rocksdb::Error| error::open_error(&path, &error);
         let database_options = tuning.database();
-        foreign::configure(&database_options, Arc::clone(&health));
+        ffi::configure(&database_options, Arc::clone(&health));
         let db = DB::open_cf_descriptors(&database_options, &path, tuning.columns()).map_err(map_open_error)?;
         let database = Database::new(db, |db| {
             ColumnFamily::ALL
@@ -265,7 +265,7 @@ impl Engine for RocksEngine {
 
     fn reclaim(&self) {
         for column in ColumnFamily::ALL {
-            foreign::suggest_compaction(self.database.db(), self.database.handle(column));
+            ffi::suggest_compaction(self.database.db(), self.database.handle(column));
         }
     }
 
@@ -280,7 +280,7 @@ impl Engine for RocksEngine {
     }
 
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
-        foreign::estimate(self.database.db(), self.database.handle(column), ranges)
+        ffi::estimate(self.database.db(), self.database.handle(column), ranges)
     }
 }
 

@@ -9,8 +9,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 
+mod ingest;
 mod script;
-mod stages;
 
 pub use script::run_script;
 
@@ -65,20 +65,20 @@ pub const CASES: &[Case] = &[
     ("failed flush is a sticky background error", failed_flush_is_a_sticky_background_error),
     ("stats reflect writes and flushes", stats_reflect_writes_and_flushes),
     ("estimates reflect range sizes", estimates_reflect_range_sizes),
-    ("ingest is durable", stages::ingest_is_durable),
-    ("ingest makes earlier writes durable", stages::ingest_makes_earlier_writes_durable),
-    ("rows of a stage win over older rows", stages::rows_of_a_stage_win_over_older_rows),
-    ("a stage replaces a removed range", stages::a_stage_replaces_a_removed_range),
-    ("ingest is idempotent", stages::ingest_is_idempotent),
-    ("ingest can be repeated after a crash", stages::ingest_can_be_repeated_after_a_crash),
-    ("views ignore later ingests", stages::views_ignore_later_ingests),
-    ("empty stage can be ingested", stages::empty_stage_can_be_ingested),
-    ("large stages have several files", stages::large_stages_have_several_files),
-    ("a damaged stage does not verify", stages::a_damaged_stage_does_not_verify),
-    ("file name outside the stage is rejected", stages::file_name_outside_the_stage_is_rejected),
-    ("rows out of order are refused", stages::rows_out_of_order_are_refused),
-    ("stages are listed and discarded", stages::stages_are_listed_and_discarded),
-    ("an existing stage is replaced", stages::an_existing_stage_is_replaced),
+    ("ingest is durable", ingest::ingest_is_durable),
+    ("ingest makes earlier writes durable", ingest::ingest_makes_earlier_writes_durable),
+    ("rows of a stage win over older rows", ingest::rows_of_a_stage_win_over_older_rows),
+    ("a stage replaces a removed range", ingest::a_stage_replaces_a_removed_range),
+    ("ingest is idempotent", ingest::ingest_is_idempotent),
+    ("ingest can be repeated after a crash", ingest::ingest_can_be_repeated_after_a_crash),
+    ("views ignore later ingests", ingest::views_ignore_later_ingests),
+    ("empty stage can be ingested", ingest::empty_stage_can_be_ingested),
+    ("large stages have several files", ingest::large_stages_have_several_files),
+    ("a damaged stage does not verify", ingest::a_damaged_stage_does_not_verify),
+    ("file name outside the stage is rejected", ingest::file_name_outside_the_stage_is_rejected),
+    ("rows out of order are refused", ingest::rows_out_of_order_are_refused),
+    ("stages are listed and discarded", ingest::stages_are_listed_and_discarded),
+    ("an existing stage is replaced", ingest::an_existing_stage_is_replaced),
 ];
 
 /// Runs every case with a fresh fixture.

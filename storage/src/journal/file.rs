@@ -10,28 +10,32 @@
 //! **Invariant.** A caller blocks on the disk in only two cases: it reads an entry that is not cached, or its records
 //! exceed the preallocated space while more is being prepared.
 
-use super::medium::{FileSystem, SegmentFile};
-use super::record::RecordBody;
-use super::recover;
-use super::shared::Shared;
-use super::spares::RETRY_INTERVAL;
-use super::state::{NoSpace, State};
-use super::writer::{Step, Writer};
-use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord};
-use crate::error::StorageError;
-use crate::turns::SchedSlice;
+use super::{
+    BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord,
+    format::record::RecordBody,
+    fs::{FileSystem, SegmentFile},
+    handle::Shared,
+    recovery,
+    state::{NoSpace, State},
+    write::{Step, Writer, prealloc::RETRY_INTERVAL},
+};
+use crate::{error::StorageError, runtime::sched::SchedSlice};
 use kvorum_api::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::{Errno, pwritev};
-use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self, IoSlice};
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::{
+    fs::{File, OpenOptions, TryLockError},
+    io::{self, IoSlice},
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
 
 /// The name of the lock file.
 const LOCK: &str = "lock";
@@ -62,7 +66,7 @@ impl FileJournal {
     /// Another process has it open, I/O fails, or synced data is corrupt (the error names the file and offset).
     pub fn open(dir: &Path, options: JournalOptions) -> Result<Arc<FileJournal>, StorageError> {
         let fs = Directory::open(dir)?;
-        let writer = recover::open(Box::new(fs), options)?;
+        let writer = recovery::open(Box::new(fs), options)?;
         let shared = writer.shared.clone();
         let signals = Arc::new(Signals { shared, work: Condvar::new(), space: Condvar::new() });
         let thread_signals = signals.clone();

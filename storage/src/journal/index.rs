@@ -7,14 +7,20 @@
 //! **Invariant.** A segment is reusable only when all its records are superseded by synced ones. `released_by` is the
 //! latest record that superseded something in it, and the segment stays until that record is synced.
 
-use super::group::{GroupLog, LatestMeta, MetaRecordKind, RecordLocation, Slot, SyncState, Ticket};
-use super::record::{be_u64, u64_bytes};
-use super::segment::Epoch;
-use super::{GroupState, LogRecord, MetaRecord};
+use super::{
+    GroupState, LogRecord, MetaRecord,
+    format::{
+        record::{be_u64, u64_bytes},
+        segment::Epoch,
+    },
+    group_log::{GroupLog, LatestMeta, MetaRecordKind, RecordLocation, Slot, SyncState, Ticket},
+};
 use bytes::Bytes;
 use kvorum_api::GroupId;
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+};
 
 /// The live records of one segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

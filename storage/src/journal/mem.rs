@@ -6,19 +6,19 @@
 //!
 //! **Invariant.** Deterministic: no threads, no randomness and only tokio's clock.
 
-use super::disk::MemDisk;
-use super::record::RecordBody;
-use super::recover;
-use super::shared::Shared;
-use super::state::{NoSpace, State};
-use super::writer::{Step, Writer};
-use super::{BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord};
+use super::{
+    BatchNumber, Completion, GroupState, Journal, JournalOptions, JournalStatus, LogRecord, MetaRecord,
+    format::record::RecordBody,
+    fs::sim::MemDisk,
+    handle::Shared,
+    recovery,
+    state::{NoSpace, State},
+    write::{Step, Writer},
+};
 use crate::error::StorageError;
 use kvorum_api::GroupId;
 use parking_lot::{MutexGuard, ReentrantMutex};
-use std::cell::RefCell;
-use std::ops::Range;
-use std::sync::Arc;
+use std::{cell::RefCell, ops::Range, sync::Arc};
 
 /// A journal on a [`MemDisk`].
 pub struct MemJournal {
@@ -56,7 +56,7 @@ impl MemJournal {
             let why = "another journal has it open".to_owned();
             return Err(StorageError::Io { operation: "lock", path: "memory".into(), why });
         };
-        let writer = recover::open(Box::new(fs), options)?;
+        let writer = recovery::open(Box::new(fs), options)?;
         let shared = writer.shared.clone();
         Ok(Arc::new(MemJournal { shared, writer: ReentrantMutex::new(RefCell::new(Some(writer))), disk, is_stepped }))
     }

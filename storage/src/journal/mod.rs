@@ -20,37 +20,30 @@
 //! **Invariant.** A record reported durable survives a power loss; recovery truncates only records that were never
 //! reported. An entry is readable as soon as `append` returns.
 
-mod contents;
-mod disk;
+#[cfg(test)]
+mod corruption_tests;
 mod file;
-mod group;
+mod format;
+mod fs;
+mod group_log;
+mod handle;
 mod index;
-mod medium;
+pub(crate) mod inspect;
 mod mem;
 mod options;
-mod record;
-mod recover;
-mod recycle;
-mod replay;
-mod rewrite;
-mod segment;
-mod shared;
-mod spares;
-#[cfg(test)]
-mod spoiled;
+mod recovery;
 mod state;
-mod walk;
-mod writer;
+mod write;
 
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
 
-pub use contents::contents;
-pub use disk::{MemDisk, SECTOR_BYTES, Unsynced};
 pub use file::FileJournal;
+pub use fs::sim::{MemDisk, SECTOR_BYTES, Unsynced};
+pub use inspect::contents;
 pub use mem::MemJournal;
 pub use options::JournalOptions;
-pub use writer::Step;
+pub use write::Step;
 
 use crate::error::StorageError;
 use bytes::Bytes;

@@ -10,11 +10,15 @@
 //! the journal. The last spare segment is reserved for meta records, so a purge always fits. After the first failed
 //! write or sync, nothing is accepted or reported durable.
 
-use super::group::{GroupLog, MetaRecordKind, RecordLocation, SyncState, Ticket};
-use super::index::{Index, LiveCounts};
-use super::record::{RecordBody, total_bytes};
-use super::segment::{BATCH_HEADER_BYTES, Epoch, SEGMENT_HEADER_BYTES, Segment};
-use super::{BatchNumber, Completion, JournalOptions, JournalStatus, LogRecord, MetaRecord};
+use super::{
+    BatchNumber, Completion, JournalOptions, JournalStatus, LogRecord, MetaRecord,
+    format::{
+        record::{RecordBody, total_bytes},
+        segment::{BATCH_HEADER_BYTES, Epoch, SEGMENT_HEADER_BYTES, Segment},
+    },
+    group_log::{GroupLog, MetaRecordKind, RecordLocation, SyncState, Ticket},
+    index::{Index, LiveCounts},
+};
 use crate::error::StorageError;
 use kvorum_api::GroupId;
 use std::collections::BTreeMap;

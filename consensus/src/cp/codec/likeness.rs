@@ -80,7 +80,7 @@ pub fn decode_hash_check_result(bytes: Bytes) -> Result<HashCheckResult, DecodeE
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_storage::spoil::raw_and_mutated;
+    use kvorum_storage::mutate::raw_and_mutated;
     use proptest::prelude::*;
 
     #[test]

@@ -7,7 +7,7 @@ use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 use kvorum_storage::{
     command::{Command, Proposal},
     journal::LogRecord,
-    spoil::raw_and_mutated,
+    mutate::raw_and_mutated,
 };
 use openraft::{
     EntryPayload,

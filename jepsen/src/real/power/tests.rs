@@ -308,7 +308,7 @@ fn fuzz_record_decoding_round_trips_or_fails() {
     one_of_each().iter().for_each(|record| record.encode(&mut valid));
     let home = tempfile::tempdir().unwrap();
     bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
-        for bytes in kvorum_storage::spoil::raw_and_mutated(&valid, input) {
+        for bytes in kvorum_storage::mutate::raw_and_mutated(&valid, input) {
             let (mut rest, mut read) = (&bytes[..], Vec::new());
             while let Ok(Some(record)) = Record::decode(&mut rest) {
                 read.push(record);

@@ -20,7 +20,7 @@ use kvorum_server::query::{
     mirror::{Mirror, MirrorEnv, MirrorSpec},
     shard::{Job, LocalShard, ShardOutput, ShardRunner, Task},
 };
-use kvorum_storage::{Blocking, shard::ScanRange};
+use kvorum_storage::{Blocking, cp_shard::ScanRange};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::task::JoinSet;

@@ -13,7 +13,7 @@ use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, Version
 use kvorum_consensus::ap::ApReplica;
 use kvorum_storage::{
     Entry, Journal, StorageError,
-    merging::{ApRecord, ApShard},
+    ap_shard::{ApRecord, ApShard},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -171,8 +171,8 @@ mod tests {
     use super::*;
     use kvorum_api::{Actor, KeyspaceId, MergeRule, ShardId, StartCount};
     use kvorum_storage::{
+        ap_shard::{ApShardSpec, ApWrite, DurableMarks},
         engine::mem::MemEngine,
-        merging::{ApShardSpec, ApWrite, DurableMarks},
     };
 
     const ONE: (NodeId, ReplicaId) = (NodeId(1), ReplicaId(1));

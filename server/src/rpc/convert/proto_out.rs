@@ -7,7 +7,7 @@ use kvorum_api::{
     frame::{Entry, OperationResult, OperationStatus, Previous, WireReceipt},
     proto,
 };
-use kvorum_storage::shard::Row;
+use kvorum_storage::cp_shard::Row;
 
 #[must_use]
 pub fn version(version: Version) -> proto::Version {

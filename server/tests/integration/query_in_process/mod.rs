@@ -1,6 +1,7 @@
 //! The mirror, the shard runner and the coordinator on one in-memory node, without network or threads: what a real
 //! process cannot be made to do on demand.
 
+use crate::cluster::wait_until;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_analytics::{
@@ -25,14 +26,12 @@ use kvorum_server::query::{
 use kvorum_storage::{
     Blocking, Operation, WriteCommand,
     command::Condition,
+    cp_shard::ScanRange,
     engine::mem::MemDisk,
     journal::{self, JournalOptions, MemJournal},
-    shard::ScanRange,
 };
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use tokio::task::JoinSet;
-
-use crate::cluster::wait_until;
 
 struct NoPeers;
 

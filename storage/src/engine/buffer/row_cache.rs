@@ -3,7 +3,7 @@
 //! **Invariant.** For a key that no write layer holds, the cached entry equals the engine's. So, whatever the policy,
 //! a layer's keys are updated or evicted here before the layer is dropped.
 
-use super::layer::{Memtable, ROW_OVERHEAD_BYTES};
+use super::memtable::{Memtable, ROW_OVERHEAD_BYTES};
 use crate::{engine::ColumnFamily, keys};
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, RowCachePolicy};

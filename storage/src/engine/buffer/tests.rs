@@ -1,15 +1,15 @@
 //! Tests of the write-back buffer: the engine contract at several memtable sizes, write coalescing and the row cache.
 
 use super::*;
-use crate::engine::{
-    Batch,
-    mem::{MemDisk, MemEngine},
-    suite::{self, Fixture},
-};
 use crate::{
     CpShard,
     command::{Command, WriteCommand},
-    shard::suite::{self as shards, FaultyEngine},
+    cp_shard::suite::{self as shards, FaultyEngine},
+    engine::{
+        Batch,
+        mem::{MemDisk, MemEngine},
+        suite::{self, Fixture},
+    },
 };
 use proptest::prelude::*;
 

@@ -4,7 +4,7 @@
 //!
 //! The disk never fails at random: the simulator chooses the faults and calls these methods.
 
-use super::{Columns, MemEngine, stage::MemFiles};
+use super::{Columns, MemEngine, ingest::MemFiles};
 use crate::error::StorageError;
 use parking_lot::{Mutex, RwLock};
 use std::{

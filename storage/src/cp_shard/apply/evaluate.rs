@@ -1,0 +1,203 @@
+//! Pure evaluation of a write from the command, its rows and the shard's replicated state.
+//!
+//! ```text
+//!   operations ──▶ check each against its row ──▶ all hold:   rows before and after, versions
+//!                     (later ones see earlier ones)     one fails:  its reason; the others skipped
+//! ```
+//!
+//! **Invariant.** Evaluation edits nothing, so a command that fails halfway needs no undo and consumes no version. The
+//! caller handles request ids, positions and the changelog.
+
+use crate::{
+    command::{Condition, Operation, OperationResult, OperationStatus, Previous, WriteCommand},
+    entry::Entry,
+    error::StorageError,
+    planted,
+};
+use bytes::Bytes;
+use kvorum_api::{Actor, MergeRule, Stamp, Version};
+use std::collections::BTreeMap;
+
+/// The inputs of an evaluation besides the rows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EvalContext {
+    /// The shard's logged time.
+    pub(crate) time_ms: u64,
+    /// The highest version assigned so far.
+    pub(crate) last_version: Version,
+    /// The proposer's stamp.
+    pub(crate) hint: Stamp,
+    /// The proposer.
+    pub(crate) actor: Actor,
+}
+
+impl EvalContext {
+    fn next_version(&mut self) -> Version {
+        let stamp = self.hint.max(self.last_version.stamp.next());
+        self.last_version = Version { stamp, actor: self.actor };
+        self.last_version
+    }
+}
+
+/// What a write would do.
+#[derive(Debug)]
+pub(crate) struct Evaluation {
+    /// False if an operation failed.
+    pub(crate) is_applied: bool,
+    /// One per operation.
+    pub(crate) results: Vec<OperationResult>,
+    /// The row changes, in order. Empty if the write is not applied.
+    pub(crate) rows: Vec<RowChange>,
+    /// The highest version assigned, including by this write.
+    pub(crate) last_version: Version,
+}
+
+/// The change to one row.
+#[derive(Debug)]
+pub(crate) struct RowChange {
+    pub(crate) key: Bytes,
+    /// The stored entry, even if expired.
+    pub(crate) stored: Option<Entry>,
+    /// Whether the stored entry had expired by logged time.
+    pub(crate) was_expired: bool,
+    /// The new entry; `None` deletes.
+    pub(crate) after: Option<Entry>,
+    /// The version of this change.
+    pub(crate) version: Version,
+}
+
+/// The effect of one operation on its row.
+enum RowAction {
+    Nothing,
+    Remove,
+    Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64> },
+}
+
+/// Evaluates a write. `stored` returns a key's stored entry, even if expired.
+pub(crate) fn evaluate(
+    write: &WriteCommand,
+    mut context: EvalContext,
+    mut stored: impl FnMut(&Bytes) -> Result<Option<Entry>, StorageError>,
+) -> Result<Evaluation, StorageError> {
+    let before = context.last_version;
+    let count = write.operations.len();
+    let mut results = Vec::with_capacity(count);
+    let mut rows = Vec::with_capacity(count);
+    let mut staged: BTreeMap<&Bytes, Option<Entry>> = BTreeMap::new();
+    for (at, operation) in write.operations.iter().enumerate() {
+        let key = operation.key();
+        let row = match staged.get(key) {
+            Some(entry) => entry.clone(),
+            None => stored(key)?,
+        };
+        let was_expired = row.as_ref().is_some_and(|entry| entry.is_expired_at(context.time_ms));
+        let found = row.as_ref().filter(|_| !was_expired);
+        let action = match evaluate_operation(operation, found, context.time_ms) {
+            Ok(action) => action,
+            Err(status) => {
+                let results = failure_results(count, at, status, found);
+                return Ok(Evaluation { is_applied: false, results, rows: Vec::new(), last_version: before });
+            }
+        };
+        let previous = if returns_previous(operation) { previous(found) } else { Previous::NotRequested };
+        let (after, number) = match action {
+            RowAction::Nothing => {
+                results.push(applied(previous, None, None));
+                continue;
+            }
+            RowAction::Remove => (None, None),
+            RowAction::Put { value, expires_ms, number } => (Some((value, expires_ms)), number),
+        };
+        let version = context.next_version();
+        let after = after.map(|(value, expires_ms)| Entry {
+            version,
+            value: Some(value),
+            expires_ms,
+            number: 0,
+            rule: MergeRule::Lww,
+        });
+        results.push(applied(previous, number, Some(version)));
+        if at + 1 < count {
+            staged.insert(key, after.clone());
+        }
+        rows.push(RowChange { key: key.clone(), stored: row, was_expired, after, version });
+    }
+    Ok(Evaluation { is_applied: true, results, rows, last_version: context.last_version })
+}
+
+fn evaluate_operation(
+    operation: &Operation,
+    found: Option<&Entry>,
+    time_ms: u64,
+) -> Result<RowAction, OperationStatus> {
+    match operation {
+        Operation::Put { value, ttl_ms, condition, .. } => {
+            require(condition, found)?;
+            let expires_ms = ttl_ms.map(|ttl_ms| time_ms.saturating_add(ttl_ms));
+            Ok(RowAction::Put { value: value.clone(), expires_ms, number: None })
+        }
+        Operation::Delete { condition, .. } => {
+            require(condition, found)?;
+            Ok(if found.is_some() { RowAction::Remove } else { RowAction::Nothing })
+        }
+        Operation::Increment { delta, .. } => {
+            let number = match found {
+                Some(entry) => number(entry).ok_or(OperationStatus::NotANumber)?,
+                None => 0,
+            };
+            let number = number.checked_add(*delta).ok_or(OperationStatus::Overflow)?;
+            let expires_ms = found.and_then(|entry| entry.expires_ms);
+            Ok(RowAction::Put { value: Bytes::from(number.to_string()), expires_ms, number: Some(number) })
+        }
+    }
+}
+
+fn require(condition: &Condition, found: Option<&Entry>) -> Result<(), OperationStatus> {
+    let holds = match condition {
+        Condition::Always => true,
+        Condition::Absent => found.is_none(),
+        Condition::Present => found.is_some(),
+        Condition::Version(version) => found
+            .is_some_and(|entry| entry.version == *version || (planted!("bug-stale-swap") && entry.version > *version)),
+        Condition::Value(value) => found.is_some_and(|entry| entry.value.as_ref() == Some(value)),
+        // CP shards have no siblings; the frontend rejects this condition.
+        Condition::Seen(_) => false,
+    };
+    if holds { Ok(()) } else { Err(OperationStatus::ConditionFailed) }
+}
+
+/// Parses the value as a decimal `i64`, without a plus sign or whitespace.
+fn number(entry: &Entry) -> Option<i64> {
+    let text = std::str::from_utf8(entry.value.as_deref()?).ok()?;
+    if text.starts_with('+') { None } else { text.parse().ok() }
+}
+
+fn returns_previous(operation: &Operation) -> bool {
+    match operation {
+        Operation::Put { return_previous, .. }
+        | Operation::Delete { return_previous, .. }
+        | Operation::Increment { return_previous, .. } => *return_previous,
+    }
+}
+
+fn previous(found: Option<&Entry>) -> Previous {
+    found.cloned().map_or(Previous::Absent, Previous::Found)
+}
+
+fn applied(previous: Previous, number: Option<i64>, version: Option<Version>) -> OperationResult {
+    OperationResult { status: OperationStatus::Applied, previous, number, version }
+}
+
+/// The results of a failed write: the operation at `at` has its status and the entry it found, and the rest are
+/// skipped.
+fn failure_results(count: usize, at: usize, status: OperationStatus, found: Option<&Entry>) -> Vec<OperationResult> {
+    let skipped = OperationResult {
+        status: OperationStatus::Skipped,
+        previous: Previous::NotRequested,
+        number: None,
+        version: None,
+    };
+    let mut results = vec![skipped; count];
+    results[at] = OperationResult { status, previous: previous(found), number: None, version: None };
+    results
+}

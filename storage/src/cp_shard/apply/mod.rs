@@ -1,0 +1,365 @@
+//! Applies a batch of log entries to the state machine.
+//!
+//! ```text
+//!   entry ─▶ raise the logged time ─▶ evict idle clients ─▶ each command:
+//!            deduplicate ─▶ evaluate ─▶ rows, expiry index, changelog, outcome
+//!   at the end ─▶ position, replicated state, changelog bounds ─▶ one batch
+//! ```
+//!
+//! **Invariant.** An entry's effect depends only on the entry and the replicated state, never on batch boundaries:
+//! replicas are byte-identical whether they apply one entry at a time or a thousand.
+
+pub(crate) mod dedup;
+mod evaluate;
+pub(crate) mod log_entry;
+mod overlay;
+
+use super::state::{ShardSpec, ShardState};
+use crate::{
+    changelog::{Change, ChangeKind, page::Page},
+    command::{ChangeImages, Command, Outcome, Proposal, RequestId, Settings, WriteCommand},
+    engine::{Batch, ColumnFamily, Engine},
+    entry::Entry,
+    error::StorageError,
+    keys, planted,
+};
+use bytes::Bytes;
+use dedup::DedupTable;
+use evaluate::{EvalContext, RowChange, evaluate};
+use kvorum_api::Version;
+use log_entry::{LogPayload, LoggedEntry};
+use overlay::BatchOverlay;
+
+/// The newest feature version of `apply` that this build supports; it supports all from 1 on.
+///
+/// - 2: applies like 1; every node of the cluster supports AP keyspaces.
+/// - 3: the changelog has multi-change pages.
+/// - 4: applies like 3; every node supports keyspace options and AP changelogs.
+pub const FEATURE_VERSION: u32 = 4;
+
+/// The most entries that one `Expire` removes.
+pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
+
+/// The state of applying log entries into one batch.
+pub(super) struct ApplyContext<'a> {
+    spec: ShardSpec,
+    overlay: BatchOverlay<'a>,
+    dedup: &'a mut DedupTable,
+    state: ShardState,
+    /// The state before the batch, which a planted bug writes instead.
+    before: Option<ShardState>,
+    /// A lower bound of the next expiry; `None` if nothing expires.
+    expiry_min_ms: Option<u64>,
+    /// Whether the first entry of the expiry index may have been removed.
+    is_expiry_head_moved: bool,
+    /// A reusable buffer for key lookups.
+    data_key: Vec<u8>,
+    /// The current entry's changelog page.
+    page: Page,
+    /// The changes with full images, if the shard has subscribers.
+    collected: Option<Vec<Change>>,
+}
+
+impl<'a> ApplyContext<'a> {
+    pub(super) fn new(engine: &'a dyn Engine, spec: ShardSpec, state: ShardState, dedup: &'a mut DedupTable) -> Self {
+        let expiry_min_ms = state.next_expiry_ms;
+        let before = planted!("bug-position-outside-batch").then(|| state.clone());
+        let (overlay, data_key, page) = (BatchOverlay::new(engine), Vec::new(), Page::default());
+        ApplyContext {
+            spec,
+            overlay,
+            dedup,
+            state,
+            before,
+            expiry_min_ms,
+            is_expiry_head_moved: false,
+            data_key,
+            page,
+            collected: None,
+        }
+    }
+
+    pub(super) fn collect_changes(&mut self) {
+        self.collected = Some(Vec::new());
+    }
+
+    /// Applies one entry. One outcome per command.
+    pub(super) fn entry(&mut self, entry: &LoggedEntry) -> Result<Vec<Outcome>, StorageError> {
+        let last = self.state.applied.position;
+        assert!(
+            last.is_none_or(|last| entry.position.index > last.index),
+            "entries are applied once and in order: {} after {last:?}",
+            entry.position,
+        );
+        self.overlay.begin_entry(self.state.rolling_hash, entry.position);
+        let outcomes = match &entry.payload {
+            LogPayload::Blank => Vec::new(),
+            LogPayload::Membership(members) => {
+                self.overlay.hash(members);
+                self.state.applied.membership = members.clone();
+                Vec::new()
+            }
+            LogPayload::Commands(proposal) => self.proposal(proposal)?,
+        };
+        self.end_page();
+        let replicated = self.state.encode_replicated();
+        self.overlay.hash(&replicated);
+        self.state.rolling_hash = self.overlay.end_entry();
+        self.state.applied.position = Some(entry.position);
+        self.state.applied.batch = entry.batch;
+        Ok(outcomes)
+    }
+
+    /// The batch, the state once it is written, and the collected changes.
+    pub(super) fn finish(mut self) -> Result<(Batch, ShardState, Option<Vec<Change>>), StorageError> {
+        self.state.next_expiry_ms = match self.expiry_min_ms {
+            Some(min_ms) if self.is_expiry_head_moved => {
+                let range = keys::expiry_range(self.spec.shard, min_ms, u64::MAX);
+                let head = self.overlay.cursor(ColumnFamily::Meta, range).next(&mut self.overlay)?;
+                head.map(|(key, _)| keys::parse_expiry_key(&key).0)
+            }
+            min_ms => min_ms,
+        };
+        let mut batch = self.overlay.into_batch();
+        self.before.as_ref().unwrap_or(&self.state).put_into(&mut batch, self.spec.shard);
+        Ok((batch, self.state, self.collected))
+    }
+
+    fn proposal(&mut self, proposal: &Proposal) -> Result<Vec<Outcome>, StorageError> {
+        self.state.raise_time(proposal.time_ms);
+        self.dedup.evict_idle(&mut self.overlay, &self.state)?;
+        let mut outcomes = Vec::with_capacity(proposal.commands.len());
+        for command in &proposal.commands {
+            outcomes.push(self.command(proposal, command)?);
+        }
+        self.dedup.end_entry(&mut self.overlay);
+        Ok(outcomes)
+    }
+
+    fn command(&mut self, proposal: &Proposal, command: &Command) -> Result<Outcome, StorageError> {
+        if let Command::Configure(settings) = command {
+            return self.configure(settings);
+        }
+        let images = self.state.settings.as_ref().map(|settings| settings.images);
+        let images = images.expect("a group's first command must be Configure");
+        match command {
+            Command::Write(write) => self.request(proposal, write, images),
+            Command::Expire { up_to_ms } => self.expire(*up_to_ms, images),
+            Command::Configure(_) => unreachable!("handled above"),
+        }
+    }
+
+    /// Applies new settings. The epoch must not decrease, and one epoch has exactly one range.
+    fn configure(&mut self, settings: &Settings) -> Result<Outcome, StorageError> {
+        require_supported(settings)?;
+        if let Some(Settings { epoch, range, .. }) = &self.state.settings
+            && (settings.epoch < *epoch || settings.epoch == *epoch && settings.range != *range)
+        {
+            return Ok(Outcome::ConfigureRefused { epoch: *epoch });
+        }
+        self.state.settings = Some(settings.clone());
+        Ok(Outcome::Configured)
+    }
+
+    /// Applies a write with deduplication. The id is checked before the range, so that a retry gets its stored outcome
+    /// even if its keys have moved to another shard.
+    fn request(
+        &mut self,
+        proposal: &Proposal,
+        write: &WriteCommand,
+        images: ChangeImages,
+    ) -> Result<Outcome, StorageError> {
+        let Some(request) = &write.request else {
+            return self.out_of_range(write).map_or_else(|| self.write(proposal, write, images), Ok);
+        };
+        if let Some(known_outcome) = self.dedup.admit(&mut self.overlay, &self.state, request)?
+            && !planted!("bug-request-ids-ignored")
+        {
+            return Ok(known_outcome);
+        }
+        if let Some(refused) = self.out_of_range(write) {
+            return Ok(refused);
+        }
+        let outcome = self.write(proposal, write, images)?;
+        let key = write.operations.first().map_or(&[][..], |operation| operation.key());
+        self.dedup.record_outcome(&mut self.overlay, &self.state, request, (key, &outcome));
+        Ok(outcome)
+    }
+
+    /// Rejects the whole write if any key is outside the shard's range.
+    fn out_of_range(&self, write: &WriteCommand) -> Option<Outcome> {
+        let Settings { range, epoch, .. } = self.state.settings.as_ref()?;
+        let is_own = write.operations.iter().all(|operation| range.contains(operation.key()));
+        (!is_own).then_some(Outcome::OutOfRange { epoch: *epoch })
+    }
+
+    fn write(
+        &mut self,
+        proposal: &Proposal,
+        write: &WriteCommand,
+        images: ChangeImages,
+    ) -> Result<Outcome, StorageError> {
+        let context = EvalContext {
+            time_ms: self.state.logged_time_ms,
+            last_version: self.state.last_version,
+            hint: proposal.stamp,
+            actor: proposal.actor,
+        };
+        let (overlay, keyspace, data_key) = (&self.overlay, self.spec.keyspace, &mut self.data_key);
+        let evaluated = evaluate(write, context, |key| {
+            keys::write_data_key(data_key, keyspace, key);
+            overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
+        })?;
+        self.state.last_version = evaluated.last_version;
+        let last = evaluated.rows.len().saturating_sub(1);
+        for (at, row) in evaluated.rows.into_iter().enumerate() {
+            self.change_row(row, write.request.as_ref(), images, at == last);
+        }
+        Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
+    }
+
+    /// Writes one row change and records it in the changelog.
+    fn change_row(
+        &mut self,
+        row: RowChange,
+        request: Option<&RequestId>,
+        images: ChangeImages,
+        is_last_of_batch: bool,
+    ) {
+        let RowChange { key, stored, was_expired, after, version } = row;
+        let data_key = keys::data_key(self.spec.keyspace, &key);
+        match &after {
+            Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
+            None => self.overlay.delete(ColumnFamily::Data, data_key),
+        }
+        let expiry_before = stored.as_ref().and_then(|entry| entry.expires_ms);
+        self.move_expiry(&key, expiry_before, after.as_ref().and_then(|entry| entry.expires_ms));
+        let old = match stored {
+            // Changelog readers see the expiry before the write that replaces it.
+            Some(expired) if was_expired => {
+                self.record_expiry(key.clone(), expired, images, false);
+                None
+            }
+            stored => stored,
+        };
+        let kind = match (&old, &after) {
+            (None, _) => ChangeKind::Insert,
+            (Some(_), Some(_)) => ChangeKind::Modify,
+            (Some(_), None) => ChangeKind::Remove,
+        };
+        let request = request.map(|request| (request.client, request.sequence));
+        self.record_change(PendingChange { kind, key, version, request, new: after, old }, images, is_last_of_batch);
+    }
+
+    fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
+        self.state.raise_time(up_to_ms);
+        let (mut scanned, mut removed) = (0, 0);
+        let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
+            return Ok(Outcome::Expired { removed, more: false });
+        };
+        let mut cursor =
+            self.overlay.cursor(ColumnFamily::Meta, keys::expiry_range(self.spec.shard, from_ms, up_to_ms));
+        while let Some((index_key, _)) = cursor.next(&mut self.overlay)? {
+            if scanned == EXPIRED_PER_COMMAND_MAX {
+                return Ok(Outcome::Expired { removed, more: true });
+            }
+            scanned += 1;
+            let (expires_ms, key) = keys::parse_expiry_key(&index_key);
+            if !self.state.range().is_some_and(|range| range.contains(&key)) {
+                // The key has moved to another shard since it was indexed, and that shard expires it.
+                self.move_expiry(&key, Some(expires_ms), None);
+                continue;
+            }
+            let data_key = keys::data_key(self.spec.keyspace, &key);
+            let stored = self.overlay.get(ColumnFamily::Data, &data_key)?.map(Entry::decode).transpose()?;
+            let expired = stored.filter(|entry| entry.expires_ms == Some(expires_ms));
+            let expired = expired.expect("the expiry index matches the stored entries");
+            self.overlay.delete(ColumnFamily::Data, data_key);
+            self.move_expiry(&key, Some(expires_ms), None);
+            self.record_expiry(key, expired, images, true);
+            removed += 1;
+        }
+        Ok(Outcome::Expired { removed, more: false })
+    }
+
+    /// Keeps the expiry index in step with a row.
+    fn move_expiry(&mut self, key: &Bytes, from_ms: Option<u64>, to_ms: Option<u64>) {
+        if from_ms == to_ms {
+            return;
+        }
+        if let Some(from_ms) = from_ms {
+            self.overlay.delete(ColumnFamily::Meta, keys::expiry_key(self.spec.shard, from_ms, key));
+            self.is_expiry_head_moved |= self.expiry_min_ms.is_some_and(|min_ms| from_ms <= min_ms);
+        }
+        if let Some(to_ms) = to_ms {
+            let index_key = keys::expiry_key(self.spec.shard, to_ms, key);
+            self.overlay.put(ColumnFamily::Meta, index_key, Bytes::from_static(keys::MARKER));
+            self.expiry_min_ms = Some(self.expiry_min_ms.map_or(to_ms, |min_ms| min_ms.min(to_ms)));
+        }
+    }
+
+    fn record_expiry(&mut self, key: Bytes, expired: Entry, images: ChangeImages, is_last_of_batch: bool) {
+        let pending = PendingChange {
+            kind: ChangeKind::Expire,
+            key,
+            version: expired.version,
+            request: None,
+            new: None,
+            old: Some(expired),
+        };
+        self.record_change(pending, images, is_last_of_batch);
+    }
+
+    /// Appends a change to the changelog.
+    fn record_change(&mut self, pending: PendingChange, images: ChangeImages, is_last_of_batch: bool) {
+        let seq = self.state.change_next_seq;
+        let change = Change {
+            seq,
+            is_last_of_batch,
+            kind: pending.kind,
+            key: pending.key,
+            version: pending.version,
+            request: pending.request,
+            principal: Bytes::new(),
+            time_ms: self.state.logged_time_ms,
+            new: pending.new,
+            old: pending.old,
+        };
+        self.state.change_next_seq += 1;
+        if let Some(collected) = &mut self.collected {
+            collected.push(change.clone());
+        }
+        let feature_version = self.state.settings.as_ref().map_or(0, |settings| settings.feature_version);
+        if self.page.add(&change.with_images(images), feature_version) {
+            self.end_page();
+        }
+    }
+
+    fn end_page(&mut self) {
+        let Some(row) = self.page.finish() else { return };
+        let key = keys::change_key(self.spec.shard, self.state.change_next_seq - 1);
+        self.state.change_bytes += (key.len() + row.len()) as u64;
+        self.overlay.put_change(key, row);
+    }
+}
+
+/// A change before it gets its seq and time.
+struct PendingChange {
+    kind: ChangeKind,
+    key: Bytes,
+    version: Version,
+    request: Option<(u128, u64)>,
+    new: Option<Entry>,
+    old: Option<Entry>,
+}
+
+/// Fails if this build does not support the settings' feature version.
+pub(super) fn require_supported(settings: &Settings) -> Result<(), StorageError> {
+    if (1..=FEATURE_VERSION).contains(&settings.feature_version) {
+        return Ok(());
+    }
+    Err(StorageError::UnknownFormat {
+        what: "state machine feature version",
+        found: format!("version {} (this build knows {FEATURE_VERSION})", settings.feature_version),
+    })
+}

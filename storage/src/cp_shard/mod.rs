@@ -1,0 +1,448 @@
+//! The Raft state machine of a CP shard.
+//!
+//! A shard is a map from keys to entries. The group agrees on a log, and every replica applies its entries in order:
+//!
+//! ```text
+//!    log entries ──▶ apply ──────────────────────────────────────────────────────┐
+//!                      │  apply      entry by entry, command by command          │
+//!                      │  dedup      is this request a duplicate?               │  one batch,
+//!                      │  evaluate   what would it do? (pure)                    │  atomic
+//!                      │  overlay    the batch so far, over the engine           ▼
+//!                                            ┌──────────────────────────────────────────────────┐
+//!                                            │ data     rows                                    │
+//!    reads ──▶ get, scan ───────────────────▶│ changes  the changelog, a page for each entry     │
+//!    watchers ──▶ changes ──────────────────▶│ meta     position │ replicated scalars │ expiry  │
+//!    another replica ──▶ snapshot ──────────▶│          index │ dedup table │ changelog bounds  │
+//!                        receive ─▶ install ▶└──────────────────────────────────────────────────┘
+//! ```
+//!
+//! **Write path.** The leader packs commands into a [`Proposal`](crate::command::Proposal) with its clock and stamp,
+//! and the group commits it. [`CpShard::apply`] advances the shard's *logged time* to the proposal's; expiry and
+//! request ages use only that time, never a clock. A command with a request id is first deduplicated: a duplicate gets
+//! its stored outcome, and an id that is too old or below the client's ack watermark is rejected. `evaluate` then
+//! computes the row changes, with later operations seeing earlier ones; if one fails, nothing changes. Each changed row
+//! gets a changelog record and a version: the proposer's stamp or one above the shard's last, whichever is larger.
+//! After each entry the *rolling hash* is chained over its edits. Finally rows, change records, outcomes, hash and
+//! position go to the engine as one batch.
+//!
+//! **Crash recovery.** The engine has no log of its own and returns to its last flush, where position, rows, changelog
+//! and hash agree because they are written in one batch. The group replays the log from that position,
+//! [`CpShard::flushed`], and reaches a byte-identical state.
+//!
+//! **Concurrency.** One writer (`apply`, `install`, trimming) holds a lock; readers do not take it. They read the
+//! published state, read the engine, and validate as with a seqlock. If a batch came between, they read rows and state
+//! from one view, so every result matches the position that it reports. If a snapshot install came between, they fail.
+//!
+//! **Invariant.** User data changes only here: through `apply`, `install` and `collect_changes`. `apply` depends only
+//! on the entry and the replicated state, with no network, clock or randomness. Consistency levels are the replicator's
+//! job.
+
+mod apply;
+mod change_source;
+mod changelog_retention;
+mod destroy;
+#[cfg(test)]
+mod isolation_tests;
+pub mod orphans;
+#[cfg(test)]
+mod proptests;
+mod scan;
+mod snapshot;
+mod state;
+#[cfg(any(test, feature = "suite"))]
+pub mod suite;
+
+use crate::{
+    changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
+    command::{Command, Outcome, WriteCommand},
+    engine::{Cached, ColumnFamily, Engine, KeyspaceCache, View},
+    entry::Entry,
+    error::StorageError,
+    keys::{self, MetaKind},
+};
+pub use apply::log_entry::{LogPayload, LoggedEntry};
+use apply::{ApplyContext, dedup::DedupTable, require_supported};
+pub use apply::{EXPIRED_PER_COMMAND_MAX, FEATURE_VERSION};
+use bytes::Bytes;
+use changelog_retention::OldestPage;
+pub use changelog_retention::TrimResult;
+use kvorum_api::{KeyspaceId, LogPosition, ShardId};
+use parking_lot::{Mutex, RwLock};
+pub(crate) use scan::RowPager;
+pub use scan::{Row, Scan, ScanRange};
+pub use snapshot::ShardSnapshot;
+pub use snapshot::receive::{SnapshotReceiver, StagedSnapshot};
+pub use state::{Applied, ShardSpec, ShardState};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+use tokio::sync::watch;
+
+/// The most operations that are applied inline on an async runtime thread.
+const INLINE_OPERATIONS_MAX: usize = 64;
+
+/// The result of a get.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GetResult {
+    pub entry: Option<Entry>,
+    /// The applied position: the result reflects all entries up to it and none after.
+    pub position: Option<LogPosition>,
+}
+
+/// The result of a non-blocking get.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    Known(GetResult),
+    /// The read needs disk I/O, or a batch is being written: retry with [`CpShard::get`] on the blocking pool.
+    WouldBlock,
+}
+
+/// One replica's state machine for a CP shard.
+pub struct CpShard {
+    spec: ShardSpec,
+    engine: Arc<dyn Engine>,
+    /// The writer lock, which also guards the deduplication cache.
+    writer: Mutex<DedupTable>,
+    /// Serializes changelog trimming and caches the oldest page.
+    trim_lock: Mutex<OldestPage>,
+    /// The state as of the last written batch.
+    state: RwLock<ShardState>,
+    /// A seqlock counter: odd while a snapshot is being installed.
+    installs: AtomicU64,
+    /// A seqlock counter: odd from the start of a batch's write until its state is published.
+    batches: AtomicU64,
+    applied: watch::Sender<Option<LogPosition>>,
+    /// The seq of the next change, which changelog readers wait on.
+    tail: watch::Sender<u64>,
+    ring: RingSlot,
+    row_cache: Arc<KeyspaceCache>,
+}
+
+impl CpShard {
+    /// Opens a shard from its stored state.
+    ///
+    /// # Errors
+    /// An engine error or an unknown format.
+    ///
+    /// # Panics
+    /// If the shard or keyspace id is the reserved maximum.
+    pub fn open(engine: Arc<dyn Engine>, spec: ShardSpec) -> Result<Arc<CpShard>, StorageError> {
+        let is_numbered = spec.shard < ShardId(u64::MAX) && spec.keyspace < KeyspaceId(u32::MAX);
+        assert!(is_numbered, "the last shard and the last keyspace are reserved");
+        let shard = CpShard {
+            spec,
+            row_cache: engine.row_cache().map(|cache| cache.keyspace(spec.keyspace)).unwrap_or_default(),
+            ring: RingSlot::default(),
+            engine,
+            writer: Mutex::new(DedupTable::new(spec.shard)),
+            trim_lock: Mutex::default(),
+            state: RwLock::new(ShardState::default()),
+            installs: AtomicU64::new(0),
+            batches: AtomicU64::new(0),
+            applied: watch::Sender::new(None),
+            tail: watch::Sender::new(0),
+        };
+        shard.publish(shard.load()?);
+        Ok(Arc::new(shard))
+    }
+
+    #[must_use]
+    pub fn spec(&self) -> ShardSpec {
+        self.spec
+    }
+
+    /// Applies log entries in order and writes rows, change records, outcomes, rolling hash and position as one batch.
+    /// Returns one outcome per command for each entry. The caller replays from `applied`.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or an unsupported feature version. Nothing is applied then.
+    ///
+    /// # Panics
+    /// If an entry was applied before, or a write precedes the group's first `Configure`.
+    pub fn apply(&self, entries: &[LoggedEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
+        let mut dedup = self.writer.lock();
+        let state = self.state();
+        if state.is_installing {
+            return Err(StorageError::Installing);
+        }
+        if let Some(settings) = &state.settings {
+            require_supported(settings)?;
+        }
+        let applied = self.apply_to(state, entries, &mut dedup);
+        if applied.is_err() {
+            // The cache may hold changes that were never written.
+            dedup.clear();
+        }
+        applied
+    }
+
+    /// Whether [`CpShard::apply`] would find everything in memory and finish in microseconds, so that it can run on a
+    /// thread that must not block. Costs one lookup per operation.
+    #[must_use]
+    pub fn can_apply_inline(&self, entries: &[LoggedEntry]) -> bool {
+        let Some(dedup) = self.writer.try_lock() else { return false };
+        if !self.engine.can_write_inline() {
+            return false;
+        }
+        // Evicting clients or finding the next expiry scans an index. That needs a view, which may block.
+        let state = self.state();
+        let expires_next = |row: &Bytes| {
+            state.next_expiry_ms.is_some()
+                && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
+        };
+        let (mut operations_left, mut data_key) = (INLINE_OPERATIONS_MAX, Vec::new());
+        let mut is_cached = |write: &WriteCommand| {
+            let Some(left) = operations_left.checked_sub(write.operations.len()) else { return false };
+            operations_left = left;
+            write.request.as_ref().is_none_or(|request| dedup.is_cached(request.client))
+                && write.operations.iter().all(|operation| {
+                    keys::write_data_key(&mut data_key, self.spec.keyspace, operation.key());
+                    let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
+                    matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
+                })
+        };
+        entries.iter().all(|entry| match &entry.payload {
+            LogPayload::Blank | LogPayload::Membership(_) => true,
+            LogPayload::Commands(proposal) if dedup.may_evict(&state, proposal.time_ms) => false,
+            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| match command {
+                Command::Write(write) => is_cached(write),
+                Command::Expire { .. } | Command::Configure(_) => false,
+            }),
+        })
+    }
+
+    fn apply_to(
+        &self,
+        state: ShardState,
+        entries: &[LoggedEntry],
+        dedup: &mut DedupTable,
+    ) -> Result<Vec<Vec<Outcome>>, StorageError> {
+        let mut context = ApplyContext::new(&*self.engine, self.spec, state, dedup);
+        if self.ring.get().is_some() {
+            context.collect_changes();
+        }
+        let outcomes = entries.iter().map(|entry| context.entry(entry)).collect::<Result<_, _>>()?;
+        let (batch, state, changes) = context.finish()?;
+        self.batches.fetch_add(1, Ordering::SeqCst);
+        let written = self.engine.write_consuming(batch).map(|()| {
+            if let Some(changes) = changes {
+                self.push_to_ring(changes, &state);
+            }
+            self.publish(state);
+        });
+        self.batches.fetch_add(1, Ordering::SeqCst);
+        written.map(|()| outcomes)
+    }
+
+    /// Drops the deduplication cache of an idle shard; the next write reloads it. Does nothing during a write.
+    pub fn release_caches(&self) {
+        if let Some(mut dedup) = self.writer.try_lock() {
+            dedup.clear();
+        }
+    }
+
+    /// The current state. No I/O.
+    #[must_use]
+    pub fn state(&self) -> ShardState {
+        let mut state = self.state.read().clone();
+        state.is_installing = self.installs.load(Ordering::SeqCst) % 2 == 1;
+        state
+    }
+
+    /// The last applied index and the rolling hash at that index.
+    #[must_use]
+    pub fn applied_hash(&self) -> Option<(u64, u128)> {
+        let state = self.state.read();
+        state.applied.position.map(|position| (position.index, state.rolling_hash))
+    }
+
+    /// Subscribes to the applied position.
+    #[must_use]
+    pub fn watch_applied(&self) -> watch::Receiver<Option<LogPosition>> {
+        self.applied.subscribe()
+    }
+
+    /// The applied position as of the last flush, which is what a crash would leave. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn flushed(&self) -> Result<Applied, StorageError> {
+        let key = keys::meta_key(MetaKind::Position, self.spec.shard);
+        self.engine.get_persisted(ColumnFamily::Meta, &key)?.map_or_else(|| Ok(Applied::default()), Applied::decode)
+    }
+
+    /// The entry of a key, unless it has expired by the shard's logged time. May block on disk I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange`.
+    pub fn get(&self, key: &[u8]) -> Result<GetResult, StorageError> {
+        let data_key = keys::data_key(self.spec.keyspace, key);
+        let stable = self.unless_installing(|| {
+            self.between_batches(|| {
+                let Some(read_point) = self.read_point(key)? else { return Ok(GetResult::default()) };
+                read_point.resolve(self.engine.read_row(&data_key, &self.row_cache)?)
+            })
+        })?;
+        match stable {
+            Some(result) => Ok(result),
+            None => self.get_pinned(key, &data_key),
+        }
+    }
+
+    /// Like `get`, but without disk I/O.
+    ///
+    /// # Errors
+    /// As [`CpShard::get`].
+    pub fn get_cached(&self, key: &[u8]) -> Result<Lookup, StorageError> {
+        let data_key = keys::data_key(self.spec.keyspace, key);
+        let stable = self.unless_installing(|| {
+            self.between_batches(|| {
+                let Some(read_point) = self.read_point(key)? else { return Ok(Lookup::Known(GetResult::default())) };
+                match self.engine.read_row_cached(&data_key, &self.row_cache)? {
+                    Cached::Known(stored) => read_point.resolve(stored).map(Lookup::Known),
+                    Cached::WouldBlock => Ok(Lookup::WouldBlock),
+                }
+            })
+        })?;
+        Ok(stable.unwrap_or(Lookup::WouldBlock))
+    }
+
+    /// Reads row and position from one view: the fallback when a batch is written concurrently.
+    fn get_pinned(&self, key: &[u8], data_key: &[u8]) -> Result<GetResult, StorageError> {
+        let (view, state) = self.pinned()?;
+        match ReadPoint::of(&state, key)? {
+            Some(read_point) => read_point.resolve(view.get(ColumnFamily::Data, data_key)?),
+            None => Ok(GetResult::default()),
+        }
+    }
+
+    /// Scans the part of `range` that the shard owns, at one log position.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn scan(&self, range: ScanRange) -> Result<Scan, StorageError> {
+        let (view, state) = self.pinned()?;
+        Ok(Scan::over(&*view, self.spec, &state, &range))
+    }
+
+    /// A changelog reader that starts at `next_seq`, which need not exist yet.
+    #[must_use]
+    pub fn changes(self: &Arc<Self>, next_seq: u64) -> ChangeReader {
+        ChangeReader::new(self.clone(), next_seq, self.tail.subscribe())
+    }
+
+    /// A snapshot of the whole shard. Its metadata is read from the same view as its rows.
+    ///
+    /// # Errors
+    /// An engine error, or `Installing`.
+    pub fn snapshot(&self) -> Result<ShardSnapshot, StorageError> {
+        self.unless_installing(|| ShardSnapshot::over(self.engine.view(), self.spec))
+    }
+
+    /// Starts receiving a snapshot of this shard into stage `stage`.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn receive_snapshot(&self, stage: u64) -> Result<SnapshotReceiver, StorageError> {
+        SnapshotReceiver::begin(&*self.engine, self.spec, stage)
+    }
+
+    /// Rejects reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
+    pub fn begin_installing(&self) {
+        self.installs.fetch_or(1, Ordering::SeqCst);
+    }
+
+    fn end_installing(&self) {
+        self.installs.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Whether the published changelog ends before `seq`, so that a reader can skip the engine.
+    pub(crate) fn has_no_change_from(&self, seq: u64) -> bool {
+        let state = self.state();
+        !state.is_installing && seq >= state.change_next_seq
+    }
+
+    /// A view and the state read from it.
+    pub(crate) fn pinned(&self) -> Result<(Arc<dyn View>, ShardState), StorageError> {
+        self.unless_installing(|| {
+            let view = self.engine.view();
+            let state = ShardState::in_view(&*view, self.spec)?;
+            Ok((view, state))
+        })
+    }
+
+    /// Runs `read`; fails with `Installing` if a snapshot install overlaps it.
+    fn unless_installing<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
+        let installs = self.installs.load(Ordering::SeqCst);
+        if installs % 2 == 1 {
+            return Err(StorageError::Installing);
+        }
+        let result = read()?;
+        if self.installs.load(Ordering::SeqCst) != installs {
+            return Err(StorageError::Installing);
+        }
+        Ok(result)
+    }
+
+    /// Runs `read`; returns `None` if a batch overlaps it. A row becomes readable before its position is published, and
+    /// a session must not get the new row with the old position.
+    fn between_batches<T>(&self, read: impl FnOnce() -> Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+        let batches = self.batches.load(Ordering::SeqCst);
+        if batches % 2 == 1 {
+            return Ok(None);
+        }
+        let result = read()?;
+        Ok((self.batches.load(Ordering::SeqCst) == batches).then_some(result))
+    }
+
+    /// The read point of the published state.
+    fn read_point(&self, key: &[u8]) -> Result<Option<ReadPoint>, StorageError> {
+        ReadPoint::of(&self.state.read(), key)
+    }
+
+    /// Loads the state from the engine.
+    fn load(&self) -> Result<ShardState, StorageError> {
+        let view = self.engine.view();
+        let mut state = ShardState::in_view(&*view, self.spec)?;
+        state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
+        Ok(state)
+    }
+
+    fn push_to_ring(&self, changes: Vec<Change>, state: &ShardState) {
+        if let Some(ring) = self.ring.get() {
+            ring.push(ChangeBatch { changes, dots: Vec::new(), end: change_source::point_of(state) });
+        }
+    }
+
+    /// Publishes a state to readers. Its rows must already be visible in the engine.
+    fn publish(&self, state: ShardState) {
+        let (position, tail) = (state.applied.position, state.change_next_seq);
+        *self.state.write() = state;
+        self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
+        self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);
+    }
+}
+
+/// The logged time and position at which a read happens.
+struct ReadPoint {
+    time_ms: u64,
+    position: Option<LogPosition>,
+}
+
+impl ReadPoint {
+    /// `None` if the shard is not configured yet and so has no rows.
+    fn of(state: &ShardState, key: &[u8]) -> Result<Option<Self>, StorageError> {
+        let Some(settings) = &state.settings else { return Ok(None) };
+        if !settings.range.contains(key) {
+            return Err(StorageError::OutOfRange { epoch: settings.epoch });
+        }
+        Ok(Some(ReadPoint { time_ms: state.logged_time_ms, position: state.applied.position }))
+    }
+
+    /// Decodes the stored entry and drops it if it has expired.
+    fn resolve(&self, stored: Option<Bytes>) -> Result<GetResult, StorageError> {
+        let entry = stored.map(Entry::decode).transpose()?;
+        Ok(GetResult { entry: entry.filter(|entry| !entry.is_expired_at(self.time_ms)), position: self.position })
+    }
+}

@@ -1,0 +1,83 @@
+//! Snapshot install: replaces a shard's data with a staged snapshot.
+//!
+//! ```text
+//!   InstallBegin is durable ─▶ remove every row ─▶ ingest, durably ─▶ position, bounds, flush ─▶ InstallDone
+//!                                     ▲                                        │
+//!                                     └────────── power lost anywhere ─────────┘
+//! ```
+//!
+//! It deletes both the replica's current range and the snapshot's. A replica without settings has only the rows of an
+//! interrupted install, and other shards of the keyspace must stay untouched.
+//!
+//! **Invariant.** The install is idempotent: a retry reaches the same state whatever an interrupted attempt left. The
+//! shard serves nothing until one succeeds. The caller journals `InstallBegin` before and `InstallDone` after.
+
+use super::receive::StagedSnapshot;
+use crate::{
+    cp_shard::{CpShard, state::ShardState},
+    engine::{Batch, ColumnFamily, Direction},
+    error::StorageError,
+    keys::{self, MetaKind},
+};
+use kvorum_api::PlacementRange;
+
+impl CpShard {
+    /// Replaces the shard's data with a staged snapshot. Idempotent. The caller makes `InstallBegin` durable before and
+    /// writes `InstallDone` after. Reads and applies are rejected during the install and after a failed one.
+    ///
+    /// # Errors
+    /// An engine error, or a stage that fails verification.
+    ///
+    /// # Panics
+    /// If the snapshot is of another shard.
+    pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
+        assert_eq!(staged.spec, self.spec, "a snapshot is installed into its own shard");
+        let mut dedup = self.writer.lock();
+        self.begin_installing();
+        self.engine.verify_stage(&staged.manifest)?;
+        self.remove_rows(staged.range.as_ref())?;
+        self.engine.ingest(&staged.manifest)?;
+        self.write_local_records(staged)?;
+        dedup.clear();
+        let state = self.load()?;
+        self.push_to_ring(Vec::new(), &state);
+        self.publish(state);
+        self.end_installing();
+        Ok(())
+    }
+
+    /// Deletes all of the shard's data, and the rows in `range`. One batch, so that the rows go together with the
+    /// settings that name their range. Durable with the next flush or ingest.
+    ///
+    /// Empty ranges are skipped: a range tombstone would force later ingested files into an upper level, from where
+    /// they would have to be compacted down.
+    pub(crate) fn remove_rows(&self, range: Option<&PlacementRange>) -> Result<(), StorageError> {
+        let view = self.engine.view();
+        let state = ShardState::in_view(&*view, self.spec)?;
+        let mut batch = Batch::new();
+        let ranges = keys::shard_ranges(self.spec, state.range());
+        let more = range.map(|range| (ColumnFamily::Data, keys::data_range(self.spec.keyspace, range)));
+        for (column, range) in ranges.chain(more) {
+            if view.cursor(column, range.clone(), Direction::Forward).next()?.is_some() {
+                let end = range.end.expect("the last shard and the last keyspace are reserved");
+                batch.delete_range(column, range.start, end);
+            }
+        }
+        self.engine.write(&batch)
+    }
+
+    /// Writes the replica-local records that a snapshot does not carry. The position is written last, so its presence
+    /// proves that the install is complete.
+    fn write_local_records(&self, staged: &StagedSnapshot) -> Result<(), StorageError> {
+        let mut state = ShardState::in_view(&*self.engine.view(), self.spec)?;
+        state.applied = staged.applied.clone();
+        // Snapshots do not carry the changelog, so this replica's starts here.
+        state.change_oldest_seq = state.change_next_seq;
+        state.change_bytes = 0;
+        let mut batch = Batch::new();
+        batch.put(ColumnFamily::Meta, keys::meta_key(MetaKind::Position, self.spec.shard), state.applied.encode());
+        state.put_changelog_bounds_into(&mut batch, self.spec.shard);
+        self.engine.write(&batch)?;
+        self.engine.flush()
+    }
+}

@@ -1,0 +1,4 @@
+//! Threads for blocking work, and their scheduling priority.
+
+pub mod blocking;
+pub(crate) mod sched;
