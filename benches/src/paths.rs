@@ -13,9 +13,11 @@ use kvorum_api::{
     Sharding, Stamp, StartCount, Version, VersionVector,
 };
 use kvorum_consensus::{
-    envelope::{Envelope, EnvelopeForm},
-    identity::BootId,
     metadata::{BootstrapConfig, ClusterMap, KeyspaceSpec, NodeRow, plan},
+    net::{
+        envelope::{Envelope, EnvelopeForm},
+        fencing::BootId,
+    },
 };
 use kvorum_server::router::Router;
 use kvorum_storage::{

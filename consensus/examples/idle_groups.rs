@@ -13,7 +13,7 @@
 #[path = "../tests/support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the tests use the rest of it")]
 mod support;
-#[path = "../tests/groups/town.rs"]
+#[path = "../tests/replicas/fixture.rs"]
 #[allow(dead_code, reason = "the tests use the rest of the fixture")]
 mod town;
 

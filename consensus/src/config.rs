@@ -2,7 +2,7 @@
 //!
 //! Peer addresses are not part of it; the transport resolves them.
 
-use crate::metadata::{BootstrapConfig, ClusterMap, ReplicaRow, balance::BalanceConfig};
+use crate::metadata::{BootstrapConfig, ClusterMap, ReplicaRow, scheduler::BalanceConfig};
 use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};

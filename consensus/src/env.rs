@@ -1,7 +1,7 @@
 //! A node's environment: storage, network, clock and randomness. `server` provides real ones and the simulator seeded
 //! ones; the rest of the code is the same.
 
-use crate::transport::Transport;
+use crate::net::transport::Transport;
 use futures::future::BoxFuture;
 use kvorum_storage::{Blocking, Engine, Journal};
 use std::{fmt, sync::Arc, time::Duration};

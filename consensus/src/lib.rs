@@ -12,38 +12,28 @@
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
 
-mod answers;
 pub mod ap;
-mod chores;
+pub mod batching;
+pub mod clock;
 pub mod config;
+mod context;
 pub mod cp;
-mod durable;
+mod durability;
 pub mod env;
-pub mod envelope;
 pub mod feed;
-pub mod gather;
-pub mod groups;
+pub mod hard_state;
 pub mod health;
-pub mod heartbeats;
-pub mod hello;
-pub mod hlc;
-pub mod identity;
-pub mod keeper;
-pub mod message;
 pub mod metadata;
+pub mod net;
 pub mod node;
-pub mod note;
-pub mod peers;
+mod rate_limit;
 pub mod recovery;
+pub mod replicas;
 pub mod replicator;
-mod rows;
 pub mod status;
-pub mod steady;
-pub mod suspect;
-pub mod transport;
 pub mod worker;
 
 pub use env::{Clock, Env, IdleProbe};
+pub use net::transport::{Lane, Transport, TransportError};
 pub use node::{Node, NodeConfig};
 pub use replicator::{Replicator, RequestContext, WriteResult};
-pub use transport::{Lane, Transport, TransportError};

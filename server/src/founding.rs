@@ -10,7 +10,7 @@ use crate::{
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     NodeConfig,
-    metadata::{BootstrapConfig, NodeRow, balance::BalanceConfig},
+    metadata::{BootstrapConfig, NodeRow, scheduler::BalanceConfig},
     node::{SizeLimits, Timing},
 };
 use std::{collections::BTreeMap, time::Duration};

@@ -14,34 +14,18 @@
 //! **Invariant.** An acknowledged write is durable on as many replicas as its receipt states. A version vector never
 //! covers a write that its replica lacks. Only membership changes need the metadata service.
 
-mod abroad;
-mod alike;
-mod answer;
-mod arrive;
-mod barrier;
-mod behind;
-mod caller;
+mod async_durability;
 mod changelog;
-mod coordinate;
-mod floor;
-mod issued;
-mod joined;
+mod codec;
+mod handler;
 mod log;
-mod lost;
-mod many;
-mod message;
-mod newest;
-mod queue;
+mod membership;
 mod read;
+mod repair;
 mod replica;
-mod scan;
-mod serve;
-mod sets;
-mod settled;
-mod start;
-mod stretch;
-mod tally;
-mod together;
+mod service;
+mod startup;
+mod write;
 
-pub(crate) use issued::DotAllocators;
 pub use replica::ApReplica;
+pub(crate) use write::dot_allocator::DotAllocators;

@@ -4,16 +4,20 @@
 //! even if the shard left the node and returned.
 
 use super::{
-    abroad::ReplicatedDots, arrive::ReconfigState, behind::UncleanRestart, floor::GcState, issued::DotAllocator,
-    joined::PendingEntries, log::ApLog, lost::LostUpdates, queue::WriteQueue, settled::AckWatermark, start::recover,
-    together::PeerRepair,
+    async_durability::UncleanRestart,
+    log::ApLog,
+    membership::bootstrap::ReconfigState,
+    read::replicated_dots::ReplicatedDots,
+    repair::{ack_watermark::AckWatermark, anti_entropy::PeerRepair, tombstone_gc::GcState},
+    startup::recover,
+    write::{crdt::PendingEntries, dot_allocator::DotAllocator, lost_updates::LostUpdates, queue::WriteQueue},
 };
 use crate::{
     config::ShardConfig,
-    durable::poison_if_fatal,
-    groups::NodeContext,
+    durability::poison_if_fatal,
     metadata::ReplicaState,
     node::StartError,
+    replicas::NodeContext,
     replicator::{ReplicaStatus, Role},
 };
 use arc_swap::ArcSwap;

@@ -9,31 +9,31 @@
 //! crashed before its own flush could otherwise give one log id to two entries.
 
 use super::{
-    asking::{DetachedCall, DetachedTasks},
-    convoy::CrossShardBatcher,
-    core::{GroupState, MetricsReceiver, RaftRole},
-    door::{ApplyFence, FenceToken},
-    figures,
-    install::finish_interrupted,
-    lease::campaign_after_guard,
-    log_store::LogStore,
-    network::Network,
-    pace::RateLimiter,
-    proposer::Proposer,
-    pulse::run_ticker,
-    queue::ProposalQueue,
-    read_index::{ReadIndex, read_index},
-    snapshot_receive::SnapshotInbox,
-    state_machine::StateMachine,
-    store::ReplicaStore,
+    detached_call::{DetachedCall, DetachedTasks},
+    metrics,
+    read::{
+        lease::campaign_after_guard,
+        read_index::{ReadIndex, read_index},
+    },
+    replication::{network::Network, ticker::run_ticker},
+    snapshot::{install::finish_interrupted, receive::SnapshotInbox},
+    state::{GroupState, MetricsReceiver, RaftRole},
+    storage::{
+        ReplicaStore,
+        apply_fence::{ApplyFence, FenceToken},
+        log_store::LogStore,
+        state_machine::StateMachine,
+    },
     types::{Member, Runtime, Types},
+    write::{cross_shard_batch::CrossShardBatcher, proposer::Proposer, queue::ProposalQueue},
 };
 use crate::{
+    clock::hlc::Hlc,
     env::Env,
     health::Health,
-    hlc::Hlc,
+    net::peers::Peers,
     node::{ShardConfig, SizeLimits, StartError, Timing},
-    peers::Peers,
+    rate_limit::RateLimiter,
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, GroupId, NodeId, ReplicaId};
@@ -108,13 +108,13 @@ pub struct GroupContext {
 
 /// One replica of one Raft group. It is the CP `Replicator`.
 pub struct Group {
-    pub(super) core: Arc<GroupState>,
-    pub(super) raft: Raft<Types, StateMachine>,
-    pub(super) queue: Arc<ProposalQueue>,
-    pub(super) read_index: ReadIndex,
-    pub(super) snapshot_receiver: SnapshotInbox,
+    pub(crate) core: Arc<GroupState>,
+    pub(crate) raft: Raft<Types, StateMachine>,
+    pub(crate) queue: Arc<ProposalQueue>,
+    pub(crate) read_index: ReadIndex,
+    pub(crate) snapshot_receiver: SnapshotInbox,
     /// One `expire` at a time.
-    pub(super) expiring: tokio::sync::Mutex<()>,
+    pub(crate) expiring: tokio::sync::Mutex<()>,
     /// The proposer, ReadIndex rounds, timers and role watcher. They stop with the group.
     tasks: Mutex<JoinSet<()>>,
     detached: DetachedTasks,
@@ -259,7 +259,7 @@ impl Group {
     }
 
     /// Stops the replica. If called more than once, the first reason is kept.
-    pub(super) async fn shut_down(&self, why: &str) {
+    pub(crate) async fn shut_down(&self, why: &str) {
         let _ = self.core.stopped.set(why.to_owned());
         self.queue.close();
         self.core.store.begin_shutdown();
@@ -277,7 +277,7 @@ impl Group {
     }
 
     /// Calls openraft. The call runs to completion even if the caller is dropped.
-    pub(super) fn call_raft<T, A>(&self, call: impl FnOnce(Raft<Types, StateMachine>) -> A) -> DetachedCall<'_, T>
+    pub(crate) fn call_raft<T, A>(&self, call: impl FnOnce(Raft<Types, StateMachine>) -> A) -> DetachedCall<'_, T>
     where
         T: Send + 'static,
         A: Future<Output = T> + Send + 'static,
@@ -359,7 +359,7 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
             match &role {
                 RaftRole::Leader { term } => {
                     tracing::info!(shard = %core.shard_id(), replica = %core.replica, term, "became leader");
-                    figures::election_won();
+                    metrics::election_won();
                     // The proposer may have to propose the initial settings.
                     queue.wake();
                 }

@@ -9,9 +9,9 @@ use super::{
     group::Group,
     types::{LogId, Member, Types},
 };
-use crate::groups::steps::MembershipView;
+use crate::replicas::operator::steps::MembershipView;
 use kvorum_api::{NodeId, ReplicaId};
-use kvorum_storage::CpShard;
+use kvorum_storage::{CpShard, cp_shard::ShardState};
 use openraft::{ChangeMembers, ServerState, async_runtime::Instant as _, raft::Precondition};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -181,4 +181,27 @@ pub(crate) fn is_applied_member(shard: &CpShard, (replica, node): (ReplicaId, No
     let membership = shard.state().applied.membership.clone();
     let Ok(stored) = decode_stored_membership(membership) else { return false };
     stored.membership().get_node(&replica.0).is_some_and(|member| member.node == node)
+}
+
+/// The members of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Members {
+    /// One voter set, two in a joint configuration, or none before bootstrap.
+    pub voters: Vec<BTreeSet<ReplicaId>>,
+    /// Non-voting replicas.
+    pub learners: BTreeSet<ReplicaId>,
+}
+
+impl Members {
+    /// The last membership applied to a shard, or `None` if it cannot be decoded.
+    #[must_use]
+    pub fn applied(state: &ShardState) -> Option<Self> {
+        let stored = decode_stored_membership(state.applied.membership.clone()).ok()?;
+        let membership = stored.membership();
+        let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(ReplicaId).collect();
+        Some(Members {
+            voters: membership.get_joint_config().iter().map(set).collect(),
+            learners: membership.learner_ids().map(ReplicaId).collect(),
+        })
+    }
 }

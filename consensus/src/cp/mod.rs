@@ -9,7 +9,7 @@
 //!   read  ─▶ level ─▶ lease, read_index, staleness ─▶ shard
 //! ```
 //!
-//! [`group`] assembles the parts, [`serve`] is the interface to the router, and [`duties`] is background maintenance.
+//! [`group`] assembles the parts, [`service`] is the interface to the router, and [`maintenance`] is background maintenance.
 //! Only this module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
@@ -17,48 +17,24 @@
 //!
 //! The replica registry decides which groups exist, which are hibernated, and the next step of a membership change.
 
-mod answered;
-mod answers;
-mod asking;
-pub(crate) mod close;
 pub mod codec;
-mod convoy;
-mod core;
-pub mod door;
-pub mod duties;
-mod figures;
+mod consistency_check;
+mod detached_call;
 pub mod group;
-mod install;
-mod lease;
-mod levels;
-mod likeness;
-mod log_bytes;
-pub mod log_store;
-mod members;
+pub(crate) mod hibernate;
+pub mod maintenance;
 pub(crate) mod membership;
-mod network;
-mod pace;
-mod pipeline;
-mod proposer;
-mod pulse;
-mod queue;
-mod read_index;
-pub(crate) mod refound;
-pub(crate) mod removal;
-pub mod serve;
-mod snapshot_receive;
-mod snapshot_send;
-mod staleness;
-pub mod state_machine;
-pub mod store;
-#[cfg(any(test, feature = "suite"))]
-pub mod suite;
-mod thrift;
-mod ticket;
-mod traces;
+mod metrics;
+mod read;
+mod replication;
+pub mod service;
+mod snapshot;
+mod state;
+pub mod storage;
 pub mod types;
+mod write;
 
-pub use convoy::CrossShardBatcher;
+pub use crate::rate_limit::RateLimiter;
 pub use group::{Addresses, Group, GroupContext};
-pub use members::Members;
-pub use pace::RateLimiter;
+pub use membership::Members;
+pub use write::cross_shard_batch::CrossShardBatcher;

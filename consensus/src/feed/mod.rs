@@ -15,7 +15,7 @@ mod watch;
 pub use kvorum_storage::changelog::{Change, ChangeBatch, ChangeKind, Changes, Point};
 pub use watch::{ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
 
-use crate::{groups::shared::NodeContext, rows::to_read_error};
+use crate::{context::NodeContext, replicator::scan::to_read_error};
 use kvorum_api::{Mode, ReadError, ShardId};
 use kvorum_storage::{
     StorageError,

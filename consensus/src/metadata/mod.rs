@@ -7,44 +7,26 @@
 //! **Invariant.** The revision only grows, and two nodes at the same revision have the same map. A node acts on the
 //! newest map it has; no acknowledged write depends on that being the latest.
 
-pub mod balance;
-mod chores;
 pub mod codec;
-pub(crate) mod codec_recovery;
-mod codec_shard;
-mod figures;
-mod follow;
-pub mod forecast;
-#[cfg(test)]
-mod leaderless_tests;
-pub mod map;
-mod nodes;
-mod operate;
-pub mod operator;
+pub mod model;
 mod options;
-pub mod placement;
 pub mod plan;
-pub mod recover;
-pub mod recovered;
-mod search;
-pub mod study;
+pub mod scheduler;
+pub mod service;
 mod wire;
-mod wire_command;
-mod wire_forecast;
-pub mod wish;
 
-pub use forecast::{DryRun, PlannedMove};
-pub use map::{
+pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
+pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow};
+pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,
 };
-pub(crate) use nodes::unknown_node;
-pub use nodes::{build_too_old, common_feature_version, upgrade_blockers};
-pub use operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
-pub use recover::Recovery;
-pub use recovered::{RecoveredShard, RecoveryId, RecoveryRow};
-pub use study::MetadataService;
+pub(crate) use plan::node::unknown_node;
+pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
+pub use plan::recovery::Recovery;
+pub use scheduler::dry_run::{DryRun, PlannedMove};
+pub use service::MetadataService;
 
 use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
 

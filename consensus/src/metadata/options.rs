@@ -1,6 +1,11 @@
 //! Keyspace options that need feature version 4: the AP changelog, the columnar mirror and the row cache policy.
 
-use super::{ClusterMap, ClusterVersion, KeyspaceSpec, codec::text, wire::option, wire::put_option, wish::invalid};
+use super::{
+    ClusterMap, ClusterVersion, KeyspaceSpec,
+    codec::text,
+    plan::keyspace_spec::invalid,
+    wire::{option, put_option},
+};
 use kvorum_api::{AdminError, Mode, RowCachePolicy};
 use kvorum_storage::{
     StorageError,

@@ -12,15 +12,15 @@
 //! **Invariant.** No new group is created before every surviving node has durably fenced the lost ones, so no old group
 //! can count a survivor towards a quorum. Every step can be repeated after a crash.
 
-mod account;
-mod desk;
-mod judge;
-mod survivor;
+mod coordinator;
+mod participant;
+mod plan;
+mod report;
 mod wire;
 
-pub use account::{NodeReport, ReplicaReport};
-pub use desk::RecoveryPlan;
-pub use judge::{ShardAssessment, ShardRecoverability, assess_shards};
+pub use coordinator::RecoveryPlan;
+pub use plan::{ShardAssessment, ShardRecoverability, assess_shards};
+pub use report::{NodeReport, ReplicaReport};
 
 use crate::metadata::{RecoveredShard, RecoveryId};
 use kvorum_api::NodeId;

@@ -1,7 +1,7 @@
 //! Tests of log purging in an AP replica.
 
-use super::table::ApCluster;
-use crate::groups::town::SHARD;
+use super::fixture::ApCluster;
+use crate::replicas::fixture::SHARD;
 use kvorum_api::{GroupId, WriteAck};
 use kvorum_storage::{Engine as _, Journal as _};
 use std::time::Duration;

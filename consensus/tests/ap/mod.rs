@@ -1,13 +1,13 @@
 //! Integration tests of an AP shard on three nodes.
 
-mod alike;
-mod behind;
-mod chance;
-mod floor;
+mod async_durability;
+mod crdt;
+mod fixture;
 mod log;
-mod many;
-mod merged;
+mod multi_key;
 mod partitions;
-mod table;
+mod randomized;
+mod repair;
+mod tombstone_gc;
 mod watch;
 mod writes;

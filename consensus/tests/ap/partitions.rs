@@ -1,9 +1,9 @@
 //! Tests of AP shards under partitions, crashes and restarts.
 
-use super::table::{ApCluster, delete, session_after};
+use super::fixture::{ApCluster, delete, session_after};
 use crate::support::{context, wait_until};
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, WriteAck, WriteError};
-use kvorum_consensus::peers::MessageKind;
+use kvorum_consensus::net::peers::MessageKind;
 use std::time::Duration;
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! A watch that resumes on a replica which merged the writes of a key in another order.
 #![allow(clippy::unwrap_used, reason = "helpers of tests panic as tests do")]
 
-use super::table::{ApCluster, delete};
+use super::fixture::{ApCluster, delete};
 use crate::support::{put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, Sharding, Version, WatchPosition, WriteAck};

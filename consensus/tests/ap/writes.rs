@@ -1,9 +1,9 @@
 //! Tests of AP writes and reads at each level.
 
-use super::table::{ApCluster, delete, session_after, with_ack};
+use super::fixture::{ApCluster, delete, session_after, with_ack};
 use crate::support::{context, increment, put};
 use kvorum_api::{Effect, Mode, ReadError, ReadLevel, WriteAck, WriteError};
-use kvorum_consensus::{Replicator as _, peers::MessageKind, replicator::Role};
+use kvorum_consensus::{Replicator as _, net::peers::MessageKind, replicator::Role};
 use std::time::Duration;
 use tokio::time::sleep;
 

@@ -1,6 +1,6 @@
 //! Tests that every write error reports the correct `Effect`.
 
-use crate::cp_group::world::{GroupCluster, context, increment};
+use super::fixture::{GroupCluster, context, increment};
 use kvorum_api::{Effect, ReadError, ReadLevel, WriteError};
 use kvorum_consensus::Replicator;
 use std::time::Duration;

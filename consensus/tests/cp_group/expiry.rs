@@ -1,6 +1,6 @@
 //! Tests of TTL expiry by logged time.
 
-use crate::cp_group::world::{GroupCluster, context, put_with_ttl};
+use super::fixture::{GroupCluster, context, put_with_ttl};
 use kvorum_api::ReadLevel;
 use kvorum_consensus::Replicator;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Tests with unreachable peers and with failing, stalled or full disks.
 
-use crate::cp_group::world::{GroupCluster, context, put};
+use super::fixture::{GroupCluster, context, put};
 use kvorum_api::{Effect, ReadLevel, WriteError};
 use kvorum_consensus::{Replicator, replicator::Role};
 use std::time::Duration;

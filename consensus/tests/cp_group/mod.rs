@@ -3,16 +3,16 @@
 
 #![expect(clippy::unwrap_used, reason = "the helpers of a test are a test")]
 
-mod duties;
 mod effects;
 mod expiry;
 mod failures;
+mod fixture;
+mod idle;
+mod maintenance;
 mod pipeline;
-mod pulse;
 mod reads;
 mod reads_leases;
 mod reads_levels;
 mod snapshots;
-mod world;
 mod writes;
 mod writes_many;

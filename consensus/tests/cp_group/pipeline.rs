@@ -1,9 +1,10 @@
 //! Tests of append pipelining and lazy followers.
 
-use crate::cp_group::{reads_levels::session_context, world::GroupCluster};
+use super::fixture::GroupCluster;
+use crate::cp_group::reads_levels::session_context;
 use futures::future::join_all;
 use kvorum_api::ReadLevel;
-use kvorum_consensus::{Replicator as _, node::Timing, peers::MessageKind};
+use kvorum_consensus::{Replicator as _, net::peers::MessageKind, node::Timing};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -1,6 +1,6 @@
 //! Tests of read levels: their cost and their receipts.
 
-use crate::cp_group::world::{GroupCluster, context, put};
+use super::fixture::{GroupCluster, context, put};
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadError, ReadLevel, Refused};
 use kvorum_consensus::Replicator;

@@ -1,6 +1,6 @@
 //! Tests that leader leases save ReadIndex rounds and never cause a stale read.
 
-use crate::cp_group::world::GroupCluster;
+use super::fixture::GroupCluster;
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadError, ReadLevel};
 use kvorum_consensus::Replicator as _;

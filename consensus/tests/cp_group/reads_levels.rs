@@ -1,6 +1,6 @@
 //! Tests of `session` and `bounded` reads and their receipts.
 
-use crate::cp_group::world::{GroupCluster, SPEC, context};
+use super::fixture::{GroupCluster, SPEC, context};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{KeyspaceId, NodeId, ReadError, ReadLevel, Receipt, Refused, SessionToken};

@@ -1,8 +1,8 @@
 //! Tests of log purging and snapshot transfer to lagging followers.
 
-use crate::cp_group::world::{GroupCluster, SPEC, context, put};
+use super::fixture::{GroupCluster, SPEC, context, put};
 use kvorum_api::{GroupId, ReadLevel};
-use kvorum_consensus::{Replicator, peers::MessageKind};
+use kvorum_consensus::{Replicator, net::peers::MessageKind};
 use kvorum_storage::{Engine, Journal, StorageError};
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Tests of write batching, durability and deduplication.
 
-use crate::cp_group::world::{GroupCluster, context, increment, put};
+use super::fixture::{GroupCluster, context, increment, put};
 use futures::future::join_all;
 use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Stamp, WriteError};
 use kvorum_consensus::Replicator;

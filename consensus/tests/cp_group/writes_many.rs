@@ -1,6 +1,6 @@
 //! Tests of `write_many`: one call, one result per write.
 
-use crate::cp_group::world::{GroupCluster, context, increment, put};
+use super::fixture::{GroupCluster, context, increment, put};
 use kvorum_api::{Effect, ReadLevel, WriteError};
 use kvorum_consensus::{Replicator, RequestContext};
 use kvorum_storage::{Outcome, WriteCommand};

@@ -1,15 +1,13 @@
 //! Tests of bootstrap and metadata commands: a change happens at most once, and its reported effect is true.
 
-use crate::{
-    metadata::house::{TestCluster, create, drop_keyspace, hash, run_command},
-    support::{context, wait_until},
-};
+use super::fixture::{TestCluster, create, drop_keyspace, hash, run_command};
+use crate::support::{context, wait_until};
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
     Node,
     metadata::{Counters, KeyspaceSpec, METADATA_SHARD, MetadataCommand, ReplicaRow, Row, RowKey, ShardStage},
-    peers::MessageKind,
+    net::peers::MessageKind,
 };
 use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

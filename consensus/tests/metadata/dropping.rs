@@ -1,9 +1,7 @@
 //! Tests that the replicas of a dropped keyspace are destroyed, and that failures to do so are visible.
 
-use crate::{
-    metadata::house::{TestCluster, create, drop_keyspace, run_command},
-    support::wait_until,
-};
+use super::fixture::{TestCluster, create, drop_keyspace, run_command};
+use crate::support::wait_until;
 use kvorum_api::ShardId;
 use kvorum_consensus::{Node, node::WorkerStatus};
 use kvorum_storage::{

@@ -1,10 +1,8 @@
 //! Tests of operators on CP shards: a new replica gets a fresh id, catches up and is promoted before the old one is
 //! destroyed.
 
-use crate::{
-    metadata::house::{TestCluster, create, hash, join, run_command, small},
-    support::{context, put, wait_until},
-};
+use super::fixture::{TestCluster, create, hash, join, run_command, small};
+use crate::support::{context, put, wait_until};
 use kvorum_api::{NodeId, OperatorId, ReadLevel, ReplicaId, ShardId};
 use kvorum_consensus::{
     Replicator as _,

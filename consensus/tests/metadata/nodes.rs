@@ -1,9 +1,7 @@
 //! Tests of joining and of address changes.
 
-use crate::{
-    metadata::house::{TestCluster, create, join, row, run_command},
-    support::wait_until,
-};
+use super::fixture::{TestCluster, create, join, row, run_command};
+use crate::support::wait_until;
 use futures::future::join_all;
 use kvorum_api::NodeId;
 use kvorum_consensus::metadata::{BootstrapConfig, ClusterMap, NodeRow};

@@ -1,15 +1,13 @@
 //! Tests of unsafe recovery after the permanent loss of a majority.
 
-use crate::{
-    metadata::house::{TestCluster, create, hash, run_command, small},
-    support::{context, put, wait_until},
-};
+use super::fixture::{TestCluster, create, hash, run_command, small};
+use crate::support::{context, put, wait_until};
 use kvorum_api::{AdminError, NodeId, ReadError, ReadLevel, SessionToken, ShardId, ShardPosition};
 use kvorum_consensus::{
     Node, Replicator as _, RequestContext,
     metadata::{
         ClusterMap, KeyspaceSpec, METADATA_SHARD, MetadataCommand, OperatorSpec, OperatorState, Origin, RecoveryId,
-        ShardStage, balance::BalanceConfig,
+        ShardStage, scheduler::BalanceConfig,
     },
     node::SizeLimits,
     recovery::ShardRecoverability,

@@ -1,16 +1,18 @@
 //! Tests of heartbeat coalescing.
 
-use crate::node::house::NodeCluster;
+use super::fixture::NodeCluster;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_consensus::{
     Env, Lane, Transport, TransportError,
+    clock::hlc::Hlc,
     health::Health,
-    heartbeats::{self, Heartbeat, HeartbeatOutcome, SLOW_AFTER},
-    hlc::Hlc,
-    identity::Identity,
-    peers::{CallError, MessageKind, Outgoing, Peers},
+    net::{
+        fencing::Identity,
+        heartbeat::codec::{self, Heartbeat, HeartbeatOutcome, SLOW_AFTER},
+        peers::{CallError, MessageKind, Outgoing, Peers},
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -65,7 +67,7 @@ impl Transport for RemoteTransport {
             let request = peers.receive(&envelope).expect("the sender is accepted");
             let payload = request.envelope.payload.clone();
             let payload = match request.kind {
-                MessageKind::Heartbeats => heartbeats::handle_heartbeats(payload, echo).await.expect("heartbeats"),
+                MessageKind::Heartbeats => codec::handle_heartbeats(payload, echo).await.expect("heartbeats"),
                 _ => {
                     let (group, from_replica) = (request.envelope.group, request.envelope.from_replica);
                     let to_replica = request.envelope.to_replica;
@@ -86,7 +88,7 @@ impl Transport for RemoteTransport {
 fn peers(cluster: &mut NodeCluster, id: u64, remote: &Arc<RemoteNode>) -> Arc<Peers> {
     let env = Env { transport: Arc::new(RemoteTransport(Arc::clone(remote))), ..cluster.env(id) };
     let nodes: BTreeSet<_> = [NodeId(1), NodeId(2)].into();
-    let me = Identity { cluster: crate::node::house::CLUSTER, node: NodeId(id), start: StartCount(1), boot_nonce: id };
+    let me = Identity { cluster: super::fixture::CLUSTER, node: NodeId(id), start: StartCount(1), boot_nonce: id };
     let hlc = Arc::new(Hlc::new(env.clock.clone(), kvorum_api::Stamp(0), 500));
     let peers = Peers::new(me, &nodes, &BTreeMap::new(), &env, hlc, Arc::new(Health::default()));
     peers.admit();

@@ -1,7 +1,7 @@
 //! Integration tests of three whole nodes on an in-memory network, in paused time.
 
-mod duties;
+mod eligibility;
+mod fencing;
+mod fixture;
 mod heartbeats;
-mod house;
-mod identity;
 mod time;

@@ -1,9 +1,7 @@
 //! Tests of clock skew, clock jumps and the HLC.
 
-use crate::{
-    node::house::{BEGIN_MS, NodeCluster, SHARD, context, get, put, role},
-    support::{self, wait_until},
-};
+use super::fixture::{BEGIN_MS, NodeCluster, SHARD, context, get, put, role};
+use crate::support::{self, wait_until};
 use kvorum_api::{ReadLevel, Stamp};
 use kvorum_consensus::replicator::Role;
 use std::{sync::atomic::Ordering, time::Duration};

@@ -1,8 +1,8 @@
 //! Shared test fixtures: simulated machines with disks and clocks, write commands and a wait helper.
 
-mod wire;
+mod network;
 
-pub use wire::{Port, Receiver, TestNetwork};
+pub use network::{Port, Receiver, TestNetwork};
 
 use bytes::Bytes;
 use kvorum_api::NodeId;

@@ -16,7 +16,7 @@ use super::{
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ShardId, Version};
-use kvorum_consensus::{groups::CpReplica, metadata::METADATA_SHARD};
+use kvorum_consensus::{metadata::METADATA_SHARD, replicas::CpReplica};
 use kvorum_storage::{
     StorageError,
     changelog::{Change, ChangeKind, ChangeReader, ChangesError, Resync},

@@ -5,7 +5,7 @@
 use super::{network::Boot, world::World};
 use kvorum_api::{NodeId, ShardId};
 use kvorum_consensus::{
-    groups::CpReplica,
+    replicas::CpReplica,
     replicator::{ReplicaStatus, Role},
 };
 use std::{sync::Arc, time::Duration};

@@ -9,7 +9,7 @@ use super::{
     faults::{CutId, Fault},
 };
 use kvorum_api::NodeId;
-use kvorum_consensus::metadata::balance::BalanceConfig;
+use kvorum_consensus::metadata::scheduler::BalanceConfig;
 use std::{fmt, time::Duration};
 
 /// Share of scenarios with membership changes.

@@ -18,9 +18,11 @@ use futures::future::BoxFuture;
 use kvorum_api::{NodeId, StartCount};
 use kvorum_consensus::{
     Lane, Node, Transport, TransportError,
-    envelope::{Envelope, EnvelopeForm},
     metadata::METADATA_SHARD,
-    peers::MessageKind,
+    net::{
+        envelope::{Envelope, EnvelopeForm},
+        peers::MessageKind,
+    },
 };
 use kvorum_storage::journal::BatchNumber;
 use parking_lot::Mutex;

@@ -348,11 +348,11 @@ fn forbidden_feature_is_found() {
 
 #[test]
 fn restricted_word_is_found() {
-    let found = check_words(&rust("consensus/src/node.rs", "//! x\nuse openraft::Raft;\n"));
-    assert_eq!(found, ["consensus/src/node.rs:2: `openraft` here: only the cp module may use the Raft library"]);
+    let found = check_words(&rust("consensus/src/node/mod.rs", "//! x\nuse openraft::Raft;\n"));
+    assert_eq!(found, ["consensus/src/node/mod.rs:2: `openraft` here: only the cp module may use the Raft library"]);
     assert!(check_words(&rust("consensus/src/cp/group.rs", "use openraft::Raft;\n")).is_empty());
     assert_eq!(check_words(&rust("storage/src/cp_shard/mod.rs", "fn f() -> tonic::Status {}\n")).len(), 1);
-    assert_eq!(check_words(&rust("consensus/src/node.rs", "use std::fs::File;\n")).len(), 1);
+    assert_eq!(check_words(&rust("consensus/src/node/mod.rs", "use std::fs::File;\n")).len(), 1);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::metrics;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::gather::BatchDelay;
+use kvorum_consensus::batching::BatchDelay;
 use std::{
     collections::VecDeque,
     future::Future,

@@ -1,7 +1,7 @@
 //! Peer liveness as text, for status output.
 
 use kvorum_api::NodeId;
-use kvorum_consensus::{Node, groups::NodeLiveness};
+use kvorum_consensus::{Node, replicas::NodeLiveness};
 
 /// Returns the liveness of `other` as seen from `node`.
 #[must_use]

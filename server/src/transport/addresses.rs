@@ -6,7 +6,7 @@
 use super::CONNECT_TIMEOUT;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{ClusterId, NodeId};
-use kvorum_consensus::envelope::Envelope;
+use kvorum_consensus::net::envelope::Envelope;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, net::SocketAddr};
 use tokio::{net::lookup_host, time::timeout};

@@ -14,13 +14,15 @@
 
 use crate::{
     metrics,
-    rpc::ENVELOPE_BYTES_MAX,
-    rpc::lane::{ENVELOPES_BYTES_PER_FRAME, fits_frame},
+    rpc::{
+        ENVELOPE_BYTES_MAX,
+        lane::{ENVELOPES_BYTES_PER_FRAME, fits_frame},
+    },
 };
 use bytes::Bytes;
 use futures::Stream;
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::gather::BatchDelay;
+use kvorum_consensus::batching::BatchDelay;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,6 @@
 //! Runs openraft's storage test suite on the file journal and RocksDB, as `kvd` uses them.
 
-use kvorum_consensus::cp::suite::openraft_storage_suite;
+use kvorum_consensus::cp::storage::suite::openraft_storage_suite;
 use kvorum_storage::{
     engine::rocks::{RocksEngine, RocksOptions},
     journal::{FileJournal, JournalOptions},

@@ -13,11 +13,11 @@
 //!
 //! **Invariant.** Decoding never panics, and allocations are bounded by the actual size of the input.
 
-pub mod likeness;
-pub mod mark;
+pub mod consistency_check;
 pub mod message;
 pub mod raft;
-pub mod transfer;
+pub mod read_index;
+pub mod snapshot;
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Round-trip, golden-byte and fuzz tests of the Raft codecs.
 
-use super::{message::*, raft::*, transfer::*};
+use super::{message::*, raft::*, snapshot::*};
 use crate::cp::types::{Entry, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote};
 use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, Stamp, StartCount};

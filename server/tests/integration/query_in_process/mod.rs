@@ -15,7 +15,7 @@ use kvorum_api::{ClusterId, Mode, NodeId, ReadLevel, Sharding, StartCount};
 use kvorum_consensus::{
     Clock, Env, IdleProbe, Node, NodeConfig, RequestContext,
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
-    transport::{Lane, Transport, TransportError},
+    net::transport::{Lane, Transport, TransportError},
 };
 use kvorum_server::query::{
     Budget, Pool, QueryConfig, QueryFailure,

@@ -1,0 +1,465 @@
+//! Anti-entropy and hinted handoff: brings each peer of an AP replica up to date, one round at a time.
+//!
+//! A round with one peer:
+//! - replays the current entries of the keys that have hints;
+//! - if no hints are pending, hands over the dots coordinated here, to add to the peer's version vector;
+//! - runs a full repair (range digests over the whole shard) if hints overflowed or the peer has long been missing a
+//!   third node's writes;
+//! - once the peer covers the local version vector, does nothing more until the next write.
+//!
+//! **Invariant.** Dots are handed over only after their writes have arrived: this node's dots when no hints up to that
+//! point are pending, and all dots after a full repair.
+
+use crate::{
+    ap::{
+        codec::{
+            RangeDigest, ReplicateResponse, decode_indexes, decode_vector, encode_range_digests, encode_vector,
+            encode_versions,
+        },
+        replica::ApReplica,
+    },
+    net::{message::MessageKind, transport::Lane},
+    replicator::{PeerRepairStatus, RepairStatus},
+};
+use bytes::Bytes;
+use kvorum_api::{NodeId, PlacementRange, ReplicaId, VersionVector};
+use kvorum_storage::{
+    EntryDigest, StorageError,
+    ap_shard::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
+    planted,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const RPC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Limit on the hinted keys replayed per batch.
+const REPLAY_KEYS_MAX: usize = 512;
+
+/// Limit on entry bytes per message; a larger entry is sent alone.
+const REPLAY_BYTES_MAX: usize = 512 << 10;
+
+/// Start a full repair when a peer has been missing a third node's writes for this long: by then that node has replayed
+/// its hints or is down.
+const FULL_REPAIR_AFTER: Duration = Duration::from_secs(10);
+const FULL_REPAIR_DOUBLINGS_MAX: u32 = 6;
+
+/// Backoff after a failed round; doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+
+/// Rows per range digest in a full repair, and digests per message.
+const RANGE_ROWS: usize = 128;
+const RANGES_PER_MESSAGE: usize = 64;
+
+/// Repair state for one peer.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PeerRepair {
+    /// The local applied index when the peer last covered the whole local version vector.
+    in_sync_at: Option<u64>,
+    /// When the peer was first seen lagging, and the local version vector at that time.
+    lagging_since: Option<(Instant, VersionVector)>,
+    /// Full repairs since the peer was last in sync. Each one doubles the wait for the next.
+    full_repairs: u32,
+    /// Whether a round with this peer is running.
+    is_running: bool,
+    /// Consecutive failed rounds, the last error, and the earliest retry.
+    failed: Option<(u32, String, Instant)>,
+    /// A full repair starts only once this record is applied, because earlier records were not sent to the peer.
+    start_after_index: u64,
+    /// Bytes of rows compared by the running full repair.
+    compared_bytes: Option<u64>,
+    /// Bytes of repair messages during this boot.
+    sent_bytes: u64,
+    /// The boot in which the peer last announced an unclean restart.
+    unclean_boot: u64,
+}
+
+/// How a peer's version vector compares with the local one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncState {
+    /// The peer covers everything.
+    InSync,
+    /// The peer lacks writes that other replicas should have hints for.
+    Lagging,
+    /// The peer has lacked them for too long and needs a full repair.
+    Stuck,
+}
+
+impl PeerRepair {
+    /// The state for a peer that was added when the log ended at `last`.
+    pub(crate) fn starting_after(last: u64) -> Self {
+        PeerRepair { start_after_index: last, ..PeerRepair::default() }
+    }
+
+    /// Whether a round is needed and may start now.
+    fn is_due(&self, hints: &PeerHints, applied: u64, now: Instant) -> bool {
+        let is_out_of_sync = hints.needs_full_repair || hints.keys > 0 || self.in_sync_at != Some(applied);
+        is_out_of_sync && !self.is_running && self.failed.as_ref().is_none_or(|(_, _, next)| *next <= now)
+    }
+
+    /// Compares the peer's version vector with the local state, and tracks how long the peer has lagged.
+    fn classify(&mut self, local: &ApShardState, theirs: &VersionVector, now: Instant) -> SyncState {
+        if theirs.covers(&local.vector) {
+            (self.in_sync_at, self.lagging_since, self.full_repairs) = (Some(local.merged), None, 0);
+            return SyncState::InSync;
+        }
+        match &self.lagging_since {
+            Some((since, missing)) if !theirs.covers(missing) => {
+                let grace_period = FULL_REPAIR_AFTER * 2_u32.pow(self.full_repairs.min(FULL_REPAIR_DOUBLINGS_MAX));
+                if now.duration_since(*since) >= grace_period { SyncState::Stuck } else { SyncState::Lagging }
+            }
+            // The peer caught up with the earlier vector, so restart the timer.
+            Some(_) | None => {
+                self.lagging_since = Some((now, VersionVector::clone(&local.vector)));
+                SyncState::Lagging
+            }
+        }
+    }
+
+    fn finish_round(&mut self, outcome: Result<(), String>, now: Instant) {
+        (self.is_running, self.compared_bytes) = (false, None);
+        let failures = self.failed.as_ref().map_or(0, |(failures, _, _)| *failures);
+        self.failed = outcome.err().map(|why| {
+            let pause = BACKOFF_MIN * 2_u32.pow(failures.min(BACKOFF_DOUBLINGS_MAX));
+            (failures + 1, why, now + pause)
+        });
+    }
+}
+
+impl ApReplica {
+    /// The error of the last round, for each peer where it failed.
+    pub(crate) fn repair_errors(&self) -> Vec<String> {
+        let repairs = self.peer_repairs.lock();
+        let failed = repairs.iter().filter_map(|(replica, repair)| Some((replica, repair.failed.as_ref()?)));
+        failed.map(|(replica, (_, why, _))| format!("shard {}, replica {replica}: {why}", self.shard_id())).collect()
+    }
+
+    /// The repair status towards each peer.
+    pub(crate) fn repair_status(&self) -> RepairStatus {
+        let (state, others) = (self.shard.state(), self.others());
+        let repairs = self.peer_repairs.lock();
+        let others = others.into_iter().map(|(replica, node)| {
+            let hints = state.hints.get(&replica).copied().unwrap_or_default();
+            let repair = repairs.get(&replica).cloned().unwrap_or_default();
+            let has_no_hints = hints.keys == 0 && !hints.needs_full_repair;
+            PeerRepairStatus {
+                replica,
+                node,
+                is_in_sync: has_no_hints && repair.in_sync_at == Some(state.merged),
+                hinted_keys: hints.keys,
+                // After an unclean restart every peer must run a full repair, even if it has not been notified yet.
+                needs_full_repair: hints.needs_full_repair || !self.is_quorum_eligible(),
+                compared_bytes: repair.compared_bytes,
+                sent_bytes: repair.sent_bytes,
+                failure: repair.failed.map(|(_, why, _)| why),
+            }
+        });
+        RepairStatus { lost_updates: state.lost_updates, peers: others.collect() }
+    }
+
+    /// The boot in which `replica` last announced an unclean restart; 0 if it never did.
+    pub(crate) fn unclean_boot_of(&self, replica: ReplicaId) -> u64 {
+        self.peer_repairs.lock().get(&replica).map_or(0, |repair| repair.unclean_boot)
+    }
+
+    /// Records that `replica` announced an unclean restart when the local log ended at `last`.
+    pub(crate) fn record_unclean_boot(&self, replica: ReplicaId, boot: u64, last: u64) {
+        let mut repairs = self.peer_repairs.lock();
+        let repair = repairs.entry(replica).or_default();
+        (repair.unclean_boot, repair.start_after_index) = (boot, repair.start_after_index.max(last));
+    }
+
+    /// Forces a full repair of every peer.
+    ///
+    /// # Errors
+    /// An engine error, in which case some peers may not be marked.
+    pub(crate) async fn request_full_repair(&self) -> Result<(), StorageError> {
+        let (shard, others) = (self.shard.clone(), self.others());
+        let request = move || others.into_iter().try_for_each(|(replica, _)| shard.request_full_repair(replica));
+        self.shared.env.blocking.run(request).await
+    }
+
+    /// Starts a round with every live peer that may be out of sync. Each runs in its own task, so that a long full
+    /// repair does not delay the others.
+    pub(crate) fn run_repair_round(&self) {
+        self.announce_unclean_restart();
+        let (Some(me), state, now) = (self.me.upgrade(), self.shard.state(), Instant::now()) else { return };
+        let live = self.others().into_iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node));
+        for peer in live {
+            let hints = state.hints.get(&peer.0).copied().unwrap_or_default();
+            let mut repairs = self.peer_repairs.lock();
+            let repair = repairs.entry(peer.0).or_default();
+            if repair.is_due(&hints, state.merged, now) {
+                repair.is_running = true;
+                let me = me.clone();
+                self.shared.tasks.spawn(async move {
+                    let outcome = me.repair_peer(peer).await;
+                    me.peer_repairs.lock().entry(peer.0).or_default().finish_round(outcome, Instant::now());
+                });
+            }
+        }
+    }
+
+    async fn repair_peer(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
+        let replica = peer.0;
+        // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
+        let boot = self.unclean_boot_of(replica);
+        // Read before the replay, so that the replayed hints cover everything in this state.
+        let local = self.shard.state();
+        let hints = local.hints.get(&replica).copied().unwrap_or_default();
+        let replaced = self.shard.take_overwritten(peer.1);
+        if !replaced.is_empty() {
+            // Before sending anything: a write that the peer lacks now was unseen when it overwrote it.
+            let theirs = self.fetch_vector(peer, &local.vector).await?;
+            self.count_lost_updates(replaced.iter().filter(|lost| !theirs.has(lost.dot)).map(|lost| lost.version));
+        }
+        if hints.keys > 0 {
+            self.replay_hints(peer).await?;
+        }
+        if hints.needs_full_repair {
+            let since = self.peer_repairs.lock().get(&replica).map_or(0, |repair| repair.start_after_index);
+            return if local.merged < since { Ok(()) } else { self.full_repair(peer, boot).await };
+        }
+        let mut theirs = self.fetch_vector(peer, &local.vector).await?;
+        // Hand over only dots from the local log. Dots received through a full repair have no hints here.
+        let own = if planted!("bug-all-handed-over") { &local.vector } else { &local.logged };
+        if !theirs.covers(own) && self.has_delivered_up_to(replica, local.merged) {
+            self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
+                .await?;
+            theirs.join(own);
+        }
+        let sync_state = self.peer_repairs.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
+        if sync_state == SyncState::Stuck {
+            let (shard, node) = (self.shard_id(), peer.1);
+            tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair");
+            self.full_repair(peer, boot).await?;
+            let mut repairs = self.peer_repairs.lock();
+            let repair = repairs.entry(replica).or_default();
+            (repair.lagging_since, repair.full_repairs) = (None, repair.full_repairs + 1);
+        }
+        Ok(())
+    }
+
+    /// Whether `replica` has received everything coordinated here up to record `applied`.
+    fn has_delivered_up_to(&self, replica: ReplicaId, applied: u64) -> bool {
+        let acked = self.watermark.lock().get(&replica).map_or(0, |acked| acked.up_to());
+        let hints = self.shard.state().hints.get(&replica).copied().unwrap_or_default();
+        acked >= applied && hints.keys == 0 && !hints.needs_full_repair
+    }
+
+    pub(crate) async fn fetch_vector(
+        &self,
+        peer: (ReplicaId, NodeId),
+        own: &VersionVector,
+    ) -> Result<VersionVector, String> {
+        let theirs = self.send(MessageKind::GetVector, Lane::Control, peer, encode_vector(own), RPC_TIMEOUT).await;
+        let theirs = decode_vector(theirs.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
+        self.replicated_dots.merge_peer_vector(self.shared.actor, &theirs);
+        Ok(theirs)
+    }
+
+    async fn send_record(&self, peer: (ReplicaId, NodeId), record: ApRecord) -> Result<(), String> {
+        let bytes = record.encode();
+        self.shared.rate_limiter.take(bytes.len()).await;
+        let stored = self.send_counted(MessageKind::Replicate, peer, bytes).await?;
+        let ReplicateResponse { superseded, .. } =
+            ReplicateResponse::decode(stored).map_err(|error| error.to_string())?;
+        let unseen = superseded.into_iter().filter(|newer| newer.is_concurrent);
+        self.count_lost_updates(
+            unseen.filter_map(|newer| Some(record.writes.get(newer.position as usize)?.entry.version)),
+        );
+        Ok(())
+    }
+
+    /// Sends a repair RPC on the bulk lane and counts its bytes.
+    async fn send_counted(
+        &self,
+        kind: MessageKind,
+        peer: (ReplicaId, NodeId),
+        payload: Bytes,
+    ) -> Result<Bytes, String> {
+        let request_bytes = payload.len();
+        let response =
+            self.send(kind, Lane::Bulk, peer, payload, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
+        self.peer_repairs.lock().entry(peer.0).or_default().sent_bytes += (request_bytes + response.len()) as u64;
+        Ok(response)
+    }
+
+    /// Hinted handoff: sends the current entry of every key that has a hint for the peer.
+    async fn replay_hints(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
+        let replica = peer.0;
+        let mut after: Option<Bytes> = None;
+        loop {
+            let (shard, from) = (self.shard.clone(), after.clone());
+            let hinted =
+                self.shared.env.blocking.run(move || shard.pending_hints(replica, from.as_deref(), REPLAY_KEYS_MAX));
+            let hinted = hinted.await.map_err(|error| error.to_string())?;
+            let Some((last, _)) = hinted.last() else { return Ok(()) };
+            after = Some(last.clone());
+            let keys = hinted.iter().map(|(key, _)| key.clone()).collect();
+            self.send_entries(peer, keys).await?;
+            let shard = self.shard.clone();
+            let acked_hints = self.shared.env.blocking.run(move || shard.ack_hints(replica, &hinted)).await;
+            acked_hints.map_err(|error| error.to_string())?;
+        }
+    }
+
+    /// Sends the current entries of `keys`, split into messages.
+    async fn send_entries(&self, peer: (ReplicaId, NodeId), keys: Vec<Bytes>) -> Result<(), String> {
+        let mut keys = keys.into_iter().peekable();
+        while keys.peek().is_some() {
+            let (mut writes, mut bytes) = (Vec::new(), 0);
+            while let Some(key) = keys.next_if(|_| bytes < REPLAY_BYTES_MAX) {
+                let entry = self.get_entry(key.clone()).await.map_err(|error| error.to_string())?;
+                if let Some(entry) = entry {
+                    bytes += key.len() + entry.value.as_ref().map_or(0, Bytes::len);
+                    writes.push(ApWrite { key, entry });
+                }
+            }
+            self.send_record(peer, ApRecord { writes, ..ApRecord::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares all rows by range digests, sends those the peer lacks, and hands over the version vector as of the
+    /// start.
+    async fn full_repair(&self, peer: (ReplicaId, NodeId), boot: u64) -> Result<(), String> {
+        // One at a time per node, or every shard would start one after an outage.
+        let Ok(_permit) = self.shared.full_repair_permits.acquire().await else { return Ok(()) };
+        let (shard, replica) = (self.shard.clone(), peer.0);
+        let full_repair = self.shared.env.blocking.run(move || shard.begin_full_repair(replica)).await;
+        let covered = self.shard.vector();
+        let mut next = Some(self.shard.spec().range.start.clone());
+        let mut compared = 0;
+        while let Some(start) = next.take() {
+            self.peer_repairs.lock().entry(replica).or_default().compared_bytes = Some(compared);
+            let (ranges, bytes, after) = self.next_range_digests(start).await.map_err(|error| error.to_string())?;
+            next = after;
+            let differing = self.send_counted(MessageKind::Digest, peer, encode_range_digests(&ranges)).await?;
+            let differing = decode_indexes(differing, ranges.len()).map_err(|error| error.to_string())?;
+            for index in differing {
+                self.repair_range(peer, &ranges[index].range).await?;
+            }
+            compared += bytes;
+        }
+        // The peer now has everything below the GC watermark, so it can adopt the watermark.
+        let watermark = self.shard.marks().gc_watermark;
+        let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
+        self.send_record(
+            peer,
+            ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() },
+        )
+        .await?;
+        let shard = self.shard.clone();
+        let finished = self.shared.env.blocking.run(move || shard.finish_full_repair(full_repair)).await;
+        finished.map_err(|error| error.to_string())
+    }
+
+    /// The next range digests from `start`, the bytes they cover, and where the following range begins.
+    async fn next_range_digests(
+        &self,
+        mut start: Bytes,
+    ) -> Result<(Vec<RangeDigest>, u64, Option<Bytes>), StorageError> {
+        let shard = self.shard.clone();
+        let ranges = self.shared.env.blocking.run(move || {
+            let (mut ranges, mut bytes) = (Vec::new(), 0);
+            while ranges.len() < RANGES_PER_MESSAGE {
+                let range_digest = shard.next_range_digest(&start, RANGE_ROWS)?;
+                bytes += range_digest.bytes as u64;
+                let end = range_digest.end.clone();
+                let range = PlacementRange {
+                    start: range_digest.start,
+                    end: end.clone().or_else(|| shard.spec().range.end.clone()),
+                };
+                ranges.push(RangeDigest { range, rows: range_digest.rows, digest: range_digest.digest });
+                match end {
+                    Some(end) => start = end,
+                    None => return Ok((ranges, bytes, None)),
+                }
+            }
+            Ok((ranges, bytes, Some(start)))
+        });
+        ranges.await
+    }
+
+    async fn repair_range(&self, peer: (ReplicaId, NodeId), range: &PlacementRange) -> Result<(), String> {
+        let (shard, range) = (self.shard.clone(), range.clone());
+        // No row limit: the range has grown only by the rows written since its digest.
+        let versions = self.shared.env.blocking.run(move || shard.versions(&range, usize::MAX)).await;
+        let versions: Vec<(Bytes, EntryDigest)> = versions.map_err(|error| error.to_string())?;
+        let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(&versions)).await?;
+        let lacking = decode_indexes(lacking, versions.len()).map_err(|error| error.to_string())?;
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        self.send_entries(peer, lacking.into_iter().map(|index| versions[index].0.clone()).collect()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{Actor, StartCount};
+    use std::sync::Arc;
+
+    fn vector(last: u64) -> VersionVector {
+        let mut vector = VersionVector::new();
+        vector.add_run(Actor { node: NodeId(1), start: StartCount(1) }, 1, last);
+        vector
+    }
+
+    fn local(applied: u64) -> ApShardState {
+        ApShardState { merged: applied, vector: Arc::new(vector(applied)), ..ApShardState::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_that_stays_behind_gets_full_repair() {
+        let (mut repair, mut now) = (PeerRepair::default(), Instant::now());
+        assert_eq!(repair.classify(&local(5), &vector(4), now), SyncState::Lagging);
+        now += FULL_REPAIR_AFTER - Duration::from_millis(1);
+        assert_eq!(repair.classify(&local(9), &vector(4), now), SyncState::Lagging);
+        now += Duration::from_millis(1);
+        assert_eq!(repair.classify(&local(9), &vector(4), now), SyncState::Stuck);
+        assert_eq!(
+            repair.classify(&local(9), &vector(5), now),
+            SyncState::Lagging,
+            "the peer caught up with the earlier vector"
+        );
+        now += FULL_REPAIR_AFTER - Duration::from_millis(1);
+        assert_eq!(repair.classify(&local(9), &vector(8), now), SyncState::Lagging);
+        repair.full_repairs = 1;
+        now += FULL_REPAIR_AFTER;
+        assert_eq!(
+            repair.classify(&local(9), &vector(8), now),
+            SyncState::Lagging,
+            "a full repair without effect doubles the wait"
+        );
+        now += FULL_REPAIR_AFTER;
+        assert_eq!(repair.classify(&local(9), &vector(8), now), SyncState::Stuck);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peer_in_sync_needs_no_round_until_next_write() {
+        let (mut repair, now) = (PeerRepair::default(), Instant::now());
+        assert!(repair.is_due(&PeerHints::default(), 0, now));
+        assert_eq!(repair.classify(&local(5), &vector(7), now), SyncState::InSync);
+        assert!(!repair.is_due(&PeerHints::default(), 5, now));
+        assert!(repair.is_due(&PeerHints::default(), 6, now));
+        assert!(repair.is_due(&PeerHints { keys: 1, ..PeerHints::default() }, 5, now));
+        assert!(repair.is_due(&PeerHints { needs_full_repair: true, ..PeerHints::default() }, 5, now));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_round_is_retried_with_exponential_backoff() {
+        let (mut repair, now) = (PeerRepair::default(), Instant::now());
+        let pauses = [1, 2, 4, 8].map(|times| {
+            repair.finish_round(Err("refused".to_owned()), now);
+            let is_due = |after: Duration| repair.is_due(&PeerHints::default(), 1, now + after);
+            !is_due(BACKOFF_MIN * times - Duration::from_millis(1)) && is_due(BACKOFF_MIN * times)
+        });
+        assert_eq!(pauses, [true; 4]);
+        repair.finish_round(Ok(()), now);
+        assert!(repair.is_due(&PeerHints::default(), 1, now));
+    }
+}

@@ -1,0 +1,497 @@
+//! Write coordinator: assigns versions, replicates to all replicas and responds once enough have acknowledged.
+//!
+//! Queued requests are batched into a round, which gets versions and dots and goes to the local log and to every other
+//! replica in parallel. A replica that does not acknowledge gets a hint (hinted handoff).
+//!
+//! **Superseded writes.** Clock skew can give a write a lower stamp than one its client has already seen acknowledged.
+//! The two quorums share a replica, which reports this, and the write is repeated with a higher stamp before the client
+//! gets a response. Once is enough: anything newer still is concurrent.
+//!
+//! **Membership changes.** An acknowledgement counts only if it carries the coordinator's epoch. If a replica reports a
+//! newer one, the round is counted again with the newer map.
+//!
+//! **Invariant.** A write rejected before its round started never takes effect. A write that was sent is never rolled
+//! back: replicas that missed it get a hint, whatever the client was told.
+
+use super::{
+    ack_tracker::{AckStatus, AckTracker},
+    queue::{QueueHandle, QueuedWrite, WriteRequest, WriteResults},
+    waiter::{PlannedWrite, Waiter},
+};
+use crate::{
+    ap::{
+        codec::{ReplicateResponse, ReplyHeader},
+        log::{AppendedRecord, ApplyResult},
+        membership::joint_quorum::JointQuorum,
+        replica::ApReplica,
+    },
+    batching::BatchDelay,
+    net::{
+        message::{CallError, MessageKind, Outgoing},
+        peers::TRACE,
+        transport::Lane,
+    },
+    replicator::RequestContext,
+};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use kvorum_api::{Actor, Dot, Effect, MergeRule, NodeId, Refused, ReplicaId, StartCount, Version, WriteError};
+use kvorum_storage::{
+    Condition, Entry, Operation, StorageError, WriteCommand,
+    ap_shard::{ApRecord, ApWrite},
+    planted,
+};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+
+/// A replica that has not responded within this time gets a hint.
+const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of writing a round to one replica.
+enum RoundEvent {
+    Local(ApplyResult),
+    Remote(ReplicaId, Result<ReplicateResponse, String>),
+}
+
+/// How often a round is counted at most while the membership changes.
+const COUNT_ATTEMPTS_MAX: usize = 3;
+
+/// A batch of writes in flight.
+struct Round {
+    /// Its index in the local log.
+    index: u64,
+    /// The counter of its first dot.
+    first: u64,
+    /// The encoded record.
+    bytes: Bytes,
+    writes: Arc<Vec<(Bytes, Version)>>,
+    waiters: Vec<Waiter>,
+}
+
+impl ApReplica {
+    /// Coordinates the writes of one request.
+    pub(crate) async fn coordinate(&self, commands: Vec<WriteCommand>, context: RequestContext) -> WriteResults {
+        if let Err(error) = self.check_may_coordinate(&context) {
+            return vec![Err(error); commands.len()];
+        }
+        // New stamps must exceed the client's. If the clock cannot advance that far, reject: the write would lose to
+        // data the client has already seen.
+        if let Err(ahead_ms) = self.shared.hlc.observe(context.stamp) {
+            let max_ms = self.shared.timing.clock_offset_max.as_millis() as u64;
+            return vec![Err(Refused::StampAhead { ahead_ms, max_ms }.into()); commands.len()];
+        }
+        // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
+        self.allocator.observe(context.stamp);
+        let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
+        self.enqueue_and_wait(request, context.timeout).await
+    }
+
+    async fn enqueue_and_wait(&self, request: WriteRequest, deadline: Duration) -> WriteResults {
+        let (command_count, shard) = (request.commands.len(), self.shard_id());
+        let refuse = |error: WriteError| vec![Err(error); command_count];
+        let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
+            Ok(joined) => joined,
+            Err(refused) => return refuse(refused.into()),
+        };
+        if is_first && let Some(me) = self.me.upgrade() {
+            self.shared.tasks.spawn(me.run_rounds());
+        }
+        match timeout(deadline, response_rx).await {
+            Ok(Ok(results)) => results,
+            Ok(Err(_)) => refuse(self.stopped_error(Effect::Unknown)),
+            Err(_) => {
+                let effect = if self.queue.withdraw(ticket) { Effect::None } else { Effect::Unknown };
+                refuse(WriteError::DeadlineExceeded { shard, deadline, effect })
+            }
+        }
+    }
+
+    fn stopped_error(&self, effect: Effect) -> WriteError {
+        match self.shared.health.causes().poisoned {
+            Some(why) => WriteError::Poisoned { why, effect },
+            None => {
+                let why = self.stop_reason().unwrap_or("the node is stopping").to_owned();
+                WriteError::Stopped { shard: self.shard_id(), why, effect }
+            }
+        }
+    }
+
+    /// The error for a joining or leaving replica, which does not coordinate.
+    fn moving_error(&self) -> WriteError {
+        let why = "its replica on this node is being moved: ask another node".to_owned();
+        WriteError::Stopped { shard: self.shard_id(), why, effect: Effect::None }
+    }
+
+    /// Checks that can reject a request before anything is written.
+    fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
+        if self.stop_reason().is_some() {
+            return Err(self.stopped_error(Effect::None));
+        }
+        if !self.shared.health.is_clear() {
+            let causes = self.shared.health.causes();
+            if let Some(why) = causes.poisoned {
+                return Err(WriteError::Poisoned { why, effect: Effect::None });
+            }
+            // With a skewed clock, its writes could wrongly win or lose against later writes from other nodes.
+            if let Some(why) = causes.clock_suspect {
+                return Err(WriteError::ClockSuspect { why });
+            }
+        }
+        let (shard, config) = (self.shard_id(), self.config());
+        if let Some(why) = self.shared.peers.identity_doubt() {
+            let why = format!("a peer disputes this node's identity, ask another node: {why}");
+            return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+        }
+        if let Some(known) = context.epoch.filter(|known| *known < config.settings.epoch) {
+            let why = format!("the request has epoch {known}");
+            return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });
+        }
+        if self.has_left() || self.replica_state() == crate::metadata::ReplicaState::Joining {
+            return Err(self.moving_error());
+        }
+        if !self.is_quorum_eligible() {
+            let why =
+                "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
+            return Err(WriteError::Stopped { shard, why, effect: Effect::None });
+        }
+        let others = self.others();
+        let live = others.iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node)).map(|(replica, _)| *replica);
+        let live: BTreeSet<ReplicaId> = live.chain([self.id]).collect();
+        let (ack, quorum) = (context.ack, JointQuorum::of(&config, self.id));
+        let quorum = quorum.for_ack(ack);
+        if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
+            let live = quorum.count(&live);
+            return Err(WriteError::TooFewReplicas { shard, ack, living: live, replicas: quorum.len() });
+        }
+        Ok(())
+    }
+
+    /// Starts rounds until the queue is empty. Only one task runs this at a time.
+    async fn run_rounds(self: Arc<Self>) {
+        let mut batch_delay = BatchDelay::default();
+        loop {
+            while batch_delay.should_yield(self.queue.length()) {
+                tokio::task::yield_now().await;
+            }
+            let Ok(permit) = self.rounds.clone().acquire_owned().await else { return };
+            let budget = self.shared.size_limits;
+            let queued = self.queue.take(budget.proposal_commands_max, budget.proposal_bytes_max);
+            if queued.is_empty() {
+                return;
+            }
+            batch_delay.record_batch(queued.len());
+            self.begin_round(queued, permit).await;
+        }
+    }
+
+    /// Assigns versions and dots and appends the record to the local log. From then on the writes cannot be undone.
+    async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
+        if self.has_left() {
+            let refused = |queued: QueuedWrite| {
+                drop(queued.responder.send(vec![Err(self.moving_error()); queued.request.commands.len()]))
+            };
+            return queued.into_iter().for_each(refused);
+        }
+        let traces = queued.iter().map(|queued| queued.request.trace.clone());
+        let trace = traces.into_iter().find(|trace| !trace.is_empty()).unwrap_or_default();
+        let (rule, epoch) = (self.config().ap.rule, self.config().settings.epoch);
+        let (ap_record, waiters) = match rule {
+            MergeRule::Lww => self.plan(queued),
+            rule => self.plan_crdt(rule, queued).await,
+        };
+        let ap_record = ApRecord { epoch, ..ap_record };
+        let Some(last) = ap_record.writes.last().map(|write| write.entry.version.stamp) else {
+            return waiters.into_iter().for_each(|waiter| waiter.fail(|_| unreachable!("nothing was planned")));
+        };
+        let writes: Vec<_> = ap_record.writes.iter().map(|write| (write.key.clone(), write.entry.version)).collect();
+        let bytes = ap_record.encode();
+        let first = ap_record.first.map_or(0, |first| first.number);
+        let is_crdt = ap_record.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
+        let pending = is_crdt.then(|| ap_record.writes.clone());
+        match self.log.append(ap_record, bytes.clone()).await {
+            Ok(appended) => {
+                self.observe(last);
+                pending.into_iter().for_each(|writes| self.pending_entries.add(appended.index, writes));
+                self.allocator.advance(writes.len());
+                let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters };
+                self.shared.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
+            }
+            // The versions and dots never left this node, so the next round reuses them.
+            Err(error) => {
+                let error = self.append_error(error);
+                waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
+            }
+        }
+    }
+
+    pub(crate) fn append_error(&self, error: StorageError) -> WriteError {
+        match error {
+            StorageError::DiskFull(why) => WriteError::DiskFull { why },
+            StorageError::Stopped => self.stopped_error(Effect::None),
+            error => WriteError::Poisoned { why: error.to_string(), effect: Effect::None },
+        }
+    }
+
+    /// The dot of the next write coordinated here.
+    pub(crate) fn next_dot(&self) -> Dot {
+        let own = self.shared.actor;
+        let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
+        Dot { actor: Actor { start, ..own }, number: self.allocator.next_dot() }
+    }
+
+    /// Builds the record of an LWW round, and a waiter for each request.
+    fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
+        let (first, now_ms) = (self.next_dot(), self.shared.hlc.physical_ms());
+        let (actor, is_full) = (first.actor, self.shared.health.causes().disk_full);
+        let (mut stamp, mut writes) = (self.next_stamp(), Vec::<ApWrite>::new());
+        let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
+            let planned = request.commands.into_iter().map(|command| {
+                let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
+                let (write_index, version) = (writes.len() as u32, Version { stamp, actor });
+                stamp = stamp.next();
+                let number = first.number + u64::from(write_index);
+                writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
+                Ok(PlannedWrite { index: write_index, version, dot: number, number: None })
+            });
+            Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes: planned.collect(), responder: answer }
+        });
+        let waiters = waiters.collect();
+        (ApRecord { first: Some(first), writes, ..ApRecord::default() }, waiters)
+    }
+
+    /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
+    /// frontend also does.
+    fn write_of(&self, command: WriteCommand, now_ms: u64, full: Option<&String>) -> Result<ApWrite, WriteError> {
+        let refuse = |problem: &str| Refused::Malformed { field: "operations", problem: problem.to_owned() };
+        let [operation] = <[Operation; 1]>::try_from(command.operations)
+            .map_err(|_| refuse("an ap keyspace takes one operation at a time: send several writes"))?;
+        let (key, value, expires_ms) = match operation {
+            Operation::Put { key, value, ttl_ms, condition: Condition::Always, return_previous: false } => {
+                (key, Some(value), ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms)))
+            }
+            Operation::Delete { key, condition: Condition::Always, return_previous: false } => (key, None, None),
+            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => {
+                return Err(
+                    refuse("an ap keyspace takes blind puts and deletes: use a cp keyspace for the rest").into()
+                );
+            }
+        };
+        if let Some(why) = full.filter(|_| value.is_some()) {
+            return Err(WriteError::DiskFull { why: why.clone() });
+        }
+        self.check_key(&key)?;
+        let (version, rule) = (Version::default(), MergeRule::Lww);
+        Ok(ApWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
+    }
+
+    pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), WriteError> {
+        if self.shard.spec().range.contains(key) {
+            return Ok(());
+        }
+        let (shard, epoch) = (self.shard_id(), self.config().settings.epoch);
+        Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
+    }
+
+    /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for
+    /// those that do not.
+    async fn replicate_round(self: Arc<Self>, mut round: Round, own: (AppendedRecord, OwnedSemaphorePermit)) {
+        let (mut own, mut resolved) = (Some(own), BTreeSet::new());
+        for attempt in 1.. {
+            let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
+            let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
+            if round.waiters.is_empty() || !may_change || !self.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
+                round.waiters.drain(..).for_each(|waiter| self.respond(waiter, &acks));
+                break;
+            }
+            // Resend with the newer epoch, so that replicas with an older map wait for it.
+            if let Ok(ap_record) = ApRecord::decode(round.bytes.clone()) {
+                round.bytes = ApRecord { epoch: self.config().settings.epoch, ..ap_record }.encode();
+            }
+        }
+        // A replica added in the meantime was not sent the round, and its full repair may already be past these keys.
+        for (replica, _) in self.others() {
+            if !resolved.contains(&replica) {
+                self.add_hints(replica, round.index, round.writes.clone()).await;
+            }
+        }
+    }
+
+    /// Sends the round and counts acknowledgements once. Waiters that cannot be answered because a replica has a newer
+    /// map stay in the round. Replicas that acknowledged or got a hint are added to `resolved`. Returns the counts and
+    /// the newest epoch seen.
+    async fn count_acks(
+        self: &Arc<Self>,
+        round: &mut Round,
+        own: Option<(AppendedRecord, OwnedSemaphorePermit)>,
+        resolved: &mut BTreeSet<ReplicaId>,
+    ) -> (AckTracker, u64) {
+        let (config, others) = (self.config(), self.others());
+        let mut acks = AckTracker::new(JointQuorum::of(&config, self.id), self.id);
+        let (index, epoch) = (round.index, acks.epoch());
+        let mut newest = epoch;
+        // Hints are recorded only after the local apply, because a full repair covers only applied rows.
+        let (mut missed, mut superseded, mut unseen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
+        let (appended, mut permit) = own.unzip();
+        match appended {
+            Some(appended) if !planted!("bug-own-copy-not-awaited") => {
+                events.push(appended.applied().map(RoundEvent::Local).boxed());
+            }
+            Some(_) | None => acks.ack_local(self.is_joint()),
+        }
+        events.extend(others.into_iter().map(|peer| self.replicate_to(peer, round.bytes.clone()).boxed()));
+        while let Some(event) = events.next().await {
+            match event {
+                RoundEvent::Local(Ok(_)) => {
+                    self.pending_entries.remove_applied(index);
+                    drop(permit.take());
+                    acks.ack_local(self.is_joint());
+                }
+                RoundEvent::Local(Err(error)) => {
+                    // The write may survive on other replicas, so its effect is unknown.
+                    let why = error.to_string();
+                    let lost = |_| WriteError::Poisoned { why: why.clone(), effect: Effect::Unknown };
+                    round.waiters.drain(..).for_each(|waiter| waiter.fail(lost));
+                    drop(permit.take());
+                }
+                RoundEvent::Remote(replica, Ok(ReplicateResponse { header, superseded: newer })) => {
+                    newer.iter().for_each(|newer| self.observe(newer.by));
+                    unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
+                    self.replicated_dots.add(self.shared.actor, round.first, round.writes.len());
+                    superseded.extend(newer.into_iter().map(|newer| newer.position));
+                    self.ack_for_peer(replica, index);
+                    resolved.insert(replica);
+                    newest = newest.max(header.epoch);
+                    self.count_ack(&mut acks, replica, header);
+                }
+                RoundEvent::Remote(replica, Err(why)) => {
+                    acks.fail(replica, why);
+                    missed.push(replica);
+                }
+            }
+            let decided = round.waiters.extract_if(.., |waiter| match acks.status(waiter.ack) {
+                AckStatus::Reached => true,
+                AckStatus::Failed => newest <= epoch,
+                AckStatus::Pending => false,
+            });
+            for waiter in decided.collect::<Vec<_>>() {
+                if acks.status(waiter.ack) == AckStatus::Reached && waiter.needs_rewrite(&superseded) {
+                    // The rewrite wins, so these are not lost updates.
+                    let own: BTreeSet<u32> = waiter.writes.iter().flatten().map(|planned| planned.index).collect();
+                    unseen.retain(|write_index| !own.contains(write_index));
+                    let again =
+                        self.clone().rewrite_superseded(waiter, acks.clone(), superseded.clone(), round.bytes.clone());
+                    self.shared.tasks.spawn(again);
+                } else {
+                    self.respond(waiter, &acks);
+                }
+            }
+            // Waiters are not delayed by recording hints: until then the log retains the round.
+            if acks.has_local_ack() && round.waiters.is_empty() {
+                self.add_hints_for_missed(&mut missed, round, resolved).await;
+            }
+        }
+        if acks.has_local_ack() {
+            self.add_hints_for_missed(&mut missed, round, resolved).await;
+        }
+        self.count_lost_updates(
+            unseen.into_iter().filter_map(|write_index| Some(round.writes.get(write_index as usize)?.1)),
+        );
+        (acks, newest)
+    }
+
+    /// Records hints for the replicas that missed the round.
+    async fn add_hints_for_missed(
+        &self,
+        missed: &mut Vec<ReplicaId>,
+        round: &Round,
+        resolved: &mut BTreeSet<ReplicaId>,
+    ) {
+        for replica in missed.drain(..) {
+            if resolved.insert(replica) {
+                self.add_hints(replica, round.index, round.writes.clone()).await;
+            }
+        }
+    }
+
+    /// Sends a record to another replica.
+    async fn replicate_to(&self, peer: (ReplicaId, NodeId), record: Bytes) -> RoundEvent {
+        let response = self.send(MessageKind::Replicate, Lane::Data, peer, record, REPLICATE_TIMEOUT).await;
+        let stored = response.map_err(|error| error.to_string());
+        RoundEvent::Remote(
+            peer.0,
+            stored.and_then(|response| ReplicateResponse::decode(response).map_err(|error| error.to_string())),
+        )
+    }
+
+    /// Counts an acknowledgement only if it is from the round's epoch.
+    fn count_ack(&self, acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
+        if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
+            acks.ack_from(replica, header.is_joint);
+        } else {
+            let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
+            acks.fail(replica, why);
+        }
+    }
+
+    /// Repeats a waiter's superseded writes with higher stamps, then responds. Boxed because it recursively starts a
+    /// round.
+    fn rewrite_superseded(
+        self: Arc<Self>,
+        waiter: Waiter,
+        acks: AckTracker,
+        superseded: BTreeSet<u32>,
+        record: Bytes,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Ok(record) = ApRecord::decode(record) else { return self.respond(waiter, &acks) };
+            let now_ms = self.shared.hlc.physical_ms();
+            let own = waiter.writes.iter().flatten().map(|planned| planned.index);
+            let again = own
+                .filter(|write_index| superseded.contains(write_index))
+                .filter_map(|write_index| record.writes.get(write_index as usize));
+            let commands = again.map(|write| command_of(write, now_ms)).collect();
+            let request = WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true };
+            let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
+            let seen = self.seen_by_writer(&waiter.writes);
+            let results = waiter.writes.into_iter().map(|write| match write {
+                Ok(planned) if superseded.contains(&planned.index) => {
+                    again.next().expect("every rewritten command has a result")
+                }
+                Ok(planned) => Ok(self.write_result(waiter.ack, planned, &seen, &acks)),
+                Err(refused) => Err(refused),
+            });
+            let _ = waiter.responder.send(results.collect());
+        })
+    }
+
+    /// Sends one RPC to another replica. Fails at once if its node is considered down.
+    pub(crate) async fn send(
+        &self,
+        kind: MessageKind,
+        lane: Lane,
+        (to_replica, to): (ReplicaId, NodeId),
+        payload: Bytes,
+        rpc_timeout: Duration,
+    ) -> Result<Bytes, CallError> {
+        if self.shared.liveness.is_lost(to) {
+            return Err(CallError::Unreachable(format!("node {to} is lost")));
+        }
+        let (group, from_replica) = (self.group_id(), self.id);
+        let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: rpc_timeout };
+        self.shared.peers.call(message).await
+    }
+}
+
+/// Converts a write back into the command that would produce it.
+fn command_of(write: &ApWrite, now_ms: u64) -> WriteCommand {
+    let (key, condition, return_previous) = (write.key.clone(), Condition::Always, false);
+    let operation = match write.entry.value.clone() {
+        Some(value) => {
+            let ttl_ms = write.entry.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms).max(1));
+            Operation::Put { key, value, ttl_ms, condition, return_previous }
+        }
+        None => Operation::Delete { key, condition, return_previous },
+    };
+    WriteCommand { request: None, operations: vec![operation] }
+}

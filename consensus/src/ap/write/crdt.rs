@@ -1,0 +1,205 @@
+//! Plans CRDT writes (counters, sets, siblings) as a read-modify-write of the key's state.
+//!
+//! The current state is the stored row merged with entries that are logged but not yet applied. A round writes each key
+//! once, with its whole state. CRDT writes merge, so they are never superseded.
+//!
+//! **Invariant.** A write builds on all earlier writes coordinated here for its key, so the state it replicates never
+//! regresses (`kvorum_storage::crdt`).
+
+use super::{
+    queue::QueuedWrite,
+    waiter::{PlannedWrite, Waiter},
+};
+use crate::ap::replica::ApReplica;
+use bytes::Bytes;
+use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
+use kvorum_storage::{
+    Condition, Entry, Operation, WriteCommand,
+    ap_shard::{ApRecord, ApWrite},
+    crdt::{CrdtOp, CrdtState},
+};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+
+/// Record size above which a write to a further key is rejected as overloaded.
+const RECORD_BYTES_MAX: usize = 16 << 20;
+
+/// Entries of the rounds in flight: logged, but possibly not yet applied.
+#[derive(Default)]
+pub(crate) struct PendingEntries(Mutex<BTreeMap<Bytes, (u64, Entry)>>);
+
+impl PendingEntries {
+    /// Adds the writes of the record logged at `index`.
+    pub(crate) fn add(&self, index: u64, writes: Vec<ApWrite>) {
+        self.0.lock().extend(writes.into_iter().map(|write| (write.key, (index, write.entry))));
+    }
+
+    /// Drops the entries of records up to `index`, which have been applied.
+    pub(crate) fn remove_applied(&self, index: u64) {
+        self.0.lock().retain(|_, (at, _)| *at > index);
+    }
+
+    fn get(&self, key: &Bytes) -> Option<Entry> {
+        self.0.lock().get(key).map(|(_, entry)| entry.clone())
+    }
+}
+
+/// The new state of one key in a round.
+struct KeyDraft {
+    key: Bytes,
+    version: Version,
+    state: CrdtState,
+}
+
+/// A record being built.
+struct RecordDraft {
+    rule: MergeRule,
+    first: Dot,
+    drafts: Vec<KeyDraft>,
+    positions: BTreeMap<Bytes, usize>,
+    bytes: usize,
+}
+
+impl ApReplica {
+    /// Builds the record of a CRDT round, and a waiter for each request. Requests that do not fit return to the head of
+    /// the queue.
+    pub(crate) async fn plan_crdt(&self, rule: MergeRule, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
+        let first = self.next_dot();
+        let mut drafts = RecordDraft { rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 };
+        let (mut waiters, mut queued) = (Vec::new(), queued.into_iter());
+        while drafts.bytes < self.shared.size_limits.proposal_bytes_max
+            && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
+        {
+            let mut writes = Vec::with_capacity(request.commands.len());
+            for command in request.commands {
+                writes.push(self.plan_one(&mut drafts, command).await);
+            }
+            waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
+        }
+        self.queue.put_back(queued);
+        (drafts.into_record(), waiters)
+    }
+
+    async fn plan_one(&self, drafts: &mut RecordDraft, command: WriteCommand) -> Result<PlannedWrite, WriteError> {
+        let (key, change) = change_of(drafts.rule, command)?;
+        self.check_key(&key)?;
+        let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
+        if let Some(why) = self.shared.health.causes().disk_full.filter(|_| adds) {
+            return Err(WriteError::DiskFull { why });
+        }
+        let known = drafts.positions.get(&key).copied();
+        let position = known.unwrap_or(drafts.drafts.len());
+        if known.is_none() && drafts.bytes > RECORD_BYTES_MAX {
+            return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
+        }
+        let held = match known {
+            Some(position) => drafts.drafts[position].state.clone(),
+            None => self.current_crdt_state(&key).await?,
+        };
+        let (mut state, before) = (held.clone(), held.bytes());
+        let dot = Dot { number: drafts.first.number + position as u64, ..drafts.first };
+        let number = state.change(dot, change).map_err(|overflow| {
+            let problem = format!("is refused: {overflow}, and the counter stays as it is");
+            Refused::Malformed { field: "increment", problem }
+        })?;
+        self.check_size(drafts.rule, &held, &state)?;
+        let version = match known {
+            Some(position) => drafts.drafts[position].version,
+            None => {
+                // The stamps within a record are consecutive.
+                let after = drafts.drafts.last().map(|draft| draft.version.stamp.next());
+                let version = Version { stamp: after.unwrap_or_else(|| self.next_stamp()), actor: dot.actor };
+                drafts.positions.insert(key.clone(), position);
+                drafts.drafts.push(KeyDraft { key, version, state: CrdtState::default() });
+                drafts.bytes += before;
+                version
+            }
+        };
+        drafts.bytes = (drafts.bytes + state.bytes()).saturating_sub(before);
+        drafts.drafts[position].state = state;
+        Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
+    }
+
+    /// The key's state, including all writes coordinated here so far.
+    async fn current_crdt_state(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
+        // Check pending entries first: one that is no longer pending is in the rows.
+        let pending = self.pending_entries.get(key);
+        let row = self.get_entry(key.clone()).await.map_err(|error| self.append_error(error))?;
+        let entry = match (pending, row) {
+            (Some(pending), Some(row)) => Some(pending.merge(row)),
+            (pending, row) => pending.or(row),
+        };
+        Ok(entry.and_then(|entry| entry.crdt()).unwrap_or_default())
+    }
+
+    /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is
+    /// kept and may only shrink.
+    fn check_size(&self, rule: MergeRule, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
+        let bytes_max = self.config().ap.value_bytes_max;
+        if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
+            return Err(Refused::OverLimit {
+                field: "siblings",
+                actual: after.items() as u64,
+                limit: "siblings_max",
+                max: SIBLINGS_MAX as u64,
+                fix: "read the key, and write one value with the context of that answer",
+            });
+        }
+        // A counter's size depends on the number of actors, not on its value.
+        if rule != MergeRule::Counter && after.bytes() > bytes_max && after.bytes() > before.bytes() {
+            return Err(Refused::OverLimit {
+                field: "value",
+                actual: after.bytes() as u64,
+                limit: "value_bytes_max",
+                max: bytes_max as u64,
+                fix: "remove something first, spread it over more keys, or raise the keyspace's value_bytes_max",
+            });
+        }
+        Ok(())
+    }
+}
+
+impl RecordDraft {
+    fn into_record(self) -> ApRecord {
+        let RecordDraft { rule, first, drafts, .. } = self;
+        let writes = (first.number..).zip(drafts).map(|(number, KeyDraft { key, version, state })| ApWrite {
+            key,
+            entry: Entry::from_crdt(rule, version, number, &state),
+        });
+        ApRecord { first: Some(first), writes: writes.collect(), ..ApRecord::default() }
+    }
+}
+
+/// Converts a command into a CRDT change. Rejects operations that do not fit the merge rule, as the frontend also does.
+fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
+    let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
+    let Ok([operation]) = <[Operation; 1]>::try_from(command.operations) else {
+        return refuse("an ap keyspace takes one operation at a time: send several writes".to_owned());
+    };
+    match (rule, operation) {
+        (MergeRule::Counter, Operation::Increment { key, delta, return_previous: false }) => {
+            Ok((key, CrdtOp::Increment(delta)))
+        }
+        (MergeRule::Counter, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
+            Ok((key, CrdtOp::Reset))
+        }
+        (
+            MergeRule::Set,
+            Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false },
+        ) => Ok((key, CrdtOp::Add(value))),
+        (MergeRule::Set, Operation::Delete { key, condition: Condition::Value(element), return_previous: false }) => {
+            Ok((key, CrdtOp::Remove(element)))
+        }
+        (MergeRule::Set, Operation::Delete { key, condition: Condition::Always, return_previous: false }) => {
+            Ok((key, CrdtOp::Clear))
+        }
+        (
+            MergeRule::Siblings,
+            Operation::Put { key, value, ttl_ms: None, condition: Condition::Seen(seen), return_previous: false },
+        ) => Ok((key, CrdtOp::Replace { seen, value: Some(value) })),
+        (MergeRule::Siblings, Operation::Delete { key, condition: Condition::Seen(seen), return_previous: false }) => {
+            Ok((key, CrdtOp::Replace { seen, value: None }))
+        }
+        (rule, _) => refuse(format!("this operation is not supported by a keyspace that merges by {rule}")),
+    }
+}

@@ -1,0 +1,190 @@
+//! Byte-bounded queue of write requests that have no version yet.
+//!
+//! **Invariant.** A request whose caller stopped waiting is dropped. Otherwise it would get a late version and
+//! overwrite what the same client has since written elsewhere.
+
+use bytes::Bytes;
+use kvorum_api::{Refused, WriteAck, WriteError};
+use kvorum_storage::{Operation, WriteCommand};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use tokio::sync::oneshot;
+
+use crate::replicator::WriteResult;
+
+/// Memory cost of a write beyond its key and value.
+const WRITE_OVERHEAD_BYTES: usize = 96;
+
+/// One result per command, in order.
+pub(crate) type WriteResults = Vec<Result<WriteResult, WriteError>>;
+
+/// The commands of one request.
+pub(crate) struct WriteRequest {
+    pub(crate) commands: Vec<WriteCommand>,
+    pub(crate) ack: WriteAck,
+    /// Trace context; empty if the request is not traced.
+    pub(crate) trace: Bytes,
+    /// Whether these are superseded writes being repeated.
+    pub(crate) is_rewrite: bool,
+}
+
+/// A queued request and its response channel.
+pub(crate) struct QueuedWrite {
+    ticket: u64,
+    weight: usize,
+    pub(crate) request: WriteRequest,
+    pub(crate) responder: oneshot::Sender<WriteResults>,
+}
+
+/// The caller's handle to a queued request.
+pub(crate) struct QueueHandle {
+    pub(crate) ticket: u64,
+    pub(crate) response_rx: oneshot::Receiver<WriteResults>,
+    /// Whether the queue had no consumer, so that the caller must spawn one.
+    pub(crate) is_first: bool,
+}
+
+/// Write requests waiting for a round.
+pub(crate) struct WriteQueue {
+    bytes_max: usize,
+    waiting: Mutex<QueueState>,
+}
+
+#[derive(Default)]
+struct QueueState {
+    queued: VecDeque<QueuedWrite>,
+    bytes: usize,
+    last_ticket: u64,
+    /// Whether a task is draining the queue.
+    has_consumer: bool,
+    is_closed: bool,
+}
+
+impl WriteQueue {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        WriteQueue { bytes_max, waiting: Mutex::default() }
+    }
+
+    /// Queues a request.
+    ///
+    /// # Errors
+    /// The queue is full or closed.
+    pub(crate) fn push(&self, request: WriteRequest) -> Result<QueueHandle, Refused> {
+        let weight = request.commands.iter().flat_map(|command| &command.operations).map(weight_of).sum();
+        let (responder, response_rx) = oneshot::channel();
+        let mut waiting = self.waiting.lock();
+        if waiting.is_closed {
+            return Err(Refused::Draining);
+        }
+        if waiting.bytes + weight > self.bytes_max && !waiting.queued.is_empty() {
+            return Err(Refused::Overloaded { limit: "queue_bytes_max", max: self.bytes_max as u64 });
+        }
+        waiting.last_ticket += 1;
+        waiting.bytes += weight;
+        let ticket = waiting.last_ticket;
+        waiting.queued.push_back(QueuedWrite { ticket, weight, request, responder });
+        Ok(QueueHandle { ticket, response_rx, is_first: !std::mem::replace(&mut waiting.has_consumer, true) })
+    }
+
+    /// Removes a request. Returns false if its round has already started.
+    pub(crate) fn withdraw(&self, ticket: u64) -> bool {
+        let mut waiting = self.waiting.lock();
+        let Some(position) = waiting.queued.iter().position(|queued| queued.ticket == ticket) else { return false };
+        let withdrawn = waiting.queued.remove(position);
+        waiting.bytes -= withdrawn.map_or(0, |queued| queued.weight);
+        true
+    }
+
+    pub(crate) fn length(&self) -> usize {
+        self.waiting.lock().queued.len()
+    }
+
+    /// Takes the requests for one round. If the result is empty, the consumer must exit.
+    pub(crate) fn take(&self, commands_max: usize, bytes_max: usize) -> Vec<QueuedWrite> {
+        let mut waiting = self.waiting.lock();
+        let (mut taken, mut commands, mut bytes) = (Vec::new(), 0, 0);
+        while let Some(next) = waiting.queued.pop_front() {
+            let weight = next.weight;
+            if next.responder.is_closed() {
+                waiting.bytes -= weight;
+                continue;
+            }
+            (commands, bytes) = (commands + next.request.commands.len(), bytes + weight);
+            if !taken.is_empty() && (commands > commands_max || bytes > bytes_max) {
+                waiting.queued.push_front(next);
+                break;
+            }
+            waiting.bytes -= weight;
+            taken.push(next);
+        }
+        waiting.has_consumer = !taken.is_empty();
+        taken
+    }
+
+    /// Returns requests that did not fit into their round to the head of the queue.
+    pub(crate) fn put_back(&self, queued: impl DoubleEndedIterator<Item = QueuedWrite>) {
+        let mut waiting = self.waiting.lock();
+        for queued in queued.rev() {
+            waiting.bytes += queued.weight;
+            waiting.queued.push_front(queued);
+        }
+    }
+
+    /// Rejects new requests and drops the queued ones, which closes their response channels.
+    pub(crate) fn close(&self) {
+        let mut waiting = self.waiting.lock();
+        waiting.is_closed = true;
+        (waiting.queued, waiting.bytes) = (VecDeque::new(), 0);
+    }
+}
+
+fn weight_of(operation: &Operation) -> usize {
+    let value = match operation {
+        Operation::Put { value, .. } => value.len(),
+        Operation::Delete { .. } | Operation::Increment { .. } => 0,
+    };
+    WRITE_OVERHEAD_BYTES + operation.key().len() + value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_storage::Condition;
+
+    fn request(values: &[usize]) -> WriteRequest {
+        let commands = values.iter().map(|bytes| {
+            let value = Bytes::from(vec![0; *bytes]);
+            let (key, condition) = (Bytes::from_static(b"k"), Condition::Always);
+            let operation = Operation::Put { key, value, ttl_ms: None, condition, return_previous: false };
+            WriteCommand { request: None, operations: vec![operation] }
+        });
+        WriteRequest { commands: commands.collect(), ack: WriteAck::One, trace: Bytes::new(), is_rewrite: false }
+    }
+
+    #[test]
+    fn abandoned_request_is_dropped_and_frees_space() {
+        let queue = WriteQueue::new(1_000);
+        let gone = queue.push(request(&[400])).unwrap();
+        assert!(gone.is_first);
+        let stays = queue.push(request(&[400])).unwrap();
+        assert!(!stays.is_first);
+        assert!(matches!(queue.push(request(&[400])), Err(Refused::Overloaded { .. })));
+        drop(gone);
+        let taken = queue.take(100, usize::MAX);
+        assert_eq!(taken.iter().map(|queued| queued.ticket).collect::<Vec<_>>(), [stays.ticket]);
+        assert!(!queue.withdraw(stays.ticket), "its round has begun");
+        assert!(queue.take(100, usize::MAX).is_empty());
+        assert!(queue.push(request(&[900])).unwrap().is_first, "the queue has space and no consumer");
+    }
+
+    #[test]
+    fn round_takes_whole_requests_up_to_limits_and_oversized_one_alone() {
+        let queue = WriteQueue::new(usize::MAX);
+        let _waiting: Vec<QueueHandle> =
+            [&[1, 1][..], &[1], &[9_000], &[1]].map(|values| queue.push(request(values)).unwrap()).into();
+        let sizes = |queue: &WriteQueue| {
+            queue.take(3, 1_000).iter().map(|queued| queued.request.commands.len()).collect::<Vec<_>>()
+        };
+        assert_eq!([sizes(&queue), sizes(&queue), sizes(&queue)], [vec![2, 1], vec![1], vec![1]]);
+    }
+}

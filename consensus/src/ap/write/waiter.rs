@@ -1,0 +1,108 @@
+//! Requests that wait for a write round, and their responses.
+//!
+//! The coordinator decides when to respond.
+//!
+//! **Invariant.** Each waiter gets exactly one response, with one result per command, in order.
+
+use super::{
+    ack_tracker::{AckStatus, AckTracker},
+    queue::WriteResults,
+};
+use crate::{ap::replica::ApReplica, replicator::WriteResult};
+use kvorum_api::{Dot, Version, VersionVector, WriteAck, WriteError};
+use kvorum_storage::{
+    OperationResult, Outcome,
+    command::{OperationStatus, Previous},
+};
+use std::collections::BTreeSet;
+use tokio::sync::oneshot;
+
+/// The version and dot that a round assigned to a command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlannedWrite {
+    /// Index of the write in the record.
+    pub(crate) index: u32,
+    pub(crate) version: Version,
+    /// The counter of its dot.
+    pub(crate) dot: u64,
+    /// A CRDT counter's value after the write.
+    pub(crate) number: Option<i64>,
+}
+
+/// A request that waits for a round in flight.
+pub(crate) struct Waiter {
+    pub(crate) ack: WriteAck,
+    pub(crate) is_rewrite: bool,
+    /// Per command: the planned write, or why it was rejected.
+    pub(crate) writes: Vec<Result<PlannedWrite, WriteError>>,
+    pub(crate) responder: oneshot::Sender<WriteResults>,
+}
+
+impl Waiter {
+    /// Whether one of its writes was superseded and must be rewritten before it is acknowledged. Never for
+    /// `WriteAck::One`.
+    pub(crate) fn needs_rewrite(&self, superseded: &BTreeSet<u32>) -> bool {
+        let is_superseded = || self.writes.iter().flatten().any(|planned| superseded.contains(&planned.index));
+        self.ack != WriteAck::One
+            && !self.is_rewrite
+            && !superseded.is_empty()
+            && !self.responder.is_closed()
+            && is_superseded()
+    }
+
+    /// Fails every planned write with `why`; rejected commands keep their own error.
+    pub(crate) fn fail(self, why: impl Fn(Version) -> WriteError) {
+        let writes = self.writes.into_iter();
+        let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
+        let _ = self.responder.send(results.collect());
+    }
+}
+
+impl ApReplica {
+    /// Responds according to the acknowledgements counted.
+    pub(crate) fn respond(&self, waiter: Waiter, acks: &AckTracker) {
+        let (ack, shard) = (waiter.ack, self.shard_id());
+        if acks.status(ack) == AckStatus::Failed {
+            let (durable, replicas) = acks.acked_and_total(ack);
+            let why = acks.last_error().to_owned();
+            return waiter.fail(|version| WriteError::NotAcknowledged {
+                shard,
+                ack,
+                durable,
+                replicas,
+                version,
+                why: why.clone(),
+            });
+        }
+        let seen = self.seen_by_writer(&waiter.writes);
+        let writes = waiter.writes.into_iter();
+        let results = writes.map(|write| write.map(|planned| self.write_result(ack, planned, &seen, acks)));
+        let _ = waiter.responder.send(results.collect());
+    }
+
+    /// The writer's session vector, once these writes have been applied locally.
+    pub(crate) fn seen_by_writer(&self, writes: &[Result<PlannedWrite, WriteError>]) -> VersionVector {
+        let mut seen = self.session_vector(&self.shard.vector(), None);
+        let own = writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
+        own.for_each(|dot| seen.add(dot));
+        seen
+    }
+
+    pub(crate) fn write_result(
+        &self,
+        ack: WriteAck,
+        planned: PlannedWrite,
+        seen: &VersionVector,
+        acks: &AckTracker,
+    ) -> WriteResult {
+        let PlannedWrite { version, number, .. } = planned;
+        let result = OperationResult {
+            status: OperationStatus::Applied,
+            previous: Previous::NotRequested,
+            number,
+            version: Some(version),
+        };
+        let outcome = Outcome::Written { applied: true, repeated: false, results: vec![result] };
+        WriteResult { outcome, receipt: self.write_receipt(ack, version, seen.clone(), acks.durable()) }
+    }
+}

@@ -1,0 +1,355 @@
+//! Leader lease: the leader serves linearizable reads locally while no other replica can have been elected.
+//!
+//! ```text
+//!   leader     sent t ────────────────▶ lease valid until t + election_min / 2
+//!   follower        received at r, acknowledged ────────────────────▶ rejects votes until r + election_max
+//! ```
+//!
+//! A follower that acknowledges an append sent at `t` received it after `t`. It then promises to reject votes for
+//! `election_max`. The leader relies on a majority's promises for `election_min / 2`, at most a third of that. Only the
+//! *rates* of two monotonic clocks matter, never their values: they would have to differ by a factor of two before a
+//! second leader could be elected during the lease.
+//!
+//! Five cases could break the promise:
+//! - A restart or a new Raft instance forgets it. If the group may use leases (they are enabled in the applied, logged
+//!   or desired settings), a replica that has ever participated neither votes nor campaigns until `election_max` after
+//!   its last possible promise: the process start, or the previous instance's last contact with a leader. The leader
+//!   counts only followers whose log reaches the index at which it saw the setting, so every counted follower knows
+//!   about leases.
+//! - openraft forgets it on seeing another vote. The promise is therefore enforced here, before a request reaches
+//!   openraft.
+//! - A leader transfer starts an election that overrides promises. The leader first gives up its lease for the rest of
+//!   the term, because the request may arrive late.
+//! - A leader removed from the voters keeps leading until it is replaced, and openraft may start a transfer on its own.
+//!   A non-voter therefore holds no lease.
+//! - Hibernation stops the Raft instances. The leader suspends its lease first, and after resuming counts only appends
+//!   sent since.
+//!
+//! **Assumption, and the reason leases are off by default.** The monotonic clock keeps running while the process or
+//! machine is paused. Do not enable leases on a machine whose clock stops when it is suspended.
+//!
+//! **Invariant.** While a leader's lease is valid, no leader has been elected in a later term.
+
+use crate::{
+    config::Timing,
+    cp::{
+        codec::raft::{decode_entry, decode_proposal},
+        replication::ack_times::AckTimes,
+        state::{GroupState, RaftRole, to_tokio_instant},
+        storage::{ReplicaStore, state_machine::StateMachine},
+        types::{Metrics, Payload, Types},
+    },
+};
+use kvorum_api::GroupId;
+use kvorum_storage::{
+    Journal, StorageError,
+    command::{Command, Settings},
+    planted,
+};
+use openraft::{Raft, ServerState};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Bytes of log scanned per read.
+const SCAN_BYTES: usize = 1 << 20;
+
+/// The leader and follower sides of one replica's lease.
+pub(crate) struct Lease {
+    /// How long the lease lasts, from the send time of an acknowledged append.
+    lease_duration: Duration,
+    /// How long a follower rejects votes after a message from its leader.
+    promise_duration: Duration,
+    /// A promise made by an earlier process run or Raft instance may be in force until then.
+    guarded_until: Option<Instant>,
+    /// The time of the last message from a leader.
+    promised_at: Mutex<Option<Instant>>,
+    leader_state: Mutex<LeaderState>,
+    /// Serializes updates of openraft's `elect` switch.
+    campaign_lock: Mutex<()>,
+}
+
+#[derive(Default)]
+struct LeaderState {
+    /// The term whose lease was suspended for hibernation.
+    suspended_in: Option<u64>,
+    /// Only appends sent at or after this time count.
+    valid_from: Option<Instant>,
+    /// The applied index at which this replica first saw leases enabled. A follower whose log reaches it has the
+    /// setting too.
+    enabled_at: Option<u64>,
+}
+
+impl Lease {
+    /// `promised_before` bounds the time of any promise made by an earlier process run or Raft instance; `None` = there
+    /// was none.
+    pub(crate) fn new(timing: &Timing, promised_before: Option<Instant>) -> Self {
+        Lease {
+            lease_duration: if planted!("bug-lease-too-long") {
+                6 * timing.election_max
+            } else {
+                timing.election_min / 2
+            },
+            promise_duration: timing.election_max,
+            guarded_until: promised_before.map(|before| before + timing.election_max),
+            promised_at: Mutex::default(),
+            leader_state: Mutex::default(),
+            campaign_lock: Mutex::default(),
+        }
+    }
+
+    /// Whether an earlier run of this replica may have made a promise that a lease relies on. `desired` holds the
+    /// desired settings.
+    pub(crate) fn may_have_promised(store: &ReplicaStore, desired: &Settings) -> bool {
+        let state = store.journal.group(store.group);
+        let has_participated =
+            state.vote.is_some() || state.entries.is_some() || store.shard.state().settings.is_some();
+        has_participated && (desired.has_leases || store.leases_enabled_at_open)
+    }
+
+    /// The end of the startup guard, during which the replica neither votes nor campaigns; `None` if it is over.
+    pub(crate) fn guarded_until(&self) -> Option<Instant> {
+        self.guarded_until.filter(|until| Instant::now() < *until)
+    }
+
+    /// Records a message from a leader, which renews the promise not to vote.
+    pub(crate) fn promise(&self) {
+        *self.promised_at.lock() = Some(Instant::now());
+    }
+
+    /// The time of this Raft instance's last promise.
+    pub(crate) fn promised_at(&self) -> Option<Instant> {
+        *self.promised_at.lock()
+    }
+
+    /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
+    /// itself requested the election.
+    pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), String> {
+        if self.guarded_until().is_some() {
+            return Err("this replica restarted and a leader lease may still be in force".to_owned());
+        }
+        let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promise_duration);
+        if is_promised && !is_leader_transfer {
+            return Err("this replica received a message from its leader recently".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Suspends the lease of `term` until [`Lease::resume`]. Called before hibernating.
+    pub(crate) fn suspend(&self, term: u64) {
+        self.leader_state.lock().suspended_in = Some(term);
+    }
+
+    /// Resumes the lease. Only appends sent from now on count.
+    pub(crate) fn resume(&self) {
+        let mut leader_state = self.leader_state.lock();
+        leader_state.suspended_in = None;
+        leader_state.valid_from = Some(Instant::now());
+    }
+
+    /// Whether the leader of `term` may serve a read locally now.
+    pub(crate) fn is_valid(&self, core: &GroupState, term: u64) -> bool {
+        let state = core.store.shard.state();
+        let Some(applied) = state.applied.position else { return false };
+        let mut leader_state = self.leader_state.lock();
+        if !state.settings.is_some_and(|settings| settings.has_leases) {
+            leader_state.enabled_at = None;
+            return false;
+        }
+        let enabled_at = *leader_state.enabled_at.get_or_insert(applied.index);
+        let is_suspended = leader_state.suspended_in == Some(term) || core.transfer_started_in(term).is_some();
+        if applied.term != term || is_suspended {
+            return false;
+        }
+        let own = (core.replica.0, &core.ack_times);
+        let sent_at = core.with_metrics(|metrics| quorum_send_time(own, metrics, term, enabled_at)).flatten();
+        sent_at.is_some_and(|sent| Some(sent) >= leader_state.valid_from && sent.elapsed() < self.lease_duration)
+    }
+}
+
+impl GroupState {
+    /// Lets openraft campaign if the replica is eligible, allowed to and past its startup guard. The lock ensures that
+    /// the last of several concurrent calls sets the current value.
+    pub(crate) fn refresh_campaigning(&self, raft: &Raft<Types, StateMachine>) {
+        let _guard = self.lease.campaign_lock.lock();
+        let may_run = self.is_electable.load(Ordering::Relaxed) && self.may_campaign.load(Ordering::Relaxed);
+        raft.runtime_config().elect(may_run && self.lease.guarded_until().is_none());
+    }
+
+    /// The current term, if this replica leads and holds a valid lease.
+    pub(crate) fn lease_term(&self) -> Option<u64> {
+        let RaftRole::Leader { term } = self.role() else { return None };
+        self.lease.is_valid(self, term).then_some(term)
+    }
+
+    /// Suspends the lease if this replica leads.
+    pub(crate) fn suspend_lease(&self) {
+        if let RaftRole::Leader { term } = self.role() {
+            self.lease.suspend(term);
+        }
+    }
+}
+
+/// Enables campaigning when the startup guard ends.
+pub(crate) async fn campaign_after_guard(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) {
+    let Some(until) = core.lease.guarded_until() else { return };
+    tokio::time::sleep_until(until).await;
+    core.refresh_campaigning(&raft);
+}
+
+/// The latest send time acknowledged by a majority, counting only voters whose log reaches `enabled_at`. `None` unless
+/// this replica leads in `term`, has committed an entry in it and is a voter. (openraft makes a removed leader transfer
+/// leadership on its own, which overrides promises.)
+fn quorum_send_time(
+    (own, ack_times): (u64, &AckTimes),
+    metrics: &Metrics,
+    term: u64,
+    enabled_at: u64,
+) -> Option<Instant> {
+    let has_committed_in_term = metrics.state == ServerState::Leader
+        && metrics.current_term == term
+        && metrics.membership_config.voter_ids().any(|voter| voter == own)
+        && metrics.cluster_committed.is_some_and(|log_id| log_id.leader_id.term == term);
+    if !has_committed_in_term {
+        return None;
+    }
+    let (matched, last_ack) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+    let sent = |voter: u64| {
+        let knows_lease_setting =
+            matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= enabled_at);
+        let last_ack = last_ack.get(&voter).copied().flatten().and_then(|last_ack| to_tokio_instant(*last_ack));
+        // openraft's time may be later than the send time of the acknowledged append: see `ack_times`.
+        last_ack.filter(|_| knows_lease_setting).min(ack_times.in_term(term, voter))
+    };
+    let membership = metrics.membership_config.membership();
+    let learner_time = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("bug-learner-counted"));
+    joint_majority_time(membership.get_joint_config(), own, |voter| sent(voter).max(learner_time()))
+}
+
+/// The latest time reached by a majority of every voter set. A joint configuration has two sets.
+pub(crate) fn joint_majority_time(
+    configs: &[BTreeSet<u64>],
+    own: u64,
+    reached: impl Fn(u64) -> Option<Instant>,
+) -> Option<Instant> {
+    configs.iter().map(|voters| majority_time(voters, own, Instant::now(), &reached)).min().flatten()
+}
+
+/// The latest time reached by a majority of `voters`. `own` counts as `now`.
+fn majority_time(
+    voters: &BTreeSet<u64>,
+    own: u64,
+    now: Instant,
+    reached: impl Fn(u64) -> Option<Instant>,
+) -> Option<Instant> {
+    let mut times: Vec<Option<Instant>> =
+        voters.iter().map(|voter| if *voter == own { Some(now) } else { reached(*voter) }).collect();
+    times.sort_by(|left, right| right.cmp(left));
+    times.get(voters.len() / 2).copied().flatten()
+}
+
+/// Whether any log entry after `after`, committed or not, enables leases.
+pub(crate) fn log_enables_leases(
+    journal: &dyn Journal,
+    group: GroupId,
+    after: Option<u64>,
+) -> Result<bool, StorageError> {
+    let Some((first, last)) = journal.group(group).entries else { return Ok(false) };
+    let mut next = first.max(after.map_or(0, |index| index + 1));
+    while next <= last {
+        let records = journal.entries(group, next..last + 1, SCAN_BYTES)?;
+        let Some(end) = records.last().map(|record| record.index) else { return Ok(false) };
+        for record in records {
+            let entry = decode_entry(record).map_err(crate::cp::storage::unknown_format)?;
+            let Payload::Normal(encoded) = entry.payload else { continue };
+            let commands = decode_proposal(&encoded)?.commands;
+            if commands.iter().any(|command| matches!(command, Command::Configure(settings) if settings.has_leases)) {
+                return Ok(true);
+            }
+        }
+        next = end + 1;
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cp::types::{LogId, Membership, StoredMembership};
+    use openraft::{alias::InstantOf, async_runtime::Instant as _};
+
+    fn timing() -> Timing {
+        Timing::default()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restarted_replica_rejects_votes_for_one_election_timeout() {
+        let start = Instant::now();
+        let lease = Lease::new(&timing(), Some(start));
+        assert!(lease.check_vote_allowed(false).is_err() && lease.check_vote_allowed(true).is_err());
+        tokio::time::advance(timing().election_max).await;
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+        let opened_later = Lease::new(&timing(), Some(start));
+        assert_eq!(opened_later.check_vote_allowed(false), Ok(()), "the earlier promise has expired");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn promise_rejects_votes_except_for_leader_transfer() {
+        let lease = Lease::new(&timing(), None);
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+        lease.promise();
+        tokio::time::advance(timing().election_max - Duration::from_millis(1)).await;
+        assert!(lease.check_vote_allowed(false).is_err());
+        assert_eq!(lease.check_vote_allowed(true), Ok(()));
+        tokio::time::advance(Duration::from_millis(1)).await;
+        assert_eq!(lease.check_vote_allowed(false), Ok(()));
+    }
+
+    /// The successor of a removed leader may be elected despite promises.
+    #[tokio::test(start_paused = true)]
+    async fn non_voting_leader_holds_no_lease() {
+        let sent = Instant::now();
+        let ack_times = AckTimes::default();
+        let log_id = LogId::new_term_index(3, 7);
+        let mut metrics = Metrics::new_initial(1);
+        (metrics.state, metrics.current_term) = (ServerState::Leader, 3);
+        (metrics.last_log_index, metrics.cluster_committed) = (Some(7), Some(log_id));
+        for voter in [2, 3, 4] {
+            ack_times.record(voter, 3, sent);
+        }
+        metrics.replication = Some([2, 3, 4].map(|voter| (voter, Some(log_id))).into());
+        metrics.heartbeat = Some([2, 3, 4].map(|voter| (voter, Some(InstantOf::<Types>::now().into()))).into());
+        let mut lease_start = |configs: &[&[u64]]| {
+            let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
+            let membership = Membership::new_with_defaults(configs, [1, 2, 3, 4]);
+            metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id), membership));
+            quorum_send_time((1, &ack_times), &metrics, 3, 7)
+        };
+        assert_eq!(lease_start(&[&[1, 2, 3]]), Some(sent));
+        assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "still a voter in the joint configuration");
+        assert_eq!(lease_start(&[&[2, 3, 4]]), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn majority_time_is_that_of_its_oldest_member() {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let now = Instant::now();
+        let ago = |ms: u64| now.checked_sub(Duration::from_millis(ms));
+        let three = BTreeSet::from([1, 2, 3]);
+        let reached = |voter: u64| match voter {
+            2 => ago(300),
+            3 => ago(100),
+            _ => None,
+        };
+        assert_eq!(majority_time(&three, 1, now, reached), ago(100));
+        assert_eq!(majority_time(&BTreeSet::from([1, 2]), 1, now, reached), ago(300));
+        assert_eq!(majority_time(&BTreeSet::from([1, 2, 3, 4, 5]), 1, now, reached), ago(300));
+        assert_eq!(majority_time(&three, 1, now, |voter| ago(9).filter(|_| voter == 9)), None);
+        assert_eq!(majority_time(&BTreeSet::from([1]), 1, now, |_| None), Some(now));
+        assert_eq!(majority_time(&BTreeSet::from([2, 3]), 1, now, reached), ago(300), "the leader is not a voter");
+    }
+}

@@ -1,0 +1,369 @@
+//! Read paths of a CP replica, one per consistency level.
+//!
+//! ```text
+//!   linearizable   leader: lease, else ReadIndex ─▶ applied ─▶ expire due keys ─▶ look up ─▶ lease still valid?
+//!   session        applied up to the session's position ─▶ look up
+//!   bounded        recent proof, else ReadIndex ─▶ applied ─▶ look up ─▶ still within the bound?
+//!   local          look up
+//! ```
+//!
+//! A proof is a time on this replica's monotonic clock such that the result includes every write acknowledged before
+//! it. The proof is taken before the lookup and converted to a staleness afterwards, so a process pause counts as
+//! staleness and fails a bound that it exceeds.
+//!
+//! **Invariant.** A level that this replica cannot prove is rejected, never weakened. Staleness is never
+//! underestimated.
+
+pub(crate) mod lease;
+pub(crate) mod read_index;
+pub(crate) mod staleness;
+
+use super::{
+    codec::read_index::{decode_read_index_request, encode_read_index_reply},
+    group::Group,
+    state::RaftRole,
+};
+use crate::replicator::RequestContext;
+use bytes::Bytes;
+use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Refused, error::LeaderHint};
+use kvorum_storage::{command::Command, planted};
+use read_index::ReadIndexResult;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// If the logged time is older than this and a key is due, the leader advances it before a read.
+const LOGGED_TIME_AGE_MS_MAX: u64 = 1_000;
+
+/// How long a replica waits to catch up with a session before redirecting the read.
+const SESSION_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Attempts per read, in case the proof expires during the lookup.
+const ATTEMPTS_MAX: u32 = 2;
+
+/// The freshness proof taken before a lookup.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Proof {
+    /// The result includes every write acknowledged before this time; `None` = unknown.
+    since: Option<Instant>,
+    recheck: Recheck,
+}
+
+/// What to check again after the lookup.
+#[derive(Clone, Copy, Debug)]
+enum Recheck {
+    NotNeeded,
+    /// The lease of this term is still valid.
+    Lease {
+        term: u64,
+    },
+    /// The proof is no older than this.
+    Within(Duration),
+}
+
+impl Group {
+    /// Proves the level, runs the lookup and checks that the proof still holds. Returns the result and its staleness
+    /// bound (`None` = unknown).
+    pub(crate) async fn read<T, F: Future<Output = Result<T, ReadError>> + Send>(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+        look_up: impl Fn() -> F,
+    ) -> Result<(T, Option<Duration>), ReadError> {
+        let _ = self.core.context.hlc.observe(context.stamp);
+        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
+            return Err(ReadError::StaleEpoch { shard: self.core.shard_id(), epoch, why });
+        }
+        let deadline = Instant::now() + context.timeout;
+        for attempt in 0..ATTEMPTS_MAX {
+            let proof = self.prove(level, context, deadline, attempt).await?;
+            let found = look_up().await?;
+            if self.still_holds(&proof) {
+                return Ok((found, proof.since.map(|instant| instant.elapsed())));
+            }
+        }
+        match level {
+            ReadLevel::Bounded(bound) => Err(self.too_stale(bound, "proof and lookup took longer".to_owned())),
+            _ => Err(ReadError::NoQuorum {
+                shard: self.core.shard_id(),
+                why: "the lease expired during the read".to_owned(),
+            }),
+        }
+    }
+
+    /// Like [`Group::read`] without a lookup, except that a follower can also prove `Linearizable`, by ReadIndex.
+    pub(crate) async fn barrier(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<Option<Duration>, ReadError> {
+        if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
+            return Ok(self.read(level, context, || async { Ok(()) }).await?.1);
+        }
+        let shard = self.core.shard_id();
+        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
+            return Err(ReadError::StaleEpoch { shard, epoch, why });
+        }
+        let caught_up = async {
+            let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
+            self.wait_for_applied(index).await?;
+            Ok(Some(since.elapsed()))
+        };
+        let timeout_error = ReadError::DeadlineExceeded { shard, deadline: context.timeout };
+        timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(timeout_error))
+    }
+
+    async fn prove(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+        deadline: Instant,
+        attempt: u32,
+    ) -> Result<Proof, ReadError> {
+        match level {
+            ReadLevel::Local => {
+                self.reject_if_uninitialized()?;
+                Ok(self.local_proof())
+            }
+            ReadLevel::Session => {
+                self.prove_session(context, deadline).await?;
+                self.reject_if_uninitialized()?;
+                Ok(self.local_proof())
+            }
+            ReadLevel::Bounded(bound) => {
+                let since = self.prove_bounded(bound, deadline, attempt).await?;
+                Ok(Proof { since: Some(since), recheck: Recheck::Within(bound) })
+            }
+            ReadLevel::Linearizable => {
+                let proven = timeout_at(deadline, self.prove_linearizable(deadline, attempt)).await;
+                let (shard, deadline) = (self.core.shard_id(), context.timeout);
+                proven.unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline }))
+            }
+            ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => {
+                Err(Refused::LevelNotOffered { level, mode: Mode::Cp, offered: Mode::Cp.levels() }.into())
+            }
+        }
+    }
+
+    /// A new replica that has not applied the initial settings would report existing keys as missing.
+    fn reject_if_uninitialized(&self) -> Result<(), ReadError> {
+        match self.shard().state().settings {
+            Some(_) => Ok(()),
+            None => Err(ReadError::NotLeader { shard: self.core.shard_id(), leader: self.leader_hint() }),
+        }
+    }
+
+    fn local_proof(&self) -> Proof {
+        Proof { since: self.core.fresh_as_of(), recheck: Recheck::NotNeeded }
+    }
+
+    fn still_holds(&self, proof: &Proof) -> bool {
+        match proof.recheck {
+            Recheck::NotNeeded => true,
+            Recheck::Lease { term } => self.core.lease.is_valid(&self.core, term),
+            Recheck::Within(bound) => proof.since.is_some_and(|instant| instant.elapsed() <= bound),
+        }
+    }
+
+    /// Waits until this replica has applied the session's position. Within an incarnation an index identifies one
+    /// committed entry, so the term is not compared.
+    async fn prove_session(&self, context: &RequestContext, deadline: Instant) -> Result<(), ReadError> {
+        let Some(token) = &context.session else { return Ok(()) };
+        let config = &self.core.context.config;
+        let malformed = |problem: String| Err(Refused::Malformed { field: "session_token", problem }.into());
+        if token.keyspace != config.keyspace {
+            return malformed(format!(
+                "the token is for keyspace {}, but this is keyspace {}: begin a new session",
+                token.keyspace, config.keyspace
+            ));
+        }
+        let Some(seen) = token.shards.get(&config.shard) else { return Ok(()) };
+        if seen.incarnation != config.incarnation {
+            return malformed(format!(
+                "the token is from incarnation {} of shard {}, but this is incarnation {}, which was recovered from a \
+                 minority of replicas: begin a new session",
+                seen.incarnation, config.shard, config.incarnation
+            ));
+        }
+        if planted!("bug-session-not-awaited") {
+            return Ok(());
+        }
+        let wait_limit = deadline.min(Instant::now() + SESSION_WAIT_MAX);
+        match timeout_at(wait_limit, self.wait_for_catch_up(seen.position.index)).await {
+            Ok(applied) => applied,
+            Err(_) => Err(ReadError::SessionNotMet {
+                shard: config.shard,
+                at: self.applied(),
+                wanted: seen.position,
+                leader: self.leader_hint(),
+            }),
+        }
+    }
+
+    /// Waits until `index` is applied. A lagging follower may be a lazy follower, so it sends a ReadIndex request to
+    /// make the leader send its entries at once.
+    async fn wait_for_catch_up(&self, index: u64) -> Result<(), ReadError> {
+        let request_catch_up = async {
+            if matches!(self.core.role(), RaftRole::Follower { .. })
+                && self.core.lazy_followers.should_request_catch_up()
+            {
+                let _ = self.read_index.request_from_leader(&self.core).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            // Send no request if the index is already applied.
+            biased;
+            applied = self.wait_for_applied(index) => applied,
+            never = request_catch_up => never,
+        }
+    }
+
+    /// Proves freshness within `bound`, from a recent proof or from a round that starts after the request arrived. A
+    /// retry always uses a new round.
+    async fn prove_bounded(&self, bound: Duration, deadline: Instant, attempt: u32) -> Result<Instant, ReadError> {
+        let recent_proof = self.core.fresh_as_of().filter(|instant| attempt == 0 && instant.elapsed() <= bound);
+        if let Some(instant) = recent_proof {
+            return Ok(instant);
+        }
+        let fresh = async {
+            if matches!(self.core.role(), RaftRole::Leader { .. }) {
+                let proof = self.prove_linearizable(deadline, attempt).await?;
+                return Ok(proof.since);
+            }
+            let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
+            self.wait_for_applied(index).await?;
+            Ok(Some(since))
+        };
+        match timeout_at(deadline, fresh).await {
+            Ok(Ok(Some(since))) => Ok(since),
+            Ok(Ok(None)) => Err(self.too_stale(bound, "the leader could not bound its staleness".to_owned())),
+            Ok(Err(error)) => Err(match error {
+                ReadError::NotLeader { .. }
+                | ReadError::NoQuorum { .. }
+                | ReadError::DeadlineExceeded { .. }
+                | ReadError::ClockSuspect { .. } => self.too_stale(bound, error.to_string()),
+                other => other,
+            }),
+            Err(_) => {
+                Err(self.too_stale(bound, "the ReadIndex request did not complete within the deadline".to_owned()))
+            }
+        }
+    }
+
+    /// Ensures that every write acknowledged before the call is applied here. A retry does not use the lease.
+    async fn prove_linearizable(&self, deadline: Instant, attempt: u32) -> Result<Proof, ReadError> {
+        self.reject_if_degraded()?;
+        let shard = self.core.shard_id();
+        let term = match self.core.role() {
+            RaftRole::Leader { term } => term,
+            RaftRole::Follower { leader } => {
+                return Err(ReadError::NotLeader { shard, leader: self.core.leader_hint(leader) });
+            }
+            RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
+        };
+        let now = Instant::now();
+        let proof = if planted!("bug-reads-unconfirmed") {
+            Proof { since: Some(now), recheck: Recheck::NotNeeded }
+        } else if attempt == 0 && self.core.lease.is_valid(&self.core, term) {
+            // A leader has applied everything it acknowledged. Also wait for the rest of what is committed.
+            self.wait_for_applied(self.core.committed_index()).await?;
+            Proof { since: Some(now), recheck: Recheck::Lease { term } }
+        } else {
+            let ReadIndexResult { index, since } = self.read_index.confirm(&self.core).await?;
+            self.wait_for_applied(index).await?;
+            Proof { since: Some(since), recheck: Recheck::NotNeeded }
+        };
+        self.advance_logged_time(deadline).await?;
+        Ok(proof)
+    }
+
+    fn reject_if_degraded(&self) -> Result<(), ReadError> {
+        if self.core.context.health.is_clear() {
+            return Ok(());
+        }
+        let causes = self.core.context.health.causes();
+        if let Some(why) = causes.poisoned {
+            return Err(ReadError::Stopped { shard: self.core.shard_id(), why });
+        }
+        if let Some(why) = causes.clock_suspect {
+            return Err(ReadError::ClockSuspect { why });
+        }
+        if causes.draining {
+            return Err(Refused::Draining.into());
+        }
+        Ok(())
+    }
+
+    async fn wait_for_applied(&self, index: u64) -> Result<(), ReadError> {
+        let mut applied = self.shard().watch_applied();
+        let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index)).await;
+        let closed = |_| ReadError::Stopped { shard: self.core.shard_id(), why: "the shard was closed".to_owned() };
+        reached.map(|_| ()).map_err(closed)
+    }
+
+    /// Expires keys that are due by the leader's clock before a read, including after an idle period.
+    async fn advance_logged_time(&self, deadline: Instant) -> Result<(), ReadError> {
+        use kvorum_api::WriteError;
+        if !self.is_time_overdue() {
+            return Ok(());
+        }
+        let _guard = self.expiring.lock().await;
+        if !self.is_time_overdue() {
+            return Ok(());
+        }
+        let up_to_ms = self.core.context.hlc.physical_ms();
+        let shard = self.core.shard_id();
+        let wait_limit = deadline.saturating_duration_since(Instant::now());
+        match self.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
+            Ok(_) => Ok(()),
+            Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
+            Err(error) => {
+                Err(ReadError::NoQuorum { shard, why: format!("could not advance the logged time: {error}") })
+            }
+        }
+    }
+
+    fn is_time_overdue(&self) -> bool {
+        let state = self.shard().state();
+        let now_ms = self.core.context.hlc.physical_ms();
+        state.next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms)
+            && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
+    }
+
+    /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.
+    pub(crate) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
+        decode_read_index_request(payload).map_err(|error| error.to_string())?;
+        self.core.lazy_followers.on_catch_up_request(from);
+        let deadline = Instant::now() + self.core.context.timing.election_min;
+        let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
+        let proof =
+            proven.map_err(|_| "no majority answered in time".to_owned())?.map_err(|error| error.to_string())?;
+        let index = self.applied().index;
+        // The lease may have expired during a pause. The follower retries.
+        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease expired".to_owned()) }
+    }
+
+    fn too_stale(&self, bound: Duration, why: String) -> ReadError {
+        ReadError::TooStale { shard: self.core.shard_id(), bound, why, leader: self.leader_hint() }
+    }
+
+    fn leader_hint(&self) -> Option<LeaderHint> {
+        match self.core.role() {
+            RaftRole::Leader { .. } => self.core.leader_hint(Some(self.core.replica.0)),
+            RaftRole::Follower { leader } => self.core.leader_hint(leader),
+            RaftRole::Stopped { .. } => None,
+        }
+    }
+
+    /// The applied position.
+    pub(crate) fn applied(&self) -> LogPosition {
+        self.shard().watch_applied().borrow().as_ref().copied().unwrap_or_default()
+    }
+
+    /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
+    /// epoch is checked against this replica's own range, since the change is not yet applied here.
+    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
+        let (request_epoch, epoch) = (context.epoch?, self.epoch());
+        (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))
+    }
+}

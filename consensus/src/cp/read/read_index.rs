@@ -1,0 +1,201 @@
+//! ReadIndex batching: concurrent reads share one round, which yields the index to apply before reading.
+//!
+//! ```text
+//!   arrivals    a b    c d e      f
+//!   rounds          ├── a b ──┤├── c d e ──┤├── f ──┤
+//! ```
+//!
+//! There are two kinds of round, each with its own batcher. A leader confirms its leadership with a majority. A
+//! follower requests the read index from its leader, which confirms with a majority or uses its lease.
+//!
+//! **Invariant.** A read joins a round that starts after it arrived, never one in progress. Only then does the round
+//! cover every write acknowledged before the read.
+
+use crate::{
+    cp::{
+        codec::read_index::{decode_read_index_reply, encode_read_index_request},
+        metrics,
+        state::{GroupState, RaftRole},
+        storage::state_machine::StateMachine,
+        types::Types,
+    },
+    net::{
+        peers::{MessageKind, Outgoing},
+        transport::Lane,
+    },
+};
+use kvorum_api::{ReadError, Refused, ReplicaId};
+use openraft::{
+    Raft, ReadPolicy,
+    errors::{LinearizableReadError, RaftError},
+};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
+
+/// Maximum reads waiting for the next round of one kind.
+const WAITING_MAX: usize = 16_384;
+
+/// The result of a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReadIndexResult {
+    /// The index to apply before reading.
+    pub(crate) index: u64,
+    /// That index covers every write acknowledged before this time.
+    pub(crate) since: Instant,
+}
+
+type Waiter = oneshot::Sender<Result<ReadIndexResult, ReadError>>;
+
+/// The handle through which reads join rounds.
+pub(crate) struct ReadIndex {
+    majority: ReadIndexBatcher,
+    leader: ReadIndexBatcher,
+}
+
+/// Runs the rounds.
+pub(crate) struct ReadIndexWorker {
+    majority: RoundQueue,
+    leader: RoundQueue,
+    runner: RoundRunner,
+}
+
+struct ReadIndexBatcher {
+    waiters: mpsc::Sender<Waiter>,
+    rounds: Arc<AtomicU64>,
+}
+
+struct RoundQueue {
+    waiters: mpsc::Receiver<Waiter>,
+    rounds: Arc<AtomicU64>,
+}
+
+struct RoundRunner {
+    core: Arc<GroupState>,
+    raft: Raft<Types, StateMachine>,
+}
+
+/// Creates the handle and the worker that serves it.
+pub(crate) fn read_index(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) -> (ReadIndex, ReadIndexWorker) {
+    let ((majority, majority_queue), (leader, leader_queue)) = (new_batcher(), new_batcher());
+    let rounds = ReadIndexWorker { majority: majority_queue, leader: leader_queue, runner: RoundRunner { core, raft } };
+    (ReadIndex { majority, leader }, rounds)
+}
+
+fn new_batcher() -> (ReadIndexBatcher, RoundQueue) {
+    let (sender, receiver) = mpsc::channel(WAITING_MAX);
+    let rounds = Arc::new(AtomicU64::new(0));
+    (ReadIndexBatcher { waiters: sender, rounds: rounds.clone() }, RoundQueue { waiters: receiver, rounds })
+}
+
+impl ReadIndex {
+    /// On a leader: the index to apply before a read arriving now is linearizable.
+    pub(crate) async fn confirm(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
+        self.majority.join(core).await
+    }
+
+    /// On a follower: the index to apply to be as fresh as the leader is now.
+    pub(crate) async fn request_from_leader(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
+        self.leader.join(core).await
+    }
+
+    /// The number of leader rounds so far.
+    pub(crate) fn rounds(&self) -> u64 {
+        self.majority.rounds.load(Ordering::Relaxed)
+    }
+
+    /// The number of requests to the leader so far.
+    pub(crate) fn follower_rounds(&self) -> u64 {
+        self.leader.rounds.load(Ordering::Relaxed)
+    }
+}
+
+impl ReadIndexBatcher {
+    async fn join(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
+        let (result_tx, result_rx) = oneshot::channel();
+        let stopped = || ReadError::Stopped { shard: core.shard_id(), why: "the replica stopped".to_owned() };
+        match self.waiters.try_send(result_tx) {
+            Ok(()) => result_rx.await.unwrap_or_else(|_| Err(stopped())),
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                Err(Refused::Overloaded { limit: "reads_waiting_max", max: WAITING_MAX as u64 }.into())
+            }
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(stopped()),
+        }
+    }
+}
+
+impl ReadIndexWorker {
+    /// Runs until aborted.
+    pub(crate) async fn run(self) {
+        let ReadIndexWorker { majority, leader, runner } = self;
+        tokio::join!(majority.run(|| runner.majority()), leader.run(|| runner.leader()));
+    }
+}
+
+impl RoundQueue {
+    async fn run<F: Future<Output = Result<u64, ReadError>>>(mut self, run_round: impl Fn() -> F) {
+        let mut joined = Vec::new();
+        while self.waiters.recv_many(&mut joined, WAITING_MAX).await > 0 {
+            // Skip the round if all its readers were cancelled.
+            joined.retain(|waiter: &Waiter| !waiter.is_closed());
+            if joined.is_empty() {
+                continue;
+            }
+            self.rounds.fetch_add(1, Ordering::Relaxed);
+            metrics::read_round(joined.len());
+            let since = Instant::now();
+            let result = run_round().await.map(|index| ReadIndexResult { index, since });
+            for waiter in joined.drain(..) {
+                let _ = waiter.send(result.clone());
+            }
+        }
+    }
+}
+
+impl RoundRunner {
+    async fn majority(&self) -> Result<u64, ReadError> {
+        let shard = self.core.shard_id();
+        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(ReadError::NotLeader { shard, leader: self.core.leader_hint(forward.leader_id) })
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(missing))) => {
+                Err(ReadError::NoQuorum { shard, why: missing.to_string() })
+            }
+            Err(RaftError::Fatal(fatal)) => Err(ReadError::Stopped { shard, why: fatal.to_string() }),
+        }
+    }
+
+    async fn leader(&self) -> Result<u64, ReadError> {
+        let shard = self.core.shard_id();
+        let no_quorum = |why: String| ReadError::NoQuorum { shard, why };
+        let leader = match self.core.role() {
+            RaftRole::Leader { .. } => return self.majority().await,
+            RaftRole::Follower { leader } => leader,
+            RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
+        };
+        let Some((leader, to)) = leader.and_then(|leader| Some((leader, self.core.node_of(leader)?))) else {
+            return Err(no_quorum("this replica knows no leader".to_owned()));
+        };
+        let call = self.core.context.peers.call(Outgoing {
+            to,
+            lane: Lane::Control,
+            group: self.core.group,
+            from_replica: self.core.replica,
+            to_replica: ReplicaId(leader),
+            kind: MessageKind::ReadIndex,
+            payload: encode_read_index_request(),
+            // Rounds are serial, so a silent leader must not block them for longer.
+            timeout: self.core.context.timing.election_min,
+        });
+        let response =
+            call.await.map_err(|error| no_quorum(format!("the ReadIndex request to the leader failed: {error}")))?;
+        decode_read_index_reply(response).map_err(|error| no_quorum(error.to_string()))
+    }
+}

@@ -1,0 +1,5 @@
+//! Raft snapshot transfer and snapshot install.
+
+pub(crate) mod install;
+pub(crate) mod receive;
+pub(crate) mod send;

@@ -1,0 +1,305 @@
+//! State shared by the tasks of one Raft replica: identity, storage, role and lease.
+//!
+//! **Invariant.** Nothing here keeps the Raft instance alive. Its tasks hold this state, so the state must not hold
+//! them.
+
+use super::{
+    codec::message::{AppendExtras, LocalTime, ReplyExtras},
+    group::GroupContext,
+    read::{
+        lease::{Lease, joint_majority_time},
+        staleness::Staleness,
+    },
+    replication::{ack_times::AckTimes, lazy_follower::LazyFollowers, ticker::HeartbeatSwitch},
+    storage::ReplicaStore,
+    types::{Metrics, Types},
+};
+use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId, error::LeaderHint};
+use openraft::{ServerState, async_runtime::watch::WatchReceiver};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Watch channel of openraft's metrics.
+pub(crate) type MetricsReceiver = openraft::alias::WatchReceiverOf<Types, Metrics>;
+
+/// The shared state of one Raft replica.
+pub(crate) struct GroupState {
+    pub(crate) context: GroupContext,
+    pub(crate) replica: ReplicaId,
+    pub(crate) group: GroupId,
+    pub(crate) store: Arc<ReplicaStore>,
+    pub(crate) staleness: Staleness,
+    /// The leader lease: the promise not to vote as a follower, and the lease derived from such promises as a leader.
+    pub(crate) lease: Lease,
+    /// Whether the node is healthy enough for this replica to campaign.
+    pub(crate) is_electable: AtomicBool,
+    /// False for a follower that has just woken, until it receives a message from its leader.
+    pub(crate) may_campaign: AtomicBool,
+    pub(crate) heartbeats: HeartbeatSwitch,
+    /// First log index that a follower still needs. The leader sends it with every append.
+    pub(crate) keep_from: AtomicU64,
+    /// The reason, if the replica was stopped deliberately.
+    pub(crate) stopped: OnceLock<String>,
+    /// The latest term in which this replica started a leader transfer, and the time of the first attempt.
+    transfer: Mutex<Option<(u64, Instant)>>,
+    metrics: OnceLock<MetricsReceiver>,
+    /// Per replica: the last index of the snapshot it is receiving or has installed.
+    snapshots: Mutex<BTreeMap<u64, u64>>,
+    followers: Mutex<BTreeMap<u64, ReplyExtras>>,
+    pub(crate) ack_times: AckTimes,
+    pub(crate) lazy_followers: Arc<LazyFollowers>,
+}
+
+/// This replica's current Raft role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RaftRole {
+    /// Leader in this term.
+    Leader { term: u64 },
+    /// Follower, learner or candidate, with the leader if one is known.
+    Follower { leader: Option<u64> },
+    /// The Raft instance has stopped.
+    Stopped { why: String },
+}
+
+impl GroupState {
+    /// `promised_before` bounds the time of any lease promise made by an earlier Raft instance of this replica.
+    pub(crate) fn new(
+        context: GroupContext,
+        replica: ReplicaId,
+        store: Arc<ReplicaStore>,
+        promised_before: Instant,
+    ) -> Arc<Self> {
+        // HLC timestamps are unique across restarts of the node, so one identifies this run of the replica.
+        let run_id = context.hlc.now().0;
+        let may_have_promised = Lease::may_have_promised(&store, &context.config.settings);
+        let lease = Lease::new(&context.timing, may_have_promised.then_some(promised_before));
+        Arc::new(GroupState {
+            replica,
+            group: store.group,
+            staleness: Staleness::new(run_id),
+            lease,
+            is_electable: AtomicBool::new(true),
+            may_campaign: AtomicBool::new(true),
+            heartbeats: HeartbeatSwitch::default(),
+            keep_from: AtomicU64::new(0),
+            stopped: OnceLock::new(),
+            transfer: Mutex::default(),
+            metrics: OnceLock::new(),
+            snapshots: Mutex::default(),
+            followers: Mutex::default(),
+            ack_times: AckTimes::default(),
+            lazy_followers: Arc::default(),
+            context,
+            store,
+        })
+    }
+
+    /// The reason to reject new data, if full disks leave no majority of live voters with free space.
+    pub(crate) fn no_space_reason(&self) -> Option<String> {
+        let (causes, me) = (self.context.health.causes(), self.context.actor.node);
+        let voters: Vec<NodeId> = self.with_metrics(|metrics| {
+            let membership = metrics.membership_config.membership();
+            membership.voter_ids().filter_map(|voter| Some(membership.get_node(&voter)?.node)).collect()
+        })?;
+        let is_full = |node: &&NodeId| causes.full_peers.contains(node) || **node == me && causes.disk_full.is_some();
+        let full: Vec<String> = voters.iter().filter(is_full).map(ToString::to_string).collect();
+        let with_space = voters.iter().filter(|node| !is_full(node) && !causes.lost_peers.contains(node)).count();
+        (!full.is_empty() && with_space < crate::net::handshake::majority(voters.len()))
+            .then(|| format!("too few replicas have room: the disk of node {} is full", full.join(", ")))
+    }
+
+    pub(crate) fn shard_id(&self) -> ShardId {
+        self.context.config.shard
+    }
+
+    /// Called once, when the Raft instance is created.
+    pub(crate) fn set_metrics(&self, metrics: MetricsReceiver) {
+        assert!(self.metrics.set(metrics).is_ok(), "a replica has one Raft instance");
+    }
+
+    /// Reads openraft's metrics. The underlying lock blocks openraft, so it must never be held across an await.
+    pub(crate) fn with_metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> Option<T> {
+        self.metrics.get().map(|metrics| read(&metrics.borrow_watched()))
+    }
+
+    /// Subscribes to openraft's metrics.
+    pub(crate) fn metrics(&self) -> Option<MetricsReceiver> {
+        self.metrics.get().cloned()
+    }
+
+    pub(crate) fn role(&self) -> RaftRole {
+        if let Some(why) = self.stopped.get() {
+            return RaftRole::Stopped { why: why.clone() };
+        }
+        let role = self.with_metrics(|metrics| match &metrics.running_state {
+            Err(fatal) => RaftRole::Stopped { why: fatal.to_string() },
+            Ok(()) => match metrics.state {
+                ServerState::Leader => RaftRole::Leader { term: metrics.current_term },
+                ServerState::Shutdown => RaftRole::Stopped { why: "raft stopped".to_owned() },
+                ServerState::Learner | ServerState::Follower | ServerState::Candidate => {
+                    RaftRole::Follower { leader: metrics.current_leader.filter(|leader| *leader != self.replica.0) }
+                }
+            },
+        });
+        role.unwrap_or(RaftRole::Follower { leader: None })
+    }
+
+    /// Records that this leader is about to transfer leadership. For the rest of the term it serves no lease reads and
+    /// does not hibernate: the transferee's election overrides lease promises, however late the request arrives.
+    pub(crate) fn start_transfer(&self) {
+        let RaftRole::Leader { term } = self.role() else { return };
+        let mut transfer = self.transfer.lock();
+        if transfer.is_none_or(|(started_in, _)| started_in != term) {
+            *transfer = Some((term, Instant::now()));
+        }
+    }
+
+    /// The start time of the leader transfer in progress, if any.
+    pub(crate) fn transferring_since(&self) -> Option<Instant> {
+        let RaftRole::Leader { term } = self.role() else { return None };
+        self.transfer_started_in(term)
+    }
+
+    /// When the first leader transfer of `term` started, if any.
+    pub(crate) fn transfer_started_in(&self, term: u64) -> Option<Instant> {
+        self.transfer.lock().filter(|(started_in, _)| *started_in == term).map(|(_, since)| since)
+    }
+
+    /// The node that holds a replica, from the latest membership or the initial members.
+    pub(crate) fn node_of(&self, replica: u64) -> Option<NodeId> {
+        let known = self.with_metrics(|metrics| {
+            metrics.membership_config.membership().get_node(&replica).map(|member| member.node)
+        });
+        known.flatten().or_else(|| self.context.config.node_of(ReplicaId(replica)))
+    }
+
+    /// The leader's node and client address.
+    pub(crate) fn leader_hint(&self, leader: Option<u64>) -> Option<LeaderHint> {
+        let node = self.node_of(leader?)?;
+        let address = self.context.nodes.load().get(&node)?.clone();
+        Some(LeaderHint { node, address })
+    }
+
+    /// The minimum number of replicas on which a committed entry is durable.
+    pub(crate) fn majority(&self) -> u32 {
+        let voters = self.with_metrics(|metrics| {
+            let configs = metrics.membership_config.membership().get_joint_config();
+            configs.iter().map(std::collections::BTreeSet::len).max().unwrap_or(1)
+        });
+        (voters.unwrap_or(1) / 2 + 1) as u32
+    }
+
+    /// The latest time, on the leader's clock, for which a majority has acknowledged it. `None` unless this replica
+    /// leads and has committed an entry of its term.
+    pub(crate) fn quorum_ack_time(&self) -> Option<Instant> {
+        self.with_metrics(|metrics| {
+            let has_committed_in_term = metrics.state == ServerState::Leader
+                && metrics.cluster_committed.is_some_and(|log_id| log_id.leader_id.term == metrics.current_term);
+            if !has_committed_in_term {
+                return None;
+            }
+            let is_sole_voter = metrics.membership_config.voter_ids().all(|voter| voter == self.replica.0);
+            // A sole voter is its own majority.
+            if is_sole_voter {
+                return Some(Instant::now());
+            }
+            let acked = metrics.last_quorum_acked.and_then(|acked| to_tokio_instant(*acked))?;
+            let configs = metrics.membership_config.membership().get_joint_config();
+            let ack_times = joint_majority_time(configs, self.replica.0, |voter| {
+                self.ack_times.in_term(metrics.current_term, voter)
+            });
+            ack_times.map(|ack_times| ack_times.min(acked))
+        })
+        .flatten()
+    }
+
+    /// The last index that openraft knows to be committed.
+    pub(crate) fn committed_index(&self) -> u64 {
+        self.with_metrics(|metrics| metrics.cluster_committed.map_or(0, |log_id| log_id.index)).unwrap_or(0)
+    }
+
+    /// A time such that every write acknowledged before it is applied here, provable without contacting another
+    /// replica; `None` = unknown. Call it before the lookup it is meant to describe.
+    pub(crate) fn fresh_as_of(&self) -> Option<Instant> {
+        let applied = self.store.shard.watch_applied().borrow().as_ref().copied();
+        let as_follower = self.staleness.fresh_as_of(applied.map(|position| position.index));
+        let leader_term = match self.role() {
+            RaftRole::Leader { term } => Some(term),
+            RaftRole::Follower { .. } | RaftRole::Stopped { .. } => None,
+        };
+        // A leader applies a write before acknowledging it, and the writes of earlier leaders precede its first entry.
+        let is_current = leader_term.is_some() && applied.map(|position| position.term) == leader_term;
+        let as_leader = if is_current { self.quorum_ack_time() } else { None };
+        as_leader.max(as_follower)
+    }
+
+    /// An upper bound on the staleness of a `local` read.
+    pub(crate) fn local_staleness(&self) -> Option<Duration> {
+        self.fresh_as_of().map(|instant| instant.elapsed())
+    }
+
+    /// Records that a snapshot up to index `last` is being sent to `target`, which will need the log after it.
+    pub(crate) fn snapshot_started(&self, target: u64, last: u64) {
+        self.snapshots.lock().insert(target, last);
+    }
+
+    pub(crate) fn snapshot_failed(&self, target: u64) {
+        self.snapshots.lock().remove(&target);
+    }
+
+    /// The last index of the snapshot that `target` is receiving or has received.
+    pub(crate) fn snapshot_index_for(&self, target: u64) -> Option<u64> {
+        self.snapshots.lock().get(&target).copied()
+    }
+
+    /// The extra fields of an append to `target`.
+    pub(crate) fn append_extras(&self, target: u64) -> AppendExtras {
+        AppendExtras {
+            quorum_age: self.quorum_ack_time().map(|instant| instant.elapsed()),
+            echo: self
+                .followers
+                .lock()
+                .get(&target)
+                .map(|extras| extras.now)
+                .filter(|now| *now != LocalTime::default()),
+            keep_from: self.keep_from.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Records the extra fields of a reply from `target`.
+    pub(crate) fn record_reply(&self, target: u64, extras: ReplyExtras) {
+        self.followers.lock().insert(target, extras);
+    }
+
+    /// Records that `target` acknowledged entries up to `index`.
+    pub(crate) fn record_ack(&self, target: u64, index: u64) {
+        self.with_metrics(|metrics| {
+            let configs = metrics.membership_config.membership().get_joint_config();
+            self.lazy_followers.record_ack(target, index, (self.replica.0, configs));
+        });
+    }
+
+    /// Whether `target` reported itself eligible for election in its last reply.
+    pub(crate) fn is_follower_electable(&self, target: u64) -> bool {
+        self.followers.lock().get(&target).is_some_and(|extras| extras.is_electable)
+    }
+
+    /// The extra fields of this replica's append reply.
+    pub(crate) fn reply_extras(&self) -> ReplyExtras {
+        ReplyExtras { now: self.staleness.local_time(), is_electable: self.is_electable.load(Ordering::Relaxed) }
+    }
+}
+
+/// Converts an openraft instant to a tokio instant, erring on the early side.
+pub(crate) fn to_tokio_instant(raft_instant: impl openraft::async_runtime::Instant) -> Option<Instant> {
+    let now = Instant::now();
+    now.checked_sub(raft_instant.elapsed())
+}

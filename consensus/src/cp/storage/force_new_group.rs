@@ -1,0 +1,144 @@
+//! Unsafe recovery: forces a new single-voter Raft group on a surviving replica's log and data.
+//!
+//! ```text
+//!   survivor    … entry, entry, entry │                           vote of its own term
+//!   successor   … entry, entry, entry │ members: the successor    vote for itself in a later term
+//!                     └ entries not known to be committed are kept: they may have been acknowledged
+//! ```
+//!
+//! **Invariant.** Nothing is copied or lost. The vote is written first, so that no earlier leader can truncate what
+//! follows. The log's owner is written last, so that after an interruption the log still belongs to the survivor and
+//! the procedure is repeated. A repeat only adds a duplicate membership entry.
+
+use super::{ReplicaStore, log_store::LogStore, to_io, unknown_format};
+use crate::{
+    config::ShardConfig,
+    cp::{
+        codec::raft::{decode_entry, decode_log_id, decode_stored_membership},
+        group::open_shard,
+        types::{Entry, LogId, Member, Membership, Vote, position},
+    },
+    env::Env,
+    health::Health,
+    node::StartError,
+};
+use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
+use kvorum_storage::{CpShard, Journal, StorageError, journal::MetaRecord};
+use openraft::{
+    EntryPayload,
+    storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// Bytes of log read at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// The end of a replica's log and its latest membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LogEnd {
+    /// Its last entry, applied or not; `None` = it has none.
+    pub(crate) last: Option<LogPosition>,
+    /// The last index known to be committed.
+    pub(crate) committed: u64,
+    /// The voters of the latest membership in the log, committed or not: one set, or two in a joint configuration.
+    pub(crate) voters: Vec<Vec<(ReplicaId, NodeId)>>,
+}
+
+/// Reads the end of a replica's log from the journal, so it also works while the group is hibernated.
+pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, StorageError> {
+    let group = GroupId::from(shard.spec().shard);
+    let (state, applied) = (journal.group(group), shard.state().applied);
+    let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose().map_err(unknown_format)?;
+    let committed = state.committed.map(decode_log_id).transpose().map_err(unknown_format)?;
+    let mut end = LogEnd {
+        last: applied.position.max(purged.as_ref().map(position)),
+        committed: committed.map_or(0, |committed| committed.index),
+        voters: voters(decode_stored_membership(applied.membership).map_err(unknown_format)?.membership()),
+    };
+    end.committed = end.committed.max(applied.position.map_or(0, |position| position.index));
+    let Some((first, last)) = state.entries else { return Ok(end) };
+    let mut next = applied.position.map_or(first, |position| (position.index + 1).max(first));
+    while next <= last {
+        let records = journal.entries(group, next..last + 1, READ_BYTES)?;
+        if records.is_empty() {
+            break;
+        }
+        for record in records {
+            let entry = decode_entry(record).map_err(unknown_format)?;
+            next = entry.log_id.index + 1;
+            end.last = end.last.max(Some(position(&entry.log_id)));
+            if let EntryPayload::Membership(membership) = &entry.payload {
+                end.voters = voters(membership);
+            }
+        }
+    }
+    end.committed = end.committed.min(end.last.map_or(0, |last| last.index));
+    Ok(end)
+}
+
+fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {
+    let with_node =
+        |voter: &u64| (ReplicaId(*voter), membership.get_node(voter).map_or(NodeId(0), |member| member.node));
+    membership.get_joint_config().iter().map(|set| set.iter().map(with_node).collect()).collect()
+}
+
+/// Gives a local survivor's log and data to its successor, the only voter of a new group. The survivor's Raft instance
+/// must have stopped.
+///
+/// # Errors
+/// Journal or engine errors. The log then still belongs to the survivor, and the call must be repeated.
+pub(crate) async fn force_new_group(
+    env: &Env,
+    health: &Arc<Health>,
+    config: &ShardConfig,
+    (successor, node): (ReplicaId, NodeId),
+) -> Result<(), StartError> {
+    // Opening the shard finishes an interrupted snapshot install, after which the log continues.
+    let shard = open_shard(env, config).await?;
+    let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
+    let health = health.clone();
+    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await?;
+    let mut log = LogStore::new(store.clone());
+    let write = async {
+        let last = log.get_log_state().await?.last_log_id;
+        let voted = log.read_vote().await?.map_or(0, |vote: Vote| vote.leader_id.term);
+        let term = voted.max(last.map_or(0, |last| last.leader_id.term)) + 1;
+        log.save_vote(&Vote::new_committed(term, successor.0)).await?;
+        let membership =
+            Membership::new(vec![BTreeSet::from([successor.0])], BTreeMap::from([(successor.0, Member { node })]));
+        let membership = membership.map_err(std::io::Error::other)?;
+        let log_id = LogId::new_term_index(term, last.map_or(0, |last| last.index + 1));
+        let entry = Entry { log_id, payload: EntryPayload::Membership(membership) };
+        log.append([entry], IOFlushed::noop()).await?;
+        // Syncing this record also syncs everything before it.
+        store.mark_durably(MetaRecord::Replica(successor.0), None).await.map_err(to_io)
+    };
+    let written: Result<(), std::io::Error> = write.await;
+    written.map_err(|error| StartError::Group { shard: config.shard, why: error.to_string() })?;
+    tracing::info!(shard = %config.shard, replica = %successor, "forced a new group on a surviving replica's log");
+    Ok(())
+}
+
+/// Writes the entry that openraft's `initialize` would write into the empty log of an initial member. Its Raft instance
+/// must have stopped.
+///
+/// # Errors
+/// Journal errors.
+pub(crate) async fn write_first_entry(
+    env: &Env,
+    health: &Arc<Health>,
+    shard: Arc<CpShard>,
+    (me, initial_members): (ReplicaId, &[(ReplicaId, NodeId)]),
+) -> std::io::Result<()> {
+    let (parts, health) = ((env.journal.clone(), env.engine.clone(), env.blocking.clone()), health.clone());
+    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await.map_err(to_io)?;
+    let members: BTreeMap<_, _> =
+        initial_members.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
+    let members = Membership::new(vec![members.keys().copied().collect()], members).map_err(std::io::Error::other)?;
+    let entry = Entry { log_id: LogId::new_term_index(0, 0), payload: EntryPayload::Membership(members) };
+    LogStore::new(store.clone()).append([entry], IOFlushed::noop()).await?;
+    store.mark_durably(MetaRecord::Replica(me.0), None).await.map_err(to_io)
+}

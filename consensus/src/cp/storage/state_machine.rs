@@ -1,0 +1,266 @@
+//! openraft's state machine, backed by the shard.
+//!
+//! Committed entries arrive as a stream. Those that are ready are applied as one batch once they are durable in the
+//! local journal, and results are returned per entry. A snapshot is a pinned view that costs nothing until a follower
+//! needs its bytes.
+//!
+//! **Invariant.** The shard never applies an entry that this node could lose, nor one from an older Raft instance of
+//! the replica.
+
+use super::{
+    ReplicaStore,
+    apply_fence::{ApplyFence, FenceToken},
+    to_io,
+};
+use crate::cp::{
+    codec::raft::{decode_proposal, decode_stored_membership, encode_stored_membership},
+    metrics,
+    types::{ApplyResult, Entry, Membership, SnapshotMeta, StoredMembership, Types, log_id, position},
+};
+use futures::{FutureExt, Stream, StreamExt};
+use kvorum_storage::{
+    Outcome, StorageError,
+    cp_shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
+    journal::BatchNumber,
+    planted,
+};
+use openraft::{
+    EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot,
+    storage::{ApplyResponder, EntryResponder, RaftStateMachine},
+};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+};
+
+/// Maximum entries per apply batch.
+const BATCH_ENTRIES_MAX: usize = 256;
+
+/// Maximum bytes per apply batch. A larger entry is applied alone.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// Only batches up to this size are considered for applying inline.
+const INLINE_APPLY_BYTES_MAX: usize = 32 << 10;
+
+/// Chunk size for copying a snapshot within one process.
+const LOCAL_CHUNK_BYTES: usize = 512 << 10;
+
+type LogId = crate::cp::types::LogId;
+type RaftSnapshot = openraft::alias::SnapshotOf<Types, SnapshotBytes>;
+
+/// The data of a snapshot.
+pub enum SnapshotBytes {
+    /// No data: openraft only needs the snapshot's position.
+    MetaOnly,
+    /// A pinned view of this replica.
+    Pinned(Box<ShardSnapshot>),
+    /// Another replica's snapshot, staged, verified and synced on this node.
+    Staged(StagedSnapshot),
+}
+
+/// One replica's state machine.
+pub struct StateMachine {
+    store: Arc<ReplicaStore>,
+    token: FenceToken,
+}
+
+/// Builds a metadata-only snapshot, which tells openraft how far the log may be purged.
+pub struct SnapshotBuilder {
+    applied: Applied,
+}
+
+/// The next entries to apply and their responders.
+#[derive(Default)]
+struct ApplyBatch {
+    entries: Vec<Entry>,
+    responders: Vec<Option<ApplyResponder<Types>>>,
+    bytes: usize,
+}
+
+impl ApplyBatch {
+    fn push(&mut self, (entry, responder): EntryResponder<Types>) {
+        if let EntryPayload::Normal(encoded) = &entry.payload {
+            self.bytes += encoded.bytes.len();
+        }
+        self.entries.push(entry);
+        self.responders.push(responder);
+    }
+
+    fn is_full(&self) -> bool {
+        self.entries.len() >= BATCH_ENTRIES_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+}
+
+impl StateMachine {
+    /// Creates a state machine with its own fence, for a replica that is opened only once.
+    #[must_use]
+    pub fn new(store: Arc<ReplicaStore>) -> Self {
+        Self::with_token(store, Arc::new(ApplyFence::default()).new_token())
+    }
+
+    /// Creates the state machine of the Raft instance that holds `token`.
+    #[must_use]
+    pub fn with_token(store: Arc<ReplicaStore>, token: FenceToken) -> Self {
+        StateMachine { store, token }
+    }
+
+    async fn apply_batch(&mut self, ready: ApplyBatch) -> io::Result<()> {
+        let Some(last) = ready.entries.last() else { return Ok(()) };
+        // openraft read these entries from the log, so they are never beyond its end.
+        let index = self.store.with_bounds(|bounds| bounds.last.map(|end| end.index.min(last.log_id.index)));
+        let batch = match index {
+            Some(_) if planted!("bug-engine-ahead") => self.store.journal.last_synced(),
+            Some(index) => self.store.wait_durable(index).await.map_err(to_io)?,
+            None => BatchNumber::default(),
+        };
+        let ApplyBatch { entries, responders, bytes } = ready;
+        let outcomes = self.apply_entries(entries, batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
+        let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
+        metrics::applied(outcomes.len());
+        self.store.hash_history.record(self.store.shard.applied_hash());
+        assert_eq!(outcomes.len(), responders.len(), "a shard returns one result per applied entry");
+        for (responder, outcomes) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(ApplyResult { outcomes });
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies entries. A small batch that touches only memory is applied inline, since two thread switches would cost
+    /// more.
+    async fn apply_entries(
+        &self,
+        entries: Vec<Entry>,
+        batch: BatchNumber,
+        is_small: bool,
+    ) -> Result<Vec<Vec<Outcome>>, StorageError> {
+        let read =
+            move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
+        let (shard, token) = (self.store.shard.clone(), self.token.clone());
+        let apply = move |entries: &[LoggedEntry]| match token.enter() {
+            Some(_guard) => shard.apply(entries),
+            None => Err(StorageError::Stopped),
+        };
+        if !is_small {
+            return self.store.blocking.run(move || apply(&read()?)).await;
+        }
+        let entries = read()?;
+        if self.store.shard.can_apply_inline(&entries) {
+            return apply(&entries);
+        }
+        self.store.blocking.run(move || apply(&entries)).await
+    }
+
+    /// Pins a view and reads the snapshot metadata from inside it. Runs on the blocking pool, because pinning first
+    /// writes the buffered rows of all shards to the engine.
+    async fn pin(&self) -> Result<Option<RaftSnapshot>, StorageError> {
+        let shard = self.store.shard.clone();
+        let view = self.store.blocking.run(move || shard.snapshot()).await?;
+        let Some(meta) = meta_of(view.applied())? else { return Ok(None) };
+        Ok(Some(Snapshot { meta, snapshot: SnapshotBytes::Pinned(Box::new(view)) }))
+    }
+
+    /// Copies a pinned view of another replica of this process into a stage of this one.
+    async fn stage(&self, mut view: Box<ShardSnapshot>) -> Result<StagedSnapshot, StorageError> {
+        let (shard, stage) = (self.store.shard.clone(), self.store.next_stage());
+        let staged = self.store.blocking.run(move || {
+            let mut receiver = shard.receive_snapshot(stage)?;
+            while let Some(chunk) = view.next_chunk(LOCAL_CHUNK_BYTES)? {
+                receiver.put_chunk(&chunk)?;
+            }
+            receiver.finish()
+        });
+        staged.await
+    }
+}
+
+/// Converts a Raft entry to the form that the shard applies.
+fn to_logged_entry(entry: Entry, batch: BatchNumber) -> Result<LoggedEntry, StorageError> {
+    let step = match &entry.payload {
+        EntryPayload::Blank => LogPayload::Blank,
+        EntryPayload::Normal(encoded) => LogPayload::Commands(decode_proposal(encoded)?),
+        EntryPayload::Membership(membership) => {
+            LogPayload::Membership(encode_stored_membership(&stored(entry.log_id, membership)))
+        }
+    };
+    Ok(LoggedEntry { position: position(&entry.log_id), batch, payload: step })
+}
+
+fn stored(log_id: LogId, membership: &Membership) -> StoredMembership {
+    StoredMembership::new(Some(log_id), membership.clone())
+}
+
+/// The metadata of a snapshot at `applied`; `None` if nothing is applied yet.
+fn meta_of(applied: &Applied) -> Result<Option<SnapshotMeta>, StorageError> {
+    let Some(position) = applied.position else { return Ok(None) };
+    let last_membership = decode_stored_membership(applied.membership.clone()).map_err(super::unknown_format)?;
+    Ok(Some(SnapshotMeta { last_log_id: Some(log_id(position)), last_membership }))
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = SnapshotBytes;
+
+    /// Returns the applied position at once. It is the purge that waits for the flush.
+    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
+        let meta = meta_of(&self.applied).map_err(to_io)?.unwrap_or_default();
+        Ok(Snapshot { meta, snapshot: SnapshotBytes::MetaOnly })
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotBytes;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        let applied = self.store.shard.state().applied;
+        Ok((applied.position.map(log_id), decode_stored_membership(applied.membership)?))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+    {
+        while let Some(first) = entries.next().await {
+            let mut ready = ApplyBatch::default();
+            ready.push(first?);
+            // Batch only entries that are ready; do not wait for more.
+            while !ready.is_full() {
+                let Some(Some(item)) = entries.next().now_or_never() else { break };
+                ready.push(item?);
+            }
+            self.apply_batch(ready).await?;
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { applied: self.store.shard.state().applied }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotBytes) -> Result<(), io::Error> {
+        let staged = match snapshot {
+            SnapshotBytes::Staged(staged) => staged,
+            SnapshotBytes::Pinned(view) => self.stage(view).await.map_err(to_io)?,
+            SnapshotBytes::MetaOnly => {
+                return Err(io::Error::other("a metadata-only snapshot has no bytes to install"));
+            }
+        };
+        if meta_of(&staged.applied).map_err(to_io)?.as_ref() != Some(meta) {
+            return Err(io::Error::other("a staged snapshot is not the one that was announced"));
+        }
+        self.store.install(staged, &self.token).await.map_err(to_io)?;
+        metrics::snapshot_installed();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
+        if !self.store.is_starting.load(Ordering::Acquire) {
+            return self.pin().await.map_err(to_io);
+        }
+        let shard = self.store.shard.clone();
+        let flushed = self.store.blocking.run(move || shard.flushed()).await.map_err(to_io)?;
+        let meta = meta_of(&flushed).map_err(to_io)?;
+        Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotBytes::MetaOnly }))
+    }
+}

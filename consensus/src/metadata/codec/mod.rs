@@ -1,0 +1,947 @@
+//! Encoding of metadata rows and of the whole cluster map.
+//!
+//! ```text
+//!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
+//!           r │ stamp (8) │ node (8)
+//!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
+//!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
+//!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
+//!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
+//!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
+//!            │                                   has all three, then │ flags │ row cache │ schema
+//!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
+//!            │                                                                       format 1: up to replica
+//!   version  │ 1 │ cluster version (4)
+//!   shard, metadata, operator: see `shard`; recovery: see `recovery`
+//!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
+//! ```
+//!
+//! Byte strings have a 4-byte length prefix.
+//!
+//! **Invariant.** Decoding never panics. Numbers are append-only. A key with an unknown prefix comes from a newer build
+//! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
+
+pub(crate) mod recovery;
+pub(crate) mod shard;
+
+use super::{
+    KeyspaceOptions,
+    model::{
+        ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, Row, RowEdit, RowKey,
+        recovery::RecoveryId,
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{
+    KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, Sharding, Stamp, WriteAck,
+};
+use kvorum_storage::{
+    StorageError,
+    codec::{Reader, Writer},
+    command::ChangeImages,
+};
+use recovery::{put_recovery, recovery};
+use shard::{metadata, operator, put_operator, put_replicas, put_shard, shard};
+use std::time::Duration;
+
+/// The format of maps this build writes.
+const FORMAT: u8 = 1;
+
+/// The newest format of a row that this build knows.
+const ROW_FORMAT_MAX: u8 = 4;
+
+const HAS_LEASES: u8 = 1;
+
+impl RowKey {
+    /// The key in group 0.
+    #[must_use]
+    pub fn encode(self) -> Bytes {
+        let mut key = Vec::with_capacity(9);
+        match self {
+            RowKey::Node(node) => {
+                key.push(b'n');
+                key.extend_from_slice(&node.0.to_be_bytes());
+            }
+            RowKey::Keyspace(keyspace) => {
+                key.push(b'k');
+                key.extend_from_slice(&keyspace.0.to_be_bytes());
+            }
+            RowKey::Shard(shard) => {
+                key.push(b's');
+                key.extend_from_slice(&shard.0.to_be_bytes());
+            }
+            RowKey::Operator(operator) => {
+                key.push(b'o');
+                key.extend_from_slice(&operator.0.to_be_bytes());
+            }
+            RowKey::Recovery(id) => {
+                key.push(b'r');
+                key.extend_from_slice(&id.stamp.0.to_be_bytes());
+                key.extend_from_slice(&id.node.0.to_be_bytes());
+            }
+            RowKey::Metadata => key.push(b'm'),
+            RowKey::Counters => key.push(b'i'),
+            RowKey::ClusterVersion => key.push(b'b'),
+        }
+        Bytes::from(key)
+    }
+
+    /// Decodes a key; `None` for a kind of row that this build does not know.
+    #[must_use]
+    pub fn decode(key: &[u8]) -> Option<Self> {
+        let (kind, id) = key.split_first()?;
+        let word = || id.try_into().ok().map(u64::from_be_bytes);
+        match kind {
+            b'n' => word().map(|node| RowKey::Node(NodeId(node))),
+            b'k' => id.try_into().ok().map(|id| RowKey::Keyspace(KeyspaceId(u32::from_be_bytes(id)))),
+            b's' => word().map(|shard| RowKey::Shard(ShardId(shard))),
+            b'o' => word().map(|operator| RowKey::Operator(OperatorId(operator))),
+            b'r' => {
+                let (stamp, node) = id.split_first_chunk()?;
+                let node = NodeId(u64::from_be_bytes(node.try_into().ok()?));
+                Some(RowKey::Recovery(RecoveryId { stamp: Stamp(u64::from_be_bytes(*stamp)), node }))
+            }
+            b'b' if id.is_empty() => Some(RowKey::ClusterVersion),
+            b'm' if id.is_empty() => Some(RowKey::Metadata),
+            b'i' if id.is_empty() => Some(RowKey::Counters),
+            _ => None,
+        }
+    }
+}
+
+impl Row {
+    /// The value in group 0.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(self.format(), 96);
+        match self {
+            Row::Node(row) => put_node(&mut writer, row),
+            Row::Keyspace(row) => put_keyspace(&mut writer, row),
+            Row::Shard(row) => put_shard(&mut writer, row),
+            Row::Metadata(replicas) => put_replicas(&mut writer, replicas),
+            Row::Operator(row) => put_operator(&mut writer, row),
+            Row::ClusterVersion(cluster_version) => writer.u32(cluster_version.0),
+            Row::Recovery(row) => put_recovery(&mut writer, row),
+            Row::Counters(counters) => {
+                writer.u64(counters.serial);
+                writer.u64(counters.next_node.0);
+                writer.u32(counters.next_keyspace.0);
+                writer.u64(counters.next_shard.0);
+                writer.u64(counters.next_replica.0);
+                writer.u64(counters.next_operator.0);
+            }
+        }
+        writer.finish()
+    }
+
+    /// The format this build writes it in.
+    fn format(&self) -> u8 {
+        match self {
+            Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
+            // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
+            Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
+            Row::Keyspace(row) if row.mode == Mode::Ap => 2,
+            Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) => 1,
+            Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
+        }
+    }
+
+    /// Decodes a value.
+    ///
+    /// # Errors
+    /// An unknown format or malformed bytes.
+    pub fn decode(key: RowKey, value: Bytes) -> Result<Self, StorageError> {
+        let (mut reader, format) = Reader::open_up_to("metadata row", value, ROW_FORMAT_MAX)?;
+        let row = match key {
+            RowKey::Node(id) => Row::Node(node(&mut reader, format, id)?),
+            RowKey::Keyspace(id) => Row::Keyspace(keyspace(&mut reader, format, id)?),
+            RowKey::Shard(id) => Row::Shard(shard(&mut reader, format, id)?),
+            RowKey::Metadata => Row::Metadata(metadata(&mut reader, format)?),
+            RowKey::Operator(id) => Row::Operator(operator(&mut reader, id)?),
+            RowKey::ClusterVersion => Row::ClusterVersion(ClusterVersion(reader.u32()?)),
+            RowKey::Recovery(id) => Row::Recovery(recovery(&mut reader, id)?),
+            RowKey::Counters => Row::Counters(Counters {
+                serial: reader.u64()?,
+                next_node: NodeId(reader.u64()?),
+                next_keyspace: KeyspaceId(reader.u32()?),
+                next_shard: ShardId(reader.u64()?),
+                next_replica: ReplicaId(reader.u64()?),
+                next_operator: OperatorId(if format == 1 { 1 } else { reader.u64()? }),
+            }),
+        };
+        reader.end()?;
+        if row.format() < format {
+            return Err(StorageError::UnknownFormat { what: "metadata row", found: format!("format {format}") });
+        }
+        Ok(row)
+    }
+}
+
+impl RowEdit {
+    /// Converts a change of the metadata group into a map edit; `None` for an unknown kind of row.
+    ///
+    /// # Errors
+    /// As [`Row::decode`].
+    pub fn of_change(key: &[u8], value: Option<Bytes>) -> Result<Option<Self>, StorageError> {
+        let Some(key) = RowKey::decode(key) else { return Ok(None) };
+        match value {
+            Some(value) => Ok(Some(RowEdit::Put(Row::decode(key, value)?))),
+            None => Ok(Some(RowEdit::Remove(key))),
+        }
+    }
+}
+
+impl ClusterMap {
+    /// Encodes the map, for the node's map file and for a full sync.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let rows: Vec<Row> = self.rows().collect();
+        let mut writer = Writer::new(FORMAT, 16 + rows.len() * 112);
+        writer.u64(self.revision);
+        writer.count(rows.len());
+        for row in rows {
+            writer.bytes(&row.key().encode());
+            writer.bytes(&row.encode());
+        }
+        writer.finish()
+    }
+
+    /// Decodes a map.
+    ///
+    /// # Errors
+    /// As [`Row::decode`].
+    pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
+        let mut reader = Reader::open("cluster map", bytes, FORMAT)?;
+        let mut map = ClusterMap { revision: reader.u64()?, ..ClusterMap::default() };
+        for _ in 0..reader.count(8)? {
+            let (key, value) = (reader.bytes()?, reader.bytes()?);
+            if let Some(edit) = RowEdit::of_change(&key, Some(value))? {
+                map.apply(edit);
+            }
+        }
+        reader.end()?;
+        Ok(map)
+    }
+}
+
+fn put_node(writer: &mut Writer, row: &NodeRow) {
+    [&row.client, &row.peer, &row.zone].into_iter().for_each(|text| writer.bytes(text.as_bytes()));
+    writer.u128(row.directory);
+    writer.u8(node_state_number(row.state));
+    writer.u32(row.feature_version.0);
+    writer.bytes(row.build.as_bytes());
+}
+
+fn node(reader: &mut Reader, format: u8, node: NodeId) -> Result<NodeRow, StorageError> {
+    let (client, peer, zone) = (text(reader)?, text(reader)?, text(reader)?);
+    let directory = reader.u128()?;
+    let (state, cluster_version, build) = match format {
+        1 => (NodeState::Active, ClusterVersion(1), String::new()),
+        _ => (node_state(reader)?, ClusterVersion(reader.u32()?), text(reader)?),
+    };
+    Ok(NodeRow { node, client, peer, zone, directory, state, feature_version: cluster_version, build })
+}
+
+pub(super) fn node_state_number(state: NodeState) -> u8 {
+    match state {
+        NodeState::Active => 1,
+        NodeState::Draining => 2,
+        NodeState::Forgetting => 3,
+    }
+}
+
+pub(super) fn node_state(reader: &mut Reader) -> Result<NodeState, StorageError> {
+    match reader.u8()? {
+        1 => Ok(NodeState::Active),
+        2 => Ok(NodeState::Draining),
+        3 => Ok(NodeState::Forgetting),
+        other => Err(reader.format_error(format!("state {other} of a node"))),
+    }
+}
+
+fn put_keyspace(writer: &mut Writer, row: &KeyspaceRow) {
+    writer.bytes(row.name.as_bytes());
+    writer.u8(mode_number(row.mode));
+    writer.u8(sharding_number(row.sharding));
+    writer.u32(row.replicas);
+    put_level(writer, row.read_level);
+    let limits = row.limits;
+    let sizes = [limits.key_bytes_max, limits.value_bytes_max, limits.batch_operations_max, limits.batch_bytes_max];
+    sizes.into_iter().for_each(|size| writer.u64(size as u64));
+    writer.u8(row.images as u8);
+    writer.u8(if row.has_leases { HAS_LEASES } else { 0 });
+    writer.u64(row.created_ms);
+    let has_options = row.options != KeyspaceOptions::default();
+    if row.mode == Mode::Ap || has_options {
+        writer.u8(ack_number(row.write_ack));
+    }
+    if row.merge != MergeRule::Lww || row.interval_ms > 0 || has_options {
+        writer.u8(merge_number(row.merge));
+        writer.u32(row.interval_ms);
+    }
+    if has_options {
+        row.options.encode(writer);
+    }
+}
+
+fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceRow, StorageError> {
+    let row = KeyspaceRow {
+        id,
+        name: text(reader)?,
+        mode: mode(reader)?,
+        sharding: sharding(reader)?,
+        replicas: reader.u32()?,
+        read_level: level(reader)?,
+        write_ack: WriteAck::Quorum,
+        merge: MergeRule::Lww,
+        interval_ms: 0,
+        limits: Limits {
+            key_bytes_max: size(reader)?,
+            value_bytes_max: size(reader)?,
+            batch_operations_max: size(reader)?,
+            batch_bytes_max: size(reader)?,
+        },
+        images: images(reader)?,
+        has_leases: reader.flags(HAS_LEASES)? & HAS_LEASES != 0,
+        options: KeyspaceOptions::default(),
+        created_ms: reader.u64()?,
+    };
+    match (row.mode, format) {
+        (Mode::Cp, 1) => Ok(row),
+        (Mode::Ap, 2) => Ok(KeyspaceRow { write_ack: ack(reader)?, ..row }),
+        (Mode::Ap, 3) => {
+            Ok(KeyspaceRow { write_ack: ack(reader)?, merge: merge(reader)?, interval_ms: reader.u32()?, ..row })
+        }
+        (_, 4) => Ok(KeyspaceRow {
+            write_ack: ack(reader)?,
+            merge: merge(reader)?,
+            interval_ms: reader.u32()?,
+            options: KeyspaceOptions::decode(reader)?,
+            ..row
+        }),
+        (mode, format) => Err(reader.format_error(format!("a keyspace of mode {mode} in format {format}"))),
+    }
+}
+
+pub(super) fn text(reader: &mut Reader) -> Result<String, StorageError> {
+    let bytes = reader.bytes()?;
+    String::from_utf8(bytes.to_vec()).map_err(|_| reader.format_error("a text that is not UTF-8"))
+}
+
+fn size(reader: &mut Reader) -> Result<usize, StorageError> {
+    let size = reader.u64()?;
+    usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
+}
+
+pub(super) fn mode_number(mode: Mode) -> u8 {
+    match mode {
+        Mode::Cp => 1,
+        Mode::Ap => 2,
+    }
+}
+
+pub(super) fn mode(reader: &mut Reader) -> Result<Mode, StorageError> {
+    match reader.u8()? {
+        1 => Ok(Mode::Cp),
+        2 => Ok(Mode::Ap),
+        other => Err(reader.format_error(format!("mode {other}"))),
+    }
+}
+
+/// A row without a merge rule is LWW.
+pub(super) fn merge_number(rule: MergeRule) -> u8 {
+    match rule {
+        MergeRule::Lww => 0,
+        MergeRule::Siblings => 1,
+        MergeRule::Counter => 2,
+        MergeRule::Set => 3,
+    }
+}
+
+pub(super) fn merge(reader: &mut Reader) -> Result<MergeRule, StorageError> {
+    let number = reader.u8()?;
+    let rule = MergeRule::ALL.into_iter().find(|rule| merge_number(*rule) == number);
+    rule.ok_or_else(|| reader.format_error(format!("merge rule {number}")))
+}
+
+pub(super) fn ack_number(ack: WriteAck) -> u8 {
+    match ack {
+        WriteAck::One => 1,
+        WriteAck::Quorum => 2,
+        WriteAck::All => 3,
+        WriteAck::LocalQuorum => 4,
+    }
+}
+
+pub(super) fn ack(reader: &mut Reader) -> Result<WriteAck, StorageError> {
+    match reader.u8()? {
+        1 => Ok(WriteAck::One),
+        2 => Ok(WriteAck::Quorum),
+        3 => Ok(WriteAck::All),
+        4 => Ok(WriteAck::LocalQuorum),
+        other => Err(reader.format_error(format!("acknowledgement {other}"))),
+    }
+}
+
+pub(super) fn sharding_number(sharding: Sharding) -> u8 {
+    match sharding {
+        Sharding::Range => 1,
+        Sharding::Hash => 2,
+    }
+}
+
+pub(super) fn sharding(reader: &mut Reader) -> Result<Sharding, StorageError> {
+    match reader.u8()? {
+        1 => Ok(Sharding::Range),
+        2 => Ok(Sharding::Hash),
+        other => Err(reader.format_error(format!("sharding {other}"))),
+    }
+}
+
+pub(super) fn images(reader: &mut Reader) -> Result<ChangeImages, StorageError> {
+    match reader.u8()? {
+        1 => Ok(ChangeImages::Keys),
+        2 => Ok(ChangeImages::New),
+        3 => Ok(ChangeImages::NewAndOld),
+        other => Err(reader.format_error(format!("images {other}"))),
+    }
+}
+
+pub(super) fn put_level(writer: &mut Writer, level: ReadLevel) {
+    let (number, ms) = match level {
+        ReadLevel::Linearizable => (1, 0),
+        ReadLevel::Session => (2, 0),
+        ReadLevel::Bounded(bound) => (3, bound.as_millis() as u64),
+        ReadLevel::Local => (4, 0),
+        ReadLevel::One => (5, 0),
+        ReadLevel::Quorum => (6, 0),
+        ReadLevel::All => (7, 0),
+    };
+    writer.u8(number);
+    writer.u64(ms);
+}
+
+pub(super) fn level(reader: &mut Reader) -> Result<ReadLevel, StorageError> {
+    let (number, ms) = (reader.u8()?, reader.u64()?);
+    Ok(match number {
+        1 => ReadLevel::Linearizable,
+        2 => ReadLevel::Session,
+        3 => ReadLevel::Bounded(Duration::from_millis(ms)),
+        4 => ReadLevel::Local,
+        5 => ReadLevel::One,
+        6 => ReadLevel::Quorum,
+        7 => ReadLevel::All,
+        other => return Err(reader.format_error(format!("level {other}"))),
+    })
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::metadata::model::{
+        ReplicaRow, ReplicaState, ShardRow, ShardStage,
+        operator::{OperatorRow, OperatorState, Origin, Task},
+        recovery::{RecoveredShard, RecoveryRow},
+    };
+    use kvorum_api::{LogPosition, MergeRule, PlacementRange};
+    use kvorum_storage::mutate::raw_and_mutated;
+    use proptest::{collection::vec, option, prelude::*};
+
+    fn any_bytes() -> impl Strategy<Value = Bytes> {
+        vec(any::<u8>(), 0..9).prop_map(Bytes::from)
+    }
+
+    fn any_address() -> impl Strategy<Value = (ReplicaId, NodeId)> {
+        (any::<u64>(), any::<u64>()).prop_map(|(replica, node)| (ReplicaId(replica), NodeId(node)))
+    }
+
+    fn any_replicas() -> impl Strategy<Value = Vec<ReplicaRow>> {
+        let replica_state =
+            prop_oneof![Just(ReplicaState::Member), Just(ReplicaState::Joining), Just(ReplicaState::Leaving)];
+        vec(
+            (any_address(), replica_state).prop_map(|((replica, node), replica_state)| ReplicaRow {
+                replica,
+                node,
+                state: replica_state,
+            }),
+            0..4,
+        )
+    }
+
+    pub(crate) fn any_origin() -> impl Strategy<Value = Origin> {
+        prop_oneof![Just(Origin::User), Just(Origin::Drain), Just(Origin::Repair), Just(Origin::Balance)]
+    }
+
+    fn any_operator() -> impl Strategy<Value = OperatorRow> {
+        let change = (option::of(any_address()), option::of(any_address()))
+            .prop_map(|(add, remove)| Task::Change { add, remove });
+        let task = prop_oneof![change, any::<u64>().prop_map(|node| Task::Lead(NodeId(node)))];
+        let state = prop_oneof![
+            Just(OperatorState::Running),
+            Just(OperatorState::Cancelling),
+            Just(OperatorState::Done),
+            Just(OperatorState::Cancelled),
+            ".{0,9}".prop_map(OperatorState::Failed),
+        ];
+        let times = (any::<u64>(), any::<u64>());
+        (any::<u64>(), any::<u64>(), task, any_origin(), ".{0,9}", state, times).prop_map(
+            |(id, shard, task, origin, cause, state, (created_ms, ended_ms))| OperatorRow {
+                id: OperatorId(id),
+                shard: ShardId(shard),
+                task,
+                origin,
+                cause,
+                state,
+                created_ms,
+                ended_ms,
+            },
+        )
+    }
+
+    pub(crate) fn any_node_state() -> impl Strategy<Value = NodeState> {
+        prop_oneof![Just(NodeState::Active), Just(NodeState::Draining), Just(NodeState::Forgetting)]
+    }
+
+    pub(crate) fn any_level() -> impl Strategy<Value = ReadLevel> {
+        prop_oneof![
+            Just(ReadLevel::Linearizable),
+            Just(ReadLevel::Session),
+            any::<u32>().prop_map(|ms| ReadLevel::Bounded(Duration::from_millis(ms.into()))),
+            Just(ReadLevel::Local),
+            Just(ReadLevel::One),
+            Just(ReadLevel::Quorum),
+            Just(ReadLevel::All),
+        ]
+    }
+
+    pub(crate) fn any_ack() -> impl Strategy<Value = WriteAck> {
+        proptest::sample::select(&WriteAck::ALL[..])
+    }
+
+    pub(crate) fn any_images() -> impl Strategy<Value = ChangeImages> {
+        prop_oneof![Just(ChangeImages::Keys), Just(ChangeImages::New), Just(ChangeImages::NewAndOld)]
+    }
+
+    fn any_node() -> impl Strategy<Value = NodeRow> {
+        let rest = (any_node_state(), any::<u32>(), ".{0,9}");
+        (any::<u64>(), ".{0,9}", ".{0,9}", ".{0,9}", any::<u128>(), rest).prop_map(
+            |(node, client, peer, zone, directory, (state, version, build))| NodeRow {
+                node: NodeId(node),
+                client,
+                peer,
+                zone,
+                directory,
+                state,
+                feature_version: ClusterVersion(version),
+                build,
+            },
+        )
+    }
+
+    pub(in crate::metadata) fn any_merge() -> impl Strategy<Value = MergeRule> {
+        prop::sample::select(MergeRule::ALL.to_vec())
+    }
+
+    fn any_keyspace() -> impl Strategy<Value = KeyspaceRow> {
+        // CP has one acknowledgement.
+        let mode = prop_oneof![
+            Just((Mode::Cp, WriteAck::Quorum, MergeRule::Lww, 0)),
+            (any_ack(), any_merge(), any::<u32>()).prop_map(|(ack, merge, interval)| (Mode::Ap, ack, merge, interval)),
+        ];
+        let what = (mode, any::<bool>(), any_level(), any_images(), any::<bool>());
+        let limits = (any::<u32>(), any::<u32>(), any::<u32>(), any::<u32>());
+        (any::<u32>(), ".{0,9}", any::<u32>(), what, limits, any::<u64>()).prop_map(
+            |(
+                id,
+                name,
+                replicas,
+                ((mode, write_ack, merge, interval_ms), is_hash, read_level, images, has_leases),
+                limits,
+                created_ms,
+            )| {
+                KeyspaceRow {
+                    id: KeyspaceId(id),
+                    name,
+                    mode,
+                    sharding: if is_hash { Sharding::Hash } else { Sharding::Range },
+                    replicas,
+                    read_level,
+                    write_ack,
+                    merge,
+                    interval_ms,
+                    limits: Limits {
+                        key_bytes_max: limits.0 as usize,
+                        value_bytes_max: limits.1 as usize,
+                        batch_operations_max: limits.2 as usize,
+                        batch_bytes_max: limits.3 as usize,
+                    },
+                    images,
+                    has_leases,
+                    options: KeyspaceOptions {
+                        ap_changelog: created_ms & 1 == 1,
+                        columnar: created_ms & 2 == 2,
+                        ..KeyspaceOptions::default()
+                    },
+                    created_ms,
+                }
+            },
+        )
+    }
+
+    fn any_shard() -> impl Strategy<Value = ShardRow> {
+        let ids = (any::<u64>(), any::<u32>(), any::<u64>(), any::<u32>(), any::<u64>());
+        let members = (vec(any_address(), 0..4), any_replicas());
+        (ids, any_bytes(), option::of(any_bytes()), members, any::<bool>()).prop_map(
+            |((shard, keyspace, epoch, incarnation, leader), start, end, (initial_members, replicas), is_ready)| {
+                ShardRow {
+                    shard: ShardId(shard),
+                    keyspace: KeyspaceId(keyspace),
+                    range: PlacementRange { start, end },
+                    epoch,
+                    incarnation,
+                    initial_members,
+                    replicas,
+                    preferred_leader: NodeId(leader),
+                    stage: if is_ready { ShardStage::Ready } else { ShardStage::Creating },
+                }
+            },
+        )
+    }
+
+    fn any_counters() -> impl Strategy<Value = Counters> {
+        (any::<u64>(), any::<u64>(), any::<u32>(), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(
+            |(serial, node, keyspace, shard, replica, operator)| Counters {
+                serial,
+                next_node: NodeId(node),
+                next_keyspace: KeyspaceId(keyspace),
+                next_shard: ShardId(shard),
+                next_replica: ReplicaId(replica),
+                next_operator: OperatorId(operator),
+            },
+        )
+    }
+
+    pub(crate) fn any_recovery() -> impl Strategy<Value = RecoveryRow> {
+        let recovered = (any::<[u64; 6]>(), option::of(any_address()), any::<(u32, u32)>()).prop_map(
+            |([shard, successor, term, index, committed, written_ms], source, (voters, lost))| RecoveredShard {
+                shard: ShardId(shard),
+                source,
+                successor: ReplicaId(successor),
+                last: LogPosition { term, index },
+                committed,
+                written_ms,
+                voters,
+                lost,
+            },
+        );
+        let lost = vec(any::<u64>().prop_map(NodeId), 0..3);
+        (any::<[u64; 4]>(), lost, vec(recovered, 0..3)).prop_map(
+            |([stamp, node, at_ms, revision], lost, mut shards)| {
+                shards.sort_by_key(|recovered| recovered.shard);
+                let id = RecoveryId { stamp: Stamp(stamp), node: NodeId(node) };
+                RecoveryRow { id, lost: lost.into_iter().collect(), at_ms, revision, shards }
+            },
+        )
+    }
+
+    pub(crate) fn any_row() -> impl Strategy<Value = Row> {
+        prop_oneof![
+            any_node().prop_map(Row::Node),
+            any_keyspace().prop_map(Row::Keyspace),
+            any_shard().prop_map(Row::Shard),
+            any_replicas().prop_map(Row::Metadata),
+            any_counters().prop_map(Row::Counters),
+            any_operator().prop_map(Row::Operator),
+            any::<u32>().prop_map(|version| Row::ClusterVersion(ClusterVersion(version))),
+            any_recovery().prop_map(Row::Recovery),
+        ]
+    }
+
+    fn any_map() -> impl Strategy<Value = ClusterMap> {
+        (any::<u64>(), vec(any_row(), 0..20)).prop_map(|(revision, rows)| {
+            let mut map = ClusterMap { revision, ..ClusterMap::default() };
+            rows.into_iter().for_each(|row| map.apply(RowEdit::Put(row)));
+            map
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn row_round_trips(row in any_row()) {
+            let key = RowKey::decode(&row.key().encode());
+            prop_assert_eq!(key, Some(row.key()));
+            prop_assert_eq!(Row::decode(row.key(), row.encode()).unwrap(), row);
+        }
+
+        #[test]
+        fn map_round_trips(map in any_map()) {
+            prop_assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
+        }
+
+        #[test]
+        fn a_map_is_the_fold_of_its_rows(map in any_map()) {
+            let mut folded = ClusterMap { revision: map.revision, ..ClusterMap::default() };
+            map.rows().for_each(|row| folded.apply(RowEdit::Put(row)));
+            prop_assert_eq!(&folded, &map);
+            map.rows().for_each(|row| folded.apply(RowEdit::Remove(row.key())));
+            prop_assert_eq!(folded, ClusterMap { revision: map.revision, ..ClusterMap::default() });
+        }
+
+        #[test]
+        fn a_damaged_map_never_panics(map in any_map(), at in any::<prop::sample::Index>(), bit in 0..8_u32) {
+            let mut bytes = map.encode().to_vec();
+            let at = at.index(bytes.len());
+            bytes[at] ^= 1 << bit;
+            let _ = ClusterMap::decode(Bytes::from(bytes));
+        }
+    }
+
+    #[test]
+    fn fuzz_decode_rejects_or_round_trips() {
+        let rows = [
+            shard_7(),
+            Row::Node(node_9()),
+            orders(),
+            Row::Metadata(vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))]),
+            Row::Counters(Counters::default()),
+            Row::Operator(operator_3()),
+            Row::ClusterVersion(ClusterVersion(1)),
+            Row::Recovery(recovery_3()),
+        ];
+        let mut map = ClusterMap { revision: 8, ..ClusterMap::default() };
+        rows.iter().for_each(|row| map.apply(RowEdit::Put(row.clone())));
+        let (rows, map) = (rows.map(|row| (row.key(), row.encode())), map.encode());
+        bolero::check!().with_iterations(1_000).with_max_len(200).for_each(|input: &[u8]| {
+            let of_format = Bytes::from([&[1 + input.len() as u8 % 2], input].concat());
+            for (key, row) in &rows {
+                for bytes in raw_and_mutated(&key.encode(), input) {
+                    if let Some(key) = RowKey::decode(&bytes) {
+                        assert_eq!(key.encode(), bytes);
+                    }
+                }
+                for bytes in raw_and_mutated(row, input).into_iter().chain([of_format.clone()]) {
+                    if let Ok(row) = Row::decode(*key, bytes) {
+                        assert_eq!(Row::decode(*key, row.encode()).unwrap(), row);
+                    }
+                }
+            }
+            for bytes in raw_and_mutated(&map, input).into_iter().chain([of_format]) {
+                if let Ok(map) = ClusterMap::decode(bytes) {
+                    assert_eq!(ClusterMap::decode(map.encode()).unwrap(), map);
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn format_1_golden_bytes() {
+        let Row::Shard(shard) = shard_7() else { panic!() };
+        assert_eq!(RowKey::Shard(ShardId(7)).encode(), &[b's', 0, 0, 0, 0, 0, 0, 0, 7][..]);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 2,  1,  0, 0, 0, 1, b'a',  0, 0, 0, 2, b'm', b'm',
+        0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 4,
+        0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,
+        0, 0, 0, 0, 0, 0, 0, 6,  2,
+    ];
+        let without_replicas = ShardRow { replicas: vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))], ..shard };
+        let read = Row::decode(RowKey::Shard(ShardId(7)), Bytes::from_static(expected)).unwrap();
+        assert_eq!(read, Row::Shard(without_replicas));
+
+        assert_eq!(RowKey::Node(NodeId(9)).encode(), &[b'n', 0, 0, 0, 0, 0, 0, 0, 9][..]);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 1, b'c',  0, 0, 0, 1, b'p',  0, 0, 0, 1, b'z',
+        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3,
+    ];
+        let read = Row::decode(RowKey::Node(NodeId(9)), Bytes::from_static(expected)).unwrap();
+        let plain =
+            NodeRow { state: NodeState::Active, feature_version: ClusterVersion(1), build: String::new(), ..node_9() };
+        assert_eq!(read, Row::Node(plain));
+
+        let keyspace = orders();
+        assert_eq!(keyspace.key().encode(), &[b'k', 0, 0, 0, 2][..]);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 6, b'o', b'r', b'd', b'e', b'r', b's',  1,  2,  0, 0, 0, 3,  3, 0, 0, 0, 0, 0, 0, 0, 200,
+        0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 0, 0, 0, 0, 4,
+        3,  1,  0, 0, 0, 0, 0, 0, 0, 5,
+    ];
+        assert_eq!(keyspace.encode(), expected);
+
+        let metadata = vec![ReplicaRow::member((ReplicaId(1), NodeId(9)))];
+        let map = ClusterMap { revision: 8, metadata, ..ClusterMap::default() };
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 0, 0, 0, 0, 8,  0, 0, 0, 2,
+        0, 0, 0, 1, b'm',  0, 0, 0, 21,  1, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 9,
+        0, 0, 0, 1, b'i',  0, 0, 0, 37,  1, 0, 0, 0, 0, 0, 0, 0, 0,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 1,
+        0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 1,
+    ];
+        assert_eq!(ClusterMap::decode(Bytes::from_static(expected)).unwrap(), map);
+    }
+
+    /// Also covers keyspace formats 3 and 4, and the kinds of rows introduced with format 2.
+    #[test]
+    fn format_2_golden_bytes() {
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        2,  0, 0, 0, 2,  1,  0, 0, 0, 1, b'a',  0, 0, 0, 2, b'm', b'm',
+        0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 4,
+        0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,
+        0, 0, 0, 0, 0, 0, 0, 6,  2,
+        0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,  3,
+        0, 0, 0, 0, 0, 0, 0, 8,  0, 0, 0, 0, 0, 0, 0, 9,  2,
+    ];
+        assert_eq!(shard_7().encode(), expected);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        2,  0, 0, 0, 1, b'c',  0, 0, 0, 1, b'p',  0, 0, 0, 1, b'z',
+        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3,  2,  0, 0, 0, 4,  0, 0, 0, 1, b'b',
+    ];
+        assert_eq!(Row::Node(node_9()).encode(), expected);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 0, 0, 0, 0, 7,  1, 3,  0, 0, 0, 0, 0, 0, 0, 8,  0, 0, 0, 0, 0, 0, 0, 9,
+        0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,  2,  0, 0, 0, 3, b'w', b'h', b'y',
+        5,  0, 0, 0, 2, b'n', b'o',  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,
+    ];
+        let Row::Keyspace(orders) = orders() else { panic!() };
+        let carts = Row::Keyspace(KeyspaceRow { mode: Mode::Ap, write_ack: WriteAck::All, ..orders.clone() });
+        let mut ap = Row::Keyspace(orders).encode().to_vec();
+        // Differs in the format, the mode after the name, and one appended byte.
+        (ap[0], ap[11]) = (2, 2);
+        ap.push(3);
+        assert_eq!(carts.encode(), ap);
+        assert_eq!(Row::decode(carts.key(), ap.clone().into()).unwrap(), carts);
+        let Row::Keyspace(carts) = carts else { panic!() };
+        let sets = Row::Keyspace(KeyspaceRow { merge: MergeRule::Set, interval_ms: 5, ..carts });
+        ap[0] = 3;
+        ap.extend([3, 0, 0, 0, 5]);
+        assert_eq!(sets.encode(), ap);
+        assert_eq!(Row::decode(sets.key(), ap.clone().into()).unwrap(), sets);
+        let Row::Keyspace(sets) = sets else { panic!() };
+        let row_cache = kvorum_api::RowCachePolicy::Off;
+        let options = KeyspaceOptions { ap_changelog: true, columnar: true, schema: "a".to_owned(), row_cache };
+        let with_options = Row::Keyspace(KeyspaceRow { options, ..sets });
+        ap[0] = 4;
+        ap.extend([3, 3, 0, 0, 0, 1, b'a']);
+        assert_eq!(with_options.encode(), ap);
+        assert_eq!(Row::decode(with_options.key(), ap.into()).unwrap(), with_options);
+
+        let operator = Row::Operator(operator_3());
+        assert_eq!(operator.key().encode(), &[b'o', 0, 0, 0, 0, 0, 0, 0, 3][..]);
+        assert_eq!(operator.encode(), expected);
+        assert_eq!(RowKey::ClusterVersion.encode(), &b"b"[..]);
+        assert_eq!(Row::ClusterVersion(ClusterVersion(4)).encode(), &[1, 0, 0, 0, 4][..]);
+        let recovery = Row::Recovery(recovery_3());
+        assert_eq!(recovery.key().encode(), &[b'r', 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+        #[rustfmt::skip]
+    let expected: &[u8] = &[
+        1,  0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 1,
+        0, 0, 0, 0, 0, 0, 0, 7,  1,  0, 0, 0, 0, 0, 0, 0, 8,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 9,
+        0, 0, 0, 0, 0, 0, 0, 6,  0, 0, 0, 0, 0, 0, 0, 90,  0, 0, 0, 0, 0, 0, 0, 80,  0, 0, 0, 0, 0, 0, 0, 70,
+        0, 0, 0, 3,  0, 0, 0, 2,
+    ];
+        assert_eq!(recovery.encode(), expected);
+    }
+
+    /// A newer build may store other kinds of rows.
+    #[test]
+    fn unknown_row_kind_is_skipped_and_unknown_format_rejected() {
+        assert_eq!(RowEdit::of_change(b"z1", Some(Bytes::from_static(b"?"))).unwrap(), None);
+        assert_eq!(RowEdit::of_change(b"n", None).unwrap(), None);
+        let Row::Keyspace(orders) = orders() else { panic!() };
+        for (mode, format) in [(Mode::Cp, 2), (Mode::Ap, 1)] {
+            let row = Row::Keyspace(KeyspaceRow { mode, ..orders.clone() });
+            let mut bytes = row.encode().to_vec();
+            bytes[0] = format;
+            assert!(Row::decode(row.key(), bytes.into()).is_err(), "a keyspace of mode {mode} has its own format");
+        }
+        let error = Row::decode(RowKey::Counters, Bytes::from_static(&[9])).unwrap_err();
+        assert!(error.to_string().contains("format 9"), "{error}");
+    }
+
+    /// A recovery with something in every field.
+    fn recovery_3() -> RecoveryRow {
+        let recovered = RecoveredShard {
+            shard: ShardId(7),
+            source: Some((ReplicaId(8), NodeId(1))),
+            successor: ReplicaId(9),
+            last: LogPosition { term: 6, index: 90 },
+            committed: 80,
+            written_ms: 70,
+            voters: 3,
+            lost: 2,
+        };
+        let id = RecoveryId { stamp: Stamp(3), node: NodeId(1) };
+        RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, shards: vec![recovered] }
+    }
+
+    /// A keyspace with something in every field.
+    fn orders() -> Row {
+        Row::Keyspace(KeyspaceRow {
+            id: KeyspaceId(2),
+            name: "orders".into(),
+            mode: Mode::Cp,
+            sharding: Sharding::Hash,
+            replicas: 3,
+            read_level: ReadLevel::Bounded(Duration::from_millis(200)),
+            write_ack: WriteAck::Quorum,
+            merge: MergeRule::Lww,
+            interval_ms: 0,
+            limits: Limits { key_bytes_max: 1, value_bytes_max: 2, batch_operations_max: 3, batch_bytes_max: 4 },
+            images: ChangeImages::NewAndOld,
+            has_leases: true,
+            options: KeyspaceOptions::default(),
+            created_ms: 5,
+        })
+    }
+
+    /// A shard with something in every field.
+    fn shard_7() -> Row {
+        let (staying, joining) = ((ReplicaId(5), NodeId(6)), (ReplicaId(8), NodeId(9)));
+        Row::Shard(ShardRow {
+            shard: ShardId(7),
+            keyspace: KeyspaceId(2),
+            range: PlacementRange { start: Bytes::from_static(b"a"), end: Some(Bytes::from_static(b"mm")) },
+            epoch: 3,
+            incarnation: 4,
+            initial_members: vec![staying],
+            replicas: vec![
+                ReplicaRow { state: ReplicaState::Leaving, ..ReplicaRow::member(staying) },
+                ReplicaRow { state: ReplicaState::Joining, ..ReplicaRow::member(joining) },
+            ],
+            preferred_leader: NodeId(6),
+            stage: ShardStage::Ready,
+        })
+    }
+
+    /// A node with something in every field.
+    fn node_9() -> NodeRow {
+        NodeRow {
+            node: NodeId(9),
+            client: "c".into(),
+            peer: "p".into(),
+            zone: "z".into(),
+            directory: 3,
+            state: NodeState::Draining,
+            feature_version: ClusterVersion(4),
+            build: "b".into(),
+        }
+    }
+
+    /// An operator with something in every field.
+    fn operator_3() -> OperatorRow {
+        OperatorRow {
+            id: OperatorId(3),
+            shard: ShardId(7),
+            task: Task::Change { add: Some((ReplicaId(8), NodeId(9))), remove: Some((ReplicaId(5), NodeId(6))) },
+            origin: Origin::Drain,
+            cause: "why".into(),
+            state: OperatorState::Failed("no".into()),
+            created_ms: 1,
+            ended_ms: 2,
+        }
+    }
+}

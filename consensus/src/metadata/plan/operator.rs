@@ -1,0 +1,335 @@
+//! Plans the creation, cancellation and completion of operators. Pure, like all of [`plan`](super).
+//!
+//! Creating one allocates a replica id and marks replicas as joining or leaving. Completion makes that final;
+//! cancellation or failure reverts it.
+//!
+//! **Invariant.** A shard has at most one open operator. A replica leaves the map only after the shard's leader (in AP,
+//! its replacement) has reported it removed.
+
+use super::{PlanBuilder, keyspace_spec::invalid, metadata_replicas, node::unknown_node};
+use crate::{
+    metadata::{
+        METADATA_SHARD, OperatorSpec,
+        model::{
+            ClusterMap, NodeState, ReplicaRow, ReplicaState, Row, RowEdit, RowKey, ShardRow, ShardStage,
+            operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task},
+        },
+    },
+    net::handshake::majority,
+};
+use kvorum_api::{AdminError, KeyspaceId, Mode, NodeId, OperatorId, ReplicaId, ShardId};
+use kvorum_storage::planted;
+use std::collections::BTreeSet;
+
+/// How many finished operators are kept for inspection.
+pub const FINISHED_MAX: usize = 256;
+
+/// Maximum length of an operator's cause.
+const CAUSE_BYTES_MAX: usize = 512;
+
+impl PlanBuilder<'_> {
+    pub(crate) fn operate(
+        &mut self,
+        shard: ShardId,
+        spec: OperatorSpec,
+        (origin, cause): (Origin, &str),
+        now_ms: u64,
+        lost: &BTreeSet<NodeId>,
+    ) -> Result<(), AdminError> {
+        let checker = OperatorCheck::of(self.map, shard, lost)?;
+        checker.check(spec, origin)?;
+        let mut add = |node| {
+            let replica = self.counters.next_replica;
+            if !planted!("bug-replica-id-reused") {
+                self.counters.next_replica = ReplicaId(replica.0 + 1);
+            }
+            (replica, node)
+        };
+        let task = match spec {
+            OperatorSpec::Lead(node) => Task::Lead(node),
+            OperatorSpec::Move { from, to } => Task::Change { add: Some(add(to)), remove: checker.replica_on(from) },
+            OperatorSpec::Add(to) => Task::Change { add: Some(add(to)), remove: None },
+            OperatorSpec::Remove(from) => Task::Change { add: None, remove: checker.replica_on(from) },
+        };
+        let mut replicas = checker.replicas.to_vec();
+        for row in replicas.iter_mut().filter(|row| Some(row.address()) == task.removed()) {
+            row.state = ReplicaState::Leaving;
+        }
+        let joining = |(replica, node)| ReplicaRow { replica, node, state: ReplicaState::Joining };
+        replicas.extend(task.added().map(joining));
+        if planted!("bug-dropped-too-early") {
+            replicas.retain(|row| row.state != ReplicaState::Leaving);
+        }
+        let id = self.counters.next_operator;
+        self.counters.next_operator = OperatorId(id.0 + 1);
+        self.operator = Some(id);
+        let mut cause = cause.to_owned();
+        cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
+        let state = OperatorState::Running;
+        self.put(Row::Operator(OperatorRow { id, shard, task, origin, cause, state, created_ms: now_ms, ended_ms: 0 }));
+        self.put_replicas(shard, replicas, None);
+        self.prune_finished();
+        Ok(())
+    }
+
+    /// Marks an operator for rollback. Fails if it has already finished.
+    pub(crate) fn cancel(&mut self, operator: OperatorId) -> Result<(), AdminError> {
+        let Some(row) = self.map.operators.get(&operator) else {
+            return Err(AdminError::NotFound { what: format!("operator {operator}: kvctl operator list shows them") });
+        };
+        self.operator = Some(operator);
+        match row.state {
+            OperatorState::Running => {
+                self.put(Row::Operator(OperatorRow { state: OperatorState::Cancelling, ..row.clone() }));
+                Ok(())
+            }
+            OperatorState::Cancelling => Ok(()),
+            OperatorState::Done | OperatorState::Cancelled | OperatorState::Failed(_) => {
+                let problem = format!("operator {operator} has ended ({}): ask for the reverse instead", row.state);
+                Err(invalid("operator", problem))
+            }
+        }
+    }
+
+    /// Records an operator's reported result. Does nothing if it is already finished or gone.
+    pub(crate) fn finish_operator(&mut self, operator: OperatorId, result: &OperatorResult, now_ms: u64) {
+        let Some(row) = self.map.operators.get(&operator).filter(|row| row.is_open()) else { return };
+        self.operator = Some(operator);
+        let (added, removed) = (row.task.added(), row.task.removed());
+        let is_done = *result == OperatorResult::Done;
+        let mut replicas = self.map.replicas_of(row.shard).to_vec();
+        let gone = if is_done { removed } else { added };
+        replicas.retain(|replica| Some(replica.address()) != gone);
+        for replica in replicas.iter_mut().filter(|replica| [added, removed].contains(&Some(replica.address()))) {
+            replica.state = ReplicaState::Member;
+        }
+        let preferred_leader = self.map.shards.get(&row.shard).and_then(|shard| {
+            // Set only on success, so that a cancelled transfer changes nothing.
+            if let (Task::Lead(node), true) = (&row.task, is_done) {
+                return Some(*node);
+            }
+            let is_gone = gone.is_some_and(|(_, node)| node == shard.preferred_leader);
+            let others = || replicas.iter().find(|replica| replica.is_member()).map(|replica| replica.node);
+            if is_gone { added.filter(|_| is_done).map(|(_, node)| node).or_else(others) } else { None }
+        });
+        let state = match result {
+            OperatorResult::Done => OperatorState::Done,
+            OperatorResult::Cancelled => OperatorState::Cancelled,
+            OperatorResult::Failed(why) => OperatorState::Failed(why.clone()),
+        };
+        self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
+        self.put_replicas(row.shard, replicas, preferred_leader);
+    }
+
+    /// Fails the open operators of a dropped keyspace.
+    pub(crate) fn end_operators_of(&mut self, keyspace: KeyspaceId, now_ms: u64) {
+        let map = self.map;
+        let is_of = |row: &&OperatorRow| map.shards.get(&row.shard).is_some_and(|shard| shard.keyspace == keyspace);
+        for row in map.operators.values().filter(|row| row.is_open()).filter(is_of) {
+            let state = OperatorState::Failed("its keyspace was dropped".to_owned());
+            self.put(Row::Operator(OperatorRow { state, ended_ms: now_ms, ..row.clone() }));
+        }
+    }
+
+    fn put_replicas(&mut self, shard: ShardId, replicas: Vec<ReplicaRow>, preferred_leader: Option<NodeId>) {
+        if shard == METADATA_SHARD {
+            if replicas != self.map.metadata {
+                self.put(Row::Metadata(replicas));
+            }
+            return;
+        }
+        let Some(row) = self.map.shards.get(&shard) else { return };
+        // In AP, a new replica set is a new epoch, because acknowledgements count only within one epoch.
+        let is_new_epoch = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
+        let (epoch, preferred_leader) =
+            (row.epoch + u64::from(is_new_epoch), preferred_leader.unwrap_or(row.preferred_leader));
+        let changed = ShardRow { replicas, epoch, preferred_leader, ..row.clone() };
+        if changed != *row {
+            self.put(Row::Shard(changed));
+        }
+    }
+
+    /// Removes the oldest finished operators beyond the limit.
+    fn prune_finished(&mut self) {
+        let finished: Vec<OperatorId> =
+            self.map.operators.values().filter(|row| !row.is_open()).map(|row| row.id).collect();
+        let excess = finished.len().saturating_sub(FINISHED_MAX);
+        self.edits.extend(finished.into_iter().take(excess).map(|id| RowEdit::Remove(RowKey::Operator(id))));
+    }
+}
+
+/// Validates a requested change of one shard.
+struct OperatorCheck<'a> {
+    map: &'a ClusterMap,
+    shard: ShardId,
+    replicas: &'a [ReplicaRow],
+    /// The shard's configured replica count.
+    desired_replicas: usize,
+    lost: &'a BTreeSet<NodeId>,
+}
+
+impl<'a> OperatorCheck<'a> {
+    fn of(map: &'a ClusterMap, shard: ShardId, lost: &'a BTreeSet<NodeId>) -> Result<Self, AdminError> {
+        let desired_replicas = if shard == METADATA_SHARD {
+            metadata_replicas(map.nodes.values().filter(|row| row.state == NodeState::Active).count())
+        } else {
+            let Some(row) = map.shards.get(&shard) else {
+                let what = format!("shard {shard}: kvctl shard list KEYSPACE shows them");
+                return Err(AdminError::NotFound { what });
+            };
+            if row.stage == ShardStage::Creating {
+                let problem = format!("shard {shard} is still being created: try again in a moment");
+                return Err(invalid("shard", problem));
+            }
+            map.keyspaces.get(&row.keyspace).map_or(1, |keyspace| keyspace.replicas as usize)
+        };
+        if let Some(operator) = map.operator_of(shard) {
+            let (id, task) = (operator.id, operator.task);
+            let problem = format!(
+                "operator {id} ({task}) is under way on shard {shard}: wait for it (kvctl operator show {id}), or cancel it (kvctl operator cancel {id})"
+            );
+            return Err(invalid("shard", problem));
+        }
+        Ok(OperatorCheck { map, shard, replicas: map.replicas_of(shard), desired_replicas, lost })
+    }
+
+    fn replica_on(&self, node: NodeId) -> Option<(ReplicaId, NodeId)> {
+        self.replicas.iter().find(|row| row.node == node).map(ReplicaRow::address)
+    }
+
+    fn holders(&self) -> Vec<NodeId> {
+        self.replicas.iter().map(|row| row.node).collect()
+    }
+
+    fn check(&self, spec: OperatorSpec, origin: Origin) -> Result<(), AdminError> {
+        let (shard, count) = (self.shard, self.replicas.len());
+        match spec {
+            OperatorSpec::Move { from, to } => {
+                self.check_holds("from", from)?;
+                self.check_target(to)?;
+                if origin == Origin::User {
+                    self.check_zones(from, to)?;
+                }
+                self.check_majority(Some(from), Some(to))
+            }
+            OperatorSpec::Add(to) if count < self.desired_replicas => {
+                self.check_target(to)?;
+                self.check_majority(None, Some(to))
+            }
+            OperatorSpec::Add(_) => {
+                let problem = format!("shard {shard} has all of its {count} replicas: move one instead");
+                Err(invalid("shard", problem))
+            }
+            OperatorSpec::Remove(from) if count > self.desired_replicas => {
+                self.check_holds("from", from)?;
+                self.check_majority(Some(from), None)
+            }
+            OperatorSpec::Remove(_) => {
+                let problem = format!(
+                    "shard {shard} has {count} replicas and should have {}: move one instead of removing it",
+                    self.desired_replicas
+                );
+                Err(invalid("shard", problem))
+            }
+            OperatorSpec::Lead(_) if self.map.mode_of(shard) == Mode::Ap => {
+                let problem =
+                    format!("shard {shard} is of an ap keyspace: any of its replicas takes writes, none leads");
+                Err(invalid("shard", problem))
+            }
+            OperatorSpec::Lead(node) => {
+                self.check_holds("to", node)?;
+                self.check_available("to", node)
+            }
+        }
+    }
+
+    fn check_holds(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
+        if self.replica_on(node).is_some() {
+            return Ok(());
+        }
+        let holders = names(&self.holders());
+        Err(invalid(field, format!("node {node} holds no replica of shard {}: nodes {holders} do", self.shard)))
+    }
+
+    fn check_target(&self, node: NodeId) -> Result<(), AdminError> {
+        if self.replica_on(node).is_some() {
+            let free = self.free();
+            let problem = match free.is_empty() {
+                true => format!("node {node} holds a replica of shard {} already, and so does every other", self.shard),
+                false => format!("node {node} holds a replica of shard {} already: take {}", self.shard, names(&free)),
+            };
+            return Err(invalid("to", problem));
+        }
+        self.check_available("to", node)
+    }
+
+    /// Checks that a node is up and active, so that it may receive a replica or lead.
+    fn check_available(&self, field: &'static str, node: NodeId) -> Result<(), AdminError> {
+        let Some(row) = self.map.nodes.get(&node) else {
+            return Err(unknown_node(self.map, node));
+        };
+        match row.state {
+            NodeState::Active if self.lost.contains(&node) => {
+                Err(invalid(field, format!("node {node} does not answer: start it, or take another one")))
+            }
+            NodeState::Active => Ok(()),
+            NodeState::Draining | NodeState::Forgetting => {
+                let problem =
+                    format!("node {node} is being drained: take another one, or kvctl node recommission {node}");
+                Err(invalid(field, problem))
+            }
+        }
+    }
+
+    /// Nodes that could take a replica.
+    fn free(&self) -> Vec<NodeId> {
+        let is_free = |node: &NodeId| self.replica_on(*node).is_none() && self.check_available("to", *node).is_ok();
+        self.map.nodes.keys().copied().filter(is_free).collect()
+    }
+
+    /// Rejects a user's move that would reduce zone spread when a better target exists.
+    fn check_zones(&self, from: NodeId, to: NodeId) -> Result<(), AdminError> {
+        let zone = |node: NodeId| self.map.nodes.get(&node).map_or("", |row| row.zone.as_str());
+        let remaining_zones: BTreeSet<&str> =
+            self.holders().into_iter().filter(|node| *node != from).map(zone).collect();
+        let loses_one = !remaining_zones.contains(zone(from)) && remaining_zones.contains(zone(to));
+        let better: Vec<NodeId> =
+            self.free().into_iter().filter(|node| !remaining_zones.contains(zone(*node))).collect();
+        if loses_one && !better.is_empty() {
+            let problem = format!(
+                "node {to} is in zone {:?}, where shard {} has a replica already: take node {}, or one replica less \
+                 survives the loss of that zone",
+                zone(to),
+                self.shard,
+                names(&better)
+            );
+            return Err(invalid("to", problem));
+        }
+        Ok(())
+    }
+
+    /// A change needs a live majority of both the old and the new replica set.
+    fn check_majority(&self, from: Option<NodeId>, to: Option<NodeId>) -> Result<(), AdminError> {
+        let before = self.holders();
+        let after: Vec<NodeId> = before.iter().copied().filter(|node| Some(*node) != from).chain(to).collect();
+        for replicas in [&before, &after] {
+            let (dead, live): (Vec<NodeId>, Vec<NodeId>) =
+                replicas.iter().copied().partition(|node| self.lost.contains(node));
+            if live.len() < majority(replicas.len()) {
+                let problem = format!(
+                    "shard {} would need {} of nodes {} to agree, and {} do not answer: start one of them first",
+                    self.shard,
+                    majority(replicas.len()),
+                    names(replicas),
+                    names(&dead)
+                );
+                return Err(invalid("shard", problem));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,136 @@
+//! Collects approximate shard sizes on the metadata leader, and serves dry runs that use them.
+//!
+//! Every 10 s the leader asks each live node for the sizes of its replicas. A shard's size is that of its largest
+//! replica. Sizes are estimates for the balancer and for display; no guarantee depends on them.
+//!
+//! **Invariant.** A dry run fails for the same reasons as the command itself.
+
+use super::MetadataService;
+use crate::metadata::{
+    MetadataCommand,
+    scheduler::{
+        ClusterStats,
+        dry_run::{DryRun, dry_run},
+    },
+    wire::{CommandResult, MetadataRequest, MetadataResponse},
+};
+use futures::future::join_all;
+use kvorum_api::{AdminError, Effect, NodeId, ShardId};
+use kvorum_storage::{engine::ColumnFamily, keys};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Timeout for one node's size report.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Delay between attempts to reach the leader.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The known shard sizes, and when they were last polled.
+#[derive(Debug, Default)]
+pub(crate) struct ShardSizes {
+    polled_at: Option<Instant>,
+    shards: BTreeMap<ShardId, u64>,
+}
+
+impl MetadataService {
+    /// Approximate size in bytes of each local replica.
+    pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
+        let (map, me, engine) = (self.map(), self.me, Arc::clone(&self.env.engine));
+        let local_shard_sizes = move || {
+            let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
+            let (shards, ranges): (Vec<ShardId>, Vec<_>) =
+                held.map(|row| (row.shard, keys::data_range(row.keyspace, &row.range))).unzip();
+            shards.into_iter().zip(engine.estimate(ColumnFamily::Data, &ranges)).collect()
+        };
+        self.env.blocking.run(local_shard_sizes).await
+    }
+
+    /// Polls the live nodes for their replica sizes, if due. Shards without a new report keep their last size.
+    pub(crate) async fn poll_shard_sizes(&self) {
+        let now = Instant::now();
+        let is_due =
+            self.shard_sizes.lock().polled_at.is_none_or(|polled_at| now.duration_since(polled_at) >= POLL_INTERVAL);
+        if !is_due {
+            return;
+        }
+        self.shard_sizes.lock().polled_at = Some(now);
+        let map = self.map();
+        let live = map.nodes.keys().copied().filter(|node| *node != self.me && !self.is_lost(*node));
+        let responses = join_all(live.map(|node| self.fetch_shard_sizes(node))).await;
+        let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
+        for (shard, bytes) in responses.into_iter().flatten().chain([self.local_shard_sizes().await]).flatten() {
+            let largest = shards.entry(shard).or_default();
+            *largest = bytes.max(*largest);
+        }
+        let mut sizes = self.shard_sizes.lock();
+        sizes.shards.retain(|shard, _| map.shards.contains_key(shard));
+        sizes.shards.extend(shards);
+    }
+
+    /// The balancer's inputs. A new leader starts without them.
+    pub(crate) fn stats(&self) -> ClusterStats {
+        ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone() }
+    }
+
+    /// Only the leader needs the sizes.
+    pub(crate) fn clear_shard_sizes(&self) {
+        *self.shard_sizes.lock() = ShardSizes::default();
+    }
+
+    async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
+        match self.request(node, &MetadataRequest::ShardSizes, POLL_TIMEOUT).await {
+            Ok(MetadataResponse::ShardSizes(sizes)) => Some(sizes),
+            // The node is down, or an older build that lacks this request.
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Asks the metadata leader which moves a command would cause, without changing anything.
+    ///
+    /// # Errors
+    /// As for the command itself; `Unavailable` never has an effect.
+    pub async fn dry_run(&self, command: MetadataCommand, time_limit: Duration) -> Result<DryRun, AdminError> {
+        let deadline = Instant::now() + time_limit;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let response = match self.is_leader() {
+                true => Ok(self.dry_run_locally(&command).await),
+                false => match self.find_leader(deadline).await {
+                    Ok(node) => self.request(node, &MetadataRequest::DryRun(command.clone()), left).await,
+                    Err(why) => Err(why),
+                },
+            };
+            let why = match response {
+                Ok(MetadataResponse::DryRun(result)) => return Ok(result),
+                Ok(MetadataResponse::CommandResult(CommandResult::Refused(error))) => return Err(error),
+                Ok(
+                    MetadataResponse::CommandResult(CommandResult::NotDone(why))
+                    | MetadataResponse::CommandResult(CommandResult::Unknown(why)),
+                ) => why,
+                Ok(other) => format!("the metadata's leader answered {other:?}"),
+                Err(why) => why,
+            };
+            if Instant::now() + RETRY_DELAY >= deadline {
+                return Err(AdminError::Unavailable { why, effect: Effect::None });
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Runs a dry run here, if this node is the leader.
+    pub(crate) async fn dry_run_locally(&self, command: &MetadataCommand) -> MetadataResponse {
+        if !self.is_leader() {
+            return MetadataResponse::CommandResult(CommandResult::NotDone(
+                "this node does not lead the metadata".to_owned(),
+            ));
+        }
+        let (map, command, stats) = (self.map(), command.clone(), self.stats());
+        match self.env.blocking.run(move || dry_run(&map, &command, &stats)).await {
+            Ok(result) => MetadataResponse::DryRun(result),
+            Err(error) => MetadataResponse::CommandResult(CommandResult::Refused(error)),
+        }
+    }
+}

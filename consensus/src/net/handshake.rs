@@ -1,0 +1,333 @@
+//! The peer handshake, and the bootstrap decisions that depend on it.
+//!
+//! ```text
+//!   node                      peer
+//!    │──── handshake ─────────▶│   verifies the sender; persists a new boot id before responding
+//!    │◀─── handshake ──────────│   or rejects it, so a wiped directory is detected before it votes
+//!    │   once a majority responded (itself included), replicas may vote, append and campaign
+//! ```
+//!
+//! Payload, version 2, integers big-endian: `format = 2 (1) │ flags (1): 1 disk full, 2 poisoned │ groups (2) │ per
+//! group: group (8), replica (8), flags (1): 1 pristine │ per past_boots boot of the directory, oldest first, to the
+//! end: start count, boot nonce, last batch recovered (8 each)`. Request and response have the same format. The boot
+//! history proves the sender's identity (see `fencing`).
+//!
+//! **Invariant.** A handshake is always answered, even by a node that may not vote yet. Otherwise nodes that start
+//! together would wait for each other.
+
+use super::fencing::PastBoot;
+use bytes::{BufMut, Bytes, BytesMut};
+use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
+use kvorum_storage::journal::BatchNumber;
+use std::collections::BTreeMap;
+
+/// The format this build writes.
+const FORMAT: u8 = 2;
+
+/// Bytes of one group.
+const GROUP_BYTES: usize = 17;
+
+/// Bytes of one past boot.
+const BOOT_BYTES: usize = 24;
+
+/// What a node reports about itself in a handshake.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Handshake {
+    /// Whether it rejects writes for lack of space.
+    pub is_disk_full: bool,
+    /// Whether it is poisoned: it still responds, but its groups must treat it as down.
+    pub is_poisoned: bool,
+    /// The replicas it holds, by group.
+    pub groups: BTreeMap<GroupId, HeldReplica>,
+    /// The earlier boots of its data directory, oldest first.
+    pub past_boots: Vec<PastBoot>,
+}
+
+/// One replica, as its node describes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldReplica {
+    /// Its id.
+    pub replica: ReplicaId,
+    /// Whether it has never voted, logged or applied anything.
+    pub is_pristine: bool,
+}
+
+impl Handshake {
+    /// Encodes the handshake.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let count = u16::try_from(self.groups.len()).expect("a node holds fewer than 65,536 replicas");
+        let mut bytes =
+            BytesMut::with_capacity(4 + self.groups.len() * GROUP_BYTES + self.past_boots.len() * BOOT_BYTES);
+        bytes.put_u8(FORMAT);
+        bytes.put_u8(u8::from(self.is_disk_full) | u8::from(self.is_poisoned) << 1);
+        bytes.put_u16(count);
+        for (group, held) in &self.groups {
+            bytes.put_u64(group.0);
+            bytes.put_u64(held.replica.0);
+            bytes.put_u8(u8::from(held.is_pristine));
+        }
+        for boot in &self.past_boots {
+            bytes.put_u64(boot.start.0);
+            bytes.put_u64(boot.boot_nonce);
+            bytes.put_u64(boot.recovered_batch.0);
+        }
+        bytes.freeze()
+    }
+
+    /// Decodes a handshake.
+    ///
+    /// # Errors
+    /// A description of what is malformed.
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let [format, flags, high, low, rows @ ..] = bytes else {
+            return Err(format!("a handshake of {} bytes is too short", bytes.len()));
+        };
+        if *format != FORMAT {
+            return Err(format!("handshake of format {format}: this build knows format {FORMAT}"));
+        }
+        let count = usize::from(u16::from_be_bytes([*high, *low]));
+        let split =
+            rows.split_at_checked(count * GROUP_BYTES).filter(|(_, boots)| boots.len().is_multiple_of(BOOT_BYTES));
+        let Some((rows, boots)) = split else {
+            return Err(format!("a handshake of {count} groups has {} bytes of groups and boots", rows.len()));
+        };
+        let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
+        let groups = rows.chunks_exact(GROUP_BYTES).map(|row| {
+            (GroupId(word(row, 0)), HeldReplica { replica: ReplicaId(word(row, 8)), is_pristine: row[16] & 1 == 1 })
+        });
+        let past_boots = boots.chunks_exact(BOOT_BYTES).map(|row| PastBoot {
+            start: StartCount(word(row, 0)),
+            boot_nonce: word(row, 8),
+            recovered_batch: BatchNumber(word(row, 16)),
+        });
+        let (is_disk_full, is_poisoned) = (flags & 1 != 0, flags & 2 != 0);
+        Ok(Handshake { is_disk_full, is_poisoned, groups: groups.collect(), past_boots: past_boots.collect() })
+    }
+}
+
+/// The smallest majority of `nodes`.
+#[must_use]
+pub const fn majority(nodes: usize) -> usize {
+    nodes / 2 + 1
+}
+
+/// Whether a node's replicas may take part: it and the peers that answered its handshake during this boot form a
+/// majority.
+#[must_use]
+pub fn has_met_majority(nodes: usize, responded: usize) -> bool {
+    responded + 1 >= majority(nodes)
+}
+
+/// Checks whether a replica may answer votes and appends, in addition to the node-wide checks.
+///
+/// An empty replica of an already bootstrapped group may have been wiped. Any other initial member could be the one
+/// that knows its previous boot, so *all* of them must have completed a handshake first.
+///
+/// # Errors
+/// Names the node it is waiting for.
+pub fn check_may_participate(
+    group: GroupId,
+    is_pristine: bool,
+    initial_members: &[(ReplicaId, NodeId)],
+    me: NodeId,
+    handshakes: &BTreeMap<NodeId, Handshake>,
+) -> Result<(), String> {
+    let is_bootstrapped_elsewhere =
+        handshakes.values().filter_map(|handshake| handshake.groups.get(&group)).any(|held| !held.is_pristine);
+    if !is_pristine || !is_bootstrapped_elsewhere {
+        return Ok(());
+    }
+    let missing = initial_members.iter().find(|(_, node)| *node != me && !handshakes.contains_key(node));
+    match missing {
+        None => Ok(()),
+        Some((_, node)) => Err(format!(
+            "replica is empty but its group is bootstrapped; waiting for node {node} to confirm that it was not wiped"
+        )),
+    }
+}
+
+/// The next action of the bootstrap task for one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootstrapStep {
+    /// This replica writes the initial membership now.
+    Initialize,
+    /// An initial member is not ready yet.
+    Wait(String),
+    /// The group is already bootstrapped, or another replica is responsible.
+    Done,
+}
+
+/// Decides the bootstrap step for the groups that a cluster starts with. Only the first initial member initializes, and
+/// only while all are pristine, so one that returns with a wiped directory never does it again.
+#[must_use]
+pub fn bootstrap_step(
+    group: GroupId,
+    is_pristine: bool,
+    initial_members: &[(ReplicaId, NodeId)],
+    me: NodeId,
+    handshakes: &BTreeMap<NodeId, Handshake>,
+) -> BootstrapStep {
+    if !is_pristine || initial_members.first().is_none_or(|(_, node)| *node != me) {
+        return BootstrapStep::Done;
+    }
+    for (replica, node) in initial_members.iter().skip(1) {
+        let Some(peer_handshake) = handshakes.get(node) else {
+            return BootstrapStep::Wait(format!("node {node} has not answered"));
+        };
+        match peer_handshake.groups.get(&group) {
+            Some(held) if held.replica != *replica => {
+                return BootstrapStep::Wait(format!("node {node} holds replica {}, not {replica}", held.replica));
+            }
+            Some(held) if held.is_pristine => {}
+            Some(_) => return BootstrapStep::Done,
+            None => return BootstrapStep::Wait(format!("node {node} does not hold the group")),
+        }
+    }
+    BootstrapStep::Initialize
+}
+
+/// Whether this node should initialize a new shard of a running cluster now: it is the first live initial member, and
+/// the live ones all hold the group and form a majority. All write the same first entry, so it is safe if several do;
+/// the conditions only avoid needless elections.
+#[must_use]
+pub fn should_initialize_shard(
+    group: GroupId,
+    initial_members: &[(ReplicaId, NodeId)],
+    me: NodeId,
+    handshakes: &BTreeMap<NodeId, Handshake>,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> bool {
+    let live: Vec<_> = initial_members.iter().filter(|(_, node)| *node == me || !is_lost(*node)).collect();
+    let holds = |(replica, node): &&(ReplicaId, NodeId)| {
+        handshakes
+            .get(node)
+            .and_then(|handshake| handshake.groups.get(&group))
+            .is_some_and(|held| held.replica == *replica)
+    };
+    live.len() >= majority(initial_members.len()) && live[0].1 == me && live[1..].iter().all(holds)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_storage::mutate::raw_and_mutated;
+    use proptest::prelude::*;
+
+    const GROUP: GroupId = GroupId(7);
+    const INITIAL_MEMBERS: [(ReplicaId, NodeId); 3] =
+        [(ReplicaId(11), NodeId(1)), (ReplicaId(12), NodeId(2)), (ReplicaId(13), NodeId(3))];
+
+    fn handshake(replica: u64, is_pristine: bool) -> Handshake {
+        let held = HeldReplica { replica: ReplicaId(replica), is_pristine };
+        Handshake { groups: BTreeMap::from([(GROUP, held)]), ..Handshake::default() }
+    }
+
+    #[test]
+    fn version_2_golden_bytes() {
+        let mut bytes = vec![2, 1, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 12, 1];
+        bytes.extend([3_u64, 4, 5].into_iter().flat_map(u64::to_be_bytes));
+        let past_boots = vec![PastBoot { start: StartCount(3), boot_nonce: 4, recovered_batch: BatchNumber(5) }];
+        let expected = Handshake { is_disk_full: true, past_boots, ..handshake(12, true) };
+        assert_eq!(Handshake::decode(&bytes), Ok(expected.clone()));
+        assert_eq!(expected.encode(), bytes.as_slice());
+        bytes[1] = 2;
+        let poisoned = Handshake { is_disk_full: false, is_poisoned: true, ..expected };
+        assert_eq!(Handshake::decode(&bytes), Ok(poisoned.clone()));
+        assert_eq!(poisoned.encode(), bytes.as_slice());
+    }
+
+    #[test]
+    fn first_initial_member_initializes_when_all_are_pristine() {
+        let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, true))]);
+        assert!(matches!(
+            bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes),
+            BootstrapStep::Wait(_)
+        ));
+        handshakes.insert(NodeId(3), handshake(13, true));
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Initialize);
+        assert_eq!(bootstrap_step(GROUP, false, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Done);
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(2), &handshakes), BootstrapStep::Done);
+    }
+
+    #[test]
+    fn wiped_first_member_never_initializes() {
+        let handshakes = BTreeMap::from([(NodeId(2), handshake(12, false)), (NodeId(3), handshake(13, true))]);
+        assert_eq!(bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes), BootstrapStep::Done);
+    }
+
+    #[test]
+    fn bootstrap_waits_for_member_with_wrong_replica_id() {
+        let handshakes = BTreeMap::from([(NodeId(2), handshake(99, true)), (NodeId(3), handshake(13, true))]);
+        assert!(matches!(
+            bootstrap_step(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes),
+            BootstrapStep::Wait(_)
+        ));
+    }
+
+    #[test]
+    fn first_live_member_initializes_shard_with_majority() {
+        let handshakes = BTreeMap::from([(NodeId(3), handshake(13, false))]);
+        let initializes = |me, lost: &[u64]| {
+            should_initialize_shard(GROUP, &INITIAL_MEMBERS, NodeId(me), &handshakes, |node| lost.contains(&node.0))
+        };
+        assert!(initializes(1, &[2]) && initializes(2, &[1]));
+        assert!(!initializes(1, &[]), "node 2 is up and does not hold the group yet");
+        assert!(!initializes(2, &[]) && !initializes(1, &[2, 3]));
+    }
+
+    #[test]
+    fn empty_replica_of_bootstrapped_group_waits_for_all_members() {
+        let mut handshakes = BTreeMap::from([(NodeId(2), handshake(12, false))]);
+        assert!(check_may_participate(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_err());
+        assert!(check_may_participate(GROUP, false, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_ok());
+        handshakes.insert(NodeId(3), handshake(13, true));
+        assert!(check_may_participate(GROUP, true, &INITIAL_MEMBERS, NodeId(1), &handshakes).is_ok());
+    }
+
+    #[test]
+    fn a_majority_counts_the_node_itself() {
+        assert!(has_met_majority(1, 0));
+        assert!(!has_met_majority(2, 0));
+        assert!(!has_met_majority(3, 0));
+        assert!(has_met_majority(3, 1));
+        assert!(!has_met_majority(5, 1));
+        assert!(has_met_majority(5, 2));
+    }
+
+    proptest! {
+        #[test]
+        fn any_handshake_round_trips(
+            (is_disk_full, is_poisoned) in any::<(bool, bool)>(),
+            groups in proptest::collection::btree_map(any::<u64>(), (any::<u64>(), any::<bool>()), 0..20),
+            past_boots in proptest::collection::vec(any::<[u64; 3]>(), 0..9),
+        ) {
+            let past_boots = past_boots.into_iter().map(|[start, boot_nonce, found]| {
+                PastBoot { start: StartCount(start), boot_nonce, recovered_batch: BatchNumber(found) }
+            });
+            let past_boots = past_boots.collect();
+            let groups = groups
+                .into_iter()
+                .map(|(group, (replica, is_pristine))| {
+                    (GroupId(group), HeldReplica { replica: ReplicaId(replica), is_pristine })
+                })
+                .collect();
+            let handshake = Handshake { is_disk_full, is_poisoned, groups, past_boots };
+            prop_assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
+        }
+    }
+
+    #[test]
+    fn fuzz_decode_rejects_or_round_trips() {
+        let past_boots = vec![PastBoot { start: StartCount(3), boot_nonce: 4, recovered_batch: BatchNumber(5) }];
+        let valid = Handshake { past_boots, ..handshake(12, true) }.encode();
+        bolero::check!().with_iterations(2_000).with_max_len(100).for_each(|input: &[u8]| {
+            let of_format = Bytes::from([&[FORMAT], input].concat());
+            for bytes in raw_and_mutated(&valid, input).into_iter().chain([of_format]) {
+                if let Ok(handshake) = Handshake::decode(&bytes) {
+                    assert_eq!(Handshake::decode(&handshake.encode()), Ok(handshake));
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,165 @@
+//! A surviving node's side of unsafe recovery: reports its replicas, fences the lost nodes and forces a new metadata
+//! group.
+//!
+//! Fencing is rejected if a lost node was heard from recently. Otherwise it takes effect at once and is persisted
+//! before the report is returned.
+//!
+//! **Invariant.** The fenced set only grows, because a new group may already rely on it. After fencing, a reported log
+//! cannot change in any client-visible way, since the nodes needed to commit more are fenced.
+
+use super::{FencedNodes, NodeReport, ReplicaReport, wire::RecoveryRequest};
+use crate::{
+    cp::storage::force_new_group::log_end,
+    metadata::{METADATA_SHARD, RecoveredShard, RecoveryId},
+    net::peers::VerifiedRequest,
+    node::Node,
+};
+use bytes::Bytes;
+use kvorum_api::{GroupId, NodeId};
+use kvorum_storage::journal::NODE_GROUP;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// The error for declaring `node` lost although `listener` has not missed it for long enough.
+pub(super) fn heard_recently_error(
+    listener: NodeId,
+    node: NodeId,
+    silence: Duration,
+    required_silence: Duration,
+) -> String {
+    format!(
+        "node {listener} cannot declare node {node} lost yet: it has been unreachable for {} s, and must be for {} s \
+         (balance.recover_after). If node {node} is running, stop it permanently first",
+        silence.as_secs(),
+        required_silence.as_secs()
+    )
+}
+
+impl Node {
+    /// Handles a recovery RPC from a peer.
+    pub(crate) async fn handle_recovery(&self, request: &VerifiedRequest) -> Result<Bytes, String> {
+        let recovery_request =
+            RecoveryRequest::decode(request.envelope.payload.clone()).map_err(|error| error.to_string())?;
+        self.serve_recovery_request(recovery_request).await.map(|recovery_report| recovery_report.encode())
+    }
+
+    /// Carries out a request and returns this node's report.
+    pub(super) async fn serve_recovery_request(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, String> {
+        if !self.is_open.load(std::sync::atomic::Ordering::Acquire) {
+            return Err("it is starting".to_owned());
+        }
+        match recovery_request {
+            RecoveryRequest::Report(lost) => self.recovery_report(&lost).await,
+            RecoveryRequest::Fence(id, lost) => self.fence_lost_nodes(id, lost).await,
+            RecoveryRequest::ForceNewGroup(id, recovered) => {
+                self.force_new_metadata_group(id, recovered).await?;
+                self.recovery_report(&BTreeSet::new()).await
+            }
+        }
+    }
+
+    async fn recovery_report(&self, lost: &BTreeSet<NodeId>) -> Result<NodeReport, String> {
+        let map = self.map();
+        let replicas = self.replicas.all();
+        let journal = self.env.journal.clone();
+        let reports = self.env.blocking.run(move || {
+            let held = replicas.iter().map(|replica| {
+                let end = log_end(&*journal, replica.shard())?;
+                Ok(ReplicaReport {
+                    shard: replica.shard_id(),
+                    replica: replica.id(),
+                    last: end.last,
+                    committed: end.committed,
+                    written_ms: replica.shard().state().logged_time_ms,
+                    voters: end.voters,
+                })
+            });
+            held.collect::<Result<Vec<_>, kvorum_storage::StorageError>>()
+        });
+        let mut reports = reports.await.map_err(|error| error.to_string())?;
+        // A replica that is in the journal but not opened yet may still be a voter, and must not be counted as lost.
+        let unopened =
+            self.env.journal.groups().into_iter().filter(|group| {
+                *group != NODE_GROUP && reports.iter().all(|report| GroupId::from(report.shard) != *group)
+            });
+        let unopened = unopened.filter_map(|group| {
+            let initial_members = map.shards.get(&group.into()).map_or(&[][..], |row| &row.initial_members);
+            let replica = self.replicas.recorded_owner(group, initial_members)?;
+            Some(ReplicaReport { shard: group.into(), replica, ..ReplicaReport::default() })
+        });
+        let unopened: Vec<ReplicaReport> = unopened.collect();
+        reports.extend(unopened);
+        Ok(NodeReport {
+            fenced: self.hard_state.fenced_nodes(),
+            nodes: map.nodes.keys().copied().filter(|node| !map.fenced_nodes().contains(node)).collect(),
+            revision: map.revision,
+            unreachable_for: self.silence_of(lost),
+            replicas: reports,
+        })
+    }
+
+    /// How long each of these nodes has been unreachable during this boot.
+    fn silence_of(&self, lost: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Duration> {
+        let (seen, age) = (self.peers.peer_states(), self.liveness().age());
+        let fenced = self.hard_state.fenced_nodes().lost;
+        let silence = |node: &NodeId| match seen.get(node).and_then(|seen| seen.last_contact) {
+            // A fenced node counts as unreachable forever.
+            _ if fenced.contains(node) => Duration::MAX,
+            Some(heard) => heard.elapsed().min(age),
+            None => age,
+        };
+        lost.iter().map(|node| (*node, silence(node))).collect()
+    }
+
+    /// Permanently fences off the lost nodes.
+    async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, String> {
+        let _one_at_a_time = self.takeover_lock.lock().await;
+        let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.config.limits.recover_after);
+        if fenced.id > id {
+            return Err(format!("a later recovery, {}, was begun through node {}", fenced.id, fenced.id.node));
+        }
+        if lost.contains(&self.config.node) {
+            return Err("it was declared lost but is running".to_owned());
+        }
+        if let Some((node, silence)) =
+            self.silence_of(&lost).into_iter().find(|(_, silence)| *silence < required_silence)
+        {
+            return Err(heard_recently_error(self.config.node, node, silence, required_silence));
+        }
+        self.peers.fence(&lost);
+        let new_fenced = FencedNodes { id, lost: &fenced.lost | &lost, metadata: fenced.metadata };
+        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
+        persisted.map_err(|error| format!("it could not persist the fenced nodes: {error}"))?;
+        tracing::warn!(recovery = %id, ?lost, "permanently fenced off the lost nodes");
+        // The fenced nodes no longer count towards the handshake majority.
+        self.admit_if_known();
+        self.recovery_report(&BTreeSet::new()).await
+    }
+
+    /// Forces a new group on the local metadata replica.
+    async fn force_new_metadata_group(&self, id: RecoveryId, recovered: RecoveredShard) -> Result<(), String> {
+        let _one_at_a_time = self.takeover_lock.lock().await;
+        let fenced = self.hard_state.fenced_nodes();
+        if fenced.id != id {
+            return Err(format!("it takes part in recovery {}, not in {id}", fenced.id));
+        }
+        let group = GroupId::from(METADATA_SHARD);
+        let replica =
+            self.replicas.get(group).filter(|replica| Some((replica.id(), self.config.node)) == recovered.source);
+        let Some(replica) = replica else {
+            return Err("it does not hold that replica of the metadata any more".to_owned());
+        };
+        let new_fenced = FencedNodes { metadata: Some(recovered), ..fenced };
+        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
+        persisted.map_err(|error| format!("it could not persist the new metadata group: {error}"))?;
+        let config = replica.assignment().config.clone();
+        let transferred = self.replicas.transfer_to_successor(&config, replica.id(), recovered.successor).await;
+        // Reopen the replica that the journal now records: the successor or, after a failure, the old one.
+        let map = self.map();
+        self.metadata.set_local_replica(None).await;
+        let held = self.reconcile_metadata_locked(&map).await;
+        transferred.and(held).map_err(|error| error.to_string())
+    }
+}

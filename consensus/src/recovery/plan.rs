@@ -1,0 +1,218 @@
+//! Assesses which groups lost their majority and picks the newest surviving log. Pure.
+//!
+//! **Invariant.** Majorities are judged by Raft's newest membership, never by the map, which may lag. The newest log
+//! contains every entry that any survivor knows to be committed. The same reports give the same result.
+
+use super::{NodeReport, ReplicaReport};
+use crate::{
+    metadata::{ClusterMap, METADATA_SHARD, ShardStage},
+    net::handshake::majority,
+};
+use kvorum_api::{Mode, NodeId, ReplicaId, ShardId};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// What can be done for one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShardRecoverability {
+    /// It still has a majority.
+    HasMajority,
+    /// A successor is already assigned and about to take over.
+    AwaitingTakeover,
+    /// It lost its majority; this node has the newest surviving log.
+    MajorityLost(NodeId),
+    /// No replica with a log survives.
+    NoSurvivor,
+}
+
+/// The assessment of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardAssessment {
+    /// Its shard; 0 is the metadata group.
+    pub shard: ShardId,
+    /// What can be done for it.
+    pub recoverability: ShardRecoverability,
+    /// The surviving replicas, by node.
+    pub survivors: BTreeMap<NodeId, ReplicaReport>,
+    /// The voters of the newest surviving membership, or else of the map.
+    pub voters: Vec<(ReplicaId, NodeId)>,
+    /// The voters that did not survive.
+    pub missing: Vec<(ReplicaId, NodeId)>,
+}
+
+impl ShardAssessment {
+    /// The replica to continue from.
+    #[must_use]
+    pub fn chosen(&self) -> Option<(NodeId, &ReplicaReport)> {
+        let ShardRecoverability::MajorityLost(node) = self.recoverability else { return None };
+        self.survivors.get(&node).map(|replica_report| (node, replica_report))
+    }
+
+    /// Whether this is a forced new metadata group that the map does not record yet.
+    #[must_use]
+    pub fn is_unrecorded(&self, map: &ClusterMap) -> bool {
+        let is_new = |(replica, _): &(ReplicaId, NodeId)| *replica >= map.counters.next_replica;
+        self.shard == METADATA_SHARD
+            && self.recoverability == ShardRecoverability::HasMajority
+            && self.voters.iter().any(is_new)
+    }
+}
+
+/// Assesses every Raft group of the map. AP shards have no majority to lose and are skipped.
+#[must_use]
+pub fn assess_shards(map: &ClusterMap, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<ShardAssessment> {
+    let mut held: BTreeMap<ShardId, BTreeMap<NodeId, ReplicaReport>> = BTreeMap::new();
+    for (node, report) in reports {
+        for replica_report in report
+            .replicas
+            .iter()
+            .filter(|replica_report| !map.has_dropped(replica_report.shard, replica_report.replica))
+        {
+            held.entry(replica_report.shard).or_default().insert(*node, replica_report.clone());
+        }
+    }
+    let shards = std::iter::once(METADATA_SHARD).chain(map.shards.keys().copied());
+    let shards = shards.filter(|shard| map.mode_of(*shard) == Mode::Cp);
+    shards.map(|shard| assess_shard(map, shard, held.remove(&shard).unwrap_or_default())).collect()
+}
+
+fn assess_shard(map: &ClusterMap, shard: ShardId, survivors: BTreeMap<NodeId, ReplicaReport>) -> ShardAssessment {
+    let has_survived = |(replica, node): &(ReplicaId, NodeId)| {
+        survivors.get(node).is_some_and(|replica_report| replica_report.replica == *replica)
+    };
+    let with_members = survivors.iter().filter(|(_, replica_report)| !replica_report.voters.is_empty());
+    // Ties go to the lowest node id, so that every coordinator picks the same replica.
+    let newest = with_members.max_by_key(|(node, replica_report)| (replica_report.last, Reverse(**node)));
+    let by_map = || vec![map.replicas_of(shard).iter().map(|row| row.address()).collect::<Vec<_>>()];
+    let sets = newest.map_or_else(by_map, |(_, replica_report)| replica_report.voters.clone());
+    let has_majority = |set: &Vec<_>| set.iter().filter(|voter| has_survived(voter)).count() >= majority(set.len());
+    let has_successor = survivors.values().any(|replica_report| map.has_successor(shard, replica_report.replica));
+    let is_creating = map.shards.get(&shard).is_some_and(|row| row.stage == ShardStage::Creating);
+    let recoverability = match newest {
+        _ if has_successor => ShardRecoverability::AwaitingTakeover,
+        Some(_) if sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
+        Some((node, _)) => ShardRecoverability::MajorityLost(*node),
+        // Not bootstrapped yet, and a majority of its initial members survives.
+        None if is_creating && sets.iter().all(has_majority) => ShardRecoverability::HasMajority,
+        None => ShardRecoverability::NoSurvivor,
+    };
+    // In joint consensus, report the set with the most missing voters.
+    let voters =
+        sets.into_iter().max_by_key(|set| set.iter().filter(|voter| !has_survived(voter)).count()).unwrap_or_default();
+    let missing = voters.iter().copied().filter(|voter| !has_survived(voter)).collect();
+    ShardAssessment { shard, recoverability, survivors, voters, missing }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::{Counters, ReplicaRow, ShardRow};
+    use kvorum_api::{KeyspaceId, LogPosition, PlacementRange};
+
+    const SHARD: ShardId = ShardId(7);
+
+    fn voters_on(ids: &[u64]) -> Vec<(ReplicaId, NodeId)> {
+        ids.iter().map(|id| (ReplicaId(10 + id), NodeId(*id))).collect()
+    }
+
+    fn map(replicas: &[u64]) -> ClusterMap {
+        let initial_members = voters_on(replicas);
+        let row = ShardRow {
+            shard: SHARD,
+            keyspace: KeyspaceId(1),
+            range: PlacementRange::all(),
+            epoch: 1,
+            incarnation: 0,
+            replicas: ReplicaRow::members(&initial_members),
+            initial_members,
+            preferred_leader: NodeId(1),
+            stage: ShardStage::Ready,
+        };
+        let counters = Counters { serial: 1, next_replica: ReplicaId(30), ..Counters::default() };
+        ClusterMap { shards: BTreeMap::from([(SHARD, row)]), counters, ..ClusterMap::default() }
+    }
+
+    fn node_report(node: u64, (term, index): (u64, u64), voters: &[&[u64]]) -> (NodeId, NodeReport) {
+        let voters = voters.iter().map(|set| voters_on(set)).collect();
+        let last = Some(LogPosition { term, index });
+        let replica_report =
+            ReplicaReport { shard: SHARD, replica: ReplicaId(10 + node), last, voters, ..ReplicaReport::default() };
+        (NodeId(node), NodeReport { replicas: vec![replica_report], ..NodeReport::default() })
+    }
+
+    fn recoverability(
+        map: &ClusterMap,
+        reports: impl IntoIterator<Item = (NodeId, NodeReport)>,
+    ) -> ShardRecoverability {
+        let found = assess_shards(map, &reports.into_iter().collect());
+        found.into_iter().find(|assessment| assessment.shard == SHARD).expect("the map has it").recoverability
+    }
+
+    #[test]
+    fn newest_log_is_chosen_by_term_then_index() {
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        let map = map(&[1, 2, 3, 4, 5]);
+        assert_eq!(
+            recoverability(&map, [node_report(1, (3, 90), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(2))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (4, 9), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(1))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (4, 8), five), node_report(2, (4, 8), five)]),
+            ShardRecoverability::MajorityLost(NodeId(1)),
+            "one of two"
+        );
+        let three = [node_report(1, (4, 8), five), node_report(2, (4, 7), five), node_report(5, (3, 7), five)];
+        assert_eq!(recoverability(&map, three), ShardRecoverability::HasMajority);
+    }
+
+    /// In both cases the map alone would give the opposite result.
+    #[test]
+    fn majority_is_judged_by_raft_membership_not_map() {
+        let moved: &[&[u64]] = &[&[1, 4, 5]];
+        let mut behind = map(&[1, 2, 3]);
+        behind.counters.next_replica = ReplicaId(14);
+        assert_eq!(
+            recoverability(&behind, [node_report(1, (2, 9), moved), node_report(4, (2, 9), moved)]),
+            ShardRecoverability::HasMajority
+        );
+        let is_elsewhere = [node_report(1, (2, 9), &[&[1, 2, 3]]), node_report(4, (1, 1), &[&[1, 4, 5]])];
+        assert_eq!(recoverability(&map(&[1, 4, 5]), is_elsewhere), ShardRecoverability::MajorityLost(NodeId(1)));
+    }
+
+    #[test]
+    fn joint_consensus_needs_both_majorities() {
+        let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
+        let map = map(&[1, 2, 3, 4]);
+        assert_eq!(
+            recoverability(&map, [node_report(1, (2, 9), joint), node_report(4, (2, 9), joint)]),
+            ShardRecoverability::MajorityLost(NodeId(1))
+        );
+        assert_eq!(
+            recoverability(&map, [node_report(1, (2, 9), joint), node_report(2, (2, 9), joint)]),
+            ShardRecoverability::HasMajority
+        );
+    }
+
+    /// A replica that its node has not opened yet may hold entries that no other has.
+    #[test]
+    fn unopened_replica_counts_as_survivor() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        let (node, mut unopened) = node_report(2, (0, 0), &[]);
+        unopened.replicas[0].last = None;
+        assert_eq!(
+            recoverability(&map(&[1, 2, 3]), [node_report(1, (4, 8), three), (node, unopened)]),
+            ShardRecoverability::HasMajority
+        );
+    }
+
+    #[test]
+    fn group_without_any_log_has_no_survivor() {
+        assert_eq!(recoverability(&map(&[1, 2, 3]), []), ShardRecoverability::NoSurvivor);
+        let (node, mut empty) = node_report(1, (0, 0), &[]);
+        empty.replicas[0].last = None;
+        assert_eq!(recoverability(&map(&[1, 2, 3]), [(node, empty)]), ShardRecoverability::NoSurvivor);
+    }
+}

@@ -1,0 +1,495 @@
+//! A CP replica on this node, active or hibernated.
+//!
+//! ```text
+//!                 a request arrives                    idle, and all agree
+//!   hibernated ───────────────▶ waking ──▶ active ─────────────────────────▶ stopping ──▶ hibernated
+//!   the shard and saved state              a Raft instance                   gate shut: requests wait
+//! ```
+//!
+//! The shard always stays open: it is cheap, and serves reads that need no leader. The expensive part is the Raft
+//! instance with its tasks and timers.
+//!
+//! **Invariant.** At most one Raft instance of a replica runs. Instances are started and stopped under a lock, never by
+//! a caller that could be cancelled midway. An older instance modifies nothing.
+
+use super::hibernate::{
+    gate::RequestGate,
+    policy::{HibernatedState, WakeMode, Waker, choose_waker},
+};
+use crate::{
+    config::ShardConfig,
+    context::NodeContext,
+    cp::{
+        Group,
+        group::{OpenOptions, open_shard},
+        hibernate::last_leader,
+        membership::is_applied_member,
+        storage::{apply_fence::ApplyFence, destroy::erase, force_new_group::write_first_entry},
+    },
+    metadata::ShardStage,
+    net::liveness::NodeLiveness,
+    node::StartError,
+};
+use arc_swap::{ArcSwap, ArcSwapOption};
+use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
+use kvorum_storage::{CpShard, StorageError, planted};
+use parking_lot::Mutex;
+use std::{
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{sync::oneshot, time::Instant};
+
+/// The pause after a rejected or unanswered hibernate request. Each failed attempt wakes the followers that had
+/// hibernated.
+const HIBERNATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A longer gap between redirects starts a new series.
+const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
+
+/// The interval between election attempts after the leader is lost.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The cluster map's assignment of a replica to this node.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Assignment {
+    /// The shard, its replicas and its desired settings.
+    pub(crate) config: ShardConfig,
+    /// Whether the shard is still being created.
+    pub(crate) stage: ShardStage,
+    /// The node that should lead.
+    pub(crate) preferred_leader: Option<NodeId>,
+    /// Never hibernates, like the metadata shard.
+    pub(crate) is_pinned: bool,
+    /// An operator is changing its replicas or leader, which prevents hibernation.
+    pub(crate) has_operator: bool,
+}
+
+/// One replica of a CP shard on this node.
+pub struct CpReplica {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) id: ReplicaId,
+    pub(crate) shard: Arc<CpShard>,
+    pub(crate) gate: RequestGate,
+    pub(crate) hibernated_state: Mutex<HibernatedState>,
+    me: Weak<CpReplica>,
+    fence: Arc<ApplyFence>,
+    /// Held while the Raft instance is started or stopped.
+    lifecycle_lock: tokio::sync::Mutex<()>,
+    assignment: ArcSwap<Assignment>,
+    /// Whether the applied settings may differ from the desired ones. Set when the assignment changes.
+    may_differ: AtomicBool,
+    active: ArcSwapOption<Group>,
+    /// When a client last needed it.
+    last_used: Mutex<Instant>,
+    /// Whether it was woken to lead, and no leader is known yet.
+    pub(crate) is_awaiting_leader: AtomicBool,
+    /// The first and the latest time that it redirected a request or rejected a vote while hibernated.
+    redirects: Mutex<Option<(Instant, Instant)>>,
+    /// When a hibernate request was last rejected.
+    hibernate_rejected_at: Mutex<Option<Instant>>,
+    /// An upper bound on the time of any lease promise made by an earlier Raft instance or process run.
+    promised_before: Mutex<Instant>,
+    /// Whether a background wake is in progress.
+    is_waking: AtomicBool,
+    /// Whether it may participate for the rest of this process run, because it is no longer pristine.
+    is_admitted: AtomicBool,
+    /// Why it stopped permanently.
+    stop_reason: OnceLock<String>,
+    /// Serializes operator steps. The next field holds what the last step was waiting for.
+    pub(crate) step_lock: tokio::sync::Mutex<()>,
+    pub(crate) wait_reason: Mutex<Option<String>>,
+}
+
+impl CpReplica {
+    /// Opens a replica in the hibernated state, which is read from the journal and the shard.
+    pub(crate) async fn new(context: Arc<NodeContext>, assignment: Assignment) -> Result<Arc<Self>, StartError> {
+        let (shard_id, me) = (assignment.config.shard, context.me());
+        let Some(id) = assignment.config.replica_on(me) else {
+            return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
+        };
+        let shard = open_shard(&context.env, &assignment.config).await?;
+        let state = shard.state();
+        let (term, leader) = last_leader(&*context.env.journal, GroupId::from(shard_id));
+        let hibernated_state = HibernatedState {
+            term,
+            leader,
+            position: state.applied.position,
+            next_expiry_ms: state.next_expiry_ms,
+            ..HibernatedState::default()
+        };
+        Ok(Arc::new_cyclic(|me| CpReplica {
+            context,
+            id,
+            shard,
+            gate: RequestGate::default(),
+            hibernated_state: Mutex::new(hibernated_state),
+            me: me.clone(),
+            fence: Arc::default(),
+            lifecycle_lock: tokio::sync::Mutex::new(()),
+            assignment: ArcSwap::from_pointee(assignment),
+            may_differ: AtomicBool::new(true),
+            active: ArcSwapOption::empty(),
+            last_used: Mutex::new(Instant::now()),
+            is_awaiting_leader: AtomicBool::new(false),
+            redirects: Mutex::default(),
+            hibernate_rejected_at: Mutex::default(),
+            promised_before: Mutex::new(Instant::now()),
+            is_waking: AtomicBool::new(false),
+            is_admitted: AtomicBool::new(false),
+            stop_reason: OnceLock::new(),
+            step_lock: tokio::sync::Mutex::new(()),
+            wait_reason: Mutex::default(),
+        }))
+    }
+
+    /// The shard's id.
+    pub fn shard_id(&self) -> ShardId {
+        self.shard.spec().shard
+    }
+
+    /// The replica's state machine.
+    pub fn shard(&self) -> &Arc<CpShard> {
+        &self.shard
+    }
+
+    /// The replica's id.
+    pub fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    /// The Raft group, unless hibernated.
+    pub fn group(&self) -> Option<Arc<Group>> {
+        self.active.load_full()
+    }
+
+    pub(crate) fn group_id(&self) -> GroupId {
+        GroupId::from(self.shard_id())
+    }
+
+    pub(crate) fn assignment(&self) -> Arc<Assignment> {
+        self.assignment.load_full()
+    }
+
+    /// Updates the assignment from a new map.
+    pub(crate) fn set_assignment(&self, assignment: Assignment) {
+        if **self.assignment.load() != assignment {
+            self.assignment.store(Arc::new(assignment));
+            self.may_differ.store(true, Ordering::Release);
+        }
+    }
+
+    /// A cheap check of whether the applied settings may differ from the desired ones.
+    pub(crate) fn may_differ_from_spec(&self) -> bool {
+        self.may_differ.load(Ordering::Acquire)
+    }
+
+    /// Caches the result of comparing the applied settings with those of `assignment`.
+    pub(crate) fn record_spec_check(&self, assignment: &Arc<Assignment>, differs: bool) {
+        if !differs && self.shard.state().settings.is_some() {
+            self.may_differ.store(false, Ordering::Release);
+            // The map may have changed meanwhile.
+            if !Arc::ptr_eq(assignment, &self.assignment()) {
+                self.may_differ.store(true, Ordering::Release);
+            }
+        }
+    }
+
+    /// The current term, if this replica leads and holds a valid lease. For invariant checks.
+    #[must_use]
+    pub fn lease_term(&self) -> Option<u64> {
+        self.group()?.lease_term()
+    }
+
+    pub(crate) fn hibernated_state(&self) -> HibernatedState {
+        self.hibernated_state.lock().clone()
+    }
+
+    /// Whether this replica has never voted, logged or applied anything.
+    pub(crate) fn is_pristine(&self) -> bool {
+        self.context.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
+    }
+
+    /// Whether this replica has ever logged or applied anything.
+    pub(crate) fn has_log(&self) -> bool {
+        let state = self.context.env.journal.group(self.group_id());
+        let is_logged = state.purged.is_some() || state.entries.is_some() || state.installing.is_some();
+        is_logged || self.shard.state().applied.position.is_some()
+    }
+
+    /// Initializes the group although this replica has voted: the candidate was lost before it sent the first entry.
+    /// openraft refuses that, so the entry is written while its instance is stopped.
+    pub(crate) fn initialize_after_vote(&self) {
+        let Some(me) = self.me.upgrade().filter(|me| me.context.health.causes().disk_full.is_none()) else { return };
+        if me.is_waking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.context.tasks.spawn(async move {
+            let _gate_guard = me.gate.try_shut();
+            if let Some(group) = me.group() {
+                me.stop_instance(&group, "restarting to write its first entry", Vec::new()).await;
+            }
+            if let Err(why) = me.clone().start_instance(WakeMode::Initialize).await {
+                tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
+            }
+            me.is_waking.store(false, Ordering::Release);
+        });
+    }
+
+    /// Whether the replica was found not to be new, so that it participates for the rest of this process run.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.is_admitted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn admit(&self) {
+        self.is_admitted.store(true, Ordering::Release);
+    }
+
+    /// The last known leader's node and its liveness. `None` also if that replica has since been removed: its node may
+    /// be alive but cannot wake the group.
+    pub(crate) fn last_known_leader(&self) -> Option<(NodeId, NodeLiveness)> {
+        let leader = self.hibernated_state.lock().leader?;
+        let node = self.assignment.load().config.holder_of(leader)?;
+        Some((node, self.context.liveness.of(node)))
+    }
+
+    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
+        self.assignment.load().config.node_of(replica)
+    }
+
+    /// Whether the sender belongs to the group according to the map or to Raft's membership. Either may be out of date.
+    pub(crate) fn is_group_member(&self, sender: (ReplicaId, NodeId)) -> bool {
+        let is_placed = self.assignment.load().config.replicas.iter().any(|row| row.address() == sender);
+        is_placed
+            || self.group().is_some_and(|group| group.has_member(sender))
+            || is_applied_member(&self.shard, sender)
+    }
+
+    /// Which node should wake the group now.
+    pub(crate) fn waker(&self) -> Waker {
+        choose_waker(&self.hibernated_state(), self.last_known_leader(), self.context.me())
+    }
+
+    /// Records a redirect, and returns whether requests have been redirected for longer than an election timeout. A
+    /// leader that wakes its group also wakes this replica, so in that case the last known leader does not lead, and
+    /// may even be redirecting here.
+    pub(crate) fn record_redirect_and_check_overdue(&self) -> bool {
+        let now = Instant::now();
+        let mut redirects = self.redirects.lock();
+        let since = redirects.filter(|(_, last)| last.elapsed() < REDIRECT_WINDOW).map_or(now, |(since, _)| since);
+        *redirects = Some((since, now));
+        since.elapsed() > self.context.timing.election_max
+    }
+
+    pub(crate) fn record_hibernate_rejection(&self) {
+        *self.hibernate_rejected_at.lock() = Some(Instant::now());
+    }
+
+    /// Whether enough time has passed since the last rejected hibernate request.
+    pub(crate) fn may_request_hibernate(&self) -> bool {
+        self.hibernate_rejected_at.lock().is_none_or(|refused| refused.elapsed() >= HIBERNATE_RETRY_INTERVAL)
+    }
+
+    /// Records a client request.
+    pub(crate) fn touch(&self) {
+        *self.last_used.lock() = Instant::now();
+    }
+
+    /// The time since the last client request.
+    pub(crate) fn idle_for(&self) -> Duration {
+        self.last_used.lock().elapsed()
+    }
+
+    /// Why the replica stopped permanently, if it did.
+    pub(crate) fn stop_reason(&self) -> Option<String> {
+        self.stop_reason.get().cloned()
+    }
+
+    /// Returns the Raft group, waking it in mode `mode` if it is hibernated.
+    ///
+    /// # Errors
+    /// The reason it cannot be woken.
+    pub(crate) async fn wake(&self, mode: WakeMode) -> Result<Arc<Group>, String> {
+        if let Some(group) = self.group() {
+            return Ok(group);
+        }
+        let Some(me) = self.me.upgrade() else { return Err("the replica is gone".to_owned()) };
+        let (result_tx, result_rx) = oneshot::channel();
+        // Spawned, so that a cancelled caller does not leak a half-started Raft instance.
+        self.context.tasks.spawn(async move {
+            let result = me.clone().start_instance(mode).await;
+            let _ = result_tx.send(result);
+        });
+        result_rx.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
+    }
+
+    /// Wakes the group in the background, unless that is already in progress. Attempts must not pile up on a stalled
+    /// disk.
+    pub(crate) fn spawn_wake(&self, mode: WakeMode) {
+        let Some(me) = self.me.upgrade().filter(|me| me.group().is_none()) else { return };
+        if me.is_waking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.context.tasks.spawn(async move {
+            if let Err(why) = me.clone().start_instance(mode).await {
+                tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
+            }
+            me.is_waking.store(false, Ordering::Release);
+        });
+    }
+
+    /// Wakes the group again if a skipped voter came back while it was hibernating.
+    pub(crate) fn wake_if_skipped_returned(&self) {
+        let skipped = self.hibernated_state().skipped;
+        let has_returned = skipped
+            .iter()
+            .any(|skipped| self.node_of(*skipped).is_some_and(|node| self.context.liveness.is_alive(node)));
+        if has_returned && let Waker::Here(mode) = self.waker() {
+            self.spawn_wake(mode);
+        }
+    }
+
+    /// Replaces a Raft instance that is stuck after a failed leader transfer, and campaigns. Pending requests fail; new
+    /// ones wait.
+    pub(crate) fn spawn_restart(&self) {
+        let Some(me) = self.me.upgrade() else { return };
+        if me.is_waking.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.context.tasks.spawn(async move {
+            let _gate_guard = me.gate.try_shut();
+            if let Some(group) = me.group().filter(|group| group.is_stuck_in_transfer()) {
+                let why = "a leader transfer failed";
+                tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
+                me.stop_instance(&group, why, Vec::new()).await;
+                if let Err(why) = me.clone().start_instance(WakeMode::Campaign).await {
+                    tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
+                }
+            }
+            me.is_waking.store(false, Ordering::Release);
+        });
+    }
+
+    async fn start_instance(self: Arc<Self>, mode: WakeMode) -> Result<Arc<Group>, String> {
+        let _guard = self.lifecycle_lock.lock().await;
+        if let Some(group) = self.group() {
+            return Ok(group);
+        }
+        if let Some(why) = self.stop_reason() {
+            return Err(why);
+        }
+        let context = &self.context;
+        let _permit = context.wake_permits.acquire().await.map_err(|error| error.to_string())?;
+        let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
+        let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
+        if mode == WakeMode::Initialize && !self.has_log() {
+            let initial_members = (self.id(), &self.assignment().config.initial_members[..]);
+            let written = write_first_entry(&context.env, &context.health, self.shard.clone(), initial_members).await;
+            written.map_err(|error| error.to_string())?;
+        }
+        let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
+        let may_restore = mode == WakeMode::ResumeLeading || planted!("bug-open-restores-always");
+        let promised_before = *self.promised_before.lock();
+        let options = OpenOptions {
+            token: self.fence.new_token(),
+            may_restore,
+            may_campaign: mode != WakeMode::Follow,
+            promised_before,
+        };
+        let group_context = context.group_context(self.assignment().config.clone());
+        let group =
+            Group::open_on(group_context, self.shard.clone(), options).await.map_err(|error| error.to_string())?;
+        tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
+        self.touch();
+        *self.redirects.lock() = None;
+        self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
+        self.active.store(Some(group.clone()));
+        context.active.lock().insert(self.group_id(), self.clone());
+        if !context.is_electable.load(Ordering::Acquire) {
+            group.mark_ineligible();
+        }
+        if mode == WakeMode::Campaign {
+            let candidate = group.clone();
+            let time_limit = 2 * context.timing.election_max;
+            context.tasks.spawn(async move { campaign_until_elected(&candidate, time_limit).await });
+        }
+        Ok(group)
+    }
+
+    /// Hibernates after the replicas have agreed. The gate must be shut.
+    pub(crate) async fn hibernate(&self, group: &Arc<Group>, skipped: Vec<ReplicaId>) {
+        self.stop_instance(group, "closed", skipped).await;
+        self.shard.release_caches();
+    }
+
+    /// Stops the Raft instance and saves the hibernated state.
+    async fn stop_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
+        let _guard = self.lifecycle_lock.lock().await;
+        let agreed = group.known_leader();
+        group.stop_with_reason(why).await;
+        if let Some(promised_at) = group.promised_at() {
+            *self.promised_before.lock() = promised_at;
+        }
+        // The vote may have changed until the instance stopped, so read it from the journal. An outdated state could
+        // redirect to a replica whose newer state redirects back here.
+        let (term, leader) = last_leader(&*self.context.env.journal, self.group_id());
+        let state = self.shard.state();
+        *self.hibernated_state.lock() = HibernatedState {
+            term,
+            leader,
+            position: state.applied.position,
+            next_expiry_ms: state.next_expiry_ms,
+            is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
+            skipped,
+        };
+        self.active.store(None);
+        self.context.active.lock().remove(&self.group_id());
+        tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
+    }
+
+    /// Permanently stops a replica that the map dropped, fails its pending requests and erases its data. The erase is
+    /// durable after the next flush.
+    pub(crate) async fn remove(&self, why: &str) -> Result<(), StorageError> {
+        self.retire(why).await;
+        erase(&self.context.env, self.shard.clone()).await
+    }
+
+    /// Permanently stops the replica and keeps its data.
+    pub(crate) async fn retire(&self, why: &str) {
+        let _ = self.stop_reason.set(why.to_owned());
+        let _guard = self.lifecycle_lock.lock().await;
+        if let Some(group) = self.group() {
+            group.stop_with_reason(why).await;
+        }
+        // Fence out all earlier instances.
+        drop(self.fence.new_token());
+        self.active.store(None);
+        self.context.active.lock().remove(&self.group_id());
+    }
+
+    /// Stops the Raft instance at node shutdown.
+    pub(crate) async fn stop(&self) {
+        let _ = self.stop_reason.set("the node is stopping".to_owned());
+        let _guard = self.lifecycle_lock.lock().await;
+        if let Some(group) = self.group() {
+            group.stop().await;
+        }
+    }
+}
+
+/// Campaigns repeatedly until there is a leader, since the other replicas may notice the lost leader slightly later.
+pub(crate) async fn campaign_until_elected(group: &Group, time_limit: Duration) {
+    let deadline = Instant::now() + time_limit;
+    let (term, previous) = group.known_leader();
+    while Instant::now() < deadline {
+        let (now, leader) = group.known_leader();
+        if group.is_leading() || (leader.is_some() && (now, leader) != (term, previous)) || group.is_stopped() {
+            return;
+        }
+        group.campaign().await;
+        tokio::time::sleep(CAMPAIGN_INTERVAL).await;
+    }
+}

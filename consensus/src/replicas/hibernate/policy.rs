@@ -1,0 +1,328 @@
+//! Hibernation policy: pure functions that decide when a group hibernates and which replica wakes it.
+//!
+//! **Invariant.** Nothing here reads a clock or waits. Safety depends only on Raft: a wrong guess costs an election,
+//! never a write.
+
+use crate::net::{handshake::majority, liveness::NodeLiveness};
+use kvorum_api::{LogPosition, NodeId, ReplicaId};
+use std::fmt;
+
+/// What a replica remembers of its group while hibernated.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HibernatedState {
+    /// The newest term it has seen.
+    pub term: u64,
+    /// The leader of that term; `None` = none or unknown.
+    pub leader: Option<ReplicaId>,
+    /// The applied position.
+    pub position: Option<LogPosition>,
+    /// When the next key expires, in logged time.
+    pub next_expiry_ms: Option<u64>,
+    /// Whether this process hibernated the replica by agreement. Only then may a leader resume its term without an
+    /// election.
+    pub is_clean: bool,
+    /// Voters that were down when the group hibernated and may lag.
+    pub skipped: Vec<ReplicaId>,
+}
+
+/// How a replica starts its Raft instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WakeMode {
+    /// It resumes leading in its term.
+    ResumeLeading,
+    /// It campaigns at once.
+    Campaign,
+    /// It waits for a message from its leader.
+    Follow,
+    /// A normal start, for a group that has had no leader yet.
+    Start,
+    /// It writes the group's first entry if its log is empty, then campaigns.
+    Initialize,
+}
+
+/// Which node should wake a hibernated group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Waker {
+    /// This replica, in this mode.
+    Here(WakeMode),
+    /// The node of the last known leader.
+    Elsewhere(NodeId),
+}
+
+/// Chooses who wakes a group that needs a leader: the last leader if its node is not down, otherwise this replica.
+#[must_use]
+pub fn choose_waker(state: &HibernatedState, leader: Option<(NodeId, NodeLiveness)>, me: NodeId) -> Waker {
+    match leader {
+        Some((node, _)) if node == me && state.is_clean => Waker::Here(WakeMode::ResumeLeading),
+        Some((node, _)) if node == me => Waker::Here(WakeMode::Campaign),
+        Some((node, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => Waker::Elsewhere(node),
+        Some((_, NodeLiveness::Lost)) | None => Waker::Here(WakeMode::Campaign),
+    }
+}
+
+/// How a hibernated replica handles a vote request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VoteAction {
+    /// Wake and let Raft decide.
+    WakeAndVote,
+    /// Reject, because the leader is alive.
+    Reject,
+    /// Reject and wake, because this replica is the leader and a follower has timed out on it.
+    RejectAndWake,
+}
+
+/// Decides whether a hibernated replica wakes for a candidate. It does not if its leader is alive: the lease ended with
+/// hibernation, so Raft would grant the vote and every waking group would change leader.
+#[must_use]
+pub fn vote_action(
+    state: &HibernatedState,
+    leader: Option<(NodeId, NodeLiveness)>,
+    candidate: ReplicaId,
+    me: NodeId,
+) -> VoteAction {
+    match leader {
+        None => VoteAction::WakeAndVote,
+        Some(_) if state.leader == Some(candidate) => VoteAction::WakeAndVote,
+        Some((node, _)) if node == me => VoteAction::RejectAndWake,
+        Some((_, NodeLiveness::Lost)) => VoteAction::WakeAndVote,
+        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Reject,
+    }
+}
+
+/// One voter, as the leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Voter {
+    /// The voter's id.
+    pub replica: ReplicaId,
+    /// The last index known to be in its log.
+    pub matched: Option<u64>,
+    /// Whether its node is lost.
+    pub is_lost: bool,
+}
+
+/// What a leader checks before hibernating its group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HibernateInputs {
+    /// The current term, if this replica leads and has committed an entry in it.
+    pub leader_term: Option<u64>,
+    /// Whether the initial settings are applied.
+    pub is_initialized: bool,
+    /// Whether anything is queued, in flight or being installed.
+    pub is_busy: bool,
+    /// The last index of its log.
+    pub last: Option<u64>,
+    /// The last index applied.
+    pub applied: Option<u64>,
+    /// The last index flushed by the engine.
+    pub flushed: u64,
+    /// All voters, including the leader.
+    pub voters: Vec<Voter>,
+}
+
+/// Why a group cannot hibernate now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StayAwakeReason {
+    /// This replica does not lead it.
+    NotLeading,
+    /// Its initial settings are not applied.
+    NotInitialized,
+    /// Work is in progress.
+    Busy,
+    /// A request arrived.
+    RequestArrived,
+    /// Entries are not applied yet.
+    NotApplied,
+    /// Entries are applied and not flushed.
+    NotFlushed,
+    /// This voter is alive but lacks entries.
+    Lags(ReplicaId),
+    /// Fewer than a majority of voters are alive.
+    NoMajority,
+}
+
+impl fmt::Display for StayAwakeReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StayAwakeReason::NotLeading => write!(f, "this replica is not the leader"),
+            StayAwakeReason::NotInitialized => write!(f, "it is not initialized"),
+            StayAwakeReason::Busy => write!(f, "work is in progress"),
+            StayAwakeReason::RequestArrived => write!(f, "a request arrived"),
+            StayAwakeReason::NotApplied => write!(f, "not everything is applied"),
+            StayAwakeReason::NotFlushed => write!(f, "not everything is flushed"),
+            StayAwakeReason::Lags(replica) => write!(f, "replica {replica} lags"),
+            StayAwakeReason::NoMajority => write!(f, "no majority is alive"),
+        }
+    }
+}
+
+/// Checks whether a leader may ask its followers to hibernate.
+///
+/// # Errors
+/// The reason it must stay active.
+pub fn may_hibernate(inputs: &HibernateInputs) -> Result<(), StayAwakeReason> {
+    if inputs.leader_term.is_none() {
+        return Err(StayAwakeReason::NotLeading);
+    }
+    if !inputs.is_initialized {
+        return Err(StayAwakeReason::NotInitialized);
+    }
+    if inputs.is_busy {
+        return Err(StayAwakeReason::Busy);
+    }
+    if inputs.last.is_none() || inputs.applied != inputs.last {
+        return Err(StayAwakeReason::NotApplied);
+    }
+    if let Some(voter) = inputs.voters.iter().find(|voter| !voter.is_lost && voter.matched != inputs.last) {
+        return Err(StayAwakeReason::Lags(voter.replica));
+    }
+    let alive = inputs.voters.iter().filter(|voter| !voter.is_lost).count();
+    if alive < inputs.voters.len() / 2 + 1 {
+        return Err(StayAwakeReason::NoMajority);
+    }
+    if inputs.last.is_some_and(|last| inputs.flushed < last) {
+        return Err(StayAwakeReason::NotFlushed);
+    }
+    Ok(())
+}
+
+/// Whether this node wakes a hibernated group that has a key due to expire. The last leader's node does, or the first
+/// live member if that is down.
+#[must_use]
+pub fn wakes_for_expiry(
+    leader: Option<(NodeId, NodeLiveness)>,
+    members: &[(NodeId, NodeLiveness)],
+    me: NodeId,
+) -> bool {
+    match leader {
+        Some((node, _)) if node == me => true,
+        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => false,
+        Some((_, NodeLiveness::Lost)) | None => {
+            let first =
+                members.iter().find(|(node, liveness)| *node == me || matches!(liveness, NodeLiveness::Alive { .. }));
+            first.is_some_and(|(node, _)| *node == me)
+        }
+    }
+}
+
+/// Why no leader can be elected, if a majority of the group's nodes is not alive. A node of unknown liveness counts as
+/// alive.
+pub fn blocked_reason(members: &[(NodeId, NodeLiveness)]) -> Option<String> {
+    let lost: Vec<String> = members
+        .iter()
+        .filter(|(_, liveness)| *liveness == NodeLiveness::Lost)
+        .map(|(node, _)| node.to_string())
+        .collect();
+    let has_majority = members.len() - lost.len() >= majority(members.len());
+    (!has_majority).then(|| format!("no majority of its nodes is alive: lost {}", lost.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::Instant;
+
+    const ME: NodeId = NodeId(1);
+    const OTHER: NodeId = NodeId(2);
+
+    fn alive() -> NodeLiveness {
+        NodeLiveness::Alive { since: Instant::now() }
+    }
+
+    fn state(leader: u64, is_clean: bool) -> HibernatedState {
+        HibernatedState { term: 3, leader: Some(ReplicaId(leader)), is_clean, ..HibernatedState::default() }
+    }
+
+    #[tokio::test]
+    async fn leader_resumes_without_election_only_after_clean_hibernation() {
+        let open = |clean| choose_waker(&state(1, clean), Some((ME, alive())), ME);
+        assert_eq!(open(true), Waker::Here(WakeMode::ResumeLeading));
+        assert_eq!(open(false), Waker::Here(WakeMode::Campaign));
+    }
+
+    #[tokio::test]
+    async fn live_leader_wakes_its_own_group() {
+        let of = |liveness| choose_waker(&state(2, true), Some((OTHER, liveness)), ME);
+        assert_eq!(of(alive()), Waker::Elsewhere(OTHER));
+        assert_eq!(of(NodeLiveness::Unknown), Waker::Elsewhere(OTHER));
+        assert_eq!(of(NodeLiveness::Lost), Waker::Here(WakeMode::Campaign));
+        assert_eq!(choose_waker(&HibernatedState::default(), None, ME), Waker::Here(WakeMode::Campaign));
+    }
+
+    #[tokio::test]
+    async fn hibernated_replica_votes_only_if_leader_is_lost_or_the_candidate() {
+        let on = |leader, liveness| vote_action(&state(2, true), Some((leader, liveness)), ReplicaId(3), ME);
+        assert_eq!(on(OTHER, alive()), VoteAction::Reject);
+        assert_eq!(on(OTHER, NodeLiveness::Unknown), VoteAction::Reject);
+        assert_eq!(on(OTHER, NodeLiveness::Lost), VoteAction::WakeAndVote);
+        assert_eq!(on(ME, alive()), VoteAction::RejectAndWake);
+        let itself = vote_action(&state(3, true), Some((OTHER, alive())), ReplicaId(3), ME);
+        assert_eq!(itself, VoteAction::WakeAndVote);
+        assert_eq!(vote_action(&HibernatedState::default(), None, ReplicaId(3), ME), VoteAction::WakeAndVote);
+    }
+
+    fn inputs() -> HibernateInputs {
+        let voter = |replica| Voter { replica: ReplicaId(replica), matched: Some(9), is_lost: false };
+        HibernateInputs {
+            leader_term: Some(2),
+            is_initialized: true,
+            is_busy: false,
+            last: Some(9),
+            applied: Some(9),
+            flushed: 9,
+            voters: vec![voter(1), voter(2), voter(3)],
+        }
+    }
+
+    #[test]
+    fn group_hibernates_only_when_no_work_is_left() {
+        assert_eq!(may_hibernate(&inputs()), Ok(()));
+        let refused = |edit: fn(&mut HibernateInputs)| {
+            let mut inputs = inputs();
+            edit(&mut inputs);
+            may_hibernate(&inputs).unwrap_err()
+        };
+        assert_eq!(refused(|inputs| inputs.leader_term = None), StayAwakeReason::NotLeading);
+        assert_eq!(refused(|inputs| inputs.is_initialized = false), StayAwakeReason::NotInitialized);
+        assert_eq!(refused(|inputs| inputs.is_busy = true), StayAwakeReason::Busy);
+        assert_eq!(refused(|inputs| inputs.applied = Some(8)), StayAwakeReason::NotApplied);
+        assert_eq!(refused(|inputs| inputs.last = None), StayAwakeReason::NotApplied);
+        assert_eq!(refused(|inputs| inputs.flushed = 8), StayAwakeReason::NotFlushed);
+        assert_eq!(refused(|inputs| inputs.voters[1].matched = Some(8)), StayAwakeReason::Lags(ReplicaId(2)));
+        assert_eq!(refused(|inputs| inputs.voters[2].matched = None), StayAwakeReason::Lags(ReplicaId(3)));
+        let lost = |inputs: &mut HibernateInputs, count: usize| {
+            inputs
+                .voters
+                .iter_mut()
+                .skip(1)
+                .take(count)
+                .for_each(|voter| (voter.is_lost, voter.matched) = (true, None));
+        };
+        let mut one_lost = inputs();
+        lost(&mut one_lost, 1);
+        assert_eq!(may_hibernate(&one_lost), Ok(()), "lost voters are skipped");
+        let mut two_lost = inputs();
+        lost(&mut two_lost, 2);
+        assert_eq!(may_hibernate(&two_lost), Err(StayAwakeReason::NoMajority));
+    }
+
+    /// A readiness check must not wait for groups whose other nodes are dead.
+    #[tokio::test]
+    async fn group_is_blocked_only_by_lost_nodes() {
+        let nodes = |states: [NodeLiveness; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(states).collect::<Vec<_>>();
+        let (lost, unknown) = (NodeLiveness::Lost, NodeLiveness::Unknown);
+        assert_eq!(blocked_reason(&nodes([alive(), alive(), lost])), None);
+        assert_eq!(blocked_reason(&nodes([alive(), unknown, lost])), None, "an unknown node may be alive");
+        let reason = blocked_reason(&nodes([alive(), lost, lost]));
+        assert_eq!(reason.as_deref(), Some("no majority of its nodes is alive: lost 2, 3"));
+    }
+
+    #[tokio::test]
+    async fn leader_or_first_live_member_wakes_for_expiry() {
+        let members = [(OTHER, NodeLiveness::Lost), (ME, alive()), (NodeId(3), alive())];
+        assert!(wakes_for_expiry(Some((ME, alive())), &members, ME));
+        assert!(!wakes_for_expiry(Some((NodeId(3), alive())), &members, ME));
+        assert!(wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, ME));
+        assert!(!wakes_for_expiry(Some((OTHER, NodeLiveness::Lost)), &members, NodeId(3)));
+        assert!(wakes_for_expiry(None, &members, ME));
+    }
+}

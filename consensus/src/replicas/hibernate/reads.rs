@@ -1,0 +1,119 @@
+//! Reads of a hibernated replica, served by the shard without waking the group.
+//!
+//! **Invariant.** Their staleness is unknown, and the receipt claims no bound.
+
+use crate::{
+    replicas::cp_replica::CpReplica,
+    replicator::{
+        ReadResult, RequestContext, Rows,
+        scan::{ShardRows, row_pages, to_read_error},
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector};
+use kvorum_storage::{
+    CpShard,
+    cp_shard::{GetResult, Lookup, ScanRange},
+};
+
+/// Whether the shard alone can serve the read: always for `local`, and for `session` if it has reached the session's
+/// position. Never before the initial settings are applied, since existing keys would appear missing.
+pub(crate) fn can_serve_hibernated(
+    shard: &CpShard,
+    incarnation: u32,
+    level: ReadLevel,
+    context: &RequestContext,
+) -> bool {
+    let is_initialized = shard.state().settings.is_some();
+    is_initialized
+        && match level {
+            ReadLevel::Local => true,
+            ReadLevel::Session => {
+                let seen = context.session.as_ref().and_then(|token| token.shards.get(&shard.spec().shard).copied());
+                let applied = *shard.watch_applied().borrow();
+                seen.is_none_or(|seen| seen.incarnation == incarnation && applied >= Some(seen.position))
+            }
+            ReadLevel::Linearizable | ReadLevel::Bounded(_) | ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => {
+                false
+            }
+        }
+}
+
+impl CpReplica {
+    pub(crate) async fn get_hibernated(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<ReadResult, ReadError> {
+        self.reject_stale_epoch(context)?;
+        let _ = self.context.hlc.observe(context.stamp);
+        let shard_id = self.shard_id();
+        let GetResult { entry, position } =
+            match self.shard.get_cached(&key).map_err(|error| to_read_error(shard_id, error))? {
+                Lookup::Known(result) => result,
+                Lookup::WouldBlock => {
+                    let shard = self.shard.clone();
+                    let found = self.context.env.blocking.run(move || shard.get(&key)).await;
+                    found.map_err(|error| to_read_error(shard_id, error))?
+                }
+            };
+        let version = entry.as_ref().map(|entry| entry.version);
+        Ok(ReadResult { entry, receipt: self.hibernated_receipt(level, position.unwrap_or_default(), version) })
+    }
+
+    pub(crate) async fn scan_hibernated(
+        &self,
+        range: ScanRange,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<Box<dyn Rows>, ReadError> {
+        self.reject_stale_epoch(context)?;
+        let _ = self.context.hlc.observe(context.stamp);
+        let (shard, blocking) = (self.shard.clone(), self.context.env.blocking.clone());
+        let scan = blocking.run(move || shard.scan(range)).await;
+        let scan = scan.map_err(|error| to_read_error(self.shard_id(), error))?;
+        let receipt = self.hibernated_receipt(level, scan.position().unwrap_or_default(), None);
+        Ok(Box::new(ShardRows::new(row_pages(scan), self.shard_id(), blocking, receipt)))
+    }
+
+    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
+        let epoch = self.epoch();
+        match context.epoch {
+            Some(request_epoch) if request_epoch < epoch => {
+                let why = format!("the request was routed with epoch {request_epoch}");
+                Err(ReadError::StaleEpoch { shard: self.shard_id(), epoch, why })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn epoch(&self) -> u64 {
+        let assignment = self.assignment();
+        self.shard.state().settings.map_or(assignment.config.settings.epoch, |settings| settings.epoch)
+    }
+
+    pub(crate) fn hibernated_receipt(
+        &self,
+        level: ReadLevel,
+        position: LogPosition,
+        version: Option<Version>,
+    ) -> Receipt {
+        Receipt {
+            mode: Mode::Cp,
+            level: Some(level),
+            shard: self.shard_id(),
+            epoch: self.epoch(),
+            incarnation: self.assignment().config.incarnation,
+            node: self.context.me(),
+            version,
+            position,
+            staleness: None,
+            durable_replicas: 0,
+            at_risk: None,
+            stamp: self.context.hlc.now_advertised(),
+            ack: None,
+            seen: VersionVector::new(),
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Operator execution: the shard's current leader takes the next step, whichever leader started the operator.
+//!
+//! ```text
+//!   map: operator ──▶ led here? ──▶ is there a step? ──▶ recheck on confirmed state: add a learner, transfer, …
+//!                        │       (steps: pure)                             └─ done ──▶ OperatorEnded ──▶ group 0
+//!                        └ hibernated: woken by the node that would wake it for an expiry
+//! ```
+//!
+//! A step is first computed from local state, then decided again on confirmed state: the operator as the metadata group
+//! has it now, and the membership as seen by a leader that a majority confirms in the same term. Otherwise a node with
+//! an old map could execute a cancelled operator, and a deposed leader could report that a replica was never added when
+//! it was.
+//!
+//! **Invariant.** A group takes one step at a time. Each step is derived from the current state, so a crash loses
+//! nothing. A joint configuration without an operator is completed too, and a learner without one is removed.
+
+pub mod steps;
+pub(crate) mod transfer_leader;
+
+use super::{
+    cp_replica::CpReplica,
+    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
+};
+use crate::{
+    cp::{Group, membership::ChangePrecondition},
+    metadata::{ClusterMap, MetadataCommand, MetadataService, OperatorResult, OperatorRow},
+    node::Node,
+    worker::StepResult as ChoreStep,
+};
+use kvorum_api::{GroupId, NodeId, ReplicaId};
+use std::{sync::Arc, time::Duration};
+use steps::{MembershipView, OperatorStep, cleanup_step, next_step};
+
+/// How long one step may take to commit. A slower one is found half done and continued.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The timeout for confirming the state on which a step is decided.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The timeout for reporting to the metadata service, after which the report is retried.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// One round of the operator task.
+    pub(crate) async fn run_operators(self: Arc<Self>) -> ChoreStep {
+        let map = self.map();
+        // Only a poisoned or stopping node takes no steps. They need no trusted clock, and a full disk is a reason to
+        // move replicas.
+        let causes = self.health.causes();
+        let stopped = causes.poisoned.or_else(|| causes.draining.then(|| "it is stopping".to_owned()));
+        for row in map.operators.values().filter(|row| row.is_open()) {
+            if let (Some(replica), None) = (self.replicas.ap_replica(row.shard), &stopped) {
+                let (metadata, map) = (Arc::clone(&self.metadata), Arc::clone(&map));
+                self.replicas.context.tasks.spawn(async move { replica.drive_reconfig(&metadata, &map).await });
+            }
+            let Some(replica) = self.replicas.get(GroupId::from(row.shard)) else { continue };
+            match &stopped {
+                Some(why) => {
+                    replica.set_wait_reason(format!("node {} takes no steps: {why}", self.replicas.context.me()))
+                }
+                None => self.spawn_step(replica, &map),
+            }
+        }
+        if stopped.is_some() {
+            return Ok(());
+        }
+        for replica in self.replicas.active() {
+            let has_abandoned_change = || replica.group().is_some_and(|group| group.is_leading_membership_change());
+            if map.operator_of(replica.shard_id()).is_none() && has_abandoned_change() {
+                self.spawn_step(replica, &map);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one step in the background, unless one is in progress.
+    fn spawn_step(&self, replica: Arc<CpReplica>, map: &Arc<ClusterMap>) {
+        let (metadata, map) = (Arc::clone(&self.metadata), Arc::clone(map));
+        self.replicas.context.tasks.spawn(async move {
+            let Ok(_guard) = replica.step_lock.try_lock() else { return };
+            let result = replica.take_step(&metadata, &map).await;
+            *replica.wait_reason.lock() = result.err();
+        });
+    }
+}
+
+impl CpReplica {
+    /// What this shard's operator is waiting for, if this replica leads.
+    #[must_use]
+    pub fn wait_reason(&self) -> Option<String> {
+        self.wait_reason.lock().clone()
+    }
+
+    fn set_wait_reason(&self, why: String) {
+        *self.wait_reason.lock() = Some(why);
+    }
+
+    /// Takes the next step, if this replica leads.
+    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), String> {
+        if self.group().is_none() {
+            return self.wake_for_operator(map);
+        }
+        let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return Ok(()) };
+        let shard = self.shard_id();
+        let Some((view, precondition)) =
+            group.membership_view(added_replica(map.operator_of(shard)).map(|(replica, _)| replica))
+        else {
+            return Ok(());
+        };
+        match self.next_step(map, &view) {
+            None => return Ok(()),
+            Some(OperatorStep::Wait(why)) => return Err(why),
+            Some(_) => {}
+        }
+        // A joint configuration is completed whatever the map says, even if the metadata group is unavailable.
+        let fresh = if view.voters.len() == 1 { Some(metadata.fresh_map(CONFIRM_TIMEOUT).await?) } else { None };
+        let map = fresh.as_deref().unwrap_or(map);
+        let operator = map.operator_of(shard);
+        let (view, confirmed) = group
+            .confirmed_membership_view(added_replica(operator).map(|(replica, _)| replica), CONFIRM_TIMEOUT)
+            .await?;
+        if confirmed.term != precondition.term {
+            return Err("a new leader election took place meanwhile".to_owned());
+        }
+        if fresh.is_none() && view.voters.len() == 1 {
+            return Err("the change of its voters was finished meanwhile".to_owned());
+        }
+        match self.next_step(map, &view) {
+            None => Ok(()),
+            Some(OperatorStep::Wait(why)) => Err(why),
+            Some(OperatorStep::End(ending)) => match operator {
+                Some(operator) => report_operator_result(metadata, operator, ending).await,
+                None => Ok(()),
+            },
+            Some(step) => {
+                tracing::info!(%shard, ?step, "executing an operator step");
+                self.execute_step(&group, step, added_replica(operator), confirmed).await
+            }
+        }
+    }
+
+    fn next_step(&self, map: &ClusterMap, view: &MembershipView) -> Option<OperatorStep> {
+        let shard = self.shard_id();
+        match map.operator_of(shard) {
+            Some(operator) => Some(next_step(operator, self.context.me(), view)),
+            None => cleanup_step(view, &map.replicas_of(shard).iter().map(|row| row.replica).collect()),
+        }
+    }
+
+    async fn execute_step(
+        &self,
+        group: &Arc<Group>,
+        step: OperatorStep,
+        added: Option<(ReplicaId, NodeId)>,
+        precondition: ChangePrecondition,
+    ) -> Result<(), String> {
+        match (step, added) {
+            (OperatorStep::AddLearner(_), Some(member)) => {
+                let is_lost = |node| self.context.liveness.is_lost(node);
+                group
+                    .purge_log_for_new_replica(is_lost)
+                    .await
+                    .map_err(|error| format!("its log cannot be shortened: {error}"))?;
+                group.add_learner(member, precondition, STEP_TIMEOUT).await
+            }
+            (OperatorStep::RemoveLearner(learner), _) => {
+                group.remove_learner(learner, precondition, STEP_TIMEOUT).await
+            }
+            (OperatorStep::ChangeVoters(voters), _) => group.change_voters(&voters, precondition, STEP_TIMEOUT).await,
+            (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
+                true => Ok(()),
+                false => Err("its leader is being removed, and no other voter is ready to lead".to_owned()),
+            },
+            (OperatorStep::TransferLeader(node), _) => {
+                let transferee = self.assignment().config.replica_on(node);
+                let transferee = transferee.ok_or_else(|| format!("node {node} holds no replica"))?;
+                match group.transfer_leader_to(transferee).await {
+                    true => Ok(()),
+                    false => Err(format!("the replica on node {node} is not ready to lead")),
+                }
+            }
+            (OperatorStep::AddLearner(_) | OperatorStep::Wait(_) | OperatorStep::End(_), _) => Ok(()),
+        }
+    }
+
+    /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
+    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), String> {
+        let members: Vec<_> =
+            self.assignment().config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
+        let is_mine = wakes_for_expiry(self.last_known_leader(), &members, self.context.me());
+        if let (true, Waker::Here(mode)) = (is_mine, self.waker()) {
+            self.spawn_wake(mode);
+            return Ok(());
+        }
+        // That node may be unable to lead, or may expect this node to wake the group.
+        let is_member = map.replicas_of(self.shard_id()).iter().any(|row| row.replica == self.id && row.is_member());
+        if is_member && self.record_redirect_and_check_overdue() {
+            self.spawn_wake(WakeMode::Campaign);
+            return Ok(());
+        }
+        Err("its group is hibernated, and its last leader's node has not woken it yet".to_owned())
+    }
+}
+
+/// The replica that an operator adds.
+fn added_replica(operator: Option<&OperatorRow>) -> Option<(ReplicaId, NodeId)> {
+    operator.and_then(|operator| operator.task.added())
+}
+
+/// Reports an operator's result to the metadata service.
+///
+/// # Errors
+/// The reason the report failed. The caller retries.
+pub(crate) async fn report_operator_result(
+    metadata: &MetadataService,
+    operator: &OperatorRow,
+    ending: OperatorResult,
+) -> Result<(), String> {
+    let OperatorRow { id, shard, task, .. } = operator;
+    tracing::info!(%shard, operator = %id, %task, ?ending, "the operator has ended");
+    let result =
+        metadata.command(MetadataCommand::OperatorEnded { operator: *id, result: ending }, REPORT_TIMEOUT).await;
+    result.map(drop).map_err(|error| format!("could not report its result to the metadata service: {error}"))
+}

@@ -1,0 +1,296 @@
+//! The `Replicator` implementation of a CP replica, active or hibernated.
+//!
+//! **Invariant.** Hibernation affects a request's latency, never its guarantee. A read that the shard alone can serve
+//! does not wake the group.
+
+use super::{
+    cp_replica::CpReplica,
+    hibernate::{
+        gate::GatePermit,
+        policy::{WakeMode, Waker, blocked_reason},
+        reads,
+    },
+};
+use crate::{
+    cp::Group,
+    feed::{Subscription, check_majority},
+    net::{
+        liveness::NodeLiveness,
+        peers::{MessageKind, Outgoing},
+        transport::Lane,
+    },
+    replicator::{ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, WriteError, error::LeaderHint};
+use kvorum_storage::{WriteCommand, cp_shard::ScanRange};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::{Instant, timeout};
+
+/// The role a request needs from the local replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequiredRole {
+    /// The leader.
+    Leader,
+    /// Any replica in contact with its leader.
+    Member,
+}
+
+/// Why a request cannot reach the group.
+pub(crate) enum AcquireError {
+    /// Another node leads it.
+    NotLeader(Option<LeaderHint>),
+    /// It did not wake in time.
+    Timeout,
+    /// It was removed or cannot be woken.
+    Stopped(String),
+}
+
+/// An active group, kept from hibernating while this is held.
+pub(crate) struct ActiveGroup<'a> {
+    pub(crate) group: Arc<Group>,
+    _permit: GatePermit<'a>,
+}
+
+impl CpReplica {
+    /// Returns the active group within `time_limit`, waking it if necessary.
+    pub(crate) async fn acquire_group(
+        &self,
+        required: RequiredRole,
+        time_limit: Duration,
+    ) -> Result<ActiveGroup<'_>, AcquireError> {
+        timeout(time_limit, self.acquire_group_inner(required, time_limit)).await.unwrap_or(Err(AcquireError::Timeout))
+    }
+
+    async fn acquire_group_inner(
+        &self,
+        required: RequiredRole,
+        time_limit: Duration,
+    ) -> Result<ActiveGroup<'_>, AcquireError> {
+        let permit = self.gate.enter().await;
+        if let Some(why) = self.stop_reason() {
+            return Err(AcquireError::Stopped(why));
+        }
+        let group = match self.group() {
+            Some(group) => group,
+            None => self.wake_for(required).await?,
+        };
+        if self.is_awaiting_leader.load(Ordering::Acquire) {
+            let previous = {
+                let saved = self.hibernated_state.lock();
+                (saved.term, saved.leader)
+            };
+            group.wait_for_leader(previous, time_limit.min(2 * self.context.timing.election_max)).await;
+            self.is_awaiting_leader.store(false, Ordering::Release);
+        }
+        Ok(ActiveGroup { group, _permit: permit })
+    }
+
+    async fn wake_for(&self, required: RequiredRole) -> Result<Arc<Group>, AcquireError> {
+        let mode = match (self.waker(), required) {
+            (Waker::Here(mode), _) => mode,
+            (Waker::Elsewhere(_), RequiredRole::Leader) if self.record_redirect_and_check_overdue() => {
+                WakeMode::Campaign
+            }
+            (Waker::Elsewhere(node), RequiredRole::Leader) => {
+                return Err(AcquireError::NotLeader(self.context.leader_hint(node)));
+            }
+            (Waker::Elsewhere(node), RequiredRole::Member) => {
+                self.request_wake(node).await;
+                WakeMode::Follow
+            }
+        };
+        self.wake(mode).await.map_err(AcquireError::Stopped)
+    }
+
+    /// Asks the leader's node to wake the group first, since a follower alone could only wait.
+    async fn request_wake(&self, node: NodeId) {
+        let Some(leader) = self.hibernated_state().leader else { return };
+        let call = self.context.peers.call(Outgoing {
+            to: node,
+            lane: Lane::Control,
+            group: self.group_id(),
+            from_replica: self.id,
+            to_replica: leader,
+            kind: MessageKind::Wake,
+            payload: Bytes::new(),
+            timeout: self.context.timing.election_min,
+        });
+        if let Err(error) = call.await {
+            tracing::debug!(shard = %self.shard_id(), %node, %error, "the leader's node did not wake the group");
+        }
+    }
+
+    pub(crate) fn write_error(&self, error: AcquireError, deadline: Duration) -> WriteError {
+        let shard = self.shard_id();
+        match error {
+            AcquireError::NotLeader(leader) => WriteError::NotLeader { shard, leader },
+            AcquireError::Timeout => WriteError::DeadlineExceeded { shard, deadline, effect: Effect::None },
+            AcquireError::Stopped(why) => WriteError::Stopped { shard, why, effect: Effect::None },
+        }
+    }
+
+    fn read_error(&self, error: AcquireError, deadline: Duration) -> ReadError {
+        let shard = self.shard_id();
+        match error {
+            AcquireError::NotLeader(leader) => ReadError::NotLeader { shard, leader },
+            AcquireError::Timeout => ReadError::DeadlineExceeded { shard, deadline },
+            AcquireError::Stopped(why) => ReadError::Stopped { shard, why },
+        }
+    }
+
+    /// The group that serves a read, or `None` if the hibernated shard can serve it.
+    async fn group_for_read(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<Option<ActiveGroup<'_>>, ReadError> {
+        let required = match level {
+            ReadLevel::Linearizable => RequiredRole::Leader,
+            ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => RequiredRole::Member,
+            // The group rejects these levels with its own error.
+            ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
+        };
+        let is_hibernated = self.group().is_none() && self.stop_reason().is_none();
+        if is_hibernated
+            && reads::can_serve_hibernated(&self.shard, self.assignment().config.incarnation, level, context)
+        {
+            return Ok(None);
+        }
+        if level != ReadLevel::Local {
+            self.touch();
+        }
+        let deadline = context.timeout;
+        self.acquire_group(required, deadline).await.map(Some).map_err(|error| self.read_error(error, deadline))
+    }
+}
+
+impl CpReplica {
+    fn blocked_reason(&self) -> Option<String> {
+        let assignment = self.assignment();
+        let members: Vec<(NodeId, NodeLiveness)> =
+            assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
+        blocked_reason(&members)
+    }
+}
+
+/// Deducts the elapsed time from the request's timeout.
+fn with_remaining_timeout(context: RequestContext, start: Instant) -> RequestContext {
+    RequestContext { timeout: context.timeout.saturating_sub(start.elapsed()), ..context }
+}
+
+impl Replicator for CpReplica {
+    fn write_many(
+        &self,
+        commands: Vec<WriteCommand>,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
+        Box::pin(async move {
+            self.touch();
+            let (start, deadline) = (Instant::now(), context.timeout);
+            match self.acquire_group(RequiredRole::Leader, deadline).await {
+                Ok(active) => active.group.write_many(commands, with_remaining_timeout(context, start)).await,
+                Err(cause) => {
+                    let error = self.write_error(cause, deadline);
+                    vec![Err(error); commands.len()]
+                }
+            }
+        })
+    }
+
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            match self.group_for_read(level, &context).await? {
+                Some(active) => active.group.get(key, level, with_remaining_timeout(context, start)).await,
+                None => self.get_hibernated(key, level, &context).await,
+            }
+        })
+    }
+
+    fn scan(
+        &self,
+        range: ScanRange,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            match self.group_for_read(level, &context).await? {
+                Some(active) => active.group.scan(range, level, with_remaining_timeout(context, start)).await,
+                None => self.scan_hibernated(range, level, &context).await,
+            }
+        })
+    }
+
+    fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async move {
+            let start = Instant::now();
+            // Unlike a linearizable read, a linearizable barrier also works on a follower.
+            let routed_as = if level == ReadLevel::Linearizable { ReadLevel::Bounded(Duration::ZERO) } else { level };
+            match self.group_for_read(routed_as, &context).await? {
+                Some(active) => active.group.read_barrier(level, with_remaining_timeout(context, start)).await,
+                None => {
+                    self.reject_stale_epoch(&context)?;
+                    Ok(self.hibernated_receipt(level, self.shard.state().applied.position.unwrap_or_default(), None))
+                }
+            }
+        })
+    }
+
+    fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
+        Box::pin(async {
+            if let Some(why) = self.stop_reason() {
+                return Err(ReadError::Stopped { shard: self.shard_id(), why });
+            }
+            Subscription::open(self.shard.clone(), self.context.clone(), self.shard_id(), Mode::Cp).await
+        })
+    }
+
+    fn check_feed(&self) -> Result<(), ReadError> {
+        let (shard, status) = (self.shard_id(), self.status());
+        if let Some(why) = self.stop_reason().or_else(|| self.context.health.causes().poisoned) {
+            return Err(ReadError::Stopped { shard, why });
+        }
+        if status.leader.is_none_or(|leader| self.context.liveness.is_lost(leader)) {
+            return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.context.me()) });
+        }
+        check_majority(&self.context, &self.assignment().config)
+    }
+
+    fn status(&self) -> ReplicaStatus {
+        if let Some(group) = self.group() {
+            let status = group.status();
+            let blocked_reason = if status.leader.is_none() { self.blocked_reason() } else { None };
+            return ReplicaStatus { blocked_reason, ..status };
+        }
+        let saved = self.hibernated_state();
+        let (state, journal) = (self.shard.state(), self.context.env.journal.group(self.group_id()));
+        let index = state.applied.position.map_or(0, |position| position.index);
+        ReplicaStatus {
+            shard: self.shard_id(),
+            replica: self.id,
+            role: if self.stop_reason().is_some() { Role::Stopped } else { Role::Closed },
+            term: saved.term,
+            leader: saved.leader.and_then(|leader| self.node_of(leader)),
+            blocked_reason: None,
+            differs: None,
+            last_log_index: journal.entries.map_or(index, |(_, last)| last.max(index)),
+            committed_index: index,
+            flushed_index: index,
+            purged_index: journal.purged.map_or(0, |(index, _)| index),
+            staleness: None,
+            state,
+            repair: None,
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Periodic tasks of the replica registry, called by the node's background workers.
+//!
+//! ```text
+//!   100 ms   liveness   campaign for lost leaders; wake groups for returned followers
+//!   500 ms   closing    hibernate idle groups; flush the engine for those that need it
+//!   1 s      records    expiry in hibernated groups; settings changes; report ready shards
+//!   2 s      moving     transfer one leader to its preferred node
+//! ```
+//!
+//! **Invariant.** A round that runs more than once a second does work proportional to the active groups, not to all
+//! replicas.
+
+use super::{
+    ReplicaRegistry,
+    cp_replica::{CpReplica, campaign_until_elected},
+    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
+};
+use crate::{
+    cp::Group,
+    metadata::ShardStage,
+    net::liveness::{LivenessChanges, NodeLiveness},
+};
+use futures::future::{BoxFuture, join_all};
+use kvorum_api::{NodeId, ShardId};
+use kvorum_storage::command::Settings;
+use std::{sync::Arc, time::Duration};
+
+/// Reports initialized shards to the metadata service.
+pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Maximum hibernations started per round.
+const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
+
+/// Maximum groups woken per round.
+const WAKES_PER_ROUND_MAX: usize = 64;
+
+/// The delay between the campaigns of a lost leader's followers, by replica order.
+const STAGGER: Duration = Duration::from_millis(50);
+
+/// A node must have been alive this long before leaders move to it.
+const UPTIME_MIN: Duration = Duration::from_secs(5);
+
+impl ReplicaRegistry {
+    /// Sets the callback that reports newly initialized shards led by this node.
+    pub fn set_ready_report(&self, report: ReadyReport) {
+        *self.report.lock() = Some(report);
+    }
+
+    /// Reacts to nodes that were lost or came back.
+    pub(crate) fn liveness_round(&self) {
+        let LivenessChanges { lost, returned } = self.context.liveness.observe(&self.context.peers.peer_states());
+        for node in &lost {
+            tracing::warn!(%node, "lost a node");
+            self.campaign_for_lost_leader(*node);
+        }
+        for node in &returned {
+            tracing::info!(%node, "a node is responding");
+            self.wake_lagging(*node);
+        }
+        for replica in self.active() {
+            if replica.group().is_some_and(|group| group.is_stuck_in_transfer()) {
+                replica.spawn_restart();
+            }
+        }
+    }
+
+    /// Makes the followers of active groups led by a lost node campaign, staggered, as its lease ends.
+    fn campaign_for_lost_leader(&self, lost: NodeId) {
+        for replica in self.active() {
+            let Some(group) = replica.group() else { continue };
+            let led_there = group.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
+            if !led_there {
+                continue;
+            }
+            let assignment = replica.assignment();
+            let rank = assignment.config.replicas.iter().position(|row| row.replica == replica.id()).unwrap_or(0);
+            let time_limit = 2 * self.context.timing.election_max;
+            self.context.tasks.spawn(async move {
+                tokio::time::sleep(STAGGER * rank as u32).await;
+                campaign_until_elected(&group, time_limit).await;
+            });
+        }
+    }
+
+    /// Wakes groups that hibernated while `returned` was down, since it may lag. Their leader does this.
+    fn wake_lagging(&self, returned: NodeId) {
+        for replica in self.all() {
+            let lags =
+                replica.hibernated_state().skipped.iter().any(|skipped| replica.node_of(*skipped) == Some(returned));
+            if lags
+                && replica.group().is_none()
+                && let Waker::Here(mode) = replica.waker()
+            {
+                replica.spawn_wake(mode);
+            }
+        }
+    }
+
+    /// Starts hibernating idle groups.
+    pub(crate) async fn hibernation_round(&self, idle_after: Duration) -> Result<(), String> {
+        let flushed = self.context.flush_if_requested().await;
+        if idle_after.is_zero() || self.context.health.is_poisoned() {
+            return flushed;
+        }
+        let idle = self.active().into_iter().filter(|replica| {
+            let assignment = replica.assignment();
+            let is_ours = replica.group().is_some_and(|group| group.is_leading());
+            let is_idle = replica.idle_for() >= idle_after && replica.may_request_hibernate();
+            let may_hibernate =
+                !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
+            is_ours && may_hibernate && is_idle
+        });
+        for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
+            let context = self.context.clone();
+            self.context.tasks.spawn(async move {
+                let Ok(_permit) = context.hibernate_permits.acquire().await else { return };
+                if let Err(why) = replica.try_hibernate().await {
+                    tracing::debug!(shard = %replica.shard_id(), why, "the group cannot hibernate yet");
+                }
+            });
+        }
+        flushed
+    }
+
+    /// Wakes hibernated groups that have keys due or outdated settings, updates settings, and reports ready shards.
+    pub(crate) async fn maintenance_round(&self) -> Result<(), String> {
+        let now_ms = self.context.hlc.physical_ms();
+        let hibernated =
+            self.all().into_iter().filter(|replica| replica.group().is_none() && replica.stop_reason().is_none());
+        let mut woken = 0;
+        for replica in hibernated {
+            if woken == WAKES_PER_ROUND_MAX {
+                break;
+            }
+            if let Some(mode) = self.wake_mode_if_needed(&replica, now_ms) {
+                replica.spawn_wake(mode);
+                woken += 1;
+            }
+        }
+        let active = self.active();
+        join_all(active.iter().map(|replica| replica.apply_desired_settings())).await;
+        self.report_ready(&active).await
+    }
+
+    /// The wake mode for a hibernated group that has work to do, if this node should wake it.
+    fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
+        let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        if is_due {
+            let assignment = replica.assignment();
+            let members: Vec<(NodeId, NodeLiveness)> =
+                assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
+            let is_mine = wakes_for_expiry(replica.last_known_leader(), &members, self.context.me());
+            let waker = replica.waker();
+            return match waker {
+                Waker::Here(mode) if is_mine => Some(mode),
+                Waker::Here(_) | Waker::Elsewhere(_) => None,
+            };
+        }
+        // Only the leader can change settings, so only it wakes.
+        if !replica.may_differ_from_spec() || !replica.was_last_leader() || !replica.differs_from_spec() {
+            return None;
+        }
+        match replica.waker() {
+            Waker::Here(mode) => Some(mode),
+            Waker::Elsewhere(_) => None,
+        }
+    }
+
+    async fn report_ready(&self, active: &[Arc<CpReplica>]) -> Result<(), String> {
+        let ready = active.iter().filter(|replica| {
+            let is_creating = {
+                let assignment = replica.assignment();
+                assignment.stage == ShardStage::Creating && !assignment.is_pinned
+            };
+            let is_led_here = replica.group().is_some_and(|group| group.is_leading());
+            is_creating && is_led_here && replica.shard().state().settings.is_some()
+        });
+        let ready: Vec<ShardId> = ready.map(|replica| replica.shard_id()).collect();
+        let report = self.report.lock().clone();
+        match report {
+            Some(report) if !ready.is_empty() => report(ready).await,
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Transfers one leadership to its preferred node, if that node is stable and caught up.
+    pub(crate) async fn leader_placement_round(&self) {
+        for replica in self.active() {
+            let assignment = replica.assignment();
+            let (Some(group), Some(preferred)) = (replica.group(), assignment.preferred_leader) else { continue };
+            let is_stable = match self.context.liveness.of(preferred) {
+                NodeLiveness::Alive { since } => since.elapsed() >= UPTIME_MIN,
+                NodeLiveness::Lost | NodeLiveness::Unknown => false,
+            };
+            if preferred == self.context.me() || !is_stable || !group.is_leading() || assignment.has_operator {
+                continue;
+            }
+            let transferee = assignment.config.replica_on(preferred);
+            let Some(_permit) = replica.gate.try_enter() else { continue };
+            if let Some(transferee) = transferee
+                && group.transfer_leader_to(transferee).await
+            {
+                return;
+            }
+        }
+    }
+}
+
+impl CpReplica {
+    fn was_last_leader(&self) -> bool {
+        self.hibernated_state.lock().leader == Some(self.id)
+    }
+
+    fn differs_from_spec(&self) -> bool {
+        let assignment = self.assignment();
+        // An older map may have a lower feature version, which must never be rolled back.
+        let is_not_newer = |settings: &Settings| settings.feature_version <= assignment.config.settings.feature_version;
+        let settings = self.shard.state().settings.filter(is_not_newer);
+        let differs = settings.is_some_and(|settings| settings != assignment.config.settings);
+        self.record_spec_check(&assignment, differs);
+        differs
+    }
+
+    /// On the leader, proposes the map's settings if they differ from the applied ones.
+    async fn apply_desired_settings(&self) {
+        let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
+        if group.is_leading() && self.differs_from_spec() {
+            let desired = self.assignment().config.settings.clone();
+            if let Err(error) = group.configure(desired).await {
+                tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
+            }
+        }
+    }
+
+    /// Runs `work` on the group if it is active and not about to hibernate.
+    pub(crate) async fn run_if_active<T>(&self, work: impl AsyncFnOnce(Arc<Group>) -> T) -> Option<T> {
+        let (_permit, group) = self.gate.try_enter().zip(self.group())?;
+        Some(work(group).await)
+    }
+}
