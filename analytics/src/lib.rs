@@ -14,7 +14,6 @@
 //! bit-reproducible. The choice of kernel never changes a result. Stored data carries a version and a checksum.
 
 pub mod aggregate;
-pub mod answer;
 pub mod chunk;
 pub mod correlate;
 pub mod executor;
@@ -26,6 +25,7 @@ pub mod load;
 mod number;
 pub mod query;
 pub mod reader;
+pub mod result;
 pub mod schema;
 pub mod store;
 mod text;

@@ -7,10 +7,10 @@
 //! **Invariant.** A coefficient uses the rows where both series have a value. It is between -1 and 1, and missing if a
 //! series is constant. The order of additions is fixed, so results are bit-identical on any number of threads.
 
+mod backend;
 mod blocks;
-mod computer;
 
-pub use computer::{Backend, Computer};
+pub use backend::{Backend, Computer};
 
 use crate::{
     chunk::Chunk,

@@ -17,11 +17,11 @@ pub use cost::{Estimate, Rates};
 
 use crate::{
     aggregate::Partial,
-    answer::ResultSet,
     chunk::Chunk,
     kernel::{Cost, Cpu, Kernel, Scalar, ScanError, offload::Forecast, pruned},
     limits::Limits,
     query::{Query, QueryError},
+    result::ResultSet,
     schema::Schema,
 };
 use cost::CostModel;

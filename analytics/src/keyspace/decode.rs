@@ -7,10 +7,10 @@
 
 use super::{KEY_COLUMN, VALUE_COLUMN, flat, table::COLUMNS_MAX};
 use crate::{
-    answer::json_of,
     chunk::Cell,
     intern::{TextInterner, Texts},
-    load::{cells, keyed},
+    load::{cells, key_value},
+    result::json_of,
     schema::{ColumnSource, Field},
     value::{Value, ValueType},
 };
@@ -349,8 +349,8 @@ fn positional<'a>(column: &ColumnSpec, key: &'a [u8], value: &'a [u8]) -> Datum<
     let ColumnSpec::Declared(field) = column else { return Datum::Null };
     let cell = match field.origin {
         ColumnSource::Field => Some(Cell::Missing),
-        ColumnSource::KeyPart(part) => keyed::key_part(field, key, KEY_SEPARATOR, part),
-        ColumnSource::Bytes { offset, width } => keyed::fixed(field, value, (offset, width)),
+        ColumnSource::KeyPart(part) => key_value::key_part(field, key, KEY_SEPARATOR, part),
+        ColumnSource::Bytes { offset, width } => key_value::fixed(field, value, (offset, width)),
     };
     match cell {
         None => Datum::Other,

@@ -8,10 +8,10 @@ use super::{
     types::{TextClasses, classify},
 };
 use crate::{
-    answer::text_of,
     chunk::{Cell, Chunk, Column, Selection},
     intern::TextInterner,
     number::Number,
+    result::text_of,
     timestamp,
     value::{Value, ValueType},
 };

@@ -39,7 +39,7 @@ fn answer(plan: &Plan, shards: &[View]) -> Result<Json, String> {
     }
     let partial = merger.finish(&limits).unwrap().unwrap_or_else(|| Partial::new(bound.program.query()));
     let answer = bound.program.finish(&partial).unwrap();
-    let rows: Vec<Json> = answer.rows().iter().map(|row| row.iter().map(crate::answer::json_of).collect()).collect();
+    let rows: Vec<Json> = answer.rows().iter().map(|row| row.iter().map(crate::result::json_of).collect()).collect();
     let mismatches: Vec<Json> = plan.mismatches(&profile, &kinds).iter().map(|it| json!([it.0, it.2])).collect();
     Ok(json!([rows, profile.not_json, mismatches]))
 }

@@ -12,7 +12,7 @@
 pub(crate) mod cells;
 mod columns;
 mod dataset;
-pub mod keyed;
+pub mod key_value;
 mod run;
 
 pub use cells::Report;

@@ -3,11 +3,11 @@
 use super::Dataset;
 use crate::{
     aggregate::{Merger, Partial, State},
-    answer::ResultSet,
     executor::{Clock, ExecuteError, Executor, Explain, KernelChoice},
     keyspace::Usage,
     limits::Limits,
     query::{CompileOptions, Program, QueryError, Statement, references},
+    result::ResultSet,
     schema::COLUMNS_MAX,
     value::ValueType,
 };

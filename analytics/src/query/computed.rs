@@ -8,9 +8,9 @@
 
 use super::{Expr, QueryError, SourceLocation, builtins::Builtin, whole};
 use crate::{
-    answer::text_of,
     chunk::Cell,
     load::cells,
+    result::text_of,
     text::quoted,
     value::{Value, ValueType},
 };

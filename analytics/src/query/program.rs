@@ -14,10 +14,10 @@ use super::{
 };
 use crate::{
     aggregate::Partial,
-    answer::ResultSet,
     chunk::{Builder, Chunk, Column, Selection},
     kernel::Cpu,
     limits::CHUNK_ROWS,
+    result::ResultSet,
     store::cell_of,
     value::{Value, ValueType},
 };

@@ -7,10 +7,10 @@ use crate::{
     output::{Output, Stdout},
 };
 use kvorum_analytics::{
-    answer::ResultSet,
     correlate::{Backend, Matrix, Measure as Of, Series},
     keyspace::Usage,
     load::Dataset,
+    result::ResultSet,
     schema::Schema,
     store::Store,
     value::{Value, ValueType},

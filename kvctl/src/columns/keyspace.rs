@@ -9,9 +9,9 @@ use crate::{
     table::{table, text_or_dash},
 };
 use kvorum_analytics::{
-    answer::ResultSet,
     correlate::{SERIES_MAX, Series},
     reader::for_each_field,
+    result::ResultSet,
     value::Value,
 };
 use kvorum_api::Mode;

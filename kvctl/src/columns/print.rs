@@ -7,7 +7,7 @@ use crate::{
 };
 use comfy_table::{CellAlignment, Table, presets};
 use kvorum_analytics::{
-    answer::{ResultSet, text_of},
+    result::{ResultSet, text_of},
     value::Value,
 };
 use std::{collections::BTreeSet, io::IsTerminal as _};

@@ -16,8 +16,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_analytics::{
     ValueType,
     aggregate::{Merger, Partial},
-    answer::ResultSet,
     keyspace::{Plan, Profile, Usage},
+    result::ResultSet,
 };
 use kvorum_api::{KeyspaceId, Receipt, proto};
 use parking_lot::Mutex;

@@ -63,7 +63,7 @@ impl Fixture {
             |choice| self.executor.execute((store.schema(), &chunks), query, choice, &limits, &Duration::default);
         let (answer, explain) = execute(choice).unwrap();
         let (expected, _) = Scalar.scan(query, &chunks, &limits).unwrap();
-        assert_eq!(answer, crate::answer::ResultSet::new(query, store.schema(), &expected));
+        assert_eq!(answer, crate::result::ResultSet::new(query, store.schema(), &expected));
         explain
     }
 
