@@ -11,16 +11,15 @@
 //!
 //! Online key rotation is not supported.
 
-use crate::durable;
+use crate::datadir::atomic_file;
 use hmac::{Hmac, Mac as _};
 use rustix::process::{getegid, getgroups};
 use sha2::Sha256;
-use std::os::unix::fs::PermissionsExt;
 use std::{
     fmt,
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt},
     path::{Path, PathBuf},
 };
 use thiserror::Error;
@@ -126,7 +125,7 @@ impl ClusterKey {
     /// # Errors
     /// An I/O error.
     pub fn store(&self, data: &Path) -> Result<(), KeyError> {
-        durable::replace_secret(data, FILE, self.to_hex().as_bytes()).map_err(|why| KeyError::Io {
+        atomic_file::replace_secret(data, FILE, self.to_hex().as_bytes()).map_err(|why| KeyError::Io {
             file: data.join(FILE),
             operation: "write it",
             why,

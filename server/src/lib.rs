@@ -16,34 +16,23 @@
 //! `storage`.
 
 mod acceptor;
-pub mod admin;
-pub mod admission;
-pub mod beginning;
-mod cellar;
 pub mod cluster_key;
 pub mod config;
-pub mod disk;
-mod durable;
-mod founding;
+mod cpu_idle;
+pub mod datadir;
 pub mod frontend;
 pub mod gossip;
 pub mod grpc;
-mod house;
-pub mod identity;
-pub mod join;
 mod listen;
-pub mod metrics;
-pub mod node;
+pub mod observability;
 pub mod open_files;
-mod processor;
+pub mod peer;
 pub mod query;
 pub mod reload;
-pub mod router;
-pub mod routing_copy;
 mod row_cache;
-pub mod rpc;
-pub mod telemetry;
-pub mod transport;
+pub mod run;
+mod server;
+pub mod startup;
 pub mod watch;
 
 /// The build name reported in status and handshakes.

@@ -5,15 +5,23 @@
 
 use crate::{
     acceptor::{self, Acceptor, HTTP2_PREFACE_BYTES},
-    admin::{self, HttpState},
     config::{Config, Limits},
-    grpc::{keyspaces::KeyspacesService, query::QueryService, watch::WatchService},
-    open_files::OpenFiles,
-    rpc::{
-        REQUEST_BYTES_MAX, admin::AdminService, kv::KvService, lane::FRAME_BYTES_MAX, peer::PeerService, porch,
-        status_out::AdminContext, stream::StreamService, undecodable::DecodeErrorLayer,
+    grpc::{
+        REQUEST_BYTES_MAX,
+        admin::{AdminService, keyspace_options::KeyspacesService, node_status::AdminContext},
+        decode_error_layer::DecodeErrorLayer,
+        kv::KvService,
+        query::QueryService,
+        stream::StreamService,
+        watch::WatchService,
     },
-    transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    observability::http::{self, HttpState},
+    open_files::OpenFiles,
+    peer::{
+        inbound::FRAME_BYTES_MAX,
+        service::PeerService,
+        transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
+    },
 };
 use futures::{StreamExt as _, stream};
 use kvorum_api::proto::{self, admin_server::AdminServer, kv_server::KvServer, peer_server::PeerServer};
@@ -141,7 +149,10 @@ pub async fn serve_peers(
     server(PEER_STREAMS_MAX)
         .layer(DecodeErrorLayer)
         .add_service(peer)
-        .serve_with_incoming_shutdown(porch::demultiplex(incoming, handle, stop.clone()), wait_for_stop(stop))
+        .serve_with_incoming_shutdown(
+            crate::peer::acceptor::demultiplex(incoming, handle, stop.clone()),
+            wait_for_stop(stop),
+        )
         .await
         .map_err(|error| format!("peer listener: {error}"))
 }
@@ -151,7 +162,7 @@ pub async fn serve_peers(
 /// # Errors
 /// The listener failed.
 pub async fn serve_admin(listener: TcpListener, admin: HttpState, stop: watch::Receiver<bool>) -> Result<(), String> {
-    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), admin::routes(admin))
+    axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), http::routes(admin))
         .with_graceful_shutdown(wait_for_stop(stop))
         .await
         .map_err(|error| format!("admin listener: {error}"))

@@ -5,10 +5,10 @@
 
 use clap::Parser;
 use kvorum_server::{
-    beginning::{self, Fatal, Options},
     config::{self, Config},
-    metrics, node, open_files, reload,
-    telemetry::Logger,
+    observability::{logging::Logger, metrics},
+    open_files, reload, run,
+    startup::{self, Fatal, Options},
 };
 use kvorum_storage::planted;
 use std::{
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         Err(unknown) => return fail(EXIT_USAGE, &unknown),
     };
     if let Some(file) = arguments.new_cluster_key {
-        return match beginning::new_key().map(|key| key.write_new(&file)) {
+        return match startup::new_key().map(|key| key.write_new(&file)) {
             Ok(Ok(())) => ExitCode::SUCCESS,
             Ok(Err(error)) => fail(1, &error),
             Err(error) => fail(1, &error),
@@ -103,7 +103,7 @@ fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fa
         tokio::select! {
             biased;
             error = reload::on_hangup(arguments.config.as_deref(), &config, logger) => Err(Fatal::of(error)),
-            outcome = Box::pin(node::run(config.clone(), options, recorder)) => outcome,
+            outcome = Box::pin(run::run(config.clone(), options, recorder)) => outcome,
         }
     })
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     config::{Config, ConfigError},
-    telemetry::Logger,
+    observability::logging::Logger,
 };
 use std::{io, path::Path};
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,6 +1,6 @@
 //! Applies each keyspace's row cache policy, and reports the cache's statistics and metrics.
 
-use crate::router::RoutingTable;
+use crate::frontend::router::RoutingTable;
 use kvorum_api::proto;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::{Blocking, Engine, engine::ReadSource};

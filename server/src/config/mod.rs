@@ -8,13 +8,13 @@
 //! **Invariant.** A `Config` is fully validated; its users need not check it again.
 
 mod cluster;
-mod difference;
+mod drift;
 pub mod fields;
 mod layers;
 pub mod units;
 
 pub use cluster::{FIRST_NODE, KEYSPACE_NAME_BYTES_MAX, Keyspace, Member};
-pub use difference::differences;
+pub use drift::differences;
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
 
 use crate::query::QueryConfig;
@@ -373,10 +373,10 @@ impl Config {
             return invalid("limits.request_timeout_default", "must be above 0".into());
         }
         // The largest request must fit, or it could never be admitted.
-        if self.limits.request_bytes_in_flight_max < crate::rpc::REQUEST_BYTES_MAX as u64 {
+        if self.limits.request_bytes_in_flight_max < crate::grpc::REQUEST_BYTES_MAX as u64 {
             return invalid(
                 "limits.request_bytes_in_flight_max",
-                format!("must be at least {}MiB, the largest request", crate::rpc::REQUEST_BYTES_MAX >> 20),
+                format!("must be at least {}MiB, the largest request", crate::grpc::REQUEST_BYTES_MAX >> 20),
             );
         }
         Ok(())

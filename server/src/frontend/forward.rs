@@ -5,17 +5,13 @@
 //! **Invariant.** A request is forwarded only after a local attempt without effect. The reported effect covers every
 //! attempt of the second hop.
 
-use crate::{
+use super::{
+    ResolvedRequest,
     admission::{Admission, Permit},
-    config::Limits,
-    metrics::Op,
+    dispatch::{self, Deadline},
     router::RoutingTable,
-    rpc::{
-        calls::{self, Deadline},
-        door::ResolvedRequest,
-        status,
-    },
 };
+use crate::{config::Limits, grpc::error, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Failure, proto};
 use kvorum_client::{
@@ -43,7 +39,7 @@ pub struct Forwarder {
 pub fn can_forward_write(error: &WriteError) -> bool {
     match error {
         WriteError::Refused(_) => false,
-        WriteError::NoQuorum { why, .. } => why == calls::REPLICA_NOT_READY,
+        WriteError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.effect() == Effect::None && error.retry() == Retry::Elsewhere,
     }
 }
@@ -53,7 +49,7 @@ pub fn can_forward_write(error: &WriteError) -> bool {
 pub fn can_forward_read(error: &ReadError) -> bool {
     match error {
         ReadError::Refused(_) => false,
-        ReadError::NoQuorum { why, .. } => why == calls::REPLICA_NOT_READY,
+        ReadError::NoQuorum { why, .. } => why == dispatch::REPLICA_NOT_READY,
         error => error.retry() == Retry::Elsewhere,
     }
 }
@@ -106,7 +102,7 @@ impl Forwarder {
     ) -> Result<Reply<proto::WriteReply>, Failure> {
         let (client, _permit) = self.admit(entered, op, bytes)?;
         let reply = client.forward_write(&header(entered, None), terms, operations, time_left(wait_timeout)).await;
-        reply.map_err(|failure| status::forwarded(&failure))
+        reply.map_err(|failure| error::forwarded(&failure))
     }
 
     /// Forwards a get from `shard`.
@@ -122,7 +118,7 @@ impl Forwarder {
     ) -> Result<Reply<proto::GetReply>, Failure> {
         let (client, _permit) = self.admit(entered, Op::Get, key.len())?;
         let reply = client.forward_get(&header(entered, Some(shard)), key, level, time_left(wait_timeout)).await;
-        reply.map_err(|failure| status::forwarded(&failure))
+        reply.map_err(|failure| error::forwarded(&failure))
     }
 
     /// Forwards the scan of the shard that `request` names, which starts at `placement`.
@@ -139,12 +135,12 @@ impl Forwarder {
         let (client, _permit) = self.admit(entered, Op::Scan, 0)?;
         let header = header(entered, Some(ShardId(request.shard)));
         let opened = client.forward_scan(&header, (placement, level), request, within).await;
-        opened.map_err(|failure| status::forwarded(&failure))
+        opened.map_err(|failure| error::forwarded(&failure))
     }
 
     fn admit(&self, entered: &ResolvedRequest, op: Op, bytes: usize) -> Result<(&Client, Permit), Failure> {
-        let permit = self.admission.request(bytes as u64).map_err(|refused| status::refusal(&refused))?;
-        let client = self.client(&entered.table).map_err(|error| status::not_forwarded(&error))?;
+        let permit = self.admission.request(bytes as u64).map_err(|refused| error::refusal(&refused))?;
+        let client = self.client(&entered.table).map_err(|error| error::not_forwarded(&error))?;
         metrics::counter!("kv_server_forwarded_total", "op" => op.as_str()).increment(1);
         Ok((client, permit))
     }

@@ -1,3 +1,282 @@
-//! What the protocol adapters share on the way to a shard.
+//! The frontend: the protocol-independent checks that every request passes before it reaches a shard.
+//!
+//! ```text
+//!   draining? ─▶ header ─▶ HLC stamp ─▶ keyspace ─▶ session token ─▶ key ─▶ shard ─▶ epoch ─▶ permit ─▶ work
+//! ```
+//!
+//! **Invariant.** A request rejected here has had no effect: `Effect::None`.
 
+pub mod admission;
+pub mod convert;
+pub mod dispatch;
 pub mod forward;
+pub mod router;
+pub(crate) mod scan_plan;
+#[cfg(test)]
+pub(crate) mod testing;
+
+use crate::{config::Limits, frontend::forward::Forwarder};
+use admission::{Admission, Permit};
+use bytes::Bytes;
+use convert::from_proto;
+use kvorum_api::{
+    ClusterId, KeyspaceId, NodeId, Refused, SessionToken, Stamp, WriteAck, error::LeaderHint, limits, proto,
+};
+use kvorum_consensus::{
+    Node, RequestContext,
+    metadata::{NO_NODE, ShardRow},
+};
+use router::{Keyspace, Router, RoutingTable, ShardRoute};
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::watch, time::Instant};
+use tokio_util::task::TaskTracker;
+
+/// State shared by all request handlers.
+pub struct Frontend {
+    pub node: Arc<Node>,
+    pub router: Router,
+    pub admission: Arc<Admission>,
+    /// Reaches shards on other nodes.
+    pub forwarder: Forwarder,
+    pub cluster: ClusterId,
+    /// This node.
+    pub id: NodeId,
+    pub limits: Limits,
+    /// Maximum tolerated clock skew.
+    pub clock_offset_max: Duration,
+    /// Scan and stream tasks, awaited at graceful shutdown.
+    pub tasks: TaskTracker,
+    /// Whether new requests are refused.
+    pub draining: watch::Sender<bool>,
+}
+
+/// A request header, independent of the transport.
+#[derive(Clone, Debug, Default)]
+pub struct RequestHeader {
+    pub keyspace: String,
+    /// The highest stamp in the request.
+    pub stamp: Stamp,
+    /// W3C trace context; empty if none.
+    pub trace: String,
+    /// Empty if there is no session.
+    pub session_token: Bytes,
+}
+
+/// The per-call options of a request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallOptions {
+    /// The client's epoch of the shard; 0 if unknown.
+    pub epoch: u64,
+    /// How many replicas must acknowledge a write.
+    pub ack: Option<WriteAck>,
+}
+
+/// A validated header with its keyspace resolved.
+#[derive(Clone)]
+pub struct ResolvedRequest {
+    /// The routing table used throughout this request.
+    pub table: Arc<RoutingTable>,
+    pub keyspace: Arc<Keyspace>,
+    pub stamp: Stamp,
+    /// W3C trace context; empty if none.
+    pub trace: String,
+    /// The session's token for this keyspace.
+    pub session: Option<Arc<SessionToken>>,
+}
+
+impl RequestHeader {
+    /// Converts the header of a unary request.
+    ///
+    /// # Errors
+    /// The header is missing, or its acknowledgement level is unknown.
+    pub fn from_proto(header: Option<proto::RequestHeader>) -> Result<(Self, CallOptions), Refused> {
+        let header = header.ok_or_else(|| Refused::Malformed {
+            field: "header",
+            problem: "is missing: it names the keyspace".into(),
+        })?;
+        let options = CallOptions { epoch: header.epoch, ack: from_proto::write_ack(&header.write_ack)? };
+        let request = RequestHeader {
+            keyspace: header.keyspace,
+            stamp: Stamp(header.stamp),
+            trace: header.traceparent,
+            session_token: header.session_token,
+        };
+        Ok((request, options))
+    }
+}
+
+impl CallOptions {
+    /// Returns the epoch of a read.
+    ///
+    /// # Errors
+    /// An acknowledgement level is set, which applies only to writes.
+    pub fn read_epoch(self) -> Result<u64, Refused> {
+        match self.ack {
+            None => Ok(self.epoch),
+            Some(ack) => Err(Refused::Malformed {
+                field: "header.write_ack",
+                problem: format!("is {ack}, and this is a read: leave it out, and name a level"),
+            }),
+        }
+    }
+}
+
+impl Frontend {
+    /// Returns the routing table for a request of `bytes` bytes to `keyspace`. The local map may lag, so if the
+    /// keyspace is unknown this first refreshes the map, for at most `timeout`.
+    ///
+    /// # Errors
+    /// A refresh is needed, but the node is draining or overloaded.
+    pub async fn table_for(
+        &self,
+        keyspace: &str,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Result<Arc<RoutingTable>, Refused> {
+        let table = self.router.table();
+        if table.keyspace(keyspace).is_ok() {
+            return Ok(table);
+        }
+        if self.is_draining() {
+            return Err(Refused::Draining);
+        }
+        let _permit = self.admit(bytes)?;
+        // Boxed so that this rare path does not enlarge every request's future.
+        if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
+            tracing::debug!(keyspace, why, "cannot refresh the cluster map; the keyspace lookup may be stale");
+        }
+        self.router.update(&self.node.map());
+        Ok(self.router.table())
+    }
+
+    /// Like `resolve`, but refreshes the map if the keyspace is unknown. The time spent is subtracted from `remaining`.
+    ///
+    /// # Errors
+    /// As `table_for` and `resolve`.
+    pub async fn resolve_or_refresh(
+        &self,
+        request: RequestHeader,
+        bytes: usize,
+        remaining: &mut Duration,
+    ) -> Result<ResolvedRequest, Refused> {
+        if self.router.table().keyspace(&request.keyspace).is_err() {
+            let started = Instant::now();
+            self.table_for(&request.keyspace, bytes, *remaining).await?;
+            *remaining = remaining.saturating_sub(started.elapsed());
+        }
+        self.resolve(request)
+    }
+
+    /// Validates a header and resolves its keyspace and session token.
+    ///
+    /// # Errors
+    /// The header is invalid, the keyspace is unknown, or the node is draining.
+    pub fn resolve(&self, request: RequestHeader) -> Result<ResolvedRequest, Refused> {
+        if request.trace.len() > limits::TRACEPARENT_BYTES_MAX {
+            return Err(Refused::OverLimit {
+                field: "header.traceparent",
+                actual: request.trace.len() as u64,
+                limit: "traceparent_bytes_max",
+                max: limits::TRACEPARENT_BYTES_MAX as u64,
+                fix: "a W3C trace context has 55 bytes",
+            });
+        }
+        self.observe(request.stamp)?;
+        let table = self.router.table();
+        let keyspace = table.keyspace(&request.keyspace)?.clone();
+        let session = session(&request.session_token, &table, &keyspace)?;
+        Ok(ResolvedRequest { table, keyspace, stamp: request.stamp, trace: request.trace, session })
+    }
+
+    /// Advances the hybrid logical clock to a client's stamp; 0 means the client has none yet.
+    ///
+    /// # Errors
+    /// It is too far ahead, or the node is draining.
+    pub fn observe(&self, stamp: Stamp) -> Result<(), Refused> {
+        if self.is_draining() {
+            return Err(Refused::Draining);
+        }
+        if stamp == Stamp::default() {
+            return Ok(());
+        }
+        self.node
+            .observe(stamp)
+            .map_err(|ahead_ms| Refused::StampAhead { ahead_ms, max_ms: self.clock_offset_max.as_millis() as u64 })
+    }
+
+    /// Acquires an admission permit for a request of `bytes` bytes.
+    ///
+    /// # Errors
+    /// The node is at a limit.
+    pub fn admit(&self, bytes: usize) -> Result<Permit, Refused> {
+        self.admission.request(bytes as u64)
+    }
+
+    /// Whether the node is stopping.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        *self.draining.borrow()
+    }
+
+    /// Rejects new requests from now on. Streams end once their calls in flight have completed.
+    pub fn drain(&self) {
+        self.draining.send_replace(true);
+    }
+
+    /// Picks a node for a shard that has no local replica: the preferred leader, else another member, favouring live
+    /// nodes.
+    #[must_use]
+    pub fn redirect_hint(&self, table: &RoutingTable, row: &ShardRow) -> Option<LeaderHint> {
+        let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
+        let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
+        candidates.retain(|node| ![self.id, NO_NODE].contains(node));
+        let liveness = self.node.liveness();
+        let best = candidates.iter().find(|node| liveness.is_alive(**node)).or(candidates.first())?;
+        let address = table.map.nodes.get(best)?.client.clone();
+        Some(LeaderHint { node: *best, address })
+    }
+}
+
+impl ResolvedRequest {
+    /// Builds the context passed to a shard.
+    #[must_use]
+    pub fn context(&self, route: &ShardRoute, epoch: u64, timeout: Duration) -> RequestContext {
+        RequestContext {
+            timeout,
+            stamp: self.stamp,
+            trace: self.trace.clone(),
+            session: self.session.as_ref().map(|token| token.of_shard(route.row.shard)),
+            epoch: (epoch > 0).then_some(epoch),
+            ack: WriteAck::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn keyspace_id(&self) -> KeyspaceId {
+        self.keyspace.row.id
+    }
+}
+
+/// Decodes a session token and checks that it belongs to this keyspace.
+fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<Option<Arc<SessionToken>>, Refused> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let malformed = |problem: String| Refused::Malformed { field: "session_token", problem };
+    let token = SessionToken::decode(token).map_err(|error| malformed(error.0))?;
+    let requested = &keyspace.row;
+    if token.keyspace == requested.id {
+        return Ok(Some(Arc::new(token)));
+    }
+    let fix = "begin a new session, or pass a token from a response of this keyspace";
+    Err(malformed(match table.map.keyspaces.get(&token.keyspace) {
+        Some(other) => format!(
+            "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
+            other.name, other.id, requested.name, requested.id
+        ),
+        None => format!(
+            "is of a keyspace that was dropped (number {}), this request is for {} (number {}): {fix}",
+            token.keyspace, requested.name, requested.id
+        ),
+    }))
+}

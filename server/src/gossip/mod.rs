@@ -15,7 +15,7 @@
 //!
 //! Only summaries are gossiped; maps, log positions and digests use the peer connections.
 
-pub mod seal;
+pub mod crypto;
 mod transport;
 mod view;
 
@@ -96,7 +96,7 @@ impl Gossip {
         nodes: PeerAddressesFn,
         summary: SummaryFn,
     ) -> Self {
-        let transport = EncryptedTransport::new(Arc::new(socket), seal::GossipCipher::new(key, config.cluster));
+        let transport = EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(key, config.cluster));
         let state = GossipState::default();
         let supervisor = Supervisor { config, transport, nodes, summary, state: state.clone() };
         let mut task = JoinSet::new();

@@ -15,8 +15,8 @@
 //! Messages are not fragmented: one that does not fit into a datagram is dropped and counted. A node's state is a few
 //! hundred bytes, so hundreds of nodes fit.
 
-use super::seal::{GossipCipher, OVERHEAD_BYTES};
-use crate::metrics;
+use super::crypto::{GossipCipher, OVERHEAD_BYTES};
+use crate::observability::metrics;
 use anyhow::Context as _;
 use chitchat::{
     ChitchatEnvelope,

@@ -2,16 +2,14 @@
 //!
 //! **Invariant.** A reply stream ends with OK only after its last message.
 
-use crate::{
-    query::{
-        QueryFailure,
-        coordinator::{self, FilterCursor},
-        dispatch::Prepared,
-        metrics,
-        shard::Task,
-        wire,
-    },
-    rpc::{deadline, status, status_out::AdminContext},
+use super::{admin::node_status::AdminContext, deadline, error};
+use crate::query::{
+    QueryFailure,
+    coordinator::{self, FilterCursor},
+    dispatch::Prepared,
+    metrics,
+    shard::Task,
+    wire,
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use kvorum_api::{
@@ -56,7 +54,7 @@ impl QueryService {
             let max = queries.runner.config().concurrent_max as u64;
             let refused = Refused::Overloaded { limit: "query.concurrent_max", max };
             metrics::query_ended(op, Duration::ZERO, Some(&Err(refused.clone().into())));
-            status::refused(&refused)
+            error::refused(&refused)
         })
     }
 
@@ -73,7 +71,7 @@ impl QueryService {
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
         let (frontend, started) = (&self.facts.frontend, Instant::now());
-        let timeout = deadline::scan(metadata, &frontend.limits).map_err(|refused| status::refused(&refused))?;
+        let timeout = deadline::scan(metadata, &frontend.limits).map_err(|refused| error::refused(&refused))?;
         let permit = op.map(|op| self.admit(op)).transpose()?;
         let ((sender, receiver), mut draining) = (mpsc::channel(2), frontend.draining.subscribe());
         let work = work(self.facts.clone(), sender.clone());
@@ -103,7 +101,7 @@ impl QueryService {
 
 fn to_status(failure: QueryFailure) -> Status {
     let (code, reason, retry, details) = match &failure {
-        QueryFailure::Read(error) => return status::read_error(error),
+        QueryFailure::Read(error) => return error::read_error(error),
         QueryFailure::Invalid(_) => (Code::InvalidArgument, wire::QUERY_INVALID, "never", Vec::new()),
         QueryFailure::Limit { limit, max, .. } => {
             let details = [("limit", limit.clone())].into_iter().chain(max.map(|max| ("limit_max", max.to_string())));
@@ -116,7 +114,7 @@ fn to_status(failure: QueryFailure) -> Status {
     };
     let details = details.into_iter().chain([("effect", "none".to_owned()), ("retry", retry.to_owned())]);
     let metadata = details.map(|(name, value)| (name.to_owned(), value)).collect();
-    status::to_status(Failure { code: code as u8, reason: reason.to_owned(), message: failure.to_string(), metadata })
+    error::to_status(Failure { code: code as u8, reason: reason.to_owned(), message: failure.to_string(), metadata })
 }
 
 /// A closed channel means that the client is gone, which cancels the query at its next await.
@@ -240,7 +238,7 @@ impl proto::query_server::Query for QueryService {
 
     async fn mirrors(&self, request: Request<proto::MirrorsRequest>) -> Result<Response<proto::MirrorsReply>, Status> {
         let table = self.facts.frontend.router.table();
-        let keyspace = table.keyspace(&request.get_ref().keyspace).map_err(|refused| status::refused(&refused))?;
+        let keyspace = table.keyspace(&request.get_ref().keyspace).map_err(|refused| error::refused(&refused))?;
         let mirrors = keyspace.shards().iter().filter_map(|route| {
             Some(wire::mirror_status(route.row.shard, &self.facts.queries.mirrors.get(route.row.shard)?.status()))
         });

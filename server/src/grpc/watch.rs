@@ -2,8 +2,9 @@
 //!
 //! `Watch` is the client library's watch, run inside the node for clients that do not route by themselves.
 
+use super::error;
 use crate::{
-    rpc::{convert::proto_out, door::Frontend, status},
+    frontend::{Frontend, convert::to_proto},
     watch::Watches,
 };
 use futures::{
@@ -65,7 +66,7 @@ impl proto::watch_server::Watch for WatchService {
             let reply = tokio::select! {
                 biased;
                 () = async { drop(draining.wait_for(|is_draining| *is_draining).await) } => {
-                    return Some((Err(status::refused(&Refused::Draining)), (None, draining)));
+                    return Some((Err(error::refused(&Refused::Draining)), (None, draining)));
                 }
                 reply = next_reply(&mut watch) => reply?,
             };
@@ -122,12 +123,11 @@ fn event(change: Change) -> proto::WatchEvent {
         key,
         value,
         values,
-        version: Some(proto_out::version(version)),
+        version: Some(to_proto::version(version)),
         expires_ms,
     };
     let entry = change.entry.entry().cloned().map(encode);
-    let bare =
-        proto::Entry { key: change.key, version: Some(proto_out::version(change.version)), ..Default::default() };
+    let bare = proto::Entry { key: change.key, version: Some(to_proto::version(change.version)), ..Default::default() };
     proto::WatchEvent {
         kind: kind.into(),
         has_value: entry.is_some(),
@@ -144,7 +144,7 @@ fn last_reply(error: WatchError) -> Result<proto::WatchReply, Status> {
         WatchError::Truncated { oldest, .. } => {
             Ok(proto::WatchReply { cursor: oldest.to_string(), truncated: true, ..Default::default() })
         }
-        WatchError::Client(ClientError::Refused(refused)) => Err(status::refused(&refused)),
+        WatchError::Client(ClientError::Refused(refused)) => Err(error::refused(&refused)),
         WatchError::Client(ClientError::Failed(failure)) => {
             let (code, retry) = match failure.kind {
                 FailureKind::Request if failure.reason == "UNKNOWN_KEYSPACE" => (Code::NotFound, "never"),
@@ -155,13 +155,13 @@ fn last_reply(error: WatchError) -> Result<proto::WatchReply, Status> {
             let metadata =
                 [("effect", "none"), ("retry", retry)].map(|(name, word)| (name.to_owned(), word.to_owned()));
             let message = failure.to_string();
-            Err(status::to_status(Failure {
+            Err(error::to_status(Failure {
                 code: code as u8,
                 reason: failure.reason,
                 message,
                 metadata: metadata.into(),
             }))
         }
-        error => Err(status::refused(&Refused::Malformed { field: "from", problem: error.to_string() })),
+        error => Err(error::refused(&Refused::Malformed { field: "from", problem: error.to_string() })),
     }
 }

@@ -9,13 +9,13 @@ use super::{
     wire,
 };
 use crate::{
-    router::ShardRoute,
-    rpc::{
-        convert::{asked, command},
-        door::{RequestHeader, ResolvedRequest},
+    frontend::{
+        RequestHeader, ResolvedRequest,
+        convert::{from_proto, validate},
+        router::ShardRoute,
         scan_plan::{self, ScanSpec},
-        status_out::AdminContext,
     },
+    grpc::admin::node_status::AdminContext,
 };
 use kvorum_analytics::{
     keyspace::{Plan, parse_schema},
@@ -55,7 +55,7 @@ impl Prepared {
             frontend.resolve_or_refresh(header, bytes, &mut frontend.limits.request_timeout_default.clone()).await?;
         let keyspace = &entered.keyspace.row;
         check_merge_rule(keyspace.merge).map_err(QueryFailure::Invalid)?;
-        let level = match asked::read_level(scan.level)? {
+        let level = match from_proto::read_level(scan.level)? {
             // Without a token, `session` would not show what was acknowledged a moment ago.
             None if keyspace.mode == Mode::Ap
                 && keyspace.read_level == ReadLevel::Session
@@ -64,7 +64,7 @@ impl Prepared {
                 scan.level.insert(proto::ReadLevel::default()).set_kind(proto::read_level::Kind::Quorum);
                 ReadLevel::Quorum
             }
-            asked => command::read_level(asked, keyspace)?,
+            asked => validate::read_level(asked, keyspace)?,
         };
         let job = match job {
             shard_query_request::Job::Aggregate => Job::Aggregate,

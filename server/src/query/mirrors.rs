@@ -4,7 +4,7 @@ use super::{
     mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorStatus},
     shard::check_merge_rule,
 };
-use crate::rpc::door::Frontend;
+use crate::frontend::Frontend;
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::ShardId;
 use parking_lot::Mutex;

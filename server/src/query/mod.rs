@@ -27,7 +27,7 @@ pub use budget::Budget;
 pub use error::QueryFailure;
 pub use pool::Pool;
 
-use crate::rpc::door::Frontend;
+use crate::frontend::Frontend;
 use coordinator::TypeCache;
 use distribution::Balancer;
 use kvorum_analytics::{

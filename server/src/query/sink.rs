@@ -9,7 +9,7 @@ use super::{
         user_key,
     },
 };
-use crate::rpc::convert::proto_out;
+use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
     ValueType,
@@ -188,7 +188,7 @@ impl Sink for Page {
     fn accept(&mut self, rows: Vec<Row>) -> Result<bool, QueryFailure> {
         let Job::Filter { limit, keys_only, .. } = self.task.job else { unreachable!("a page is made for a filter") };
         let Some(mut last_key) = rows.last().map(|row| self.sharding.key(&row.key)) else { return Ok(true) };
-        let mut entries: Vec<proto::Entry> = rows.into_iter().map(|row| proto_out::row(row, self.sharding)).collect();
+        let mut entries: Vec<proto::Entry> = rows.into_iter().map(|row| to_proto::row(row, self.sharding)).collect();
         entries.retain(|entry| self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&entry.key)));
         let (mut view, mut is_full) = (self.decode(&entries), false);
         for index in self.matching(&view)? {

@@ -6,7 +6,7 @@ use super::{
     mirror::{MirrorState, MirrorStatus},
     shard::{Job, Payload, ShardOutput, ShardRunner, ShardStats, Task},
 };
-use crate::rpc::convert::proto_out;
+use crate::frontend::convert::to_proto;
 use bytes::Bytes;
 use kvorum_analytics::{
     Value, ValueType,
@@ -49,7 +49,7 @@ pub fn kinds(words: &[String]) -> Result<Vec<Option<ValueType>>, Refused> {
 }
 
 pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
-    proto_out::receipt(&WireReceipt { keyspace, receipt })
+    to_proto::receipt(&WireReceipt { keyspace, receipt })
 }
 
 fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::ShardReport {

@@ -6,7 +6,7 @@
 //! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
 
 use super::subscription::{Control, check_changelog};
-use crate::rpc::door::Frontend;
+use crate::frontend::Frontend;
 use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{

@@ -14,7 +14,7 @@ mod subscription;
 
 pub use subscription::open_watch;
 
-use crate::rpc::{door::Frontend, status};
+use crate::{frontend::Frontend, grpc::error};
 use dispatcher::Dispatchers;
 use kvorum_api::{
     Refused,
@@ -106,7 +106,7 @@ impl WatchStream {
                 () = self.updates.closed() => return,
             }
         };
-        let _ = self.updates.try_send(Err(status::refused(&reason)));
+        let _ = self.updates.try_send(Err(error::refused(&reason)));
     }
 
     async fn handle(&mut self, proto::FollowRequest { id, kind }: proto::FollowRequest) -> Result<(), Refused> {
@@ -128,7 +128,7 @@ impl WatchStream {
     async fn subscribe(&mut self, id: u64, request: proto::ShardSubscribe) -> Result<(), Refused> {
         let Ok(permit) = self.watches.subscriptions.clone().try_acquire_owned() else {
             let refused = Refused::Overloaded { limit: "watches_max", max: self.watches.frontend.limits.watches_max };
-            let update = subscription::failed(id, status::refusal(&refused));
+            let update = subscription::failed(id, error::refusal(&refused));
             return self.updates.send_timeout(Ok(update), STALL_MAX).await.map_err(|_| refused);
         };
         let control = Arc::new(Control::new(request.window_bytes));

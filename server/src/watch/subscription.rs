@@ -1,7 +1,10 @@
 //! One subscription of a watch stream: opens a watch on the local replica, and sends its updates within the window.
 
 use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
-use crate::rpc::{convert::proto_out, door::RequestHeader, status};
+use crate::{
+    frontend::{RequestHeader, convert::to_proto},
+    grpc::error,
+};
 use bytes::Bytes;
 use kvorum_api::{
     KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition,
@@ -140,14 +143,14 @@ pub(super) async fn run(
         End::Stalled => return None,
         End::NoCredit => {
             let refused = Refused::Overloaded { limit: "watch_stall_ms_max", max: STALL_MAX.as_millis() as u64 };
-            failed(id, status::refusal(&refused))
+            failed(id, error::refusal(&refused))
         }
         End::Feed(FeedError::Truncated(oldest)) => {
             let position = Some((&ShardWatch::position_at(&oldest, mode)).into());
             proto::ShardUpdate { id, position, truncated: true, ..Default::default() }
         }
         End::Feed(FeedError::Unavailable(error)) => {
-            failed(id, status::read_failure(&error, Some(&watches.frontend.router.table())))
+            failed(id, error::read_failure(&error, Some(&watches.frontend.router.table())))
         }
         End::Feed(FeedError::Behind) => unreachable!("a watch that is behind reads the stored changelog"),
     };
@@ -212,7 +215,8 @@ async fn open(
     // Copied, so that the watch does not hold the connection's buffer.
     let filter = KeyFilter::new(Bytes::copy_from_slice(&request.key), request.prefix);
     if !filter.is_prefix || !filter.key.is_empty() {
-        crate::rpc::convert::command::placement(&filter.key, &row.limits, row.sharding).map_err(ReadError::from)?;
+        crate::frontend::convert::validate::placement(&filter.key, &row.limits, row.sharding)
+            .map_err(ReadError::from)?;
     }
     let route = resolved.table.route_to(shard).filter(|route| route.row.keyspace == row.id);
     let Some(route) = route.filter(|route| route.row.incarnation == request.incarnation) else {
@@ -254,7 +258,7 @@ async fn relay(
     let end = |failure| End::Relayed(Box::new(failed(id, failure)));
     let (table, shard) = (watches.frontend.router.table(), ShardId(request.shard));
     let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
-    let client = watches.frontend.forwarder.client(&table).map_err(|error| end(status::not_forwarded(&error)))?;
+    let client = watches.frontend.forwarder.client(&table).map_err(|error| end(error::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);
     let place = (row.keyspace, row.range.start.clone());
     let mut relay = ShardRelay::new(client, request, place, relayed_marks, BARRIER_TIMEOUT);
@@ -266,7 +270,7 @@ async fn relay(
                 marks.send_replace(mark);
             }
             tokio::select! {
-                update = &mut next => break update.map_err(|failure| end(status::forwarded(&failure)))?,
+                update = &mut next => break update.map_err(|failure| end(error::forwarded(&failure)))?,
                 () = control.wakeup.notified() => {}
             }
         };
@@ -380,7 +384,7 @@ impl Follower {
 
     fn encode(&self, WatchEvent { change, is_initial, dot }: WatchEvent) -> proto::WatchEvent {
         let sharding = self.registration.sharding();
-        let image = |entry| proto_out::row(Row { key: change.key.clone(), entry }, sharding);
+        let image = |entry| to_proto::row(Row { key: change.key.clone(), entry }, sharding);
         let new = change.new.filter(|_| self.with_values).map(image);
         let kind = match change.kind {
             ChangeKind::Insert => Kind::Insert,
@@ -392,7 +396,7 @@ impl Follower {
             kind: kind.into(),
             has_value: new.is_some(),
             entry: new.or_else(|| {
-                let version = Some(proto_out::version(change.version));
+                let version = Some(to_proto::version(change.version));
                 Some(proto::Entry { key: sharding.key(&change.key), version, ..Default::default() })
             }),
             previous: change.old.filter(|_| self.with_previous).map(image),

@@ -1,12 +1,11 @@
 //! Tests of joining a cluster: authentication, id assignment and interrupted joins.
 
-use crate::cluster;
-use crate::cluster::{Cluster, calls, small_config, wait_until};
+use crate::cluster::{self, Cluster, calls, small_config, wait_until};
 use kvorum_api::proto;
 use kvorum_server::{
     cluster_key::ClusterKey,
-    identity::DataDirectory,
-    join::{self, JoinRequest},
+    datadir::identity::DataDirectory,
+    startup::join::{self, JoinRequest},
 };
 use std::{fs, time::Duration};
 

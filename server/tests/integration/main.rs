@@ -1,21 +1,21 @@
 //! Integration tests of the server, most of them against real `kvd` processes. One program, so it is compiled once.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers panic and print as tests do")]
 
+mod ap_crdt;
 mod cache;
+mod client_failover;
 mod cluster;
 mod compatibility;
 mod configuration;
-mod doors;
 mod durability;
 mod forwarding;
 mod full_disk;
+mod grpc_api;
 mod image;
 mod joining;
 mod kvctl;
 mod leaderless;
-mod merged;
 mod metadata;
-mod one_client;
 mod operations;
 mod operators;
 mod peers;
@@ -26,8 +26,8 @@ mod replicas;
 mod rocks_engine;
 mod rocks_raft;
 mod rocks_shard;
+mod rolling_upgrade;
 mod sql;
 mod starting;
 mod stream;
-mod upkeep;
 mod watch;

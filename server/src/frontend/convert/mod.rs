@@ -1,0 +1,28 @@
+//! Pure conversions between the three forms of requests and responses: protobuf, frame and storage types.
+//!
+//! ```text
+//!   unary   proto ──asked──▶ frame::Operation ──command──▶ storage::WriteCommand (checked, placement keys)
+//!   stream  bytes ─────────▶
+//!   unary   proto ◀──proto_out── frame::Outcome ◀──answer── storage::Outcome + receipt
+//!   stream  bytes ◀─────────────
+//! ```
+//!
+//! Unary and streamed calls share the same validation and response code.
+//!
+//! **Invariant.** A converted request is within its limits and unambiguous; anything else is rejected with the name of
+//! the field.
+
+pub mod causal_context;
+pub mod crdt;
+pub mod from_proto;
+pub mod response;
+#[cfg(test)]
+mod tests;
+pub mod to_proto;
+pub mod validate;
+
+use kvorum_api::Refused;
+
+fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
+    Refused::Malformed { field, problem: problem.into() }
+}

@@ -1,0 +1,243 @@
+//! Request dispatch: validates a call, routes it to its shard and runs it. Shared by unary and streamed calls.
+//!
+//! **Invariant.** A call rejected here has had no effect, and the error names another node to try if there is one.
+
+use super::{
+    CallOptions, Frontend, ResolvedRequest,
+    convert::{from_proto::FullRequestId, response, validate},
+    router::{NotLocal, ShardRoute},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
+    error::LeaderHint,
+    frame::{Operation, Outcome},
+};
+use kvorum_consensus::{Replicator, RequestContext};
+use kvorum_storage::WriteCommand;
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
+
+/// Why a shard that the map places on this node is not served yet.
+pub const REPLICA_NOT_READY: &str = "its replica on this node is still being created";
+
+/// A routed read that borrows from the routing table.
+pub struct RoutedGet<'a> {
+    pub route: &'a Arc<ShardRoute>,
+    pub replicator: &'a Arc<dyn Replicator>,
+    /// The placement key.
+    pub key: Bytes,
+    pub level: ReadLevel,
+}
+
+/// A routed read, ready to run.
+pub struct Get {
+    pub route: Arc<ShardRoute>,
+    pub replicator: Arc<dyn Replicator>,
+    /// The placement key.
+    pub key: Bytes,
+    pub level: ReadLevel,
+    /// The client's epoch of the shard; 0 if unknown.
+    pub epoch: u64,
+}
+
+/// A routed write, ready to run.
+pub struct Write {
+    pub route: Arc<ShardRoute>,
+    pub replicator: Arc<dyn Replicator>,
+    /// The command, with placement keys.
+    pub command: WriteCommand,
+    /// The client's epoch of the shard; 0 if unknown.
+    pub epoch: u64,
+    /// How many replicas must acknowledge it (AP).
+    pub ack: WriteAck,
+}
+
+/// A write before validation and routing.
+pub struct WriteRequest {
+    /// The request id, which makes retries idempotent.
+    pub id: Option<FullRequestId>,
+    pub mutations: Mutations,
+    /// The client's epoch and requested acknowledgement level.
+    pub options: CallOptions,
+}
+
+/// The timeouts of a call.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    /// The timeout passed to the shard.
+    pub shard_timeout: Duration,
+    /// When the frontend stops waiting for the shard.
+    pub expires_at: Instant,
+}
+
+/// Why a call cannot run on this node.
+enum RouteError {
+    Elsewhere(Option<LeaderHint>),
+    NotCreatedYet,
+    StaleEpoch { why: String },
+}
+
+/// The operations of a write.
+pub enum Mutations {
+    Single(Operation),
+    /// Applied atomically.
+    Batch(Vec<Operation>),
+}
+
+impl Frontend {
+    /// Validates a read and routes it to its shard.
+    ///
+    /// # Errors
+    /// The read is invalid or cannot be served on this node.
+    pub fn prepare_get<'a>(
+        &self,
+        resolved: &'a ResolvedRequest,
+        key: &Bytes,
+        level: Option<ReadLevel>,
+        epoch: u64,
+    ) -> Result<RoutedGet<'a>, ReadError> {
+        let row = &resolved.keyspace.row;
+        let key = validate::placement(key, &row.limits, row.sharding)?;
+        let level = validate::read_level(level, row)?;
+        let route = resolved.keyspace.shard_of(&key);
+        match self.local_replica(resolved, route, epoch) {
+            Ok(replicator) => Ok(RoutedGet { route, replicator, key, level }),
+            Err(error) => Err(error.for_read(route.row.shard, route.row.epoch)),
+        }
+    }
+
+    /// Validates a write and routes it to its shard.
+    ///
+    /// # Errors
+    /// The write is invalid or cannot be served on this node.
+    pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteRequest) -> Result<Write, WriteError> {
+        let row = &resolved.keyspace.row;
+        let WriteRequest { id, mutations, options: CallOptions { epoch, ack } } = request;
+        let ack = validate::write_ack(ack, row)?;
+        let command = match mutations {
+            Mutations::Single(operation) => validate::single(id, operation, row)?,
+            Mutations::Batch(operations) => validate::batch(id, operations, row)?,
+        };
+        validate::check_write_supported(&command, row)?;
+        let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
+        let (shard, shard_epoch) = (route.row.shard, route.row.epoch);
+        match self.local_replica(resolved, route, epoch) {
+            Ok(replicator) => Ok(Write { replicator: replicator.clone(), route: route.clone(), command, epoch, ack }),
+            Err(error) => Err(error.for_write(shard, shard_epoch)),
+        }
+    }
+
+    /// Returns the local replica of a shard. A client with an older epoch is rejected so that it refreshes its map. A
+    /// newer epoch is accepted, and the replica checks the key against its own range.
+    fn local_replica<'a>(
+        &self,
+        resolved: &ResolvedRequest,
+        route: &'a ShardRoute,
+        epoch: u64,
+    ) -> Result<&'a Arc<dyn Replicator>, RouteError> {
+        if epoch > 0 && epoch < route.row.epoch {
+            return Err(RouteError::StaleEpoch { why: format!("the request is for epoch {epoch}") });
+        }
+        match route.replicator() {
+            Ok(replicator) => Ok(replicator),
+            Err(NotLocal::NotCreatedYet) => Err(RouteError::NotCreatedYet),
+            Err(NotLocal::Elsewhere) => Err(RouteError::Elsewhere(self.redirect_hint(&resolved.table, &route.row))),
+        }
+    }
+
+    /// Returns the local replica for a scan of one shard.
+    ///
+    /// # Errors
+    /// There is no local replica, or the read level needs the leader and it is on another node.
+    pub fn open_for_scan(
+        &self,
+        resolved: &ResolvedRequest,
+        route: &ShardRoute,
+        level: ReadLevel,
+        epoch: u64,
+    ) -> Result<Arc<dyn Replicator>, ReadError> {
+        let shard = route.row.shard;
+        let replica = self.local_replica(resolved, route, epoch);
+        let replicator = replica.map_err(|error| error.for_read(shard, route.row.epoch))?;
+        // Fail now rather than when a long scan reaches this shard.
+        if level == ReadLevel::Linearizable
+            && let Some(leader) = replicator.status().leader.filter(|leader| *leader != self.id)
+        {
+            return Err(ReadError::NotLeader { shard, leader: self.address_of(resolved, leader) });
+        }
+        Ok(replicator.clone())
+    }
+
+    fn address_of(&self, resolved: &ResolvedRequest, node: NodeId) -> Option<LeaderHint> {
+        let address = resolved.table.map.nodes.get(&node)?.client.clone();
+        Some(LeaderHint { node, address })
+    }
+}
+
+impl RouteError {
+    fn for_read(self, shard: ShardId, epoch: u64) -> ReadError {
+        match self {
+            RouteError::Elsewhere(leader) => ReadError::NotLeader { shard, leader },
+            RouteError::NotCreatedYet => ReadError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
+            RouteError::StaleEpoch { why } => ReadError::StaleEpoch { shard, epoch, why },
+        }
+    }
+
+    fn for_write(self, shard: ShardId, epoch: u64) -> WriteError {
+        match self {
+            RouteError::Elsewhere(leader) => WriteError::NotLeader { shard, leader },
+            RouteError::NotCreatedYet => WriteError::NoQuorum { shard, why: REPLICA_NOT_READY.to_owned() },
+            RouteError::StaleEpoch { why } => WriteError::StaleEpoch { shard, epoch, why },
+        }
+    }
+}
+
+impl RoutedGet<'_> {
+    /// Detaches the read from the routing table. `epoch` is the client's.
+    pub fn into_owned(self, epoch: u64) -> Get {
+        let RoutedGet { route, replicator, key, level } = self;
+        Get { route: route.clone(), replicator: replicator.clone(), key, level, epoch }
+    }
+}
+
+impl Get {
+    /// Runs the read on the shard.
+    ///
+    /// # Errors
+    /// The shard's error, or a timeout.
+    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, ReadError> {
+        let shard = self.route.row.shard;
+        let context = resolved.context(&self.route, self.epoch, deadline.shard_timeout);
+        let reading = self.replicator.get(self.key.clone(), self.level, context);
+        // The shard enforces its own timeout; this one covers a shard that hangs.
+        let found = timeout_at(deadline.expires_at, reading)
+            .await
+            .unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline: deadline.shard_timeout }))?;
+        Ok(response::found(found, &self.key, &resolved.keyspace.row))
+    }
+}
+
+impl Write {
+    /// Runs the write on the shard.
+    ///
+    /// # Errors
+    /// The shard's error, or a timeout.
+    pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, WriteError> {
+        let shard = self.route.row.shard;
+        let context =
+            RequestContext { ack: self.ack, ..resolved.context(&self.route, self.epoch, deadline.shard_timeout) };
+        let writing = self.replicator.write(self.command, context);
+        // The shard enforces its own timeout and knows the write's effect; this one covers a shard that hangs.
+        let written = timeout_at(deadline.expires_at, writing)
+            .await
+            .unwrap_or_else(|_| Err(write_timeout_error(shard, deadline)))?;
+        response::written(written, resolved.keyspace_id())
+    }
+}
+
+/// The error for a write whose shard did not respond. Its effect is unknown.
+#[must_use]
+pub fn write_timeout_error(shard: ShardId, deadline: Deadline) -> WriteError {
+    WriteError::DeadlineExceeded { shard, deadline: deadline.shard_timeout, effect: Effect::Unknown }
+}

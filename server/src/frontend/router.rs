@@ -1,0 +1,431 @@
+//! The routing table: maps a key to its shard and the local replica.
+//!
+//! ```text
+//!   cluster map ──on each revision──▶ RoutingTable (swapped atomically) ◀── each request loads the latest
+//!
+//!   keyspace name ──▶ Keyspace { row, shards } ──▶ placement key ──▶ ShardRoute { row, replica here or elsewhere }
+//! ```
+//!
+//! **Invariant.** Every placement key of a keyspace lies in exactly one shard: the first starts at the empty key, and
+//! each ends where the next starts. A request uses one revision of the map throughout.
+//!
+//! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use kvorum_api::{NodeId, Refused, ShardId};
+use kvorum_consensus::{
+    Replicator,
+    metadata::{ClusterMap, KeyspaceRow, METADATA_KEYSPACE, ShardRow},
+};
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
+
+/// Looks up the local replica of a shard; `None` if it is not created yet or was removed.
+pub type ReplicatorLookup = Arc<dyn Fn(ShardId) -> Option<Arc<dyn Replicator>> + Send + Sync>;
+
+/// Maximum characters of an unknown keyspace name echoed in an error.
+const NAME_CHARS_SHOWN_MAX: usize = 64;
+
+/// The route to one shard.
+pub struct ShardRoute {
+    pub row: ShardRow,
+    /// `None` if the map places no replica on this node. Filled once the replica exists.
+    local: Option<OnceLock<Arc<dyn Replicator>>>,
+    replicator_of: ReplicatorLookup,
+}
+
+/// Why a shard has no local replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotLocal {
+    /// Its replicas are on other nodes.
+    Elsewhere,
+    /// The map places a replica here, but it is not created yet.
+    NotCreatedYet,
+}
+
+/// A keyspace with the routes to its shards.
+pub struct Keyspace {
+    pub row: KeyspaceRow,
+    shards: Vec<Arc<ShardRoute>>,
+}
+
+/// Immutable routes of all keyspaces at one revision of the cluster map.
+pub struct RoutingTable {
+    /// The map it was built from.
+    pub map: Arc<ClusterMap>,
+    keyspaces: BTreeMap<String, Arc<Keyspace>>,
+}
+
+/// Holds the current routing table.
+pub struct Router {
+    local_node: NodeId,
+    replicator_of: ReplicatorLookup,
+    table: ArcSwap<RoutingTable>,
+    /// Serializes updates, so that the newest revision wins.
+    update_lock: Mutex<()>,
+}
+
+impl ShardRoute {
+    /// The replica on this node.
+    ///
+    /// # Errors
+    /// The replica is on other nodes or not created yet.
+    pub fn replicator(&self) -> Result<&Arc<dyn Replicator>, NotLocal> {
+        let local = self.local.as_ref().ok_or(NotLocal::Elsewhere)?;
+        if let Some(replicator) = local.get() {
+            return Ok(replicator);
+        }
+        let created = (self.replicator_of)(self.row.shard).ok_or(NotLocal::NotCreatedYet)?;
+        Ok(local.get_or_init(|| created))
+    }
+
+    /// Whether the map places a replica on this node.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.local.is_some()
+    }
+
+    /// The shard's leader, as known to the local replica.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.replicator().ok()?.status().leader
+    }
+}
+
+impl Keyspace {
+    /// Every shard, in placement order.
+    #[must_use]
+    pub fn shards(&self) -> &[Arc<ShardRoute>] {
+        &self.shards
+    }
+
+    /// The shard of a placement key.
+    #[must_use]
+    pub fn shard_of(&self, placement: &[u8]) -> &Arc<ShardRoute> {
+        let after = self.shards.partition_point(|shard| shard.row.range.start.as_ref() <= placement);
+        &self.shards[after.checked_sub(1).expect("the first shard starts at the empty key")]
+    }
+
+    /// Returns the shard that contains all the keys. A batch is atomic only within one shard.
+    ///
+    /// # Errors
+    /// The keys lie in different shards.
+    pub fn shard_of_all<'a>(
+        &self,
+        placements: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Result<&Arc<ShardRoute>, Refused> {
+        let mut placements = placements.into_iter();
+        let first = placements.next().map_or(&self.shards[0], |key| self.shard_of(key));
+        match placements.all(|key| first.row.range.contains(key)) {
+            true => Ok(first),
+            false => Err(Refused::Malformed {
+                field: "operations",
+                problem: "keys lie in different shards: a batch is atomic within one, send one batch per shard".into(),
+            }),
+        }
+    }
+}
+
+impl RoutingTable {
+    fn new(map: Arc<ClusterMap>, local_node: NodeId, replicator_of: &ReplicatorLookup) -> Self {
+        let mut shards: BTreeMap<_, Vec<Arc<ShardRoute>>> = BTreeMap::new();
+        for row in map.shards.values() {
+            let is_local = map.replica_on(row.shard, local_node).is_some();
+            let local_node = is_local.then(|| replicator_of(row.shard).map_or_else(OnceLock::new, OnceLock::from));
+            let route = ShardRoute { row: row.clone(), local: local_node, replicator_of: replicator_of.clone() };
+            shards.entry(row.keyspace).or_default().push(Arc::new(route));
+        }
+        let mut keyspaces = BTreeMap::new();
+        for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE) {
+            let mut shards = shards.remove(&row.id).unwrap_or_default();
+            shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
+            // A keyspace without its first shard is being created or dropped; do not route to it.
+            if shards.first().is_some_and(|first| first.row.range.start.is_empty()) {
+                keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), shards }));
+            }
+        }
+        RoutingTable { map, keyspaces }
+    }
+
+    /// Looks up a keyspace by name.
+    ///
+    /// # Errors
+    /// It does not exist; the error lists the known keyspaces.
+    pub fn keyspace(&self, name: &str) -> Result<&Arc<Keyspace>, Refused> {
+        self.keyspaces.get(name).ok_or_else(|| Refused::UnknownKeyspace {
+            name: name.chars().take(NAME_CHARS_SHOWN_MAX).collect(),
+            known: self.known_names(),
+        })
+    }
+
+    fn known_names(&self) -> String {
+        const NAMES_SHOWN_MAX: usize = 20;
+        let names: Vec<&str> = self.keyspaces.keys().map(String::as_str).take(NAMES_SHOWN_MAX).collect();
+        match (names.len(), self.keyspaces.len()) {
+            (0, _) => "none yet".to_owned(),
+            (shown, all) if shown < all => format!("{} and {} more", names.join(", "), all - shown),
+            _ => names.join(", "),
+        }
+    }
+
+    /// Every keyspace, by name.
+    pub fn keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
+        self.keyspaces.values()
+    }
+
+    /// The keyspace that a shard belongs to.
+    #[must_use]
+    pub fn keyspace_of(&self, shard: ShardId) -> Option<&KeyspaceRow> {
+        self.map.keyspaces.get(&self.map.shards.get(&shard)?.keyspace)
+    }
+
+    /// Looks up a route by shard id.
+    #[must_use]
+    pub fn route_to(&self, shard: ShardId) -> Option<&Arc<ShardRoute>> {
+        let row = self.map.shards.get(&shard)?;
+        let keyspace = self.keyspaces.get(&self.map.keyspaces.get(&row.keyspace)?.name)?;
+        Some(keyspace.shard_of(&row.range.start))
+    }
+}
+
+impl Router {
+    /// Creates a router with an empty table.
+    #[must_use]
+    pub fn new(local_node: NodeId, replicator_of: ReplicatorLookup) -> Self {
+        let empty = RoutingTable { map: Arc::default(), keyspaces: BTreeMap::new() };
+        Router { local_node, replicator_of, table: ArcSwap::from_pointee(empty), update_lock: Mutex::new(()) }
+    }
+
+    /// Rebuilds the table from `map`, unless the current one has the same or a newer revision.
+    pub fn update(&self, map: &Arc<ClusterMap>) {
+        let _guard = self.update_lock.lock();
+        if map.revision <= self.table.load().map.revision {
+            return;
+        }
+        self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of)));
+    }
+
+    /// Returns the current table. A request loads it once and keeps it until it completes.
+    #[must_use]
+    pub fn table(&self) -> Arc<RoutingTable> {
+        self.table.load_full()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use futures::future::BoxFuture;
+    use kvorum_api::{
+        KeyspaceId, Limits, MergeRule, Mode, PlacementRange, ReadError, ReadLevel, ReplicaId, Sharding, WriteAck,
+        WriteError,
+    };
+    use kvorum_consensus::{
+        RequestContext, WriteResult,
+        metadata::{NO_NODE, NodeRow, ReplicaRow, ShardStage},
+        replicator::{ReadResult, ReplicaStatus, Rows},
+    };
+    use kvorum_storage::{WriteCommand, command::ChangeImages, cp_shard::ScanRange};
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
+
+    struct UnusedReplicator;
+
+    impl Replicator for UnusedReplicator {
+        fn write_many(
+            &self,
+            _: Vec<WriteCommand>,
+            _: RequestContext,
+        ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
+            unreachable!("routing never calls the replicator")
+        }
+
+        fn get(&self, _: Bytes, _: ReadLevel, _: RequestContext) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
+            unreachable!("routing never calls the replicator")
+        }
+
+        fn scan(
+            &self,
+            _: ScanRange,
+            _: ReadLevel,
+            _: RequestContext,
+        ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
+            unreachable!("routing never calls the replicator")
+        }
+
+        fn status(&self) -> ReplicaStatus {
+            unreachable!("routing never calls the replicator")
+        }
+    }
+
+    fn bytes(text: &'static str) -> Bytes {
+        Bytes::from_static(text.as_bytes())
+    }
+
+    /// A map with three nodes and no keyspaces.
+    pub(crate) fn map() -> ClusterMap {
+        let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
+        for node in 1..=3 {
+            let (client, peer) = (format!("127.0.0.1:710{node}"), format!("127.0.0.1:720{node}"));
+            let row = NodeRow::of_this_build(NodeId(node), client, peer, format!("zone-{node}"), 0);
+            map.nodes.insert(row.node, row);
+        }
+        map
+    }
+
+    /// Adds a keyspace. Each range lists its nodes; the first is the preferred leader.
+    pub(crate) fn add(map: &mut ClusterMap, name: &str, sharding: Sharding, shards: Vec<(PlacementRange, Vec<u64>)>) {
+        let id = KeyspaceId(map.keyspaces.len() as u32 + 1);
+        let row = KeyspaceRow {
+            id,
+            name: name.to_owned(),
+            mode: Mode::Cp,
+            sharding,
+            replicas: 1,
+            read_level: ReadLevel::Linearizable,
+            write_ack: WriteAck::Quorum,
+            merge: MergeRule::Lww,
+            interval_ms: 0,
+            limits: Limits::default(),
+            images: ChangeImages::Keys,
+            has_leases: false,
+            options: Default::default(),
+            created_ms: 0,
+        };
+        map.keyspaces.insert(id, row);
+        for (range, nodes) in shards {
+            let shard = ShardId(map.shards.len() as u64 + 1);
+            let initial_members: Vec<_> =
+                nodes.iter().map(|node| (ReplicaId(shard.0 * 10 + node), NodeId(*node))).collect();
+            let row = ShardRow {
+                shard,
+                keyspace: id,
+                range,
+                epoch: 2,
+                incarnation: 0,
+                preferred_leader: initial_members[0].1,
+                replicas: ReplicaRow::members(&initial_members),
+                initial_members,
+                stage: ShardStage::Ready,
+            };
+            map.shards.insert(shard, row);
+        }
+    }
+
+    /// Like [`add`], for an AP keyspace, whose shards have no leader.
+    pub(crate) fn add_leaderless(map: &mut ClusterMap, name: &str, shards: Vec<(PlacementRange, Vec<u64>)>) {
+        add(map, name, Sharding::Range, shards);
+        let row = map.keyspaces.values_mut().last().expect("just added");
+        (row.mode, row.read_level) = (Mode::Ap, ReadLevel::Session);
+        let id = row.id;
+        map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.preferred_leader = NO_NODE);
+    }
+
+    fn table(map: ClusterMap) -> Arc<RoutingTable> {
+        let router = Router::new(LOCAL_NODE, Arc::new(|_| Some(Arc::new(UnusedReplicator))));
+        router.update(&Arc::new(map));
+        router.table()
+    }
+
+    /// A keyspace of three local shards, split at `g` and `p`.
+    pub(crate) fn keyspace() -> Arc<Keyspace> {
+        let mut map = map();
+        let ranges = PlacementRange::cut(&[bytes("g"), bytes("p")]);
+        add(&mut map, "default", Sharding::Range, ranges.into_iter().map(|range| (range, vec![1])).collect());
+        table(map).keyspace("default").unwrap().clone()
+    }
+
+    /// A hash-sharded keyspace with local shards.
+    pub(crate) fn hashed(shards: u32) -> Arc<Keyspace> {
+        let mut map = map();
+        let ranges = PlacementRange::of_hashes(shards);
+        add(&mut map, "default", Sharding::Hash, ranges.into_iter().map(|range| (range, vec![1])).collect());
+        table(map).keyspace("default").unwrap().clone()
+    }
+
+    #[test]
+    fn every_key_has_one_shard() {
+        let keyspace = keyspace();
+        for (key, shard) in [("a", 1), ("g", 2), ("gg", 2), ("ozz", 2), ("p", 3), ("zz", 3)] {
+            assert_eq!(keyspace.shard_of(key.as_bytes()).row.shard, ShardId(shard), "{key}");
+        }
+        let hashed = hashed(8);
+        for number in 0..200 {
+            let placement = Sharding::Hash.placement_key(&Bytes::from(format!("key {number}")));
+            assert!(hashed.shard_of(&placement).row.range.contains(&placement));
+        }
+    }
+
+    #[test]
+    fn cross_shard_batch_is_rejected() {
+        let keyspace = keyspace();
+        let keys = |keys: &[&'static str]| keys.iter().map(|key| bytes(key)).collect::<Vec<_>>();
+        assert_eq!(keyspace.shard_of_all(&keys(&["h", "i"])).unwrap().row.shard, ShardId(2));
+        let refused = keyspace.shard_of_all(&keys(&["a", "z"])).err();
+        assert!(matches!(refused, Some(Refused::Malformed { field: "operations", .. })));
+    }
+
+    #[test]
+    fn unknown_keyspace_error_lists_known_ones() {
+        let mut map = map();
+        assert_eq!(
+            table(map.clone()).keyspace("x").err().unwrap().to_string(),
+            "unknown keyspace \"x\": this cluster has none yet"
+        );
+        for number in 0..22 {
+            add(&mut map, &format!("k{number:02}"), Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+        }
+        let refused = table(map).keyspace("k99").err().unwrap().to_string();
+        assert!(refused.contains("k00, k01") && refused.ends_with("and 2 more"), "{refused}");
+    }
+
+    #[test]
+    fn remote_shard_has_route_but_no_replicator() {
+        let mut map = map();
+        add(&mut map, "far", Sharding::Range, vec![(PlacementRange::all(), vec![2, 3])]);
+        let table = table(map);
+        let route = table.keyspace("far").unwrap().shard_of(b"k").clone();
+        assert_eq!(route.replicator().err(), Some(NotLocal::Elsewhere));
+        assert!(!route.is_local());
+        assert_eq!(table.route_to(route.row.shard).unwrap().row, route.row);
+        assert_eq!(table.keyspace_of(route.row.shard).unwrap().name, "far");
+    }
+
+    #[test]
+    fn replica_created_after_the_table_is_found() {
+        let is_created = Arc::new(AtomicBool::new(false));
+        let flag = is_created.clone();
+        let router = Router::new(
+            LOCAL_NODE,
+            Arc::new(move |_| flag.load(Ordering::Relaxed).then(|| Arc::new(UnusedReplicator) as Arc<dyn Replicator>)),
+        );
+        let mut map = map();
+        add(&mut map, "new", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+        router.update(&Arc::new(map));
+        let table = router.table();
+        let route = table.keyspace("new").unwrap().shard_of(b"k");
+        assert_eq!(route.replicator().err(), Some(NotLocal::NotCreatedYet));
+        is_created.store(true, Ordering::Relaxed);
+        assert!(route.replicator().is_ok());
+    }
+
+    #[test]
+    fn newer_map_replaces_table_and_older_is_ignored() {
+        let router = Router::new(LOCAL_NODE, Arc::new(|_| Some(Arc::new(UnusedReplicator))));
+        let mut newer = map();
+        add(&mut newer, "orders", Sharding::Range, vec![(PlacementRange::all(), vec![1])]);
+        newer.revision = 7;
+        router.update(&Arc::new(newer));
+        let pinned = router.table();
+        router.update(&Arc::new(ClusterMap { revision: 6, ..map() }));
+        assert!(router.table().keyspace("orders").is_ok(), "an older map changes nothing");
+        router.update(&Arc::new(ClusterMap { revision: 8, ..map() }));
+        assert!(router.table().keyspace("orders").is_err(), "a dropped keyspace is gone");
+        assert!(pinned.keyspace("orders").is_ok(), "a request keeps the table it loaded");
+    }
+}

@@ -1,0 +1,213 @@
+//! Scan planning: splits a scan into per-shard ranges and derives its row filter. Pure.
+
+use super::router::{Keyspace, ShardRoute};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use kvorum_api::{Refused, ShardId, Sharding, proto};
+use kvorum_consensus::metadata::KeyspaceRow;
+use kvorum_storage::cp_shard::ScanRange;
+use std::sync::Arc;
+
+/// The range and filter of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScanSpec {
+    /// In placement keys, over all shards.
+    range: ScanRange,
+    /// Key bounds (start, optional end) applied row by row in a hash-sharded keyspace.
+    filter: Option<(Bytes, Option<Bytes>)>,
+}
+
+/// One shard's part of a scan.
+pub struct ShardScan {
+    pub route: Arc<ShardRoute>,
+    /// In placement keys.
+    pub range: ScanRange,
+}
+
+impl ScanSpec {
+    /// Validates a scan request.
+    ///
+    /// # Errors
+    /// A bound is too long, `end` is below `start`, or a hash-sharded keyspace has bounds without `full_scan`.
+    pub fn from_request(request: &proto::ScanRequest, keyspace: &KeyspaceRow) -> Result<Self, Refused> {
+        let key_bytes_max = keyspace.limits.key_bytes_max;
+        for (field, bound) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
+            // Allow one extra byte, for the successor of the longest key.
+            if bound.len() > key_bytes_max + 1 {
+                return Err(Refused::OverLimit {
+                    field,
+                    actual: bound.len() as u64,
+                    limit: "key_bytes_max",
+                    max: key_bytes_max as u64,
+                    fix: "no key is longer, so no bound needs to be",
+                });
+            }
+        }
+        let malformed = |field, problem: &str| Err(Refused::Malformed { field, problem: problem.to_owned() });
+        if !request.end.is_empty() && request.start > request.end {
+            return malformed("end", "is below start: swap them, and set reverse for a descending scan");
+        }
+        let (start, end) = (request.start.clone(), (!request.end.is_empty()).then(|| request.end.clone()));
+        let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
+        let has_bounds = !start.is_empty() || end.is_some();
+        let mut spec = match keyspace.sharding {
+            Sharding::Range => ScanSpec { range: ScanRange { start, end, ..whole }, filter: None },
+            Sharding::Hash if has_bounds && !request.full_scan => {
+                return malformed(
+                    "full_scan",
+                    "is not set, and bounds on a keyspace sharded by hash touch every shard: leave start and end out, \
+                     or say full_scan",
+                );
+            }
+            Sharding::Hash => ScanSpec { range: whole, filter: has_bounds.then_some((start, end)) },
+        };
+        if !request.after.is_empty() {
+            spec.resume_after(keyspace.sharding.placement_key(&request.after));
+        }
+        Ok(spec)
+    }
+
+    fn resume_after(&mut self, placement: Bytes) {
+        if self.range.reverse {
+            let end = self.range.end.take();
+            self.range.end = Some(end.map_or_else(|| placement.clone(), |end| end.min(placement.clone())));
+            return;
+        }
+        let mut next = BytesMut::with_capacity(placement.len() + 1);
+        next.put_slice(&placement);
+        next.put_u8(0);
+        self.range.start = std::mem::take(&mut self.range.start).max(next.freeze());
+    }
+
+    #[must_use]
+    pub fn is_unfiltered(&self) -> bool {
+        self.filter.is_none()
+    }
+
+    /// Whether `key` passes the filter.
+    #[must_use]
+    pub fn matches(&self, key: &Bytes) -> bool {
+        let within = |(start, end): &(Bytes, Option<Bytes>)| start <= key && end.as_ref().is_none_or(|end| key < end);
+        self.filter.as_ref().is_none_or(within)
+    }
+}
+
+/// Returns the shards that a scan touches, in scan order; at least one.
+///
+/// # Errors
+/// `only` is not a shard of the keyspace.
+pub fn plan(keyspace: &Keyspace, spec: &ScanSpec, only: ShardId) -> Result<Vec<ShardScan>, Refused> {
+    let range = &spec.range;
+    let mut parts = Vec::new();
+    for (index, route) in keyspace.shards().iter().enumerate() {
+        if only != ShardId(0) && route.row.shard != only {
+            continue;
+        }
+        let shard_range = &route.row.range;
+        let ends_before = range.end.as_ref().is_some_and(|end| *end <= shard_range.start) && index > 0;
+        let starts_after = shard_range.end.as_ref().is_some_and(|end| *end <= range.start);
+        if only == ShardId(0) && (ends_before || starts_after) {
+            continue;
+        }
+        let start = range.start.clone().max(shard_range.start.clone());
+        let end = match (&range.end, &shard_range.end) {
+            (Some(end), Some(next)) => Some(end.clone().min(next.clone())),
+            (end, next) => end.clone().or_else(|| next.clone()),
+        };
+        // A requested shard outside the bounds gets an empty range, not an inverted one.
+        let is_empty = end.as_ref().is_some_and(|end| *end <= start);
+        let (start, end) =
+            if is_empty { (shard_range.start.clone(), Some(shard_range.start.clone())) } else { (start, end) };
+        parts.push(ShardScan { route: route.clone(), range: ScanRange { start, end, ..range.clone() } });
+    }
+    if parts.is_empty() {
+        return Err(Refused::Malformed {
+            field: "shard",
+            problem: format!(
+                "{only} is not a shard of keyspace {}: a handshake lists its shards, and 0 means all",
+                keyspace.row.name
+            ),
+        });
+    }
+    if range.reverse {
+        parts.reverse();
+    }
+    Ok(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::router::tests::{hashed, keyspace};
+
+    fn request(start: &'static str, end: &'static str) -> proto::ScanRequest {
+        let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
+        proto::ScanRequest { start: bytes(start), end: bytes(end), ..proto::ScanRequest::default() }
+    }
+
+    fn parts(request: &proto::ScanRequest) -> Vec<(u64, String, Option<String>)> {
+        let keyspace = keyspace();
+        let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
+        let spec = ScanSpec::from_request(request, &keyspace.row).unwrap();
+        let parts = plan(&keyspace, &spec, ShardId(request.shard)).unwrap();
+        let describe = |part: ShardScan| (part.route.row.shard.0, text(part.range.start), part.range.end.map(text));
+        parts.into_iter().map(describe).collect()
+    }
+
+    fn part(shard: u64, start: &str, end: Option<&str>) -> (u64, String, Option<String>) {
+        (shard, start.to_owned(), end.map(str::to_owned))
+    }
+
+    #[test]
+    fn scan_visits_overlapping_shards_in_order() {
+        assert_eq!(parts(&request("", "")), [part(1, "", Some("g")), part(2, "g", Some("p")), part(3, "p", None)]);
+        assert_eq!(parts(&request("h", "i")), [part(2, "h", Some("i"))]);
+        assert_eq!(parts(&request("a", "g")), [part(1, "a", Some("g"))]);
+        let reverse = proto::ScanRequest { reverse: true, ..request("h", "") };
+        assert_eq!(parts(&reverse), [part(3, "p", None), part(2, "h", Some("p"))]);
+    }
+
+    #[test]
+    fn named_shard_is_scanned_alone_and_unknown_one_is_rejected() {
+        let second = proto::ScanRequest { shard: 2, ..request("h", "z") };
+        assert_eq!(parts(&second), [part(2, "h", Some("p"))]);
+        let outside = proto::ScanRequest { shard: 1, ..request("h", "z") };
+        assert_eq!(parts(&outside), [part(1, "", Some(""))], "an empty range within the shard");
+        let keyspace = keyspace();
+        let spec = ScanSpec::from_request(&request("", ""), &keyspace.row).unwrap();
+        let refused = plan(&keyspace, &spec, ShardId(99)).err().unwrap();
+        assert!(matches!(refused, Refused::Malformed { field: "shard", .. }));
+    }
+
+    #[test]
+    fn scan_resumes_after_last_key_in_either_direction() {
+        let onwards = proto::ScanRequest { after: "h".into(), ..request("", "") };
+        assert_eq!(parts(&onwards), [part(2, "h\0", Some("p")), part(3, "p", None)]);
+        let back = proto::ScanRequest { after: "h".into(), reverse: true, ..request("", "") };
+        assert_eq!(parts(&back), [part(2, "g", Some("h")), part(1, "", Some("g"))]);
+    }
+
+    #[test]
+    fn bounds_on_hash_keyspace_need_full_scan_and_filter_rows() {
+        let row = hashed(4).row.clone();
+        let refused = ScanSpec::from_request(&request("a", "b"), &row).unwrap_err();
+        assert!(matches!(refused, Refused::Malformed { field: "full_scan", .. }), "{refused}");
+        assert!(ScanSpec::from_request(&request("", ""), &row).is_ok());
+        let full = proto::ScanRequest { full_scan: true, ..request("a", "b") };
+        let spec = ScanSpec::from_request(&full, &row).unwrap();
+        let matches = |key: &'static str| spec.matches(&Bytes::from_static(key.as_bytes()));
+        assert!(matches("a") && matches("az") && !matches("b") && !matches("A"));
+        assert_eq!(plan(&hashed(4), &spec, ShardId(0)).unwrap().len(), 4);
+    }
+
+    #[test]
+    fn inverted_or_oversized_bounds_are_rejected() {
+        let row = keyspace().row.clone();
+        assert_eq!(ScanSpec::from_request(&request("a", ""), &row).unwrap().range.end, None);
+        let refused = ScanSpec::from_request(&request("b", "a"), &row).unwrap_err();
+        assert!(matches!(refused, Refused::Malformed { field: "end", .. }));
+        let bound = |bytes: usize| proto::ScanRequest { start: vec![b'k'; bytes].into(), ..request("", "") };
+        let longest = row.limits.key_bytes_max;
+        assert!(ScanSpec::from_request(&bound(longest + 1), &row).is_ok(), "the bound after the longest key");
+        assert!(ScanSpec::from_request(&bound(longest + 2), &row).is_err());
+    }
+}

@@ -1,0 +1,255 @@
+//! Converts the cluster map to protobuf: routing information for clients and descriptions for the admin API.
+
+use super::node_status;
+use crate::frontend::router::{Keyspace, RoutingTable, ShardRoute};
+use kvorum_api::{Mode, NodeId, ReadLevel, proto};
+use kvorum_consensus::{
+    Node,
+    metadata::{KeyspaceRow, NO_NODE, NodeState, ReplicaRow, ReplicaState, ShardRow, ShardStage},
+};
+use kvorum_storage::command::ChangeImages;
+use std::sync::Arc;
+
+/// Maximum under-replicated shards listed individually.
+const UNDER_REPLICATED_SHOWN_MAX: usize = 20;
+
+/// All nodes, for clients.
+#[must_use]
+pub fn nodes(table: &RoutingTable) -> Vec<proto::Node> {
+    let node = |row: &kvorum_consensus::metadata::NodeRow| proto::Node {
+        id: row.node.0,
+        address: row.client.clone(),
+        zone: row.zone.clone(),
+    };
+    table.map.nodes.values().map(node).collect()
+}
+
+/// The named keyspaces (all if `names` is empty), for clients.
+#[must_use]
+pub fn keyspaces(table: &RoutingTable, names: &[String]) -> Vec<proto::Keyspace> {
+    selected(table, names).map(|keyspace| self::keyspace(table, keyspace)).collect()
+}
+
+fn selected<'a>(table: &'a RoutingTable, names: &'a [String]) -> impl Iterator<Item = &'a Arc<Keyspace>> {
+    table.keyspaces().filter(move |keyspace| names.is_empty() || names.contains(&keyspace.row.name))
+}
+
+fn keyspace(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace {
+    let row = &keyspace.row;
+    proto::Keyspace {
+        name: row.name.clone(),
+        id: row.id.0,
+        mode: row.mode.to_string(),
+        value_bytes_max: row.limits.value_bytes_max as u64,
+        shards: keyspace.shards().iter().map(|route| shard(table, route)).collect(),
+        shard_by: row.sharding.to_string(),
+        read_level: row.read_level.to_string(),
+        write_ack: match row.mode {
+            Mode::Cp => "majority".to_owned(),
+            Mode::Ap => row.write_ack.to_string(),
+        },
+        merge: merge_name(row),
+    }
+}
+
+/// A shard, for clients.
+#[must_use]
+pub fn shard(table: &RoutingTable, route: &ShardRoute) -> proto::Shard {
+    let row = &route.row;
+    let replica = |replica: &ReplicaRow| proto::Replica {
+        id: replica.replica.0,
+        node: replica.node.0,
+        address: table.map.nodes.get(&replica.node).map_or_else(String::new, |node| node.client.clone()),
+    };
+    proto::Shard {
+        id: row.shard.0,
+        epoch: row.epoch,
+        leader: leader(route).map(|node| node.0),
+        // Joining replicas do not serve requests yet.
+        replicas: row.replicas.iter().filter(|replica| replica.is_member()).map(replica).collect(),
+        start: row.range.start.clone(),
+        end: row.range.end.clone(),
+        incarnation: row.incarnation,
+    }
+}
+
+/// The leader known to the local replica, or the map's preferred leader if the shard is not local.
+fn leader(route: &ShardRoute) -> Option<NodeId> {
+    match route.is_local() {
+        true => route.leader(),
+        false => Some(route.row.preferred_leader).filter(|node| *node != NO_NODE),
+    }
+}
+
+/// The named keyspaces (all if `names` is empty), for the admin API.
+#[must_use]
+pub fn descriptions(table: &RoutingTable, names: &[String]) -> Vec<proto::KeyspaceDescription> {
+    selected(table, names).map(|keyspace| description(table, keyspace)).collect()
+}
+
+/// A keyspace, for the admin API.
+#[must_use]
+pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::KeyspaceDescription {
+    proto::KeyspaceDescription {
+        name: keyspace.row.name.clone(),
+        id: keyspace.row.id.0,
+        wish: Some(spec(keyspace)),
+        created_ms: keyspace.row.created_ms,
+        shards: keyspace.shards().iter().map(|route| shard_description(route)).collect(),
+        map_revision: table.map.revision,
+    }
+}
+
+fn spec(keyspace: &Keyspace) -> proto::KeyspaceWish {
+    let KeyspaceRow {
+        mode, sharding, replicas, read_level, write_ack, limits, images, has_leases, interval_ms, ..
+    } = &keyspace.row;
+    let is_cp = *mode == Mode::Cp;
+    let split_keys = keyspace.shards().iter().skip(1).map(|route| route.row.range.start.clone());
+    proto::KeyspaceWish {
+        mode: mode.to_string(),
+        shard_by: sharding.to_string(),
+        shards: keyspace.shards().len() as u32,
+        split_at: match sharding {
+            kvorum_api::Sharding::Range => split_keys.collect(),
+            kvorum_api::Sharding::Hash => Vec::new(),
+        },
+        replicas: *replicas,
+        read_level: read_level.as_str().to_owned(),
+        staleness_ms_max: match read_level {
+            ReadLevel::Bounded(bound) => bound.as_millis() as u32,
+            _ => 0,
+        },
+        value_bytes_max: limits.value_bytes_max as u64,
+        changes: if is_cp || keyspace.row.options.ap_changelog {
+            images_name(*images).to_owned()
+        } else {
+            String::new()
+        },
+        leases: is_cp.then_some(*has_leases),
+        write_ack: if is_cp { String::new() } else { write_ack.to_string() },
+        merge: merge_name(&keyspace.row),
+        interval_ms: (!is_cp).then_some(*interval_ms),
+    }
+}
+
+/// Empty for CP keyspaces, which have no merge rule.
+fn merge_name(row: &KeyspaceRow) -> String {
+    if row.mode == Mode::Cp { String::new() } else { row.merge.to_string() }
+}
+
+/// The API name of a changelog image setting.
+#[must_use]
+pub const fn images_name(images: ChangeImages) -> &'static str {
+    match images {
+        ChangeImages::Keys => "keys",
+        ChangeImages::New => "new",
+        ChangeImages::NewAndOld => "new_and_old",
+    }
+}
+
+fn shard_description(route: &ShardRoute) -> proto::ShardDescription {
+    let row = &route.row;
+    proto::ShardDescription {
+        id: row.shard.0,
+        start: row.range.start.clone(),
+        end: row.range.end.clone(),
+        epoch: row.epoch,
+        incarnation: row.incarnation,
+        state: match row.stage {
+            ShardStage::Creating => "creating",
+            ShardStage::Ready => "ready",
+        }
+        .to_owned(),
+        replicas: row.replicas.iter().map(shard_replica).collect(),
+        leader_wish: row.preferred_leader.0,
+        leader: route.leader().map(|node| node.0),
+    }
+}
+
+fn shard_replica(row: &ReplicaRow) -> proto::ShardReplica {
+    let state = match row.state {
+        ReplicaState::Member => "member",
+        ReplicaState::Joining => "joining",
+        ReplicaState::Leaving => "leaving",
+    };
+    proto::ShardReplica { id: row.replica.0, node: row.node.0, standing: state.to_owned() }
+}
+
+/// All nodes, for the admin API. `start` is this node's id and start count.
+#[must_use]
+pub fn node_descriptions(table: &RoutingTable, local_node: &Node, start: (NodeId, u64)) -> Vec<proto::NodeDescription> {
+    let status = local_node.status();
+    let describe = |row: &kvorum_consensus::metadata::NodeRow| {
+        let peer = status.peers.iter().find(|peer| peer.node == row.node);
+        proto::NodeDescription {
+            id: row.node.0,
+            client: row.client.clone(),
+            peer: row.peer.clone(),
+            zone: row.zone.clone(),
+            metadata_voter: table.map.metadata.iter().any(|replica| replica.node == row.node && replica.is_member()),
+            liveness: node_status::liveness(local_node, row.node).to_owned(),
+            heard_ms_ago: peer.and_then(|peer| peer.heard_ago).map(|ago| ago.as_millis() as u64),
+            replicas: replicas_on(table, row.node),
+            start_count: match row.node == start.0 {
+                true => Some(start.1),
+                false => peer.and_then(|peer| peer.start).map(|start| start.count()),
+            },
+            state: node_state_name(row.state).to_owned(),
+            behaviour: row.feature_version.0,
+            build: row.build.clone(),
+        }
+    };
+    table.map.nodes.values().map(describe).collect()
+}
+
+/// The API name of a node state.
+pub fn node_state_name(state: NodeState) -> &'static str {
+    match state {
+        NodeState::Active => "active",
+        NodeState::Draining => "draining",
+        NodeState::Forgetting => "forgetting",
+    }
+}
+
+fn replicas_on(table: &RoutingTable, node: NodeId) -> u64 {
+    let holds = |row: &&kvorum_consensus::metadata::ShardRow| row.replicas.iter().any(|replica| replica.node == node);
+    table.map.shards.values().filter(holds).count() as u64
+}
+
+/// Counts the shards with fewer live replicas than configured, as seen from this node.
+#[must_use]
+pub fn under_replicated_count(table: &RoutingTable, local_node: &Node) -> usize {
+    let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
+    shards.filter(|(keyspace, route)| live_replicas(&route.row, local_node) < keyspace.row.replicas as usize).count()
+}
+
+/// Describes up to [`UNDER_REPLICATED_SHOWN_MAX`] under-replicated shards, one message each.
+#[must_use]
+pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> {
+    let shards = table.keyspaces().flat_map(|keyspace| keyspace.shards().iter().map(move |route| (keyspace, route)));
+    let is_under_replicated = |(keyspace, route): &(&Arc<Keyspace>, &Arc<ShardRoute>)| {
+        live_replicas(&route.row, local_node) < keyspace.row.replicas as usize
+    };
+    let message = |(keyspace, route): (&Arc<Keyspace>, &Arc<ShardRoute>)| {
+        let (row, desired) = (&route.row, keyspace.row.replicas);
+        let lost = row.replicas.iter().filter(|replica| local_node.liveness().is_lost(replica.node));
+        let lost: Vec<String> = lost.map(|replica| replica.node.to_string()).collect();
+        let why = if lost.is_empty() { String::new() } else { format!(" (lost: node {})", lost.join(", ")) };
+        let (shard, name, live_replicas) = (row.shard, &keyspace.row.name, live_replicas(row, local_node));
+        format!("shard {shard} of {name} has {live_replicas} of {desired} replicas{why}")
+    };
+    // Use a single pass, because liveness may change between two.
+    let mut under_replicated = shards.filter(is_under_replicated);
+    let mut messages: Vec<String> = under_replicated.by_ref().take(UNDER_REPLICATED_SHOWN_MAX).map(message).collect();
+    let more = under_replicated.count();
+    if more > 0 {
+        messages.push(format!("and {more} shards more"));
+    }
+    messages
+}
+
+/// Counts the shard's member replicas on nodes that are not lost.
+fn live_replicas(row: &ShardRow, local_node: &Node) -> usize {
+    row.replicas.iter().filter(|replica| replica.is_member() && !local_node.liveness().is_lost(replica.node)).count()
+}

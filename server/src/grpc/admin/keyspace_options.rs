@@ -1,0 +1,99 @@
+//! The `kv.v1.Keyspaces` service: keyspace options and row cache statistics.
+
+use super::{AdminService, keyspace_spec, node_status::AdminContext, to_response};
+use crate::{query::shard::check_merge_rule, row_cache};
+use kvorum_analytics::keyspace::parse_schema;
+use kvorum_api::{AdminError, RowCachePolicy, proto};
+use kvorum_consensus::metadata::{KeyspaceSpec, MetadataCommand};
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// Serves `kv.v1.Keyspaces`.
+pub struct KeyspacesService {
+    facts: Arc<AdminContext>,
+}
+
+impl KeyspacesService {
+    /// The service of this node.
+    #[must_use]
+    pub fn new(facts: Arc<AdminContext>) -> Self {
+        KeyspacesService { facts }
+    }
+
+    async fn change(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+        command: fn(String, KeyspaceSpec) -> MetadataCommand,
+    ) -> Result<proto::KeyspaceDescription, AdminError> {
+        let (metadata, _, request) = request.into_parts();
+        let (mut spec, options) =
+            (keyspace_spec::parsed(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
+        if let Some(schema) = &options.schema {
+            parse_schema(schema)
+                .map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
+        }
+        if options.columnar == Some(true) {
+            let existing =
+                self.facts.frontend.router.table().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
+            let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
+            checked.map_err(|problem| AdminError::Invalid { field: "columnar", problem })?;
+        }
+        spec.options.columnar = options.columnar;
+        spec.options.schema = options.schema;
+        spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+        AdminService::new(self.facts.clone()).change_keyspace(&metadata, command(request.name, spec)).await
+    }
+}
+
+fn row_cache_policy(name: &str) -> Result<RowCachePolicy, AdminError> {
+    RowCachePolicy::parse(name).ok_or_else(|| AdminError::Invalid {
+        field: "row_cache",
+        problem: format!(
+            "{:?} is not a policy: use write-through, write-around or off",
+            name.chars().take(64).collect::<String>()
+        ),
+    })
+}
+
+#[tonic::async_trait]
+impl proto::keyspaces_server::Keyspaces for KeyspacesService {
+    async fn create(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        to_response(self.change(request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await)
+    }
+
+    async fn alter(
+        &self,
+        request: Request<proto::ChangeKeyspaceRequest>,
+    ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        to_response(self.change(request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await)
+    }
+
+    async fn list_options(
+        &self,
+        _: Request<proto::ListOptionsRequest>,
+    ) -> Result<Response<proto::ListOptionsReply>, Status> {
+        let table = self.facts.frontend.router.table();
+        let keyspaces = table.keyspaces().map(|keyspace| {
+            let options = &keyspace.row.options;
+            let options = proto::KeyspaceOptions {
+                columnar: Some(options.columnar),
+                schema: Some(options.schema.clone()),
+                row_cache: Some(options.row_cache.to_string()),
+            };
+            (keyspace.row.name.clone(), options)
+        });
+        Ok(Response::new(proto::ListOptionsReply { keyspaces: keyspaces.collect() }))
+    }
+
+    async fn row_cache_stats(
+        &self,
+        _: Request<proto::RowCacheStatsRequest>,
+    ) -> Result<Response<proto::RowCacheStatsReply>, Status> {
+        let (engine, table) = (self.facts.engine.clone(), self.facts.frontend.router.table());
+        let stats = self.facts.blocking.run(move || row_cache::stats(&*engine, &table)).await;
+        Ok(Response::new(proto::RowCacheStatsReply { node: self.facts.frontend.id.0, ..stats }))
+    }
+}

@@ -1,0 +1,237 @@
+//! Node status and readiness for the admin API.
+//!
+//! **Invariant.** A ready node serves a request or forwards it to a known leader, unless the shard is blocked by other
+//! nodes being down. Such shards do not make the node unready, because it can still serve its other shards.
+
+use super::{
+    describe::{self, images_name},
+    operator,
+};
+use crate::{
+    frontend::{Frontend, router::RoutingTable},
+    gossip::{GossipState, GossipView},
+    peer::join::JoinHandler,
+};
+use kvorum_api::{Mode, NodeId, ShardId, StartCount, proto};
+use kvorum_consensus::{
+    Node,
+    metadata::{ShardRow, ShardStage},
+    node::{NodeStatus, PeerStatus},
+    replicas::NodeLiveness,
+    replicator::{PeerRepairStatus, RepairStatus, ReplicaStatus, Role},
+};
+use kvorum_storage::Journal;
+use std::{collections::BTreeSet, sync::Arc};
+use tokio::time::Instant;
+
+/// The components shared by the admin and monitoring handlers.
+pub struct AdminContext {
+    pub frontend: Arc<Frontend>,
+    pub journal: Arc<dyn Journal>,
+    pub engine: Arc<dyn kvorum_storage::Engine>,
+    /// The pool for blocking disk I/O.
+    pub blocking: kvorum_storage::Blocking,
+    pub watches: Arc<crate::watch::Watches>,
+    /// Queries and columnar mirrors.
+    pub queries: Arc<crate::query::Queries>,
+    /// The start count of this boot.
+    pub start: StartCount,
+    pub started: Instant,
+    pub join_handler: Arc<JoinHandler>,
+    /// Advisory liveness from gossip.
+    pub gossip: GossipState,
+}
+
+impl AdminContext {
+    /// Returns the reasons why the node is not ready; empty if it is.
+    #[must_use]
+    pub fn unready_reasons(&self, status: &NodeStatus) -> Vec<String> {
+        let mut reasons = Vec::new();
+        if self.frontend.is_draining() {
+            reasons.push("draining: the process is stopping".to_owned());
+        }
+        reasons.extend(status.refused.clone());
+        let blocks_readiness = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
+        reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
+        if !self.frontend.router.table().map.is_bootstrapped() {
+            reasons.push("the cluster is not bootstrapped yet: its map is not known".to_owned());
+        }
+        let table = self.frontend.router.table();
+        let map = &table.map;
+        let is_local = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.frontend.id && row.is_member());
+        // A hibernated replica with no known leader is not bootstrapped yet, unless other nodes block the election.
+        let is_bootstrapped = |replica: &&ReplicaStatus| {
+            replica.role != Role::Closed || replica.leader.is_some() || replica.blocked_reason.is_some()
+        };
+        let bootstrapped: BTreeSet<ShardId> =
+            status.replicas.iter().filter(is_bootstrapped).map(|replica| replica.shard).collect();
+        let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
+        let missing =
+            map.shards.values().filter(is_local).filter(is_new).filter(|row| !bootstrapped.contains(&row.shard));
+        reasons.extend(missing.map(|row| format!("shard {}: the local replica is not bootstrapped yet", row.shard)));
+        for replica in &status.replicas {
+            if replica.state.is_installing {
+                reasons.push(format!("shard {}: installing a snapshot", replica.shard));
+            } else if map.mode_of(replica.shard) == Mode::Cp
+                && !matches!(replica.role, Role::Leader | Role::Closed)
+                && replica.leader.is_none()
+                && replica.blocked_reason.is_none()
+            {
+                reasons.push(format!("shard {}: no leader is known", replica.shard));
+            }
+        }
+        reasons
+    }
+
+    /// The current gossip view. Advisory only.
+    #[must_use]
+    pub fn gossip_view(&self) -> Arc<GossipView> {
+        self.gossip.view()
+    }
+}
+
+/// Builds the full status of this node.
+pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
+    let bytes = context.frontend.node.local_shard_sizes().await;
+    let status = context.frontend.node.status();
+    let journal = context.journal.status();
+    let table = context.frontend.router.table();
+    proto::NodeStatusReply {
+        cluster: context.frontend.cluster.to_string(),
+        node: context.frontend.id.0,
+        start_count: context.start.count(),
+        build: crate::BUILD.to_owned(),
+        uptime_ms: context.started.elapsed().as_millis() as u64,
+        ready: context.unready_reasons(&status).is_empty(),
+        replicas: status
+            .replicas
+            .iter()
+            .map(|entry| proto::ReplicaStatus {
+                bytes: bytes.get(&entry.shard).copied(),
+                waits_for: waits_for(context, entry),
+                ..replica(entry, &table)
+            })
+            .collect(),
+        peers: status.peers.iter().map(|entry| peer(entry, &table)).collect(),
+        workers: status
+            .workers
+            .iter()
+            // Report only current failures; past ones, such as those during cluster startup, are in the log.
+            .map(|worker| (worker, worker.last_failure.as_ref().filter(|_| worker.state == "failed")))
+            .map(|(worker, failure)| proto::WorkerStatus {
+                name: worker.name.to_owned(),
+                state: worker.state.to_owned(),
+                runs: worker.runs,
+                last_error: failure.map_or_else(String::new, |failure| failure.why.clone()),
+                last_error_ms_ago: failure.map(|failure| failure.ago.as_millis() as u64),
+            })
+            .collect(),
+        degraded: status.degraded,
+        journal: Some(proto::JournalStatus {
+            segments: journal.segments,
+            bytes: journal.bytes,
+            last_synced_batch: journal.last_synced.0,
+            syncs: journal.syncs,
+            poisoned: journal.poisoned.unwrap_or_default(),
+        }),
+        clock_offset_ms: status.clock_offset_ms,
+        map_revision: table.map.revision,
+        zone: table.map.nodes.get(&context.frontend.id).map_or_else(String::new, |row| row.zone.clone()),
+        state: table
+            .map
+            .nodes
+            .get(&context.frontend.id)
+            .map_or("", |row| describe::node_state_name(row.state))
+            .to_owned(),
+        short: describe::under_replicated(&table, &context.frontend.node),
+        held_up: context.frontend.node.blocked_moves(),
+    }
+}
+
+/// What the shard's operator is waiting for. Reported only by a CP leader or an AP replica.
+fn waits_for(context: &AdminContext, replica: &ReplicaStatus) -> String {
+    let is_authoritative = matches!(replica.role, Role::Leader | Role::Replica);
+    context.frontend.node.operator_blocked_reason(replica.shard).filter(|_| is_authoritative).unwrap_or_default()
+}
+
+fn replica(replica: &ReplicaStatus, table: &RoutingTable) -> proto::ReplicaStatus {
+    let state = &replica.state;
+    let settings = state.settings.as_ref();
+    proto::ReplicaStatus {
+        keyspace: operator::keyspace_of(table, replica.shard),
+        shard: replica.shard.0,
+        replica: replica.replica.0,
+        role: role_name(replica.role).to_owned(),
+        term: replica.term,
+        leader_node: replica.leader.map(|node| node.0),
+        last_log_index: replica.last_log_index,
+        committed_index: replica.committed_index,
+        applied_index: state.applied.position.map_or(0, |position| position.index),
+        flushed_index: replica.flushed_index,
+        purged_index: replica.purged_index,
+        rolling_hash: format!("{:032x}", state.rolling_hash),
+        logged_time_ms: state.logged_time_ms,
+        staleness_ms: replica.staleness.map(|staleness| staleness.as_millis() as u64),
+        change_oldest_seq: state.change_oldest_seq,
+        change_next_seq: state.change_next_seq,
+        installing: state.is_installing,
+        epoch: settings.map_or(0, |settings| settings.epoch),
+        changes: settings.map_or("", |settings| images_name(settings.images)).to_owned(),
+        leases: settings.is_some_and(|settings| settings.has_leases),
+        behaviour: settings.map_or(0, |settings| settings.feature_version),
+        bytes: None,
+        waits_for: String::new(),
+        reconciling: replica.repair.as_ref().map(repair_status),
+    }
+}
+
+fn repair_status(repair_status: &RepairStatus) -> proto::ReconcilingStatus {
+    let other = |other: &PeerRepairStatus| proto::ApartStatus {
+        replica: other.replica.0,
+        node: other.node.0,
+        equal: other.is_in_sync,
+        owed_keys: other.hinted_keys,
+        doubted: other.needs_full_repair,
+        compared_bytes: other.compared_bytes,
+        sent_bytes: other.sent_bytes,
+        failure: other.failure.clone().unwrap_or_default(),
+    };
+    proto::ReconcilingStatus {
+        lost_updates: repair_status.lost_updates,
+        others: repair_status.peers.iter().map(other).collect(),
+    }
+}
+
+/// The API name of a replica role.
+#[must_use]
+pub fn role_name(role_name: Role) -> &'static str {
+    match role_name {
+        Role::Leader => "leader",
+        Role::Follower => "follower",
+        Role::Candidate => "candidate",
+        Role::Learner => "learner",
+        Role::Closed => "closed",
+        Role::Replica => "replica",
+        Role::Stopped => "stopped",
+    }
+}
+
+fn peer(peer: &PeerStatus, table: &RoutingTable) -> proto::PeerStatus {
+    proto::PeerStatus {
+        node: peer.node.0,
+        address: table.map.nodes.get(&peer.node).map_or_else(String::new, |row| row.peer.clone()),
+        heard_ms_ago: peer.heard_ago.map(|ago| ago.as_millis() as u64),
+        clock_offset_ms: peer.clock_offset_ms,
+        refused: peer.refused.clone().unwrap_or_default(),
+    }
+}
+
+/// Returns the liveness of `other` as seen from `node`.
+#[must_use]
+pub fn liveness(node: &Node, other: NodeId) -> &'static str {
+    match node.liveness().of(other) {
+        NodeLiveness::Alive { .. } => "alive",
+        NodeLiveness::Lost => "lost",
+        NodeLiveness::Unknown => "unknown",
+    }
+}

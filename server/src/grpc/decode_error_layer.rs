@@ -1,0 +1,105 @@
+//! Middleware for requests that tonic rejects before a handler runs: invalid protobuf, or messages over the size limit.
+//!
+//! Tonic reports these with misleading codes (`INTERNAL`, `OUT_OF_RANGE`) and without an effect. This layer converts
+//! them to the standard error format.
+//!
+//! **Invariant.** Only a status without details is rewritten, so handler errors pass through unchanged.
+
+use super::error;
+use crate::observability::metrics;
+use std::{
+    future::Future,
+    pin::Pin,
+    task::{Context, Poll},
+};
+use tonic::{Code, Status, body::Body, codegen::http};
+use tower::{Layer, Service};
+
+/// Wraps a service in [`DecodeErrorService`].
+#[derive(Clone, Copy, Debug)]
+pub struct DecodeErrorLayer;
+
+/// Rewrites the decode errors of the inner service.
+#[derive(Clone, Debug)]
+pub struct DecodeErrorService<S> {
+    inner: S,
+}
+
+impl<S> Layer<S> for DecodeErrorLayer {
+    type Service = DecodeErrorService<S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        DecodeErrorService { inner }
+    }
+}
+
+impl<S, B> Service<http::Request<B>> for DecodeErrorService<S>
+where
+    S: Service<http::Request<B>, Response = http::Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: 'static,
+{
+    type Response = http::Response<Body>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+        let future = self.inner.call(request);
+        Box::pin(async move { future.await.map(rewrite_response) })
+    }
+}
+
+/// An error response without a body has its status in the headers.
+fn rewrite_response(response: http::Response<Body>) -> http::Response<Body> {
+    let Some(found) = Status::from_header_map(response.headers()) else { return response };
+    if is_decode_error(&found) { rewrite_status(found).into_http() } else { response }
+}
+
+/// Converts a tonic decode error to the standard format; returns any other status unchanged.
+pub(crate) fn rewrite_status(status: Status) -> Status {
+    if !is_decode_error(&status) {
+        return status;
+    }
+    metrics::undecodable();
+    error::undecodable(&status)
+}
+
+fn is_decode_error(status: &Status) -> bool {
+    matches!(status.code(), Code::Internal | Code::OutOfRange) && status.details().is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::Refused;
+    use tonic_types::StatusExt as _;
+
+    fn through(status: Status) -> Status {
+        Status::from_header_map(rewrite_response(status.into_http()).headers()).unwrap()
+    }
+
+    #[test]
+    fn invalid_protobuf_is_invalid_argument_with_no_effect() {
+        let status = through(Status::internal("failed to decode Protobuf message"));
+        assert_eq!(status.code(), Code::InvalidArgument);
+        let info = status.get_details_error_info().unwrap();
+        assert_eq!((info.reason.as_str(), info.metadata["effect"].as_str()), ("MALFORMED", "none"));
+    }
+
+    #[test]
+    fn oversized_message_names_the_limit() {
+        let info = through(Status::out_of_range("too large")).get_details_error_info().unwrap();
+        assert_eq!(info.metadata["limit"], "request_bytes_max");
+    }
+
+    #[test]
+    fn handler_status_is_unchanged() {
+        let original = error::refused(&Refused::Draining);
+        assert_eq!(through(original.clone()).message(), original.message());
+        assert_eq!(through(Status::unimplemented("x")).code(), Code::Unimplemented);
+    }
+}

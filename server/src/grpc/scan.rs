@@ -1,0 +1,416 @@
+//! Streaming scans: rows in placement order, in pages of bounded size.
+//!
+//! ```text
+//!   shard rows ──next(bytes)──▶ producer task ──one queued message──▶ ScanStream ──▶ wire
+//! ```
+//!
+//! The producer is paced by its channel, so a slow reader costs one queued message and one pinned snapshot, both
+//! released at the deadline. The first page is small, to return the first row quickly.
+//!
+//! A hash-sharded keyspace is ordered by hash, so key bounds do not narrow the scan. They are rejected unless the
+//! request allows a full scan, which reads every shard and filters the rows.
+//!
+//! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
+//! the stream ends with an error.
+
+use super::{deadline, error};
+use crate::{
+    frontend::{
+        Frontend, RequestHeader, ResolvedRequest,
+        admission::Permit,
+        convert::{from_proto, response, to_proto, validate},
+        forward::can_forward_read,
+        scan_plan::{self, ScanSpec, ShardScan},
+    },
+    observability::metrics,
+};
+use kvorum_api::{ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
+use kvorum_client::forward::ForwardedRows;
+use kvorum_consensus::replicator::Rows;
+use prost::Message as _;
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout_at},
+};
+use tokio_stream::Stream;
+use tonic::{Request, Status};
+
+const FIRST_PAGE_BYTES: usize = 16 << 10;
+
+/// Also bounds pages of many tiny rows.
+const PAGE_ROWS_MAX: usize = 4_096;
+
+/// Maximum time without a message while all rows are filtered out.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// After so long without a message, the node that serves a forwarded scan counts as failed.
+const FORWARDED_SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// What the producer sends to the stream.
+enum ScanMessage {
+    Message(Box<proto::ScanReply>),
+    Failed(Status),
+    End,
+}
+
+/// The messages of one scan.
+pub struct ScanStream {
+    receiver: mpsc::Receiver<ScanMessage>,
+    shard: ShardId,
+    time_limit: Duration,
+    is_finished: bool,
+}
+
+/// Where the rows of one shard come from.
+enum Source {
+    Local(Box<dyn Rows>),
+    /// The first message from another node, and the remaining ones.
+    Forwarded(Box<(Option<proto::ScanReply>, ForwardedRows)>),
+}
+
+struct ScanProducer {
+    frontend: Arc<Frontend>,
+    resolved: ResolvedRequest,
+    /// Without its header.
+    request: proto::ScanRequest,
+    /// The client's epoch; 0 allows forwarding.
+    epoch: u64,
+    parts: VecDeque<ShardScan>,
+    spec: ScanSpec,
+    level: ReadLevel,
+    /// Timeout for opening one shard.
+    timeout: Duration,
+    deadline: Instant,
+    /// `None` = no limit.
+    rows_left: Option<u64>,
+    page_bytes: usize,
+}
+
+/// Admits a scan, opens its first shard, and spawns the producer task.
+///
+/// # Errors
+/// The request is rejected, or the first shard cannot be read at the requested level.
+pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
+    let (mut producer, time_limit) = plan(frontend, request).await.map_err(|refused| error::refused(&refused))?;
+    if producer.epoch > 0 {
+        // The caller is redirected before it gets any row.
+        for part in &producer.parts {
+            let opened = frontend.open_for_scan(&producer.resolved, &part.route, producer.level, producer.epoch);
+            opened.map_err(|error| error::to_status(producer.failure(&error)))?;
+        }
+    }
+    // One message on the wire, one waiting.
+    let permit = frontend.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
+    let permit = permit.map_err(|refused| error::refused(&refused))?;
+    let first = producer.parts.pop_front().expect("every range lies in at least one shard");
+    let source = producer.open_part(&first).await.map_err(error::to_status)?;
+    let (sender, receiver) = mpsc::channel(1);
+    frontend.tasks.spawn(producer.run(source, sender, permit));
+    Ok(ScanStream { receiver, shard: first.route.row.shard, time_limit, is_finished: false })
+}
+
+/// Validates a request. Also returns how long the scan may take.
+async fn plan(
+    frontend: &Arc<Frontend>,
+    request: Request<proto::ScanRequest>,
+) -> Result<(ScanProducer, Duration), Refused> {
+    let (metadata, _, mut request) = request.into_parts();
+    let bytes = request.encoded_len();
+    let (header, options) = RequestHeader::from_proto(request.header.take())?;
+    let epoch = options.read_epoch()?;
+    let mut time_limit = deadline::scan(&metadata, &frontend.limits)?;
+    let resolved = frontend.resolve_or_refresh(header, bytes, &mut time_limit).await?;
+    let row = &resolved.keyspace.row;
+    let level = validate::read_level(from_proto::read_level(request.level)?, row)?;
+    let spec = ScanSpec::from_request(&request, row)?;
+    let producer = ScanProducer {
+        frontend: frontend.clone(),
+        parts: scan_plan::plan(&resolved.keyspace, &spec, ShardId(request.shard))?.into(),
+        spec,
+        level,
+        timeout: time_limit.min(frontend.limits.request_timeout_max),
+        deadline: Instant::now() + time_limit,
+        rows_left: (request.limit > 0).then_some(request.limit),
+        page_bytes: FIRST_PAGE_BYTES,
+        resolved,
+        request,
+        epoch,
+    };
+    Ok((producer, time_limit))
+}
+
+impl ScanProducer {
+    fn failure(&self, error: &ReadError) -> Failure {
+        error::read_failure(error, Some(&self.resolved.table))
+    }
+
+    async fn open_part(&self, part: &ShardScan) -> Result<Source, Failure> {
+        match self.open_local(part).await {
+            Ok(rows) => Ok(Source::Local(rows)),
+            Err(error) if self.epoch == 0 && can_forward_read(&error) => {
+                let row = &part.route.row;
+                let request = proto::ScanRequest {
+                    shard: row.shard.0,
+                    limit: self.rows_left.unwrap_or(0),
+                    ..self.request.clone()
+                };
+                let left = self.deadline.saturating_duration_since(Instant::now());
+                let within = left.min(self.frontend.limits.request_timeout_default);
+                let forwarder = &self.frontend.forwarder;
+                let opening = forwarder.scan(&self.resolved, (row.range.start.clone(), self.level), request, within);
+                Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
+            }
+            Err(error) => Err(self.failure(&error)),
+        }
+    }
+
+    async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
+        let replicator = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.epoch)?;
+        let context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
+        let opening = replicator.scan(part.range.clone(), self.level, context);
+        match timeout_at(self.deadline, opening).await {
+            Ok(rows) => rows,
+            Err(_) => Err(ReadError::DeadlineExceeded { shard: part.route.row.shard, deadline: self.timeout }),
+        }
+    }
+
+    async fn run(mut self, first: Source, sender: mpsc::Sender<ScanMessage>, _permit: Permit) {
+        let last = match self.send_all_shards(first, &sender).await {
+            Ok(true) => ScanMessage::End,
+            // The client is gone or the deadline has passed; the stream detects the missing `End`.
+            Ok(false) => return,
+            Err(failure) => ScanMessage::Failed(error::to_status(failure)),
+        };
+        self.send(&sender, last).await.unwrap_or(());
+    }
+
+    /// Sends the rows of all shards. Returns false if the client is gone or too slow.
+    async fn send_all_shards(
+        &mut self,
+        mut source: Source,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, Failure> {
+        loop {
+            let is_complete = match source {
+                Source::Local(rows) => {
+                    self.send_local_rows(rows, sender).await.map_err(|error| self.failure(&error))?
+                }
+                Source::Forwarded(opened) => self.relay(opened.0, opened.1, sender).await?,
+            };
+            match self.parts.pop_front().filter(|_| is_complete && self.rows_left != Some(0)) {
+                Some(part) => source = self.open_part(&part).await?,
+                None => return Ok(is_complete),
+            }
+        }
+    }
+
+    /// As [`ScanProducer::send_local_rows`], for a shard on another node.
+    async fn relay(
+        &mut self,
+        mut next: Option<proto::ScanReply>,
+        mut rest: ForwardedRows,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, Failure> {
+        while let Some(message) = next {
+            self.rows_left = self.rows_left.map(|left| left.saturating_sub(message.entries.len() as u64));
+            if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
+                return Ok(false);
+            }
+            next = rest.next(FORWARDED_SILENCE_MAX).await.map_err(|failure| error::forwarded(&failure))?;
+        }
+        Ok(true)
+    }
+
+    /// Sends all rows of one shard. Returns false if the client is gone or too slow.
+    async fn send_local_rows(
+        &mut self,
+        mut rows: Box<dyn Rows>,
+        sender: &mpsc::Sender<ScanMessage>,
+    ) -> Result<bool, ReadError> {
+        let row = &self.resolved.keyspace.row;
+        let (sharding, keyspace) = (row.sharding, row.id);
+        let mut receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
+        let mut last_sent = Instant::now();
+        loop {
+            // With a filter, read full pages regardless of the limit: most rows may be dropped.
+            let rows_max = match self.rows_left {
+                Some(0) => 0,
+                Some(left) if self.spec.is_unfiltered() => left.min(PAGE_ROWS_MAX as u64) as usize,
+                Some(_) | None => PAGE_ROWS_MAX,
+            };
+            let page = match rows_max {
+                0 => Vec::new(),
+                _ => rows.next(self.page_bytes, rows_max).await?,
+            };
+            self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
+            let is_end = page.is_empty();
+            let mut entries: Vec<_> = page.into_iter().map(|row| to_proto::row(row, sharding)).collect();
+            entries.retain(|entry| self.spec.matches(&entry.key));
+            if let Some(left) = &mut self.rows_left {
+                entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
+                *left -= entries.len() as u64;
+            }
+            metrics::scanned(entries.len());
+            // Send an empty message now and then, or the client would consider the node dead.
+            let skip_message = entries.is_empty() && receipt.is_none() && last_sent.elapsed() < SILENCE_MAX;
+            let message = proto::ScanReply { receipt: receipt.take(), entries };
+            if !skip_message {
+                if self.send(sender, ScanMessage::Message(Box::new(message))).await.is_err() {
+                    return Ok(false);
+                }
+                last_sent = Instant::now();
+            }
+            if is_end {
+                return Ok(true);
+            }
+        }
+    }
+
+    async fn send(&self, sender: &mpsc::Sender<ScanMessage>, item: ScanMessage) -> Result<(), ()> {
+        match timeout_at(self.deadline, sender.send(item)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(()),
+        }
+    }
+}
+
+impl Stream for ScanStream {
+    type Item = Result<proto::ScanReply, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.is_finished {
+            return Poll::Ready(None);
+        }
+        let Poll::Ready(item) = self.receiver.poll_recv(context) else { return Poll::Pending };
+        let failed = match item {
+            Some(ScanMessage::Message(message)) => return Poll::Ready(Some(Ok(*message))),
+            Some(ScanMessage::End) => {
+                self.is_finished = true;
+                return Poll::Ready(None);
+            }
+            Some(ScanMessage::Failed(failed)) => failed,
+            None => error::read_error(&ReadError::DeadlineExceeded { shard: self.shard, deadline: self.time_limit }),
+        };
+        self.is_finished = true;
+        Poll::Ready(Some(Err(failed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frontend::{
+        router::tests::{add, map},
+        testing::Fixture,
+    };
+    use bytes::Bytes;
+    use futures::future::BoxFuture;
+    use kvorum_api::{MergeRule, PlacementRange, Receipt, Sharding, Version, VersionVector};
+    use kvorum_storage::{Entry, cp_shard::Row};
+
+    /// Returns one non-matching row per page, after a delay.
+    struct SlowRows {
+        receipt: Receipt,
+        pages_left: u32,
+    }
+
+    impl Rows for SlowRows {
+        fn receipt(&self) -> &Receipt {
+            &self.receipt
+        }
+
+        fn next(&mut self, _: usize, _: usize) -> BoxFuture<'_, Result<Vec<Row>, ReadError>> {
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_millis(600)).await;
+                let Some(left) = self.pages_left.checked_sub(1) else { return Ok(Vec::new()) };
+                self.pages_left = left;
+                let entry = Entry {
+                    version: Version::default(),
+                    value: Some(Bytes::new()),
+                    expires_ms: None,
+                    number: 0,
+                    rule: MergeRule::Lww,
+                };
+                Ok(vec![Row { key: Sharding::Hash.placement_key(&Bytes::from_static(b"a")), entry }])
+            })
+        }
+    }
+
+    fn receipt() -> Receipt {
+        Receipt {
+            mode: kvorum_api::Mode::Cp,
+            level: Some(ReadLevel::Local),
+            shard: ShardId(1),
+            epoch: 1,
+            incarnation: 0,
+            node: kvorum_api::NodeId(1),
+            version: None,
+            position: kvorum_api::LogPosition::default(),
+            staleness: None,
+            durable_replicas: 0,
+            at_risk: None,
+            stamp: kvorum_api::Stamp::default(),
+            ack: None,
+            seen: VersionVector::new(),
+        }
+    }
+
+    /// Without messages the client would consider the node dead.
+    #[tokio::test(start_paused = true)]
+    async fn filtered_scan_sends_keepalive_messages() {
+        let mut map = map();
+        let hashed = PlacementRange::of_hashes(1).into_iter().map(|range| (range, vec![1]));
+        add(&mut map, "hashed", Sharding::Hash, hashed.collect());
+        let fixture = Fixture::new(map, "");
+        let resolved =
+            fixture.frontend.resolve(RequestHeader { keyspace: "hashed".into(), ..RequestHeader::default() }).unwrap();
+        let request = proto::ScanRequest { start: "x".into(), full_scan: true, ..proto::ScanRequest::default() };
+        let mut producer = ScanProducer {
+            frontend: fixture.frontend.clone(),
+            epoch: 0,
+            parts: VecDeque::new(),
+            spec: ScanSpec::from_request(&request, &resolved.keyspace.row).unwrap(),
+            request,
+            level: ReadLevel::Local,
+            timeout: Duration::from_secs(5),
+            deadline: Instant::now() + Duration::from_secs(60),
+            rows_left: Some(1),
+            page_bytes: FIRST_PAGE_BYTES,
+            resolved,
+        };
+        let (sender, mut receiver) = mpsc::channel(1);
+        let scanning = fixture.frontend.tasks.spawn(async move {
+            let rows = Box::new(SlowRows { receipt: receipt(), pages_left: 10 });
+            producer.send_local_rows(rows, &sender).await.unwrap()
+        });
+        let mut last_received = Instant::now();
+        let mut messages = 0;
+        while let Some(item) = receiver.recv().await {
+            assert!(last_received.elapsed() <= 2 * SILENCE_MAX, "nothing for {:?}", last_received.elapsed());
+            last_received = Instant::now();
+            messages += 1;
+            let ScanMessage::Message(message) = item else { panic!("a message") };
+            assert!(message.entries.is_empty());
+        }
+        assert!(messages >= 4 && scanning.await.unwrap(), "{messages} messages in 6.6 s");
+    }
+
+    #[tokio::test]
+    async fn lost_producer_ends_the_stream_with_an_error() {
+        use tokio_stream::StreamExt as _;
+        let (sender, receiver) = mpsc::channel(1);
+        let stream = ScanStream { receiver, shard: ShardId(1), time_limit: Duration::from_secs(1), is_finished: false };
+        sender.send(ScanMessage::Message(Box::default())).await.unwrap();
+        drop(sender);
+        let seen: Vec<_> = stream.collect().await;
+        assert_eq!(seen.len(), 2);
+        assert_eq!(seen[1].as_ref().unwrap_err().code(), tonic::Code::DeadlineExceeded);
+    }
+}

@@ -1,0 +1,447 @@
+//! The calls in flight on a stream. CP gets run individually; the writes of a frame, and its AP gets, are batched per
+//! shard.
+//!
+//! **Invariant.** Every call gets one response: it is rejected immediately, completes, or times out. Its admission
+//! permit is released at that point.
+
+use crate::{
+    frontend::{
+        CallOptions, Frontend, RequestHeader, ResolvedRequest,
+        admission::Permit,
+        convert::{from_proto::FullRequestId, response},
+        dispatch::{Deadline, Get, Mutations, WriteRequest, write_timeout_error},
+        router::ShardRoute,
+    },
+    grpc::{deadline, error},
+    observability::metrics::Op,
+};
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use kvorum_api::{
+    MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
+    frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
+};
+use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult};
+use kvorum_storage::{Entry, WriteCommand};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout_at};
+
+/// Maximum gets per batch, which bounds the values held in memory at once.
+const GETS_MAX: usize = 32;
+
+/// A call that holds an admission permit.
+pub struct AdmittedCall {
+    /// The id chosen by the client.
+    id: u64,
+    pub op: Op,
+    /// Its encoded size in the frame.
+    pub bytes: usize,
+    /// When its frame was read.
+    pub started: Instant,
+    deadline: Deadline,
+    _permit: Permit,
+}
+
+/// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
+enum Outcomes {
+    Each(Box<dyn ExactSizeIterator<Item = Outcome> + Send>),
+    /// Plain values that share one receipt, apart from their versions.
+    Values(Vec<Option<Entry>>, Box<WireReceipt>),
+}
+
+/// Calls that completed or timed out, with their outcomes.
+pub struct Completion {
+    /// `None` for a call that was already answered.
+    calls: Vec<Option<AdmittedCall>>,
+    outcomes: Outcomes,
+    /// The calls that are still pending.
+    pending: Option<Work>,
+}
+
+/// A unit of work in flight.
+pub enum Work {
+    Get(Box<PendingGet>),
+    PendingBatch(PendingBatch),
+}
+
+/// A single read.
+pub struct PendingGet {
+    resolved: Arc<ResolvedRequest>,
+    call: AdmittedCall,
+    get: Get,
+}
+
+/// The writes, or the gets, of one frame that were submitted to one shard as a batch.
+pub struct PendingBatch {
+    resolved: Arc<ResolvedRequest>,
+    shard: ShardId,
+    /// In submission order; `None` for a call that was already answered.
+    calls: Vec<Option<AdmittedCall>>,
+    future: BoxFuture<'static, Outcomes>,
+}
+
+/// The result of starting a call or a batch.
+pub enum StartResult {
+    Refused {
+        op: Op,
+        /// When its frame was read.
+        started: Instant,
+        /// The error response.
+        response: Box<Response>,
+    },
+    Work(Work),
+}
+
+/// Calls to one shard, collected before submission.
+struct ShardBatch<T> {
+    replicator: Arc<dyn Replicator>,
+    route: Arc<ShardRoute>,
+    calls: Vec<Option<AdmittedCall>>,
+    requests: Vec<T>,
+}
+
+/// Batches keyed by shard, epoch, and acknowledgement or read level.
+#[derive(Default)]
+struct ShardBatches {
+    writes: BTreeMap<(ShardId, u64, WriteAck), ShardBatch<WriteCommand>>,
+    gets: BTreeMap<(ShardId, u64, ReadLevel), ShardBatch<Bytes>>,
+}
+
+/// The state shared by all calls of a frame.
+struct Frame<'a> {
+    frontend: &'a Frontend,
+    resolved: Arc<ResolvedRequest>,
+    client: u128,
+    lowest_unanswered: u64,
+    started: Instant,
+    /// Whether the first-attempt stamps of all calls passed the clock check.
+    stamps_valid: bool,
+    /// The number of calls in the frame.
+    calls: usize,
+}
+
+/// Admits, routes and submits the calls of a frame in order. Results are emitted as they arise, before later calls are
+/// examined.
+pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(StartResult)) {
+    let started = Instant::now();
+    let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
+    let header = RequestHeader {
+        keyspace: request.keyspace,
+        stamp: request.stamp,
+        trace: request.traceparent,
+        session_token: request.session_token,
+    };
+    let refused = |id: u64, op: Op, failure: Failure| StartResult::Refused {
+        op,
+        started,
+        response: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
+    };
+    let mut resolved = match frontend.resolve(header) {
+        Ok(resolved) => resolved,
+        Err(why) => {
+            let failure = error::refusal(&why);
+            return request.calls.iter().for_each(|call| emit(refused(call.id, op_of(&call.body), failure.clone())));
+        }
+    };
+    let stamps_valid = frontend.observe(newest).is_ok();
+    if stamps_valid {
+        resolved.stamp = resolved.stamp.max(newest);
+    }
+    let frame = Frame {
+        frontend,
+        resolved: Arc::new(resolved),
+        client: request.client,
+        lowest_unanswered: request.lowest_unanswered,
+        started,
+        stamps_valid,
+        calls: request.calls.len(),
+    };
+    let mut batches = ShardBatches::default();
+    for call in request.calls {
+        let (id, op) = (call.id, op_of(&call.body));
+        match frame.prepare(call, &mut batches) {
+            Ok(Some(get)) => emit(StartResult::Work(get)),
+            Ok(None) => {}
+            Err(failure) => emit(refused(id, op, failure)),
+        }
+    }
+    let ShardBatches { writes, gets } = batches;
+    for ((_, epoch, ack), writes) in writes {
+        emit(StartResult::Work(frame.submit_writes(writes, epoch, ack)));
+    }
+    for ((_, epoch, level), gets) in gets {
+        emit(StartResult::Work(frame.submit_gets(gets, epoch, level)));
+    }
+}
+
+fn first_sent(call: &Call) -> Stamp {
+    match &call.body {
+        Body::Get { .. } => Stamp::default(),
+        Body::Single { request, .. } | Body::Batch { request, .. } => {
+            request.map_or(Stamp::default(), |parts| parts.first_sent)
+        }
+    }
+}
+
+fn op_of(body: &Body) -> Op {
+    match body {
+        Body::Get { .. } => Op::Get,
+        Body::Single { operation: Operation::Put { .. }, .. } => Op::Put,
+        Body::Single { operation: Operation::Delete { .. }, .. } => Op::Delete,
+        Body::Single { operation: Operation::Increment { .. }, .. } => Op::Increment,
+        Body::Single { operation: Operation::Add { .. } | Operation::Remove { .. }, .. } | Body::Batch { .. } => {
+            Op::Batch
+        }
+    }
+}
+
+impl Frame<'_> {
+    /// Admits and routes a call. Returns work for a CP get or a full batch of AP gets; otherwise adds the call to its
+    /// shard's batch.
+    fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
+        if !self.stamps_valid {
+            self.frontend.observe(first_sent(&call)).map_err(|refused| error::refusal(&refused))?;
+        }
+        let admitted = self.admit(&call).map_err(|refused| error::refusal(&refused))?;
+        let table = Some(self.resolved.table.as_ref());
+        let (parts, mutations) = match call.body {
+            Body::Get { key, level } => {
+                let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
+                let routed = routed.map_err(|error| error::read_failure(&error, table))?;
+                if self.resolved.keyspace.row.mode == Mode::Ap {
+                    let batch_key = (routed.route.row.shard, call.epoch, routed.level);
+                    let gets = batches.gets.entry(batch_key).or_insert_with(|| {
+                        ShardBatch::new(routed.replicator.clone(), routed.route.clone(), self.calls.min(GETS_MAX))
+                    });
+                    gets.add(admitted, routed.key);
+                    let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
+                    return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
+                }
+                let pending_get =
+                    PendingGet { resolved: self.resolved.clone(), call: admitted, get: routed.into_owned(call.epoch) };
+                return Ok(Some(Work::Get(Box::new(pending_get))));
+            }
+            Body::Single { request, operation } => (request, Mutations::Single(operation)),
+            Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
+        };
+        let id = parts.map(|parts| self.request_id(parts));
+        let write_request = WriteRequest { id, mutations, options: CallOptions { epoch: call.epoch, ack: call.ack } };
+        let write = self.frontend.prepare_write(&self.resolved, write_request);
+        let write = write.map_err(|error| error::write_failure(&error, table))?;
+        let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
+        writes
+            .or_insert_with(|| ShardBatch::new(write.replicator, write.route, self.calls.min(GETS_MAX)))
+            .add(admitted, write.command);
+        Ok(None)
+    }
+
+    fn admit(&self, call: &Call) -> Result<AdmittedCall, Refused> {
+        let timeouts = deadline::call(call.deadline_ms, &self.frontend.limits);
+        let bytes = call.size();
+        Ok(AdmittedCall {
+            id: call.id,
+            op: op_of(&call.body),
+            bytes,
+            started: self.started,
+            deadline: Deadline { shard_timeout: timeouts.shard, expires_at: self.started + timeouts.frontend },
+            _permit: self.frontend.admit(bytes)?,
+        })
+    }
+
+    fn request_id(&self, parts: RequestIdSuffix) -> FullRequestId {
+        FullRequestId { client: self.client, ack_watermark: self.lowest_unanswered, parts }
+    }
+
+    fn submit_writes(&self, writes: ShardBatch<WriteCommand>, epoch: u64, ack: WriteAck) -> Work {
+        let context = RequestContext { ack, ..self.resolved.context(&writes.route, epoch, writes.max_timeout()) };
+        let ShardBatch { replicator, requests, route, calls } = writes;
+        let resolved = self.resolved.clone();
+        let future = async move {
+            let results = replicator.write_many(requests, context).await.into_iter();
+            let outcomes = results.map(move |written| {
+                let written = written.and_then(|written| response::written(written, resolved.keyspace_id()));
+                written.unwrap_or_else(|error| write_failed(&error, &resolved))
+            });
+            Outcomes::Each(Box::new(outcomes))
+        };
+        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
+        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
+    }
+
+    fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {
+        let context = self.resolved.context(&gets.route, epoch, gets.max_timeout());
+        let ShardBatch { replicator, requests, route, calls } = gets;
+        let resolved = self.resolved.clone();
+        let future = async move {
+            // The keys are needed only to build the causal contexts of siblings.
+            let keys = if resolved.keyspace.row.merge == MergeRule::Siblings { requests.clone() } else { Vec::new() };
+            let read = match replicator.get_many(requests, level, context).await {
+                MultiGetResult::SharedReceipt { entries, receipt } if resolved.keyspace.row.merge == MergeRule::Lww => {
+                    let wire_receipt = WireReceipt { keyspace: resolved.keyspace_id(), receipt };
+                    return Outcomes::Values(entries, Box::new(wire_receipt));
+                }
+                read => read.into_per_key(),
+            };
+            let outcomes = read.into_iter().enumerate().map(move |(index, read)| match read {
+                Ok(found) => response::found(found, keys.get(index).map_or(&[], |key| key), &resolved.keyspace.row),
+                Err(error) => read_failed(&error, &resolved),
+            });
+            Outcomes::Each(Box::new(outcomes))
+        };
+        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
+        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
+    }
+}
+
+impl<T> ShardBatch<T> {
+    /// `calls` is the capacity to reserve.
+    fn new(replicator: Arc<dyn Replicator>, route: Arc<ShardRoute>, calls: usize) -> Self {
+        let (calls, requests) = (Vec::with_capacity(calls), Vec::with_capacity(calls));
+        ShardBatch { replicator, route, calls, requests }
+    }
+
+    fn add(&mut self, call: AdmittedCall, request: T) {
+        self.calls.push(Some(call));
+        self.requests.push(request);
+    }
+
+    /// The shard gets the longest timeout in the batch; calls with shorter ones time out in the frontend.
+    fn max_timeout(&self) -> Duration {
+        self.calls.iter().flatten().map(|call| call.deadline.shard_timeout).max().unwrap_or_default()
+    }
+}
+
+impl Work {
+    /// The number of unanswered calls.
+    #[must_use]
+    pub fn calls(&self) -> usize {
+        match self {
+            Work::Get(_) => 1,
+            Work::PendingBatch(batch) => batch.calls.iter().flatten().count(),
+        }
+    }
+
+    /// The size of the unanswered calls.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Work::Get(pending_get) => pending_get.call.bytes,
+            Work::PendingBatch(batch) => batch.calls.iter().flatten().map(|call| call.bytes).sum(),
+        }
+    }
+
+    /// Completes the work if that needs no waiting, as is usual for a batch of gets served by one replica.
+    ///
+    /// # Errors
+    /// Returns the work if it is still pending; continue with [`Work::run`].
+    pub fn try_complete_now(self) -> Result<Completion, Work> {
+        match self {
+            Work::PendingBatch(mut batch) if batch.is_read() => match (&mut batch.future).now_or_never() {
+                Some(outcomes) => Ok(batch.into_completion(outcomes)),
+                None => Err(Work::PendingBatch(batch)),
+            },
+            work => Err(work),
+        }
+    }
+
+    /// Waits until at least one call completes or times out.
+    pub async fn run(self) -> Completion {
+        match self {
+            Work::Get(pending_get) => pending_get.run().await,
+            Work::PendingBatch(batch) => batch.run().await,
+        }
+    }
+}
+
+impl PendingGet {
+    async fn run(self) -> Completion {
+        let PendingGet { resolved, call, get } = self;
+        let read = get.run(&resolved, call.deadline).await;
+        let outcome = std::iter::once(read.unwrap_or_else(|error| read_failed(&error, &resolved)));
+        Completion { calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
+    }
+}
+
+impl PendingBatch {
+    fn is_read(&self) -> bool {
+        self.calls.iter().flatten().next().is_some_and(|call| call.op == Op::Get)
+    }
+
+    async fn run(mut self) -> Completion {
+        let first = self.calls.iter().flatten().map(|call| call.deadline.expires_at).min();
+        let first = first.expect("a pending batch has an unanswered call");
+        match timeout_at(first, &mut self.future).await {
+            Ok(outcomes) => self.into_completion(outcomes),
+            Err(_) => self.expire_overdue(),
+        }
+    }
+
+    fn into_completion(self, outcomes: Outcomes) -> Completion {
+        Completion { calls: self.calls, outcomes, pending: None }
+    }
+
+    /// Fails the calls whose deadline has passed; the effect of such a write is unknown.
+    fn expire_overdue(mut self) -> Completion {
+        let now = Instant::now();
+        let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
+        for slot in &mut self.calls {
+            if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
+                let (shard, deadline) = (self.shard, call.deadline.shard_timeout);
+                let outcome = if call.op == Op::Get {
+                    read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &self.resolved)
+                } else {
+                    write_failed(&write_timeout_error(shard, call.deadline), &self.resolved)
+                };
+                calls.push(Some(call));
+                outcomes.push(outcome);
+            }
+        }
+        let is_finished = self.calls.iter().all(Option::is_none);
+        let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
+        Completion { calls, outcomes, pending: (!is_finished).then_some(Work::PendingBatch(self)) }
+    }
+}
+
+impl Completion {
+    /// Passes each call its response, and returns the work that is still pending.
+    pub fn respond(self, mut respond: impl FnMut(&AdmittedCall, &Response)) -> Option<Work> {
+        match self.outcomes {
+            Outcomes::Each(outcomes) => {
+                for (call, outcome) in unanswered(&self.calls, outcomes) {
+                    respond(call, &Response { id: call.id, outcome });
+                }
+            }
+            // Reuse one response struct, which is as large as most values.
+            Outcomes::Values(entries, wire_receipt) => {
+                let outcome = Outcome::Found { delivered: *wire_receipt, entry: None, context: Bytes::new() };
+                let mut response = Response { id: 0, outcome };
+                for (call, stored) in unanswered(&self.calls, entries.into_iter()) {
+                    if let Outcome::Found { delivered: wire_receipt, entry, .. } = &mut response.outcome {
+                        wire_receipt.receipt.version = stored.as_ref().map(|stored| stored.version);
+                        *entry = stored.filter(|stored| !stored.is_deleted()).map(response::entry);
+                    }
+                    response.id = call.id;
+                    respond(call, &response);
+                }
+            }
+        }
+        self.pending
+    }
+}
+
+/// Pairs each unanswered call with its result.
+fn unanswered<T>(
+    calls: &[Option<AdmittedCall>],
+    results: impl ExactSizeIterator<Item = T>,
+) -> impl Iterator<Item = (&AdmittedCall, T)> {
+    assert_eq!(results.len(), calls.len(), "a shard returns one result per request");
+    calls.iter().zip(results).filter_map(|(call, results)| Some((call.as_ref()?, results)))
+}
+
+fn write_failed(error: &WriteError, resolved: &ResolvedRequest) -> Outcome {
+    Outcome::Failed(error::write_failure(error, Some(&resolved.table)))
+}
+
+fn read_failed(error: &ReadError, resolved: &ResolvedRequest) -> Outcome {
+    Outcome::Failed(error::read_failure(error, Some(&resolved.table)))
+}

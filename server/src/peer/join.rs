@@ -1,0 +1,99 @@
+//! Join handler: authenticates a new node and assigns its id.
+//!
+//! **Invariant.** A request without a valid proof of the cluster key learns nothing and changes nothing.
+
+use crate::{cluster_key::ClusterKey, config, grpc::error, startup::join::JoinRequest};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
+use tonic::{Request, Response, Status};
+
+/// Assigns a node id through the metadata service; returns it with an encoded map that includes the node.
+pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> + Send + Sync>;
+
+/// Handles join requests.
+pub struct JoinHandler {
+    key: ClusterKey,
+    cluster: ClusterId,
+    add_node: AddNodeFn,
+}
+
+impl JoinHandler {
+    #[must_use]
+    pub fn new(key: ClusterKey, cluster: ClusterId, add_node: AddNodeFn) -> Self {
+        JoinHandler { key, cluster, add_node }
+    }
+
+    /// Handles one join request.
+    ///
+    /// # Errors
+    /// The proof or an address is invalid, or the metadata service is unavailable.
+    pub async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
+        let from = request.remote_addr();
+        let Some(joiner) = JoinRequest::verified(request.into_inner(), &self.key) else {
+            tracing::warn!(?from, "rejected a join request with the wrong cluster key");
+            return Err(error::admin_error(&AdminError::WrongKey));
+        };
+        check(&joiner).map_err(|refused| error::refused(&refused))?;
+        let (node, map) = (self.add_node)(joiner).await.map_err(|error| error::admin_error(&error))?;
+        tracing::info!(%node, ?from, "node joined");
+        Ok(Response::new(proto::JoinReply { cluster: Bytes::copy_from_slice(&self.cluster.0), node: node.0, map }))
+    }
+}
+
+fn check(joiner: &JoinRequest) -> Result<(), Refused> {
+    for (field, address) in [("client", &joiner.client), ("peer", &joiner.peer)] {
+        if !config::is_host_and_port(address) {
+            return Err(Refused::Malformed { field, problem: format!("{address:?} is not host:port") });
+        }
+    }
+    if joiner.zone.len() > config::ZONE_BYTES_MAX {
+        let problem = format!("has {} bytes: use at most {}", joiner.zone.len(), config::ZONE_BYTES_MAX);
+        return Err(Refused::Malformed { field: "zone", problem });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tonic::Code;
+    use tonic_types::StatusExt as _;
+
+    fn handler() -> JoinHandler {
+        let add_node = |joiner: JoinRequest| -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> {
+            Box::pin(async move { Ok((NodeId(joiner.directory as u64), Bytes::from_static(b"map"))) })
+        };
+        JoinHandler::new(ClusterKey::new([1; 32]), ClusterId([9; 16]), Box::new(add_node))
+    }
+
+    fn joiner(client: &str, zone: &str) -> JoinRequest {
+        JoinRequest { directory: 4, client: client.into(), peer: "a:2".into(), zone: zone.into() }
+    }
+
+    #[tokio::test]
+    async fn node_with_cluster_key_joins() {
+        let request = joiner("a:1", "").to_proto(&ClusterKey::new([1; 32]));
+        let reply = handler().join(Request::new(request)).await.unwrap().into_inner();
+        assert_eq!((reply.node, reply.map.as_ref(), reply.cluster.as_ref()), (4, &b"map"[..], &[9; 16][..]));
+    }
+
+    #[tokio::test]
+    async fn wrong_key_or_empty_request_is_rejected() {
+        let other = joiner("a:1", "").to_proto(&ClusterKey::new([2; 32]));
+        for request in [other, proto::JoinRequest::default()] {
+            let status = handler().join(Request::new(request)).await.unwrap_err();
+            assert_eq!(status.code(), Code::PermissionDenied);
+            assert_eq!(status.get_details_error_info().unwrap().reason, "WRONG_KEY");
+        }
+    }
+
+    #[tokio::test]
+    async fn invalid_address_or_zone_is_rejected() {
+        let key = ClusterKey::new([1; 32]);
+        for joiner in [joiner("here", ""), joiner("a:0", ""), joiner("a:1", &"z".repeat(65))] {
+            let status = handler().join(Request::new(joiner.to_proto(&key))).await.unwrap_err();
+            assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
+        }
+    }
+}

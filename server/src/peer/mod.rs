@@ -1,0 +1,13 @@
+//! Connections between nodes: the `Transport` implementation, its listener and the join handler.
+
+pub mod acceptor;
+mod addresses;
+pub mod inbound;
+pub mod join;
+mod multiplex;
+mod outbound;
+pub mod service;
+pub mod tcp;
+pub mod transport;
+#[cfg(test)]
+mod transport_tests;

@@ -1,0 +1,194 @@
+//! Client side of a peer connection (lane), connected on demand.
+//!
+//! **Invariant.** A broken connection fails all its calls immediately. An unreachable peer is dialled only while there
+//! are calls, with a backoff of up to [`BACKOFF_MAX`], so a peer that is back is reached within that time.
+//!
+//! Calls are never resent here, because a failed call may have been received.
+
+use super::{
+    addresses::{AddressBook, Resolver},
+    inbound::FRAME_BYTES_MAX,
+    multiplex::{Call, CallQueue},
+    tcp,
+    transport::{CONNECT_TIMEOUT, grpc_endpoint},
+};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use kvorum_api::{
+    NodeId,
+    proto::{LaneFrame, peer_client::PeerClient},
+};
+use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use tokio::{
+    net::TcpStream,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+use tonic::{Status, Streaming};
+
+/// Bounds of the reconnect backoff.
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
+
+/// An outbound connection to one peer on one lane.
+pub(super) struct PeerConnection {
+    calls: Arc<CallQueue>,
+    /// Connects and receives responses; aborted on drop.
+    _task: JoinSet<()>,
+}
+
+impl PeerConnection {
+    /// Connects on the first call, so that nodes may start in any order.
+    pub(super) fn new(node: NodeId, address: String, addresses: Arc<AddressBook>, is_batching: bool) -> Self {
+        let calls = Arc::new(CallQueue::new(is_batching));
+        let mut task = JoinSet::new();
+        task.spawn(run(Arc::clone(&calls), node, address, addresses));
+        PeerConnection { calls, _task: task }
+    }
+
+    /// Queues one envelope.
+    pub(super) fn call(&self, envelope: Bytes) -> Result<Call, String> {
+        self.calls.add(envelope)
+    }
+}
+
+impl Drop for PeerConnection {
+    fn drop(&mut self) {
+        self.calls.fail("the peer was removed or its address changed", None);
+    }
+}
+
+/// A connection that the peer has accepted.
+enum Link {
+    Plain(TcpStream),
+    /// The response stream; tonic pulls the calls itself.
+    Grpc(Box<Streaming<LaneFrame>>),
+}
+
+/// Why a connection has ended.
+enum CloseReason {
+    Broken(String),
+    /// Another node answered, with this frame.
+    Misdialled(LaneFrame),
+}
+
+async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc<AddressBook>) {
+    let (mut backoff, mut resolvers, mut failures) = (BACKOFF_MIN, BTreeMap::<String, Resolver>::new(), 0);
+    loop {
+        calls.wait_for_calls().await;
+        let mut candidates = addresses.fallbacks(node, &mapped);
+        candidates.insert(0, mapped.clone());
+        let address = &candidates[failures % candidates.len()];
+        let why = match connect(&calls, address, resolvers.entry(address.clone()).or_default()).await {
+            Err(why) => why,
+            Ok(link) => {
+                let is_misdialled = |response: &Bytes| addresses.is_misdialled(node, address, response);
+                match exchange(&calls, link, is_misdialled).await {
+                    CloseReason::Broken(why) => {
+                        backoff = BACKOFF_MIN;
+                        calls.fail(&why, None);
+                        continue;
+                    }
+                    CloseReason::Misdialled(frame) => {
+                        // At the mapped address, pass the response on so that callers see the wrong identity. Fallback
+                        // addresses were only guesses.
+                        if *address == mapped {
+                            calls.complete(frame);
+                        }
+                        format!("another node answers at {address}")
+                    }
+                }
+            }
+        };
+        calls.fail(&why, Some(Instant::now() + backoff));
+        (backoff, failures) = ((2 * backoff).min(BACKOFF_MAX), failures + 1);
+    }
+}
+
+async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver) -> Result<Link, String> {
+    let mut outcome = Err(format!("no connection: {address} has no IP address"));
+    for address in resolver.resolve(address).await.map_err(|error| format!("no connection: {address}: {error}"))? {
+        outcome = connect_to(calls, address).await;
+        if outcome.is_ok() {
+            break;
+        }
+    }
+    outcome
+}
+
+async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, String> {
+    // Twice: for the connection, and for the peer to accept the lane.
+    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| "connection timed out".to_owned());
+    match timeout(time_limit, connect_plain(address)).await.map_err(late)?? {
+        Some(connection) => Ok(Link::Plain(connection)),
+        None => timeout(time_limit, connect_grpc(calls, address)).await.map_err(late)?,
+    }
+}
+
+/// Returns `None` if the peer does not support raw TCP lanes.
+async fn connect_plain(address: SocketAddr) -> Result<Option<TcpStream>, String> {
+    let connection =
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
+    let mut connection = connection.map_err(|error| format!("no connection: {error}"))?;
+    connection.set_nodelay(true).map_err(|error| error.to_string())?;
+    Ok(tcp::handshake(&mut connection).await.then_some(connection))
+}
+
+async fn connect_grpc(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, String> {
+    let endpoint = grpc_endpoint(address).map_err(|error| error_chain(&error))?;
+    let channel = endpoint.connect().await.map_err(|error| error_chain(&error))?;
+    let mut client =
+        PeerClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX);
+    let responses = client.lane(calls.frames()).await.map_err(|status| describe_status(&status))?;
+    Ok(Link::Grpc(Box::new(responses.into_inner())))
+}
+
+/// Sends calls and receives responses until the connection ends.
+async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce(&Bytes) -> bool) -> CloseReason {
+    let mut connection = match link {
+        Link::Plain(connection) => connection,
+        Link::Grpc(responses) => {
+            return receive_responses(calls, responses.map_err(|status| describe_status(&status)), is_misdialled).await;
+        }
+    };
+    let (reader, writer) = connection.split();
+    tokio::select! {
+        // Deliver the responses received before the connection broke.
+        biased;
+        end = receive_responses(calls, tcp::receive(reader).map_err(|error| error.to_string()), is_misdialled) => end,
+        sent = tcp::send(calls.frames(), writer) => {
+            CloseReason::Broken(sent.map_or_else(|why| why.to_string(), |()| "the connection was replaced or dropped".to_owned()))
+        }
+    }
+}
+
+/// Delivers responses until the connection ends. The first response identifies the node at the other end.
+async fn receive_responses(
+    calls: &CallQueue,
+    responses: impl Stream<Item = Result<LaneFrame, String>>,
+    is_misdialled: impl FnOnce(&Bytes) -> bool,
+) -> CloseReason {
+    let (mut responses, mut is_misdialled) = (pin!(responses), Some(is_misdialled));
+    loop {
+        match responses.next().await.transpose() {
+            Ok(Some(frame)) => {
+                if frame.calls.first().is_some_and(|call| is_misdialled.take().is_some_and(|is| is(&call.envelope))) {
+                    return CloseReason::Misdialled(frame);
+                }
+                calls.complete(frame);
+            }
+            Ok(None) => return CloseReason::Broken("the peer closed the connection".to_owned()),
+            Err(why) => return CloseReason::Broken(why),
+        }
+    }
+}
+
+fn describe_status(status: &Status) -> String {
+    format!("{:?}: {}", status.code(), status.message())
+}
+
+/// Joins an error with its sources, where tonic's transport errors keep their details.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}

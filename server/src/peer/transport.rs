@@ -1,0 +1,105 @@
+//! The peer transport: sends envelopes to other nodes over raw TCP, or over gRPC to peers that support only that.
+//!
+//! ```text
+//!   Lane::Control ──▶ connection 1, one stream ─┐
+//!   Lane::Data    ──▶ connection 2, one stream ─┼──▶ the peer listener
+//!   Lane::Bulk    ──▶ connection 3, one stream ─┘
+//! ```
+//!
+//! **Invariant.** Each lane has its own connection, so that a snapshot cannot delay heartbeats.
+//!
+//! There are no retries here; only the layers above know what is safe to repeat.
+
+use super::{addresses::AddressBook, outbound::PeerConnection};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kvorum_api::{ClusterId, NodeId};
+use kvorum_consensus::{Lane, Transport, TransportError};
+use parking_lot::RwLock;
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use tokio::time::timeout;
+use tonic::transport::Endpoint;
+
+/// Well below an election timeout.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// HTTP/2 stream window, large enough to send a whole append without waiting for a window update.
+pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// HTTP/2 connection window.
+pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+/// Lanes to every other node.
+#[derive(Default)]
+pub struct TcpTransport {
+    peers: RwLock<BTreeMap<NodeId, Peer>>,
+    addresses: Arc<AddressBook>,
+}
+
+struct Peer {
+    address: String,
+    lanes: BTreeMap<Lane, PeerConnection>,
+}
+
+impl TcpTransport {
+    /// `listed` and `seeds` are dialled when a peer does not answer at its address in the cluster map.
+    #[must_use]
+    pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>) -> Self {
+        TcpTransport { peers: RwLock::default(), addresses: Arc::new(AddressBook::new(cluster, listed, seeds)) }
+    }
+}
+
+fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .tcp_nodelay(true))
+}
+
+impl Transport for TcpTransport {
+    fn call(
+        &self,
+        to: NodeId,
+        lane: Lane,
+        envelope: Bytes,
+        time_limit: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+        // Queue before the future is polled, so that calls are sent in the order they were made.
+        let queued = match self.peers.read().get(&to) {
+            Some(peer) => peer.lanes[&lane].call(envelope),
+            None => Err("not a node of this cluster".to_owned()),
+        };
+        Box::pin(async move {
+            let result = match queued {
+                Ok(mut call) => {
+                    // Extend the timeout by the backlog: on a slow link, a retry would only queue behind its own first
+                    // attempt.
+                    let time_limit = time_limit + kvorum_api::limits::transfer_time(call.backlog_bytes);
+                    let waited = timeout(time_limit, call.response()).await;
+                    waited.map_err(|_| TransportError::Timeout { node: to, after: time_limit })?
+                }
+                Err(why) => Err(why),
+            };
+            result.map_err(|why| TransportError::Unreachable { node: to, why })
+        })
+    }
+
+    fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
+        let mut known = self.peers.write();
+        known.retain(|node, peer| peers.get(node) == Some(&peer.address));
+        self.addresses.set_mapped(peers);
+        for (node, address) in peers {
+            known.entry(*node).or_insert_with(|| {
+                let open = |lane| {
+                    (lane, PeerConnection::new(*node, address.clone(), self.addresses.clone(), lane != Lane::Control))
+                };
+                Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
+            });
+        }
+    }
+}

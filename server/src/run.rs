@@ -1,0 +1,140 @@
+//! Process lifecycle: startup, signal handling and shutdown.
+//!
+//! ```text
+//!   lock directory ─▶ bind ports ─▶ resolve identity (may join) ─▶ server ─▶ listeners
+//!                                                                 │
+//!   first signal:  readiness off ─▶ finish requests ─▶ transfer leadership ─▶ close listeners ─▶ flush, stop
+//!   second signal: exit immediately
+//! ```
+//!
+//! **Invariant.** Nothing is served before the start count is durable; nothing is acknowledged after the journal
+//! stopped.
+
+use crate::{
+    config::Config,
+    datadir::{
+        disk_monitor::DiskMonitor,
+        identity::{DataDirectory, Identity},
+    },
+    gossip,
+    listen::{self, Listeners},
+    observability::http::HttpState,
+    server::Server,
+    startup::{self, Fatal, Options},
+};
+use kvorum_consensus::Clock;
+use metrics_exporter_prometheus::PrometheusHandle;
+use std::{
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::watch,
+    task::JoinSet,
+    time::timeout,
+};
+
+/// Runs a node until SIGTERM or SIGINT.
+///
+/// # Errors
+/// The node cannot start or cannot continue.
+pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -> Result<(), Fatal> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(Fatal::of)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(Fatal::of)?;
+    let directory = DataDirectory::open(&config.node.data).map_err(Fatal::of)?;
+    let listeners = Listeners::bind(&config).await.map_err(Fatal::of)?;
+    let gossip_port = gossip::bind(config.node.listen_peer).await.map_err(Fatal::of)?;
+    let clock = wall_clock(config.fault.clock_offset_ms);
+    let disk = disk_monitor(&config, &directory);
+    // Not fatal: the first disk check reports unknown free space.
+    if let Err(error) = disk.release_ballast_if_low() {
+        tracing::warn!(%error, "disk check for the ballast file failed");
+    }
+    let startup = tokio::select! {
+        biased;
+        () = any_signal(&mut terminate, &mut interrupt) => return Ok(()),
+        startup = startup::resolve(&config, &options, &directory, &clock) => startup?,
+    };
+    log_startup(&config, &startup.identity);
+
+    let server = Server::build(config, &directory, disk, startup, gossip_port, clock).await?;
+    let (health, _) = tonic_health::server::health_reporter();
+    let (stop, stopped) = watch::channel(false);
+    let mut listener_tasks = JoinSet::new();
+    let admin = HttpState { context: server.context(), recorder: recorder.clone() };
+    let limits = server.limits();
+    listener_tasks.spawn(listen::serve_clients(
+        listeners.client,
+        server.context(),
+        health.clone(),
+        limits,
+        stopped.clone(),
+    ));
+    listener_tasks.spawn(listen::serve_peers(listeners.peer, server.context(), stopped.clone()));
+    listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
+
+    // Signals take priority: a requested stop is graceful even if the node has also failed.
+    let failure = tokio::select! {
+        biased;
+        () = any_signal(&mut terminate, &mut interrupt) => None,
+        Some(result) = listener_tasks.join_next() => Some(listener_exit_reason(result)),
+        why = server.monitor(&health, &recorder) => Some(why),
+    };
+    if let Some(why) = failure {
+        tracing::error!(%why, "the node cannot continue");
+        // Stop without transferring leadership, and leave the data in place for inspection.
+        let _ = timeout(limits.drain_timeout, server.stop_immediately()).await;
+        return Err(Fatal::of(why));
+    }
+    tokio::select! {
+        biased;
+        () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped immediately by a second signal")),
+        () = server.shutdown(&health, &stop, listener_tasks) => Ok(()),
+    }
+}
+
+fn disk_monitor(config: &Config, directory: &DataDirectory) -> Arc<DiskMonitor> {
+    let (free_from, storage) = (config.fault.disk_free_from.clone(), &config.storage);
+    Arc::new(DiskMonitor::new(directory.path(), free_from, storage.low_water, storage.ballast))
+}
+
+async fn any_signal(terminate: &mut Signal, interrupt: &mut Signal) {
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+}
+
+fn listener_exit_reason(result: Result<Result<(), String>, tokio::task::JoinError>) -> String {
+    match result {
+        Ok(Err(why)) => why,
+        Ok(Ok(())) => "a listener closed unexpectedly".to_owned(),
+        Err(error) => format!("a listener failed: {error}"),
+    }
+}
+
+/// The system wall clock, shifted by `fault.clock_offset`.
+fn wall_clock(offset_ms: i64) -> Clock {
+    Clock::new(move || {
+        #[expect(clippy::disallowed_methods, reason = "the one place where the process reads the wall clock")]
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        (since.as_millis() as u64).saturating_add_signed(offset_ms)
+    })
+}
+
+fn log_startup(config: &Config, identity: &Identity) {
+    let node = &config.node;
+    tracing::info!(
+        build = crate::BUILD, cluster = %identity.cluster, node = %identity.node, start = identity.start.count(),
+        data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
+        zone = %node.zone, "node starts"
+    );
+    tracing::info!(config = %config.to_toml(), "effective configuration");
+    for (field, address) in config.non_loopback_addresses() {
+        tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");
+    }
+    if config.fault.clock_offset_ms != 0 || config.fault.disk_free_from.is_some() {
+        tracing::warn!("the section [fault] is set: this node is under test");
+    }
+}

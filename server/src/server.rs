@@ -1,0 +1,296 @@
+//! The composition root: builds and owns the components of a running server.
+//!
+//! ```text
+//!   engine, journal ─▶ Node ─┬─▶ routing table ──▶ listeners
+//!                            ├─▶ cached cluster map on disk
+//!                            ├─▶ gossip
+//!                            └─▶ join handler
+//! ```
+//!
+//! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
+
+use crate::{
+    config::{self, Config},
+    datadir::{
+        disk_monitor::DiskMonitor,
+        identity::DataDirectory,
+        map_file::{self, MapFile},
+        storage::Storage,
+    },
+    frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router},
+    gossip::{self, Gossip, GossipConfig, Summary},
+    grpc::admin::node_status::AdminContext,
+    peer::{
+        join::{AddNodeFn, JoinHandler},
+        transport::TcpTransport,
+    },
+    query::Queries,
+    startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number},
+};
+use kvorum_api::{AdminError, Effect};
+use kvorum_consensus::{
+    Clock, Env, Node,
+    metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
+};
+use kvorum_storage::{Blocking, cp_shard::FEATURE_VERSION};
+use metrics_exporter_prometheus::PrometheusHandle;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::{
+    net::UdpSocket,
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::task::TaskTracker;
+use tonic_health::{ServingStatus, server::HealthReporter};
+
+/// Maximum jobs queued for the blocking pool.
+const BLOCKING_QUEUE_MAX: usize = 1_024;
+
+/// Interval between checks of readiness and of fatal conditions.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout of the metadata join command, and again of the wait until the local map shows the new node.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Poll interval while waiting for requests in flight to finish.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A running server.
+pub struct Server {
+    config: Config,
+    context: Arc<AdminContext>,
+    // Held so that their tasks stop on drop.
+    _gossip: Gossip,
+    _tasks: JoinSet<()>,
+}
+
+impl Server {
+    /// Opens storage, starts the node and builds the routing table. The caller starts the listeners.
+    ///
+    /// # Errors
+    /// A message that says what to correct.
+    pub async fn build(
+        config: Config,
+        directory: &DataDirectory,
+        disk: Arc<DiskMonitor>,
+        startup: StartupInfo,
+        gossip_port: UdpSocket,
+        clock: Clock,
+    ) -> Result<Server, Fatal> {
+        let identity = &startup.identity;
+        let advertised =
+            gossip::resolve(&startup.peer, config.node.listen_peer).await.unwrap_or(config.node.listen_peer);
+        if let Some(why) = startup.map.as_ref().and_then(too_old) {
+            return Err(Fatal::of(why));
+        }
+        let storage = Storage::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
+        let listed = config.initial_members.iter().map(|member| (member.id, member.peer.clone()));
+        let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone());
+        let env = Env {
+            engine: storage.engine,
+            journal: storage.journal,
+            transport: Arc::new(transport),
+            clock,
+            blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
+            idle_probe: crate::cpu_idle::idle_probe(),
+            seed: random_number()? as u64,
+        };
+        let node = Node::start(env.clone(), node_config(&config, &startup)?).await.map_err(Fatal::of)?;
+        let local_node = node.clone();
+        let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
+        router.update(&node.map());
+        let frontend = Arc::new(Frontend {
+            router,
+            node,
+            admission: Admission::new(
+                config.limits.request_bytes_in_flight_max,
+                config.limits.requests_in_flight_max,
+                config.limits.scans_max,
+            ),
+            forwarder: Forwarder::new(identity.node, &config.limits),
+            cluster: identity.cluster,
+            id: identity.node,
+            limits: config.limits,
+            clock_offset_max: config.raft.clock_offset_max,
+            tasks: TaskTracker::new(),
+            draining: watch::Sender::new(false),
+        });
+        let gossip = gossip(&config, &startup, advertised, &frontend.node, gossip_port);
+        let mut tasks = JoinSet::new();
+        let map_file = MapFile::new(directory.path(), identity.cluster);
+        tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
+        tasks.spawn(update_routing_table(frontend.clone()));
+        tasks.spawn(crate::row_cache::follow_policies(
+            env.engine.clone(),
+            env.blocking.clone(),
+            frontend.node.watch_map(),
+        ));
+        let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
+        tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
+        let context = Arc::new(AdminContext {
+            queries,
+            join_handler: Arc::new(JoinHandler::new(
+                startup.key.clone(),
+                identity.cluster,
+                add_node_fn(frontend.node.clone()),
+            )),
+            gossip: gossip.state(),
+            watches: crate::watch::Watches::new(frontend.clone()),
+            frontend,
+            journal: env.journal.clone(),
+            engine: env.engine.clone(),
+            blocking: env.blocking.clone(),
+            start: identity.start,
+            started: Instant::now(),
+        });
+        // Check the disk before serving, so that a node started on a full disk accepts no new data.
+        disk.check(&env, &context.frontend.node).await;
+        tasks.spawn(disk.run(env, context.frontend.node.clone()));
+        Ok(Server { config, context, _gossip: gossip, _tasks: tasks })
+    }
+
+    /// Keeps the gRPC health status current. Returns the reason when the node must stop: its peers rejected it, or its
+    /// build is too old.
+    pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
+        let mut drift_checked = false;
+        loop {
+            let status = self.context.frontend.node.status();
+            if let Some(why) = status.refused.clone().or_else(|| too_old(&self.context.frontend.node.map())) {
+                return why;
+            }
+            self.warn_about_drift(&mut drift_checked);
+            let reasons = self.context.unready_reasons(&status);
+            set_serving_status(health, reasons.is_empty()).await;
+            recorder.run_upkeep();
+            sleep(MONITOR_INTERVAL).await;
+        }
+    }
+
+    /// Once per start, as soon as there is a map, warns about configured keyspace settings that the map overrides.
+    fn warn_about_drift(&self, drift_checked: &mut bool) {
+        let map = self.context.frontend.node.map();
+        if *drift_checked || map.revision == 0 {
+            return;
+        }
+        *drift_checked = true;
+        for why in config::differences(&self.config, &map) {
+            tracing::warn!(%why, "[[keyspaces]] differs from the cluster map and is ignored");
+        }
+    }
+
+    /// Graceful shutdown: finishes requests, transfers leadership, stops the listeners and then the node.
+    pub async fn shutdown(
+        &self,
+        health: &HealthReporter,
+        stop: &watch::Sender<bool>,
+        mut listeners: JoinSet<Result<(), String>>,
+    ) {
+        let drain_timeout = self.config.limits.drain_timeout;
+        let deadline = Instant::now() + drain_timeout;
+        tracing::info!(patience_ms = drain_timeout.as_millis() as u64, "draining");
+        self.context.frontend.drain();
+        set_serving_status(health, false).await;
+        // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.
+        self.finish_requests(Instant::now() + drain_timeout / 4).await;
+        if self.context.frontend.router.table().map.nodes.len() > 1 {
+            // An up-to-date follower takes over within one election; if there is none, waiting longer does not help.
+            let transfer_timeout = (2 * self.config.raft.election_max).min(deadline.duration_since(Instant::now()));
+            self.context.frontend.node.drain(transfer_timeout).await;
+        }
+        self.finish_requests(deadline).await;
+        stop.send_replace(true);
+        let stopped = async { while listeners.join_next().await.is_some() {} };
+        if timeout(deadline.duration_since(Instant::now()), stopped).await.is_err() {
+            tracing::warn!("requests were cut off: the drain took longer than limits.drain_timeout");
+        }
+        self.context.frontend.node.stop().await;
+        tracing::info!("node stopped");
+    }
+
+    /// Stops without transferring leadership, for a node that must not keep running.
+    pub async fn stop_immediately(&self) {
+        self.context.frontend.node.stop().await;
+    }
+
+    /// The state shared with the listeners.
+    #[must_use]
+    pub fn context(&self) -> Arc<AdminContext> {
+        self.context.clone()
+    }
+
+    #[must_use]
+    pub fn limits(&self) -> config::Limits {
+        self.config.limits
+    }
+
+    async fn finish_requests(&self, deadline: Instant) {
+        let frontend = &self.context.frontend;
+        while frontend.admission.in_flight().requests + frontend.forwarder.in_flight() > 0 && Instant::now() < deadline
+        {
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the reason if this build does not support the cluster's feature version and so would apply entries
+/// differently.
+fn too_old(map: &ClusterMap) -> Option<String> {
+    build_too_old(map, ClusterVersion(FEATURE_VERSION))
+}
+
+async fn set_serving_status(health: &HealthReporter, is_ready: bool) {
+    let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+    health.set_service_status("", status).await;
+    health.set_service_status("kv.v1.Kv", status).await;
+}
+
+/// Rebuilds the routing table whenever the cluster map changes.
+async fn update_routing_table(frontend: Arc<Frontend>) {
+    let mut maps = frontend.node.watch_map();
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        frontend.router.update(&map);
+        if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns the join callback: it adds the node through the metadata service and returns a map that includes it.
+fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
+    Box::new(move |request: JoinRequest| {
+        let node = node.clone();
+        Box::pin(async move {
+            let JoinRequest { directory, client, peer, zone } = request;
+            let command = MetadataCommand::Join { directory, client, peer, zone };
+            let reply = node.change_metadata(command, JOIN_TIMEOUT).await?;
+            let unknown = |why: &str| AdminError::Unavailable { why: why.to_owned(), effect: Effect::Unknown };
+            let node_id = reply.node.ok_or_else(|| unknown("the metadata service returned no node id"))?;
+            let mut maps = node.watch_map();
+            let updated = timeout(JOIN_TIMEOUT, maps.wait_for(|map| map.nodes.contains_key(&node_id))).await;
+            match updated {
+                Ok(Ok(map)) => Ok((node_id, map.encode())),
+                _ => Err(unknown("the local cluster map does not include the new node yet")),
+            }
+        })
+    })
+}
+
+fn gossip(config: &Config, startup: &StartupInfo, advertised: SocketAddr, node: &Arc<Node>, port: UdpSocket) -> Gossip {
+    let identity = &startup.identity;
+    let gossip =
+        GossipConfig { cluster: identity.cluster, node: identity.node, start: identity.start, advertised, round: None };
+    let maps = node.watch_map();
+    let nodes = move || {
+        let map = maps.borrow();
+        map.nodes.values().map(|row| (row.node, row.peer.clone())).collect()
+    };
+    let (node, zone) = (Arc::downgrade(node), config.node.zone.clone());
+    let summary = move || {
+        let status = node.upgrade().map(|node| (node.map().revision, node.status().replicas.len() as u64));
+        let (map_revision, replicas) = status.unwrap_or_default();
+        Summary { map_revision, build: crate::BUILD.into(), replicas, zone: zone.clone() }
+    };
+    Gossip::start(gossip, &startup.key, port, Box::new(nodes), Box::new(summary))
+}
