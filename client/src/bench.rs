@@ -1,8 +1,8 @@
 //! Entry points into the library's internals for benchmarks. Not part of the public API.
 
 use crate::{
-    frames::{Batcher, QueuedCall},
-    unanswered::InflightWrites,
+    retry::inflight::InflightWrites,
+    transport::batcher::{Batcher, QueuedCall},
 };
 use bytes::Bytes;
 use kvorum_api::{

@@ -9,9 +9,8 @@
 
 use crate::{
     failure::Failure,
-    reply::{OperationResult, OperationStatus, Written},
-    request_id::RequestId,
-    unknown::UnknownWrite,
+    kv::reply::{OperationResult, OperationStatus, Written},
+    retry::{request_id::RequestId, unknown_write::UnknownWrite},
 };
 use kvorum_api::{Effect, Refused};
 use std::fmt;

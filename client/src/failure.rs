@@ -8,7 +8,7 @@
 //! **Invariant.** The effect is `Effect::None` only if the server reports it or no connection was made. A request that
 //! may have been sent and got no response is `Effect::Unknown`.
 
-use crate::breaker::BreakerFailure;
+use crate::transport::breaker::BreakerFailure;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvorum_api::{Effect, NodeId, Retry, error::LeaderHint, frame, proto};
 use prost::Message as _;

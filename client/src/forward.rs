@@ -4,16 +4,14 @@
 //! never forwards it again. A write is repeated only under a request id: the caller's, or else one of this client.
 
 use crate::{
-    call::WriteCall,
-    client::Client,
+    client::{Client, Inner},
     failure::{Failure, REQUEST_ID_EXPIRED},
-    inner::Inner,
-    map::Target,
-    maps::ShardRoute,
-    reply::{level_to_proto, unexpected_response},
-    retry::{Attempt, Call, CallResponse, RetryPolicy, run},
-    routing::Route,
-    write::{Body, Identity, WriteContext, with_timeout},
+    kv::{
+        reply::{level_to_proto, unexpected_response},
+        write::{Body, Identity, WriteContext, with_timeout},
+    },
+    retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
+    routing::{cache::ShardRoute, selector::Route, shard_map::Target},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -331,6 +329,6 @@ impl Call for ForwardedScan<'_> {
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
-        crate::shard_scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
+        crate::kv::scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
     }
 }

@@ -14,7 +14,10 @@ use crate::{
     output::Output,
 };
 use kvorum_api::proto::NodeDescription;
-use kvorum_client::{ClientError, NodeId, NodeState, admin::Admin, operators::ChangeReply};
+use kvorum_client::{
+    ClientError, NodeId, NodeState,
+    admin::{Admin, operators::ChangeReply},
+};
 use serde_json::json;
 use std::{process::ExitCode, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -7,7 +7,7 @@ use crate::{
     table::{or_dash, table},
     text,
 };
-use kvorum_client::operators::{ChangeReply, ForeseenMove};
+use kvorum_client::admin::operators::{ChangeReply, ForeseenMove};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

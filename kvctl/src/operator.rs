@@ -13,8 +13,10 @@ use crate::{
 };
 use kvorum_client::{
     OperatorId,
-    admin::Admin,
-    operators::{ChangeReply, ListOperatorsRequest, OperatorDescription},
+    admin::{
+        Admin,
+        operators::{ChangeReply, ListOperatorsRequest, OperatorDescription},
+    },
 };
 use serde_json::{Value, json};
 use std::{process::ExitCode, time::Duration};

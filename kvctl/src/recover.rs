@@ -14,8 +14,12 @@ use crate::{
 use kvorum_analytics::timestamp;
 use kvorum_client::{
     NodeId,
-    admin::Admin,
-    recovery::{RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast, SurvivingReplica},
+    admin::{
+        Admin,
+        recovery::{
+            RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast, SurvivingReplica,
+        },
+    },
 };
 use serde_json::{Value, json};
 use std::process::ExitCode;

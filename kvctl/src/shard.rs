@@ -18,7 +18,7 @@ use kvorum_api::{
     NodeId, ShardId,
     proto::{KeyspaceDescription, ShardDescription},
 };
-use kvorum_client::{admin::Admin, operators::ListOperatorsRequest};
+use kvorum_client::admin::{Admin, operators::ListOperatorsRequest};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

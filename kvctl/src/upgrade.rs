@@ -8,7 +8,7 @@ use crate::{
     output::Output,
     table::{or_dash, table, text_or_dash},
 };
-use kvorum_client::upgrade::UpgradeReply;
+use kvorum_client::admin::upgrade::UpgradeReply;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, process::ExitCode};
 

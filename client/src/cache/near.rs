@@ -4,7 +4,7 @@ use super::{Backend, BackendError, Cache, CacheError, CacheOptions, Invalidation
 use crate::{
     ClientError, Cp, GetReply, IntoBytes, Keyspace, Written,
     failure::UNKNOWN_KEYSPACE,
-    operation::{check_key, check_value},
+    kv::operation::{check_key, check_value},
     watch::{ChangeKind, Event, WatchError},
 };
 use bytes::Bytes;

@@ -5,7 +5,9 @@ use super::{
     call::{QueryCall, QueryRequest, header},
 };
 use crate::{
-    error::ClientError, failure::Failure, keyspace::Keyspace, read::ReadContext, reply::unexpected_response,
+    error::ClientError,
+    failure::Failure,
+    kv::{get::ReadContext, keyspace::Keyspace, reply::unexpected_response},
     retry::Attempt,
 };
 use kvorum_api::{

@@ -1,6 +1,9 @@
 //! The results of queries.
 
-use crate::{failure::Failure, read::ReadContext, reply::meta_from};
+use crate::{
+    failure::Failure,
+    kv::{get::ReadContext, reply::meta_from},
+};
 use kvorum_api::{
     Receipt,
     proto::{self, query_value::Kind},

@@ -4,16 +4,16 @@
 //! not when it is slow.
 
 use crate::{
-    breaker::BreakerFailure,
-    client::Client,
+    admin::keyspace_options::needs_upgrade,
+    client::{Client, Inner},
     failure::{DEADLINE_EXCEEDED, Failure},
-    inner::Inner,
-    keyspace_options::needs_upgrade,
-    map::{Address, Target},
-    read::ReadContext,
-    reply::level_to_proto,
+    kv::{get::ReadContext, reply::level_to_proto},
     retry::{Attempt, Call, RetryPolicy, RetryStep, next_step, run},
-    routing::Route,
+    routing::{
+        selector::Route,
+        shard_map::{Address, Target},
+    },
+    transport::breaker::BreakerFailure,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -241,5 +241,5 @@ impl Client {
 /// For `kvd` only: decodes the receipt in a reply of [`Client::run_shard_query`].
 #[must_use]
 pub fn read_receipt(receipt: Option<proto::Receipt>) -> Option<kvorum_api::Receipt> {
-    crate::reply::meta_from(receipt, "").ok().map(|delivered| delivered.receipt)
+    crate::kv::reply::meta_from(receipt, "").ok().map(|delivered| delivered.receipt)
 }

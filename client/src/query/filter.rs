@@ -7,10 +7,12 @@ use super::{
 use crate::{
     error::ClientError,
     failure::Failure,
-    read::ReadContext,
-    reply::{Entry, entry_from},
+    kv::{
+        get::ReadContext,
+        reply::{Entry, entry_from},
+        scan::Scan,
+    },
     retry::Attempt,
-    scan::Scan,
 };
 use bytes::Bytes;
 use futures::Stream;

@@ -1,6 +1,9 @@
 //! The state of a keyspace's columnar mirrors.
 
-use crate::{admin::Admin, cluster::broadcast, write::with_timeout};
+use crate::{
+    admin::{Admin, status::broadcast},
+    kv::write::with_timeout,
+};
 use kvorum_api::{
     NodeId, ShardId,
     proto::{self, query_client::QueryClient},

@@ -2,12 +2,14 @@
 
 use super::{CursorError, connection::Subscription, cursor::ShardScope};
 use crate::{
+    admin::keyspace_options::needs_upgrade,
+    client::Inner,
     failure::{Failure, UNKNOWN_KEYSPACE},
-    inner::Inner,
-    keyspace_options::needs_upgrade,
-    map::{Address, Target},
-    progress::RetryState,
-    routing::Route,
+    retry::state::RetryState,
+    routing::{
+        selector::Route,
+        shard_map::{Address, Target},
+    },
 };
 use kvorum_api::{KeyspaceId, Retry, proto};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

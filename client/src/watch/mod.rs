@@ -27,7 +27,7 @@ mod stream;
 pub use cursor::{Cursor, CursorError};
 pub use stream::{Marker, WatchStream};
 
-use crate::{ClientError, Entry, Failure, IntoBytes, Keyspace, read::ReadContext};
+use crate::{ClientError, Entry, Failure, IntoBytes, Keyspace, kv::get::ReadContext};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{KeyFilter, ShardId, Version};

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     ClientError, Entry, Failure,
-    reply::{entry_from, unexpected_response},
+    kv::reply::{entry_from, unexpected_response},
 };
 use futures::{
     Stream, StreamExt as _,
@@ -367,12 +367,12 @@ async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> 
             (Scope::new(&cluster, map.id, filter, shards.collect()), map.mode, map.sharding)
         })
     };
-    crate::scan::known_sharding(inner, &watch.reading).await?;
+    crate::kv::scan::known_sharding(inner, &watch.reading).await?;
     if let Some(resolved) = from_map() {
         return Ok(resolved);
     }
     // A read waits for a keyspace that is a moment old, and its refusal lists the keyspaces that exist.
-    let probe = crate::read::Get::new(watch.reading.clone(), "\0".into()).await;
+    let probe = crate::kv::get::Get::new(watch.reading.clone(), "\0".into()).await;
     match (from_map(), probe) {
         (Some(resolved), _) => Ok(resolved),
         (None, Err(error)) => Err(error),

@@ -2,8 +2,8 @@
 
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{
-    Client, Effect, FailureKind, NodeId, NodeState, OperatorId, Options, ShardId, admin::KeyspaceWish,
-    operators::ListOperatorsRequest, recovery::RecoverRequest,
+    Client, Effect, FailureKind, NodeId, NodeState, OperatorId, Options, ShardId,
+    admin::{KeyspaceWish, operators::ListOperatorsRequest, recovery::RecoverRequest},
 };
 use std::time::Duration;
 use tonic::Code;

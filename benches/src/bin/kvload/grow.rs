@@ -22,7 +22,7 @@ use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use kvorum_benches::payload;
-use kvorum_client::{Admin, Client, Cp, Keyspace, Options, operators::ListOperatorsRequest};
+use kvorum_client::{Admin, Client, Cp, Keyspace, Options, admin::operators::ListOperatorsRequest};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,9 +5,9 @@
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
-mod door;
 mod operator;
 mod recovery;
+mod service;
 pub mod shard;
 mod wire;
 
@@ -223,7 +223,7 @@ impl Fake {
     fn serve(&mut self, node: usize, listener: std::net::TcpListener) {
         let alive = Arc::new(());
         let weak_alive = Arc::downgrade(&alive);
-        let service = door::FakeNode { node, world: self.world.clone(), alive };
+        let service = service::FakeNode { node, world: self.world.clone(), alive };
         let server = tonic::transport::Server::builder()
             .add_service(KvServer::new(service.clone()).max_decoding_message_size(64 << 20))
             .add_service(KvStreamServer::new(service.clone()).max_decoding_message_size(64 << 20))

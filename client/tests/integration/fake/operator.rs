@@ -1,6 +1,6 @@
 //! The fake cluster's `Admin` gRPC service.
 
-use super::{FakeState, Fault, ScriptedError, door::FakeNode, recovery};
+use super::{FakeState, Fault, ScriptedError, recovery, service::FakeNode};
 use kvorum_api::proto;
 use proto::admin_server::Admin;
 use tonic::{Code, Request, Response, Status};

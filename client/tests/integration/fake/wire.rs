@@ -1,6 +1,6 @@
 //! The fake cluster's `KvStream` service: runs each frame's calls concurrently and responds as they finish.
 
-use super::{door::FakeNode, shard::WireWrite};
+use super::{service::FakeNode, shard::WireWrite};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use kvorum_api::{

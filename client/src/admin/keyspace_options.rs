@@ -1,0 +1,189 @@
+//! Keyspace options (columnar mirror, row cache) and row cache statistics, through [`Admin`].
+
+use super::status::broadcast;
+use crate::{
+    admin::{Admin, KeyspaceDescription, KeyspaceWish},
+    error::ClientError,
+    failure::Failure,
+    kv::write::with_timeout,
+    retry::RetryPolicy,
+};
+use kvorum_api::{NodeId, RowCachePolicy, proto};
+use proto::keyspaces_client::KeyspacesClient;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Options of a keyspace. In a request, `None` keeps the default (create) or the current value (alter).
+///
+/// ```no_run
+/// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+/// use kvorum_client::admin::{KeyspaceOptions, KeyspaceWish, RowCachePolicy};
+///
+/// let options = KeyspaceOptions::default().columnar(true).row_cache(RowCachePolicy::WriteAround);
+/// client.admin().create_keyspace_with("events", KeyspaceWish::default(), options).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyspaceOptions {
+    /// Whether each replica keeps a columnar mirror for queries.
+    pub columnar: Option<bool>,
+    /// The mirror's columns; empty = inferred.
+    pub schema: Option<String>,
+    /// How the servers' row cache treats the keyspace.
+    pub row_cache: Option<RowCachePolicy>,
+}
+
+impl KeyspaceOptions {
+    /// Switches the columnar mirror on or off.
+    #[must_use]
+    pub fn columnar(self, columnar: bool) -> Self {
+        KeyspaceOptions { columnar: Some(columnar), ..self }
+    }
+
+    /// Declares the mirror's columns.
+    #[must_use]
+    pub fn schema(self, schema: impl Into<String>) -> Self {
+        KeyspaceOptions { schema: Some(schema.into()), ..self }
+    }
+
+    /// Sets the row cache policy.
+    #[must_use]
+    pub fn row_cache(self, policy: RowCachePolicy) -> Self {
+        KeyspaceOptions { row_cache: Some(policy), ..self }
+    }
+
+    fn into_request(self, name: &str, spec: KeyspaceWish) -> proto::ChangeKeyspaceRequest {
+        let row_cache = self.row_cache.map(|policy| policy.to_string());
+        let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache };
+        proto::ChangeKeyspaceRequest { name: name.to_owned(), spec: Some(spec), options: Some(options) }
+    }
+}
+
+/// The row cache of one node, since that node started.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RowCacheStats {
+    /// The node.
+    pub node: NodeId,
+    /// The size of its cache.
+    pub bytes_max: u64,
+    /// By keyspace name.
+    pub keyspaces: Vec<KeyspaceRowCache>,
+}
+
+/// One keyspace's share of a node's row cache.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct KeyspaceRowCache {
+    /// Its name.
+    pub keyspace: String,
+    /// The policy in force on the node.
+    pub policy: RowCachePolicy,
+    /// Rows and negative entries.
+    pub entries: u64,
+    /// Their bytes, with overhead.
+    pub bytes: u64,
+    /// Reads answered with a cached row.
+    pub hits: u64,
+    /// Reads answered with a cached absence.
+    pub negative_hits: u64,
+    /// Reads answered by the write buffer.
+    pub buffer_hits: u64,
+    /// Reads that reached the storage engine.
+    pub misses: u64,
+}
+
+impl KeyspaceRowCache {
+    fn read(stats: proto::KeyspaceRowCache) -> Self {
+        let proto::KeyspaceRowCache { keyspace, policy, entries, bytes, hits, negative_hits, buffer_hits, misses } =
+            stats;
+        let policy = RowCachePolicy::parse(&policy).unwrap_or_default();
+        KeyspaceRowCache { keyspace, policy, entries, bytes, hits, negative_hits, buffer_hits, misses }
+    }
+}
+
+impl Admin {
+    /// As [`Admin::create_keyspace`], with options.
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace`]. Options are refused until the cluster's upgrade is finalized.
+    pub async fn create_keyspace_with(
+        &self,
+        name: &str,
+        spec: KeyspaceWish,
+        options: KeyspaceOptions,
+    ) -> Result<KeyspaceDescription, ClientError> {
+        if options == KeyspaceOptions::default() {
+            return self.create_keyspace(name, spec).await;
+        }
+        let request = options.into_request(name, spec);
+        let send =
+            async |channel, budget| KeyspacesClient::new(channel).create(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+    }
+
+    /// As [`Admin::alter_keyspace`], with options.
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace_with`].
+    pub async fn alter_keyspace_with(
+        &self,
+        name: &str,
+        spec: KeyspaceWish,
+        options: KeyspaceOptions,
+    ) -> Result<KeyspaceDescription, ClientError> {
+        if options == KeyspaceOptions::default() {
+            return self.alter_keyspace(name, spec).await;
+        }
+        let request = options.into_request(name, spec);
+        let send =
+            async |channel, budget| KeyspacesClient::new(channel).alter(with_timeout(request.clone(), budget)).await;
+        self.call(RetryPolicy::Never, send).await.map_err(|failure| needs_upgrade(failure).into())
+    }
+
+    /// The options of every keyspace, by name. Empty if the answering node is too old to know any.
+    ///
+    /// # Errors
+    /// No node answered.
+    pub async fn keyspace_options(&self) -> Result<BTreeMap<String, KeyspaceOptions>, ClientError> {
+        let send = async |channel, budget| {
+            KeyspacesClient::new(channel).list_options(with_timeout(proto::ListOptionsRequest {}, budget)).await
+        };
+        let reply = match self.call(RetryPolicy::Always, send).await {
+            Err(failure) if failure.is("UNIMPLEMENTED") => proto::ListOptionsReply::default(),
+            reply => reply.map_err(Failure::without_effect)?,
+        };
+        let read = |(name, options): (String, proto::KeyspaceOptions)| {
+            let row_cache = options.row_cache.as_deref().and_then(RowCachePolicy::parse);
+            (name, KeyspaceOptions { columnar: options.columnar, schema: options.schema, row_cache })
+        };
+        Ok(reply.keyspaces.into_iter().map(read).collect())
+    }
+
+    /// The row cache of every node, asked all at once. An unreachable node is in the list with its failure.
+    pub async fn row_cache_stats(&self) -> Vec<Result<RowCacheStats, Failure>> {
+        let send = async |channel, budget| {
+            KeyspacesClient::new(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await
+        };
+        let (answers, mut seen) = (broadcast(self.inner(), self.timeout(), send).await, BTreeSet::new());
+        let read = |(_, answer): (_, Result<proto::RowCacheStatsReply, Failure>)| match answer {
+            // One node may be known under two addresses.
+            Ok(reply) => seen.insert(reply.node).then(|| {
+                let keyspaces = reply.keyspaces.into_iter().map(KeyspaceRowCache::read).collect();
+                Ok(RowCacheStats { node: NodeId(reply.node), bytes_max: reply.bytes_max, keyspaces })
+            }),
+            Err(failure) => Some(Err(needs_upgrade(failure).without_effect())),
+        };
+        answers.into_iter().filter_map(read).collect()
+    }
+}
+
+/// Explains the answer of a node whose build lacks a service.
+pub(crate) fn needs_upgrade(failure: Failure) -> Failure {
+    if !failure.is("UNIMPLEMENTED") {
+        return failure;
+    }
+    let message = "the node runs an older build: upgrade every node, then run `kvctl cluster upgrade finalize`";
+    Failure { message: message.to_owned(), ..failure }
+}

@@ -1,0 +1,259 @@
+//! Admin client: manages keyspaces and lists nodes. Shard placement is in `operators`.
+//!
+//! ```text
+//!   lookups   served by any node from its copy of the map              tried on each node until one responds
+//!   changes   decided by the metadata group, through any node          retried only if they had no effect
+//! ```
+//!
+//! **Invariant.** A change that may have been applied is never retried automatically: the error reports
+//! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
+
+pub(crate) mod keyspace_options;
+pub mod operators;
+pub mod recovery;
+pub mod repair;
+pub(crate) mod status;
+pub mod upgrade;
+
+use crate::{
+    client::{Client, Inner},
+    error::ClientError,
+    failure::Failure,
+    kv::write::with_timeout,
+    retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
+};
+use kvorum_api::proto;
+use proto::admin_client::AdminClient;
+use status::{NodeReport, cluster_status};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout};
+use tonic::{Status, transport::Channel};
+
+pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
+pub use kvorum_api::RowCachePolicy;
+pub use kvorum_api::proto::{
+    Capability, KeyspaceDescription, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
+};
+
+/// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+/// use kvorum_client::admin::KeyspaceWish;
+///
+/// let admin = client.admin();
+/// let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceWish::default() };
+/// let orders = admin.create_keyspace("orders", spec).await?;
+/// println!("{} shards, map revision {}", orders.shards.len(), orders.map_revision);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Admin {
+    inner: Arc<Inner>,
+    timeout: Duration,
+}
+
+/// The generated client of the admin service.
+pub(crate) type Stub = AdminClient<Channel>;
+
+/// Sends one request with the generated admin client.
+pub(crate) trait Request<T>: Fn(AdminClient<Channel>, Duration) -> Self::Reply {
+    type Reply: Future<Output = Result<tonic::Response<T>, Status>>;
+}
+
+impl<T, F: Fn(AdminClient<Channel>, Duration) -> R, R: Future<Output = Result<tonic::Response<T>, Status>>> Request<T>
+    for F
+{
+    type Reply = R;
+}
+
+/// One request to any service of a node. Not `AsyncFn`, under which the futures of [`Admin`] would not be `Send`.
+pub(crate) trait ChannelRequest<T>: Fn(Channel, Duration) -> Self::Reply {
+    type Reply: Future<Output = Result<tonic::Response<T>, Status>>;
+}
+
+impl<T, F: Fn(Channel, Duration) -> R, R: Future<Output = Result<tonic::Response<T>, Status>>> ChannelRequest<T> for F {
+    type Reply = R;
+}
+
+impl Admin {
+    pub(crate) fn new(inner: Arc<Inner>) -> Self {
+        let timeout = inner.options.timeout;
+        Admin { inner, timeout }
+    }
+
+    pub(crate) fn inner(&self) -> &Arc<Inner> {
+        &self.inner
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Sets the total timeout of each call made through this handle.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Creates a keyspace. Unset fields of `spec` get their defaults.
+    ///
+    /// # Errors
+    /// [`crate::FailureKind::Conflict`] if the name is taken, [`crate::FailureKind::Request`] if the spec is invalid,
+    /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
+    /// may have been created.
+    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+        let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
+        self.change(async |mut admin: Stub, budget| admin.create_keyspace(with_timeout(request.clone(), budget)).await)
+            .await
+    }
+
+    /// Alters a keyspace. Unset fields of `spec` are left unchanged.
+    ///
+    /// # Errors
+    /// As [`Admin::create_keyspace`]; also [`crate::FailureKind::Request`] if the keyspace does not exist.
+    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+        let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
+        self.change(async |mut admin: Stub, budget| admin.alter_keyspace(with_timeout(request.clone(), budget)).await)
+            .await
+    }
+
+    /// Drops a keyspace and all its data. Returns its id, which is never reused.
+    ///
+    /// # Errors
+    /// As [`Admin::alter_keyspace`].
+    pub async fn drop_keyspace(&self, name: &str) -> Result<u32, ClientError> {
+        let request = proto::DropKeyspaceRequest { name: name.to_owned() };
+        let reply: proto::DropKeyspaceReply = self
+            .change(async |mut admin: Stub, budget| admin.drop_keyspace(with_timeout(request.clone(), budget)).await)
+            .await?;
+        self.inner.pool.cache.evict(name);
+        Ok(reply.id)
+    }
+
+    /// Describes the named keyspaces (all if `names` is empty), from the responding node's map.
+    ///
+    /// # Errors
+    /// No node responded, or a name is unknown.
+    pub async fn keyspaces(&self, names: &[&str]) -> Result<Vec<KeyspaceDescription>, ClientError> {
+        let request = proto::ListKeyspacesRequest { names: names.iter().map(|name| (*name).to_owned()).collect() };
+        let reply: proto::ListKeyspacesReply = self
+            .lookup(async |mut admin: Stub, budget| admin.list_keyspaces(with_timeout(request.clone(), budget)).await)
+            .await?;
+        Ok(reply.keyspaces)
+    }
+
+    /// Lists the cluster's nodes, with their liveness as seen by the responding node.
+    ///
+    /// # Errors
+    /// No node responded.
+    pub async fn nodes(&self) -> Result<Vec<NodeDescription>, ClientError> {
+        let request = proto::ListNodesRequest {};
+        let reply: proto::ListNodesReply =
+            self.lookup(async |mut admin: Stub, budget| admin.list_nodes(with_timeout(request, budget)).await).await?;
+        Ok(reply.nodes)
+    }
+
+    /// Lists which features each mode supports, one row per feature.
+    ///
+    /// # Errors
+    /// No node responded.
+    pub async fn capabilities(&self) -> Result<Vec<Capability>, ClientError> {
+        let request = proto::CapabilitiesRequest {};
+        let reply: proto::CapabilitiesReply = self
+            .lookup(async |mut admin: Stub, budget| admin.capabilities(with_timeout(request, budget)).await)
+            .await?;
+        Ok(reply.rows)
+    }
+
+    /// Requests the status of all nodes concurrently. Unreachable nodes are listed with their error.
+    pub async fn node_status(&self) -> Vec<NodeReport> {
+        cluster_status(&self.inner, self.timeout).await
+    }
+
+    pub(crate) async fn lookup<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
+        self.lookup_with(RetryPolicy::Always, send).await
+    }
+
+    /// A slow lookup: a single attempt gets the whole timeout.
+    pub(crate) async fn lookup_once<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
+        self.lookup_with(RetryPolicy::Never, send).await
+    }
+
+    async fn lookup_with<T>(&self, repeat: RetryPolicy, send: impl Request<T>) -> Result<T, ClientError> {
+        let send = |channel, budget| send(stub(channel), budget);
+        self.call(repeat, send).await.map_err(|failure| failure.without_effect().into())
+    }
+
+    pub(crate) async fn change<T>(&self, send: impl Request<T>) -> Result<T, ClientError> {
+        Ok(self.call(RetryPolicy::Never, |channel, budget| send(stub(channel), budget)).await?)
+    }
+
+    /// Tries the nodes in turn, as directed by [`next_step`].
+    pub(crate) async fn call<T>(&self, repeat: RetryPolicy, send: impl ChannelRequest<T>) -> Result<T, Failure> {
+        let (nodes, deadline) = (&self.inner.pool, Instant::now() + self.timeout);
+        let mut state = RetryState::new(&self.inner.options, self.timeout);
+        loop {
+            let address = match state.round.pop_front() {
+                Some(address) => address,
+                None if state.rounds == 0 || state.back_off(&self.inner, deadline).await => {
+                    state.begin_round(nodes.addresses_unresponsive_last().into(), false);
+                    continue;
+                }
+                None => return Err(state.into_failure(self.timeout, true).failure),
+            };
+            let sent_at = Instant::now();
+            let failure = match self.attempt(&address, deadline, repeat, &send, &mut state).await {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => failure,
+            };
+            state.record_failure(nodes, &address, sent_at, &failure, repeat);
+            match next_step(&failure, repeat) {
+                RetryStep::GiveUp => return Err(state.into_failure(self.timeout, false).failure),
+                RetryStep::Next => {}
+                RetryStep::Leader(leader) if state.may_follow_hint() => state.try_next(leader.into()),
+                RetryStep::Leader(_) => {}
+                RetryStep::Pause(pause) => state.pause(pause),
+            }
+            if Instant::now() >= deadline {
+                return Err(state.into_failure(self.timeout, true).failure);
+            }
+        }
+    }
+
+    async fn attempt<T>(
+        &self,
+        address: &str,
+        deadline: Instant,
+        repeat: RetryPolicy,
+        send: &impl ChannelRequest<T>,
+        state: &mut RetryState,
+    ) -> Result<T, Failure> {
+        let left = || deadline.saturating_duration_since(Instant::now());
+        let node = self.inner.pool.connect(address, None, left()).await?;
+        // A change waits for the metadata leader and for the updated map, so it gets all the remaining time.
+        let budget =
+            if repeat == RetryPolicy::Always { left().min(self.inner.options.attempt_timeout) } else { left() };
+        state.record_send(Instant::now());
+        match timeout(budget, send(node.channel.clone(), budget)).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(Failure::from_status(&status, address)),
+            Err(_elapsed) => Err(Failure::no_answer(address, budget)),
+        }
+    }
+}
+
+impl Client {
+    /// Returns a handle for administrative requests.
+    #[must_use]
+    pub fn admin(&self) -> Admin {
+        Admin::new(self.inner.clone())
+    }
+}
+
+/// A client of the admin service. The list of a large cluster's shards exceeds tonic's default limit of 4 MiB.
+pub(crate) fn stub(channel: Channel) -> Stub {
+    AdminClient::new(channel).max_decoding_message_size(crate::transport::connection::REPLY_BYTES_MAX)
+}

@@ -1,0 +1,265 @@
+//! The get builder: reads one key at a read level.
+
+use super::{
+    operation::check_key,
+    reply::{Entry, GetReply, ResponseMeta, entry_from, level_to_proto, meta_from, unexpected_response},
+    session::SessionState,
+    write::with_timeout,
+};
+use crate::{
+    client::Inner,
+    error::ClientError,
+    failure::Failure,
+    retry::{Attempt, Call, RetryPolicy, hedge::run_get},
+    routing::{
+        selector::Route,
+        shard_map::{Address, Target},
+    },
+    transport::convert,
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Effect, Mode, ReadLevel, Refused,
+    frame::{Body, Outcome},
+    proto,
+};
+use std::{
+    future::IntoFuture,
+    pin::Pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+/// Settings shared by all reads through one keyspace handle.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadContext {
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) keyspace: Arc<str>,
+    pub(crate) timeout: Duration,
+    pub(crate) level: Option<ReadLevel>,
+    pub(crate) session: Option<Arc<SessionState>>,
+    /// The handle's own session, used when the keyspace's default level is `session`.
+    pub(crate) implicit_session: Arc<SessionState>,
+}
+
+impl ReadContext {
+    /// The level to request in an attempt.
+    pub(crate) fn level_sent(&self, elapsed: Duration) -> Option<ReadLevel> {
+        self.level.map(|level| level_after(level, elapsed))
+    }
+
+    /// The session token to send with an attempt.
+    pub(crate) fn session_token(&self, attempt: &Attempt) -> Bytes {
+        let route = attempt.shard_route.as_ref();
+        match &self.session {
+            Some(session) => session.token_for(route),
+            None if self.level.is_some() => Bytes::new(),
+            None => self
+                .session_state()
+                .map_or_else(Bytes::new, |implicit_session| implicit_session.implicit_token_for(route)),
+        }
+    }
+
+    /// Rejects level `session` outside a session, where it would guarantee nothing.
+    pub(crate) fn check(&self) -> Result<(), Refused> {
+        if self.level != Some(ReadLevel::Session) || self.session.is_some() {
+            return Ok(());
+        }
+        let problem = "level session needs a session: read through Keyspace::session() or Session::from_token()";
+        Err(Refused::Malformed { field: "level", problem: problem.to_owned() })
+    }
+
+    /// Updates client state from a response, and restores the caller's staleness bound in the receipt.
+    pub(crate) fn on_response(&self, target: &Target, delivered: &mut ResponseMeta, served_at: Option<&str>) {
+        let pool = &self.inner.pool;
+        let is_map_current = pool.observe_response(&self.keyspace, delivered, self.session_state());
+        if is_map_current && matches!(delivered.receipt.level, Some(ReadLevel::Linearizable)) {
+            pool.update_leader(&self.keyspace, target, served_at, delivered.receipt.node);
+        }
+        if let (Some(ReadLevel::Bounded(_)), Some(requested @ ReadLevel::Bounded(_))) =
+            (delivered.receipt.level, self.level)
+        {
+            delivered.receipt.level = Some(requested);
+        }
+    }
+
+    /// Handles a read's final failure. In an AP keyspace, an implicit session may depend on a node that never returns,
+    /// so it fails once and is then reset. An explicit session keeps failing.
+    pub(crate) fn on_failure(&self, failure: &Failure) {
+        let is_leaderless = self.inner.pool.cache.mode(&self.keyspace) == Some(Mode::Ap);
+        if is_leaderless && self.session.is_none() && failure.is_session_not_met() {
+            self.implicit_session.reset();
+        }
+    }
+
+    /// The session that tracks responses: the explicit one, or else the implicit one.
+    fn session_state(&self) -> Option<&SessionState> {
+        self.inner.pool.session_state(&self.keyspace, self.session.as_ref(), &self.implicit_session)
+    }
+}
+
+/// The level to request `elapsed` after the call was first sent.
+///
+/// `bounded(b)` promises a state that was current at most *b* before the request was sent, on the caller's clock. For a
+/// call first sent at *t*, any state as of *t − b* or later will do. A server that receives `bounded(b')` at *t + e*
+/// proves a state as of *t + e − b'* or later, which is enough if *b' ≤ b + e*. So a retry may request at most *b + e*;
+/// rounding down to milliseconds keeps it within that.
+fn level_after(level: ReadLevel, elapsed: Duration) -> ReadLevel {
+    match level {
+        ReadLevel::Bounded(bound) => {
+            let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+            ReadLevel::Bounded(Duration::from_millis(millis(bound).saturating_add(millis(elapsed))))
+        }
+        other => other,
+    }
+}
+
+/// A get that has not been sent: set its options, then `.await` it.
+#[must_use = "a get is sent when it is awaited"]
+#[derive(Debug)]
+pub struct Get {
+    pub(crate) context: ReadContext,
+    pub(crate) target: Target,
+    pub(crate) key: Bytes,
+    /// The first node it was sent to.
+    first_node: OnceLock<Address>,
+    /// For a hedged read: the node that the first request is waiting for.
+    avoided: Option<Address>,
+}
+
+impl Get {
+    pub(crate) fn new(context: ReadContext, key: Bytes) -> Self {
+        Get { context, target: Target::Key(key.clone()), key, first_node: OnceLock::new(), avoided: None }
+    }
+
+    /// A copy of this read that avoids the node it was sent to.
+    pub(crate) fn hedge(&self) -> Self {
+        Get { avoided: self.first_node.get().cloned(), ..Get::new(self.context.clone(), self.key.clone()) }
+    }
+
+    /// Sets the read level: how fresh the result must be.
+    pub fn level(mut self, level: ReadLevel) -> Self {
+        self.context.level = Some(level);
+        self
+    }
+
+    /// Sets the total timeout over all attempts.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.context.timeout = timeout;
+        self
+    }
+}
+
+impl Call for Get {
+    type Reply = (ResponseMeta, Option<Entry>, Bytes);
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.context.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, default: Option<ReadLevel>) -> Route {
+        Route::of(self.context.level.or(default))
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    fn session_token(&self, attempt: &Attempt) -> Bytes {
+        self.context.session_token(attempt)
+    }
+
+    fn on_send(&self, node: &Address) {
+        let _ = self.first_node.set(node.clone());
+    }
+
+    fn avoided_node(&self) -> Option<&Address> {
+        self.avoided.as_ref()
+    }
+
+    fn supports_frames(&self) -> bool {
+        true
+    }
+
+    fn to_frame(&self, attempt: &Attempt) -> Option<Body> {
+        Some(Body::Get { key: self.key.clone(), level: self.context.level_sent(attempt.elapsed) })
+    }
+
+    fn decode_outcome(&self, outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        match outcome {
+            Outcome::Found { delivered, entry, context } => {
+                Ok((delivered.into(), entry.map(|entry| convert::entry(&self.key, entry)), context))
+            }
+            Outcome::Written { .. } | Outcome::Failed(_) => Err(unexpected_response(node)),
+        }
+    }
+
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt));
+        let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
+        let request = proto::GetRequest { header: Some(header), key: self.key.clone(), level };
+        let node = &*attempt.node.address;
+        let reply = attempt.node.kv().get(with_timeout(request, attempt.budget)).await;
+        let reply = reply.map_err(|status| Failure::from_status(&status, node))?.into_inner();
+        Ok((meta_from(reply.receipt, node)?, reply.entry.map(entry_from), reply.context))
+    }
+}
+
+impl IntoFuture for Get {
+    type Output = Result<GetReply, ClientError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            check_key(&self.key)?;
+            self.context.check()?;
+            let response = run_get(&self).await.inspect_err(|error| self.context.on_failure(&error.failure));
+            let response = response.map_err(|error| Failure { effect: Effect::None, ..error.failure })?;
+            let served_at = response.served_at();
+            let (mut delivered, entry, context) = response.reply;
+            self.context.on_response(&self.target, &mut delivered, served_at.as_deref());
+            Ok(GetReply { entry, receipt: delivered.receipt, context })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn other_levels_do_not_change_on_retry() {
+        for level in [ReadLevel::Linearizable, ReadLevel::Session, ReadLevel::Local] {
+            assert_eq!(level_after(level, Duration::from_secs(9)), level);
+        }
+    }
+
+    proptest! {
+        /// A retry never accepts an older state than the first attempt would have.
+        #[test]
+        fn retried_bounded_read_keeps_original_bound(
+            bound_ms in 0..10_000_u64, elapsed_micros in 0..60_000_000_u64, more_micros in 0..1_000_000_u64,
+        ) {
+            let (bound, elapsed) = (Duration::from_millis(bound_ms), Duration::from_micros(elapsed_micros));
+            let first_sent = Duration::from_secs(100);
+            let requested = |elapsed| match level_after(ReadLevel::Bounded(bound), elapsed) {
+                ReadLevel::Bounded(bound) => bound,
+                other => panic!("{other}"),
+            };
+            // The server proves a state as of this moment, on the caller's clock.
+            let proven = first_sent + elapsed - requested(elapsed);
+            prop_assert!(proven >= first_sent - bound);
+            prop_assert!(proven < first_sent - bound + Duration::from_millis(1), "the bound is no stricter than needed");
+            prop_assert!(requested(elapsed + Duration::from_micros(more_micros)) >= requested(elapsed));
+        }
+    }
+}

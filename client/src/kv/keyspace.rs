@@ -1,0 +1,252 @@
+//! The keyspace handle, typed by consistency mode.
+//!
+//! Conditions, increments and atomic batches need consensus, so they exist only on [`Keyspace<Cp>`]. The choice of
+//! acknowledgement level exists only on [`Keyspace<Ap>`].
+
+use super::{
+    get::{Get, ReadContext},
+    into_bytes::IntoBytes,
+    operation::{Condition, Delete, Increment, Put},
+    scan::Scan,
+    session::{Session, SessionState},
+    write::{Batch, Identity, Write, WriteContext},
+};
+use crate::client::Inner;
+use kvorum_api::{ReadLevel, proto};
+use std::{marker::PhantomData, sync::Arc, time::Duration};
+
+/// Marks a CP keyspace: replicated by Raft, linearizable.
+#[derive(Clone, Copy, Debug)]
+pub enum Cp {}
+
+/// Marks an AP keyspace: leaderless, eventually consistent, available while one replica is.
+#[derive(Clone, Copy, Debug)]
+pub enum Ap {}
+
+/// A handle to one keyspace. Cheap to clone. Nothing is sent until an operation is awaited.
+#[derive(Debug)]
+pub struct Keyspace<M> {
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    timeout: Duration,
+    level: Option<ReadLevel>,
+    session: Option<Arc<SessionState>>,
+    implicit_session: Arc<SessionState>,
+    mode: PhantomData<M>,
+}
+
+impl<M> Clone for Keyspace<M> {
+    fn clone(&self) -> Self {
+        let (inner, name) = (self.inner.clone(), self.name.clone());
+        Keyspace {
+            inner,
+            name,
+            session: self.session.clone(),
+            implicit_session: self.implicit_session.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<M> Keyspace<M> {
+    pub(crate) fn new(inner: Arc<Inner>, name: &str) -> Self {
+        let timeout = inner.options.timeout;
+        Keyspace {
+            inner,
+            name: name.into(),
+            timeout,
+            level: None,
+            session: None,
+            implicit_session: Arc::default(),
+            mode: PhantomData,
+        }
+    }
+
+    /// The keyspace's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Sets the total timeout of each call made through this handle.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets this handle's default read level, in place of the keyspace's. If the keyspace's default is
+    /// [`ReadLevel::Session`], the handle and its clones form an implicit session. Requesting that level explicitly is
+    /// rejected outside a [`Session`].
+    #[must_use]
+    pub fn with_level(mut self, level: ReadLevel) -> Self {
+        self.level = Some(level);
+        self
+    }
+
+    /// Starts a session: its reads reflect its earlier reads and writes, whichever replica serves them.
+    #[must_use]
+    pub fn session(&self) -> Session<M> {
+        Session::begin(self, SessionState::default())
+    }
+
+    pub(crate) fn in_session(mut self, state: Arc<SessionState>) -> Self {
+        self.session = Some(state);
+        self
+    }
+
+    /// The keyspace's maximum value size in bytes, once known from a handshake.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> Option<u64> {
+        self.inner.pool.cache.value_bytes_max(&self.name)
+    }
+
+    /// Reads one key.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::ReadLevel;
+    /// use std::time::Duration;
+    ///
+    /// let orders = client.keyspace("orders");
+    /// let reply = orders.get("1001").level(ReadLevel::Bounded(Duration::from_millis(200))).await?;
+    /// println!("{:?}, no older than {:?}", reply.entry, reply.receipt.staleness);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get(&self, key: impl IntoBytes) -> Get {
+        Get::new(self.read_context(), key.into_bytes())
+    }
+
+    /// Reads many keys, in placement order.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// let mut scan = client.keyspace("orders").scan().prefix("2024-").limit(100).await?;
+    /// while let Some(entry) = scan.next().await? {
+    ///     println!("{:?}", entry.key);
+    /// }
+    /// if let Some(last) = scan.position().cloned() {
+    ///     let rest = client.keyspace("orders").scan().prefix("2024-").after(last).await?;
+    ///     drop(rest);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn scan(&self) -> Scan {
+        Scan { context: self.read_context(), request: proto::ScanRequest::default() }
+    }
+
+    /// Stores a value.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use std::time::Duration;
+    ///
+    /// let sessions = client.keyspace("sessions");
+    /// let written = sessions.put("7f3a", "alice").ttl(Duration::from_secs(3_600)).if_absent().await?;
+    /// println!("version {:?}", written.version());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Write<Put, M> {
+        self.write(Put::new(key, value))
+    }
+
+    /// Removes a key. Succeeds if the key is absent.
+    pub fn delete(&self, key: impl IntoBytes) -> Write<Delete, M> {
+        self.write(Delete::new(key))
+    }
+
+    pub(crate) fn read_context(&self) -> ReadContext {
+        ReadContext {
+            inner: self.inner.clone(),
+            keyspace: self.name.clone(),
+            timeout: self.timeout,
+            level: self.level,
+            session: self.session.clone(),
+            implicit_session: self.implicit_session.clone(),
+        }
+    }
+
+    pub(crate) fn write_context(&self) -> WriteContext {
+        WriteContext {
+            inner: self.inner.clone(),
+            keyspace: self.name.clone(),
+            timeout: self.timeout,
+            identity: Identity::Fresh,
+            ack: None,
+            session: self.session.clone(),
+            implicit_session: self.implicit_session.clone(),
+        }
+    }
+
+    pub(crate) fn write<O>(&self, operation: O) -> Write<O, M> {
+        Write { context: self.write_context(), operation, mode: PhantomData }
+    }
+}
+
+impl Keyspace<Cp> {
+    /// Returns the handle for an `ap` keyspace: any replica can serve a request, writes choose how many replicas must
+    /// acknowledge, and there are no conditions. A write with an unknown outcome is not retried: it fails with
+    /// [`crate::ClientError::Failed`] and [`crate::Effect::Unknown`], and may become visible at any time.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::{ReadLevel, WriteAck};
+    ///
+    /// let carts = client.keyspace("carts").leaderless();
+    /// let written = carts.put("alice", "3 apples").ack(WriteAck::One).await?;
+    /// println!("on {} replicas by now", written.receipt.durable_replicas);
+    /// println!("{:?}", carts.get("alice").level(ReadLevel::Quorum).await?.entry);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn leaderless(&self) -> Keyspace<Ap> {
+        let Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData } = self.clone();
+        Keyspace { inner, name, timeout, level, session, implicit_session, mode: PhantomData }
+    }
+
+    /// Stores `new` only if the key holds exactly `expected`. Otherwise [`crate::ClientError::NotApplied`] carries the
+    /// current entry.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::ClientError;
+    ///
+    /// match client.keyspace("orders").compare_and_set("1001", "paid", "shipped").await {
+    ///     Ok(_) => println!("shipped"),
+    ///     Err(ClientError::NotApplied(answer)) => println!("another writer was first: {answer}"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn compare_and_set(&self, key: impl IntoBytes, expected: impl IntoBytes, new: impl IntoBytes) -> Write<Put> {
+        self.put(key, new).condition(Condition::Value(expected.into_bytes()))
+    }
+
+    /// Adds to a decimal 64-bit signed integer; an absent key counts from 0.
+    pub fn increment(&self, key: impl IntoBytes, delta: i64) -> Write<Increment> {
+        self.write(Increment::new(key, delta))
+    }
+
+    /// Starts an atomic batch, whose keys must all be in one shard. For independent writes to any keys, use
+    /// [`Keyspace::write_many`].
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
+    /// use kvorum_client::{Condition, Put};
+    ///
+    /// let accounts = client.keyspace("accounts");
+    /// let first = Put::new("log/1", "-5").condition(Condition::Absent);
+    /// let both = accounts.batch().increment("alice", -5).operation(first);
+    /// assert_eq!(both.await?.results.len(), 2);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn batch(&self) -> Write<Batch> {
+        self.write(Batch::default())
+    }
+}

@@ -1,0 +1,503 @@
+//! Scans: stream entries in placement order, one shard at a time, holding one message in memory.
+//!
+//! ```text
+//!   shard 1 ── its leader (or a replica, by level) ──▶ messages ──▶ end ─┐
+//!   shard 2 ◀────────────────────────────────────────────────────────────┘  … to the last shard within the bounds
+//! ```
+//!
+//! **Invariant.** Each shard is read at one log position, and is retried only until its first message. A later retry
+//! would mix positions, so the error goes to the caller, who can resume from [`ScanStream::position`]. A scan fails if
+//! its keyspace is dropped and re-created.
+//!
+//! Shards are not read in parallel, because placement order is what makes a scan resumable. The only read-ahead is the
+//! connection's flow-control window.
+
+use super::{
+    get::ReadContext,
+    into_bytes::IntoBytes,
+    reply::{Entry, entry_from, level_to_proto, meta_from},
+};
+use crate::{
+    client::Inner,
+    error::ClientError,
+    failure::Failure,
+    retry::{Attempt, Call, RetryPolicy, run, state::RetryState},
+    routing::{selector::Route, shard_map::Target},
+};
+use bytes::Bytes;
+use futures::Stream;
+use kvorum_api::{Effect, KeyspaceId, PlacementRange, ReadLevel, Receipt, Refused, Sharding, limits, proto};
+use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
+use tokio::time::{Instant, timeout};
+use tonic::Streaming;
+
+/// A scan that has not been sent: set its options, then `.await` it for the stream.
+#[must_use = "a scan is sent when it is awaited"]
+#[derive(Debug)]
+pub struct Scan {
+    pub(crate) context: ReadContext,
+    pub(crate) request: proto::ScanRequest,
+}
+
+impl Scan {
+    /// Only keys that begin with `prefix`.
+    pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
+        let prefix = prefix.into_bytes();
+        self.request.end = after_prefix(&prefix);
+        self.request.start = prefix;
+        self
+    }
+
+    /// Only keys at or above `start`. Empty: from the first key.
+    pub fn start(mut self, start: impl IntoBytes) -> Self {
+        self.request.start = start.into_bytes();
+        self
+    }
+
+    /// Only keys below `end`. Empty: to the last key.
+    pub fn end(mut self, end: impl IntoBytes) -> Self {
+        self.request.end = end.into_bytes();
+        self
+    }
+
+    /// Resumes after `key`, where an earlier scan with the same bounds and direction stopped
+    /// ([`ScanStream::position`]). The key need not still exist.
+    pub fn after(mut self, key: impl IntoBytes) -> Self {
+        self.request.after = key.into_bytes();
+        self
+    }
+
+    /// At most this many entries; 0 = all.
+    pub fn limit(mut self, entries: u64) -> Self {
+        self.request.limit = entries;
+        self
+    }
+
+    /// Scans in reverse placement order.
+    pub fn reverse(mut self) -> Self {
+        self.request.reverse = true;
+        self
+    }
+
+    /// Returns entries without their values.
+    pub fn keys_only(mut self) -> Self {
+        self.request.keys_only = true;
+        self
+    }
+
+    /// Allows key bounds on a hash-sharded keyspace, which requires reading every shard.
+    pub fn full_scan(mut self) -> Self {
+        self.request.full_scan = true;
+        self
+    }
+
+    /// Sets the read level, which applies per shard.
+    pub fn level(mut self, level: ReadLevel) -> Self {
+        self.context.level = Some(level);
+        self
+    }
+
+    /// Sets the time allowed for each shard's first message, over all attempts, and between later messages. The scan as
+    /// a whole has no time limit.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.context.timeout = timeout;
+        self
+    }
+
+    fn check(&self) -> Result<(), Refused> {
+        let request = &self.request;
+        for (field, key) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
+            check_bound(field, key)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the first message.
+    async fn begin(&self) -> Result<ScanStream, ClientError> {
+        let sharding = known_sharding(&self.context.inner, &self.context).await?;
+        if sharding == Sharding::Hash && self.is_bounded() && !self.request.full_scan {
+            let problem = "a keyspace sharded by hash has no ranges of keys: say full_scan to read every shard for \
+                           them, or scan without bounds";
+            return Err(Refused::Malformed { field: "start", problem: problem.to_owned() }.into());
+        }
+        let mut stream = ScanStream {
+            cursor: Cursor::begin(self, sharding),
+            remaining: (self.request.limit > 0).then_some(self.request.limit),
+            request: self.request.clone(),
+            context: self.context.clone(),
+            sharding,
+            keyspace: None,
+            open: None,
+            ready: VecDeque::new(),
+            receipts: Vec::new(),
+            position: None,
+        };
+        stream.open_next().await?;
+        Ok(stream)
+    }
+
+    fn is_bounded(&self) -> bool {
+        !self.request.start.is_empty() || !self.request.end.is_empty()
+    }
+}
+
+/// The first key after all that begin with `prefix`; empty if there is none.
+fn after_prefix(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
+fn check_bound(field: &'static str, key: &[u8]) -> Result<(), Refused> {
+    // The first bound after the longest key is one byte longer.
+    if key.len() <= limits::KEY_BYTES_MAX + 1 {
+        return Ok(());
+    }
+    Err(Refused::OverLimit {
+        field,
+        actual: key.len() as u64,
+        limit: "key_bytes_max",
+        max: limits::KEY_BYTES_MAX as u64,
+        fix: "use a shorter bound",
+    })
+}
+
+impl IntoFuture for Scan {
+    type Output = Result<ScanStream, ClientError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            self.check()?;
+            self.context.check()?;
+            match self.begin().await {
+                // The map was of a dropped keyspace with this name. Nothing was read yet, so refresh it and start
+                // again.
+                Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
+                    self.context.inner.pool.cache.evict(&self.context.keyspace);
+                    self.begin().await
+                }
+                started => started,
+            }
+        })
+    }
+}
+
+/// The keyspace's sharding. Fetches the shard map if it is not cached.
+pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
+    let deadline = Instant::now() + context.timeout;
+    let (mut state, mut reasons) = (RetryState::new(&inner.options, context.timeout), Vec::new());
+    if let Some((_, sharding)) = inner.pool.cache.id_and_sharding(&context.keyspace) {
+        return Ok(sharding);
+    }
+    for address in inner.pool.addresses_unresponsive_last() {
+        if let Some(sharding) = inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
+            return Ok(sharding);
+        }
+        let started_at = Instant::now();
+        let remaining = deadline.saturating_duration_since(started_at);
+        if let Err(failure) = inner.pool.connect(&address, Some(&context.keyspace), remaining).await {
+            state.record_failure(&inner.pool, &address, started_at, &failure, RetryPolicy::Always);
+            reasons.push(format!("{address}: {}", failure.message));
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+    }
+    match inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
+        Some(sharding) => Ok(sharding),
+        None if reasons.is_empty() => Ok(Sharding::Range),
+        None => {
+            let message = format!("no node answered within {:?}: {}", context.timeout, reasons.join("; "));
+            Err(Failure::not_sent("UNAVAILABLE", message, None).into())
+        }
+    }
+}
+
+/// The next shard to scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Cursor {
+    /// The shard that contains this placement key.
+    Forward(Bytes),
+    /// The shard that ends at this placement key; `None` is the last shard.
+    Backward(Option<Bytes>),
+    End,
+}
+
+impl Cursor {
+    fn begin(scan: &Scan, sharding: Sharding) -> Self {
+        let after = Some(&scan.request.after).filter(|key| !key.is_empty()).map(|key| sharding.placement_key(key));
+        let (start, end) = match sharding {
+            Sharding::Range => (scan.request.start.clone(), scan.request.end.clone()),
+            Sharding::Hash => (Bytes::new(), Bytes::new()),
+        };
+        if scan.request.reverse {
+            let end = Some(end).filter(|end| !end.is_empty());
+            // A missing bound sorts above every key.
+            Cursor::Backward(match (after, end) {
+                (Some(after), Some(end)) => Some(after.min(end)),
+                (after, end) => after.or(end),
+            })
+        } else {
+            Cursor::Forward(after.map_or(start.clone(), |after| after.max(start)))
+        }
+    }
+}
+
+/// The entries of a running scan. Yields nothing after an error or the end.
+#[derive(Debug)]
+pub struct ScanStream {
+    context: ReadContext,
+    request: proto::ScanRequest,
+    sharding: Sharding,
+    /// The keyspace id from the first response.
+    keyspace: Option<KeyspaceId>,
+    cursor: Cursor,
+    /// Entries left under the limit; `None` is unlimited.
+    remaining: Option<u64>,
+    open: Option<OpenShard>,
+    ready: VecDeque<proto::Entry>,
+    receipts: Vec<Receipt>,
+    position: Option<Bytes>,
+}
+
+/// The shard that is being read.
+#[derive(Debug)]
+struct OpenShard {
+    node: std::sync::Arc<str>,
+    /// The same node, unless it may have forwarded the scan.
+    served_at: Option<std::sync::Arc<str>>,
+    messages: Streaming<proto::ScanReply>,
+    target: Target,
+}
+
+impl ScanStream {
+    /// The next entry; `None` at the end.
+    ///
+    /// # Errors
+    /// The stream broke. Entries already returned are valid; the rest are missing.
+    pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
+        loop {
+            if self.remaining == Some(0) {
+                self.stop();
+            }
+            if let Some(entry) = self.ready.pop_front() {
+                self.remaining = self.remaining.map(|remaining| remaining - 1);
+                self.position = Some(entry.key.clone());
+                return Ok(Some(entry_from(entry)));
+            }
+            let Some(open) = &mut self.open else {
+                if self.cursor == Cursor::End {
+                    return Ok(None);
+                }
+                self.open_next().await?;
+                continue;
+            };
+            let idle_timeout = self.context.timeout;
+            match timeout(idle_timeout, open.messages.message()).await {
+                Ok(Ok(Some(message))) => self.accept_message(message)?,
+                Ok(Ok(None)) => self.open = None,
+                Ok(Err(status)) => {
+                    let failure = Failure::from_status(&status, &open.node);
+                    return Err(self.fail(failure));
+                }
+                Err(_elapsed) => {
+                    let failure = Failure::no_answer(&open.node, idle_timeout);
+                    return Err(self.fail(failure));
+                }
+            }
+        }
+    }
+
+    /// The receipts so far, one per shard opened.
+    #[must_use]
+    pub fn receipts(&self) -> &[Receipt] {
+        &self.receipts
+    }
+
+    /// The last key returned. Pass it to [`Scan::after`] to resume.
+    #[must_use]
+    pub fn position(&self) -> Option<&Bytes> {
+        self.position.as_ref()
+    }
+
+    /// The entries as a [`Stream`].
+    pub fn into_stream(self) -> impl Stream<Item = Result<Entry, ClientError>> + Send {
+        futures::stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) })
+    }
+
+    /// Opens the shard at the cursor and advances the cursor.
+    async fn open_next(&mut self) -> Result<(), ClientError> {
+        let (shard, placement) = self.shard_at_cursor();
+        let limit = self.remaining.unwrap_or(0);
+        let call = ShardScan {
+            context: self.context.clone(),
+            target: Target::Placement(placement),
+            request: proto::ScanRequest { shard, limit, ..self.request.clone() },
+        };
+        let response = match run(&self.context.inner, &call, self.context.timeout).await {
+            Ok(response) => response,
+            Err(error) => {
+                self.stop();
+                return Err(Failure { effect: Effect::None, ..error.failure }.into());
+            }
+        };
+        let served_at = response.served_at();
+        let (first, messages) = response.reply;
+        self.open = Some(OpenShard { node: response.node, served_at, messages, target: call.target });
+        match first {
+            Some(message) => self.accept_message(message),
+            None => {
+                self.open = None;
+                Ok(())
+            }
+        }
+    }
+
+    /// The shard to be read next, and a placement in it. Moves the cursor.
+    fn shard_at_cursor(&mut self) -> (u64, Bytes) {
+        let found = self.context.inner.pool.cache.read(&self.context.keyspace, |map| {
+            let entry = match &self.cursor {
+                Cursor::Forward(placement) => map.shard_of(placement),
+                Cursor::Backward(end) => map.shard_below(end.as_deref()),
+                Cursor::End => None,
+            }?;
+            Some((entry.id.0, entry.range.clone()))
+        });
+        // Without a map, request the whole keyspace from one server.
+        let Some((shard, range)) = found.flatten() else {
+            self.cursor = Cursor::End;
+            return (0, Bytes::new());
+        };
+        self.cursor = self.cursor_after(&range);
+        (shard, range.start)
+    }
+
+    /// The cursor position after the shard with this range.
+    fn cursor_after(&self, range: &PlacementRange) -> Cursor {
+        // Key bounds limit the shards only under range sharding.
+        let (first, last) = match self.sharding {
+            Sharding::Range => (self.request.start.clone(), self.request.end.clone()),
+            Sharding::Hash => (Bytes::new(), Bytes::new()),
+        };
+        match &range.end {
+            _ if self.request.reverse && range.start <= first => Cursor::End,
+            _ if self.request.reverse => Cursor::Backward(Some(range.start.clone())),
+            Some(end) if last.is_empty() || *end < last => Cursor::Forward(end.clone()),
+            Some(_) | None => Cursor::End,
+        }
+    }
+
+    fn accept_message(&mut self, message: proto::ScanReply) -> Result<(), ClientError> {
+        let Some(open) = &self.open else { return Ok(()) };
+        if message.receipt.is_some() {
+            match meta_from(message.receipt, &open.node) {
+                Ok(mut meta) => {
+                    if *self.keyspace.get_or_insert(meta.keyspace.unwrap_or_default())
+                        != meta.keyspace.unwrap_or_default()
+                    {
+                        let text = "the keyspace was dropped and re-created during the scan".to_owned();
+                        return Err(self.fail(Failure::not_sent("UNKNOWN_KEYSPACE", text, None)));
+                    }
+                    self.context.on_response(&open.target, &mut meta, open.served_at.as_deref());
+                    self.receipts.push(meta.receipt);
+                }
+                Err(failure) => return Err(self.fail(failure)),
+            }
+        }
+        self.ready.extend(message.entries);
+        Ok(())
+    }
+
+    fn stop(&mut self) {
+        self.open = None;
+        self.cursor = Cursor::End;
+        self.ready.clear();
+    }
+
+    fn fail(&mut self, failure: Failure) -> ClientError {
+        self.stop();
+        if let Some(node) = &failure.node {
+            self.context.inner.pool.record_failure(node, &failure, Instant::now());
+        }
+        let message =
+            format!("the scan was interrupted: {}: restart it, or resume after its last key", failure.message);
+        Failure { effect: Effect::None, message, ..failure }.into()
+    }
+}
+
+/// One shard of a scan.
+#[derive(Debug)]
+pub(crate) struct ShardScan {
+    pub(crate) context: ReadContext,
+    pub(crate) target: Target,
+    pub(crate) request: proto::ScanRequest,
+}
+
+impl Call for ShardScan {
+    type Reply = (Option<proto::ScanReply>, Streaming<proto::ScanReply>);
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.context.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.target
+    }
+
+    fn route(&self, default: Option<ReadLevel>) -> Route {
+        Route::of(self.context.level.or(default))
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        RetryPolicy::Always
+    }
+
+    fn bytes(&self) -> usize {
+        self.request.start.len() + self.request.end.len()
+    }
+
+    fn session_token(&self, attempt: &Attempt) -> Bytes {
+        self.context.session_token(attempt)
+    }
+
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
+        let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
+        open(attempt, proto::ScanRequest { header, level, ..self.request.clone() }).await
+    }
+}
+
+/// Starts a scan on a node and waits for its first message.
+pub(crate) async fn open(
+    attempt: &Attempt,
+    request: proto::ScanRequest,
+) -> Result<(Option<proto::ScanReply>, Streaming<proto::ScanReply>), Failure> {
+    // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
+    // it. Dropping the stream cancels it on the server.
+    let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
+    let mut messages = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_inner();
+    let first = messages.message().await.map_err(to_failure)?;
+    Ok((first, messages))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn prefix_range_contains_exactly_the_prefixed_keys(
+            prefix in prop::collection::vec(250_u8.., 1..4),
+            rest in prop::collection::vec(any::<u8>(), 0..3),
+            other in prop::collection::vec(250_u8.., 0..4),
+        ) {
+            let end = after_prefix(&prefix);
+            let inside = |key: &[u8]| key >= &prefix[..] && (end.is_empty() || key < &end[..]);
+            prop_assert!(inside(&[prefix.clone(), rest].concat()));
+            prop_assert_eq!(inside(&other), other.starts_with(&prefix));
+        }
+    }
+}

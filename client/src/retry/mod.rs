@@ -1,0 +1,456 @@
+//! The retry loop for gets, writes and scans.
+//!
+//! A round tries the leader, the other replicas and the endpoints in turn. After a failure, `next_step` chooses to give
+//! up, follow a leader hint, try the next node, or pause. A newer shard map reroutes the call immediately. Rounds are
+//! separated by exponential backoff with jitter.
+//!
+//! **Invariant.** A request with an unknown effect is resent only if that is harmless: a read, or a write with the same
+//! request id. The deadline covers all attempts.
+
+pub(crate) mod hedge;
+pub(crate) mod inflight;
+pub(crate) mod request_id;
+pub(crate) mod state;
+pub(crate) mod unknown_write;
+pub(crate) mod write_call;
+
+use crate::{
+    client::Inner,
+    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
+    kv::reply::unexpected_response,
+    routing::{
+        cache::ShardRoute,
+        selector::{Health, Route},
+        shard_map::{Address, Target},
+    },
+    transport::{batcher::QueuedCall, connection::Connection},
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Effect, Mode, ReadLevel, Retry, WriteAck,
+    frame::{Body, Outcome},
+};
+use state::{CallFailure, RetryState};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+
+/// When a request with an unknown outcome may be resent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// The request is read-only.
+    Always,
+    /// The shard deduplicates it by request id.
+    WithSameId,
+    /// A second copy could be applied too.
+    Never,
+}
+
+/// The context of one attempt.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    pub(crate) node: Arc<Connection>,
+    pub(crate) shard_route: Option<ShardRoute>,
+    /// Time since the call was first sent.
+    pub(crate) elapsed: Duration,
+    /// This attempt's timeout. Sent with the request, so that the server can report the outcome before it expires.
+    pub(crate) budget: Duration,
+    /// Whether the node may forward it.
+    pub(crate) may_forward: bool,
+}
+
+impl Attempt {
+    /// The epoch to send. A non-zero epoch requests a redirect instead of forwarding.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
+    }
+}
+
+/// A request that the retry loop can send to one node after another.
+pub(crate) trait Call: Sync {
+    type Reply: Send;
+
+    fn keyspace(&self) -> &Arc<str>;
+    fn target(&self) -> &Target;
+    /// Which replicas can serve it in a CP keyspace. `default` is the keyspace's default read level.
+    fn route(&self, default: Option<ReadLevel>) -> Route;
+    fn retry_policy(&self) -> RetryPolicy;
+    /// The bytes it counts against the in-flight limit.
+    fn bytes(&self) -> usize;
+
+    /// Resolves the current route. A write also assigns its ticket to the shard.
+    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
+        inner.pool.cache.route(self.keyspace(), self.target())
+    }
+
+    /// Waits until the call may be sent to its shard.
+    fn admit(
+        &self,
+        _inner: &Inner,
+        _node: &str,
+        _deadline: Instant,
+    ) -> impl Future<Output = Result<(), Failure>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Discards the call's stamp, which a server rejected without effect.
+    fn restamp(&self) {}
+
+    /// Called just before the call is sent to a node.
+    fn on_send(&self, _node: &Address) {}
+
+    /// The node to try first, if it is healthy.
+    fn preferred_node(&self) -> Option<&Address> {
+        None
+    }
+
+    /// The node to try last.
+    fn avoided_node(&self) -> Option<&Address> {
+        None
+    }
+
+    /// The acknowledgement level, if the call sets one.
+    fn ack(&self) -> Option<WriteAck> {
+        None
+    }
+
+    /// The session token for the target shard.
+    fn session_token(&self, _attempt: &Attempt) -> Bytes {
+        Bytes::new()
+    }
+
+    fn supports_frames(&self) -> bool {
+        false
+    }
+
+    /// The call's frame form, if it has one.
+    fn to_frame(&self, _attempt: &Attempt) -> Option<Body> {
+        None
+    }
+
+    /// Converts the outcome in a response frame.
+    fn decode_outcome(&self, _outcome: Outcome, node: &str) -> Result<Self::Reply, Failure> {
+        Err(unexpected_response(node))
+    }
+
+    /// Sends the call as its own gRPC request.
+    fn send(&self, inner: &Inner, attempt: &Attempt) -> impl Future<Output = Result<Self::Reply, Failure>> + Send;
+}
+
+/// A response, and the address it came from.
+pub(crate) struct CallResponse<T> {
+    pub(crate) reply: T,
+    pub(crate) node: Address,
+    /// Whether that node may have forwarded the request.
+    pub(crate) may_be_forwarded: bool,
+}
+
+impl<T> CallResponse<T> {
+    /// The address of the node that served the request, if that is known.
+    pub(crate) fn served_at(&self) -> Option<Address> {
+        (!self.may_be_forwarded).then(|| self.node.clone())
+    }
+}
+
+/// What to do after a failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RetryStep {
+    GiveUp,
+    Next,
+    Leader(String),
+    Pause(Duration),
+}
+
+/// Chooses the next step after a failure. Pure.
+pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
+    if failure.effect == Effect::Unknown && policy == RetryPolicy::Never {
+        return RetryStep::GiveUp;
+    }
+    // The limit is backpressure, so the caller must see it.
+    if failure.is(CLIENT_OVERLOADED) {
+        return RetryStep::GiveUp;
+    }
+    match (failure.retry, &failure.leader) {
+        (Retry::Never, _) => RetryStep::GiveUp,
+        // The next replica may be fresh enough; the leader is tried after it.
+        (Retry::Elsewhere, Some(_)) if failure.is_level_not_met() => RetryStep::Next,
+        (Retry::Elsewhere, Some(leader)) => RetryStep::Leader(leader.address.clone()),
+        (Retry::Elsewhere, None) | (Retry::SameRequestId, _) => RetryStep::Next,
+        (Retry::Later(pause), _) => RetryStep::Pause(pause),
+    }
+}
+
+/// Retries the call until it gets a response, must not be retried, or reaches its deadline.
+pub(crate) async fn run<C: Call>(
+    inner: &Inner,
+    call: &C,
+    time_limit: Duration,
+) -> Result<CallResponse<C::Reply>, CallFailure> {
+    let deadline = Instant::now() + time_limit;
+    let mut state = RetryState::new(&inner.options, time_limit);
+    loop {
+        let address = match state.round.pop_front() {
+            Some(address) => address,
+            None if state.rounds == 0 || state.back_off(inner, deadline).await => {
+                let is_unrouted = !inner.pool.cache.can_route(call.keyspace());
+                state.begin_round(round(inner, call), is_unrouted);
+                continue;
+            }
+            None => return Err(state.into_failure(time_limit, true)),
+        };
+        let started_at = Instant::now();
+        let failure = match try_node(inner, call, &address, deadline, &mut state).await {
+            Ok(Some(response)) => return Ok(response),
+            Ok(None) => {
+                state.reroute(round(inner, call));
+                continue;
+            }
+            Err(failure) => failure,
+        };
+        tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
+        state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
+        if failure.breaker_failure().is_some() && needs_forwarding(inner, call) {
+            inner.pool.prefer_reached(&mut state.round);
+        }
+        if !apply_failure(inner, call, &address, &failure, &mut state) {
+            match next_step(&failure, call.retry_policy()) {
+                RetryStep::GiveUp => return Err(state.into_failure(time_limit, false)),
+                RetryStep::Next => {}
+                RetryStep::Leader(leader) => follow_leader_hint(inner, call, leader, &mut state),
+                RetryStep::Pause(pause) => state.pause(pause),
+            }
+        }
+        if Instant::now() >= deadline {
+            return Err(state.into_failure(time_limit, true));
+        }
+    }
+}
+
+fn route<C: Call>(inner: &Inner, call: &C) -> Route {
+    let cache = &inner.pool.cache;
+    match cache.mode(call.keyspace()) {
+        Some(Mode::Ap) => Route::Nearest,
+        Some(Mode::Cp) | None => call.route(cache.default_level(call.keyspace())),
+    }
+}
+
+fn needs_forwarding<C: Call>(inner: &Inner, call: &C) -> bool {
+    inner.pool.needs_forwarding(call.keyspace(), call.target(), || route(inner, call))
+}
+
+fn round<C: Call>(inner: &Inner, call: &C) -> std::collections::VecDeque<Address> {
+    let mut round = inner.pool.round(call.keyspace(), call.target(), route(inner, call));
+    if needs_forwarding(inner, call) {
+        inner.pool.prefer_reached(&mut round);
+    }
+    if let Some(preferred) = call.preferred_node().filter(|address| inner.pool.health(address) <= Health::Slow) {
+        round.retain(|address| address != preferred);
+        round.push_front(preferred.clone());
+    }
+    if let Some(avoided) = call.avoided_node().and_then(|avoided| round.iter().position(|address| address == avoided)) {
+        let avoided = round.remove(avoided);
+        round.extend(avoided);
+    }
+    round
+}
+
+/// One attempt on one node. Returns `None` without sending if the handshake supplied the map that the round lacked.
+async fn try_node<C: Call>(
+    inner: &Inner,
+    call: &C,
+    address: &Address,
+    deadline: Instant,
+    state: &mut RetryState,
+) -> Result<Option<CallResponse<C::Reply>>, Failure> {
+    let left = || deadline.saturating_duration_since(Instant::now());
+    let node = inner.pool.connect_fast(address, call.keyspace(), left()).await?;
+    if state.is_unrouted && inner.pool.cache.can_route(call.keyspace()) {
+        return Ok(None);
+    }
+    if let Some(unknown) = state.unknown_keyspace.as_ref().filter(|_| !inner.pool.cache.can_route(call.keyspace())) {
+        return Err(unknown.clone());
+    }
+    call.admit(inner, address, deadline).await?;
+    // Calls in a frame are never forwarded.
+    let may_forward = needs_forwarding(inner, call);
+    let stream = if call.supports_frames() && !may_forward { inner.pool.stream(&node, left()).await? } else { None };
+    let bytes = call.bytes();
+    let budget = left().min(inner.options.attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
+    if budget.is_zero() {
+        let text = "the deadline passed before the request was sent".to_owned();
+        return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
+    }
+    let _permit = node.limiter.acquire(bytes, address).await?;
+    let now = Instant::now();
+    let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
+    state.record_send(now);
+    call.on_send(address);
+    let attempt = Attempt { shard_route: call.shard_route(inner), elapsed, budget, node, may_forward };
+    let reply = match stream {
+        Some(stream) => send_framed(call, &attempt, &stream).await,
+        None => match timeout(budget, call.send(inner, &attempt)).await {
+            Ok(response) => response,
+            Err(_elapsed) => Err(Failure::no_answer(address, budget)),
+        },
+    }?;
+    attempt.node.record_success(now.elapsed());
+    Ok(Some(CallResponse { reply, node: address.clone(), may_be_forwarded: attempt.epoch() == 0 }))
+}
+
+async fn send_framed<C: Call>(
+    call: &C,
+    attempt: &Attempt,
+    stream: &crate::transport::stream::Stream,
+) -> Result<C::Reply, Failure> {
+    let address = &*attempt.node.address;
+    let (reply, response) = oneshot::channel();
+    let started_at = Instant::now();
+    let Some(body) = call.to_frame(attempt) else { return Err(unexpected_response(address)) };
+    let queued = QueuedCall {
+        keyspace: call.keyspace().clone(),
+        shard: attempt.shard_route.as_ref().map(|shard_route| shard_route.shard),
+        epoch: attempt.epoch(),
+        session_token: call.session_token(attempt),
+        ack: call.ack(),
+        body,
+        deadline: started_at + attempt.budget,
+        reply,
+    };
+    if !stream.send(queued) {
+        return Err(Failure::not_sent("UNAVAILABLE", "the stream had ended".to_owned(), Some(address)));
+    }
+    match timeout(attempt.budget, response).await {
+        Ok(Ok(outcome)) => call.decode_outcome(outcome?, address),
+        Ok(Err(_gone)) => Err(Failure::broken(address, "the client is closing")),
+        Err(_elapsed) if stream.last_response() > started_at => Err(Failure::call_timed_out(address, attempt.budget)),
+        Err(_elapsed) => Err(Failure::no_answer(address, attempt.budget)),
+    }
+}
+
+/// Updates the clock and routing cache from a failure. Returns `true` if that determined the next step.
+fn apply_failure<C: Call>(
+    inner: &Inner,
+    call: &C,
+    address: &Address,
+    failure: &Failure,
+    state: &mut RetryState,
+) -> bool {
+    let keyspace = call.keyspace();
+    if failure.is(STAMP_AHEAD) && state.allow_new_stamp() {
+        inner.pool.reset_clock();
+        if failure.effect == Effect::None && state.sent == 1 {
+            call.restamp();
+        }
+        state.try_next(address.clone());
+        return true;
+    }
+    if failure.is(UNKNOWN_KEYSPACE) && state.unknown_keyspace.is_none() {
+        state.unknown_keyspace = Some(failure.clone());
+        // The node may not know the keyspace yet, or our map is of a dropped one. The next handshake shows which.
+        inner.pool.cache.evict(keyspace);
+        inner.pool.reset_handshake(address);
+        state.is_unrouted = true;
+        return true;
+    }
+    if failure.is_foreign_token() && state.allow_new_map() {
+        // Our map or the node's is of a dropped keyspace with this name, so try other nodes first.
+        inner.pool.cache.evict(keyspace);
+        inner.pool.reset_handshake(address);
+        state.reroute(round(inner, call));
+        state.try_last(address);
+        state.is_unrouted = true;
+        return true;
+    }
+    if failure.is(STALE_EPOCH) && state.may_follow_hint() {
+        let fits = failure.shard_entry().is_some_and(|shard| inner.pool.cache.replace(keyspace, &shard));
+        state.reroute(round(inner, call));
+        if !fits {
+            // The node's map is newer: fetch all of it, then reroute.
+            inner.pool.reset_handshake(address);
+            state.try_next(address.clone());
+            state.is_unrouted = true;
+        }
+        return true;
+    }
+    if failure.is_level_not_met() && state.level_not_met() {
+        let known = inner.pool.cache.route(keyspace, call.target()).and_then(|shard_route| shard_route.leader);
+        let hinted = failure.leader.as_ref().map(|leader| Address::from(leader.address.as_str()));
+        if let Some(leader) = hinted.or(known).filter(|leader| leader != address)
+            && state.may_follow_hint()
+        {
+            state.try_next(leader);
+        }
+        return true;
+    }
+    false
+}
+
+fn follow_leader_hint<C: Call>(inner: &Inner, call: &C, leader: String, state: &mut RetryState) {
+    if !inner.pool.cache.update_leader(call.keyspace(), call.target(), &leader) {
+        inner.pool.reset_handshake(&leader);
+    }
+    // Followers keep naming a hung leader until they elect another.
+    if inner.pool.health(&leader) == Health::Unresponsive {
+        inner.pool.record_leader_hint(&leader, call.keyspace());
+    } else if state.may_follow_hint() {
+        state.try_next(leader.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{NodeId, error::LeaderHint};
+
+    fn failure(effect: Effect, retry: Retry) -> Failure {
+        Failure { effect, retry, ..Failure::not_sent("R", "text".to_owned(), Some("n1")) }
+    }
+
+    #[test]
+    fn only_safe_requests_are_retried() {
+        use Effect::{None as Nothing, Unknown};
+        let pause = Duration::from_millis(7);
+        let table = [
+            // effect, retry, repeat, expected
+            (Nothing, Retry::Never, RetryPolicy::Always, RetryStep::GiveUp),
+            (Nothing, Retry::Never, RetryPolicy::WithSameId, RetryStep::GiveUp),
+            (Nothing, Retry::Elsewhere, RetryPolicy::Always, RetryStep::Next),
+            (Nothing, Retry::Elsewhere, RetryPolicy::WithSameId, RetryStep::Next),
+            (Nothing, Retry::Elsewhere, RetryPolicy::Never, RetryStep::Next),
+            (Nothing, Retry::Later(pause), RetryPolicy::WithSameId, RetryStep::Pause(pause)),
+            (Nothing, Retry::Later(pause), RetryPolicy::Never, RetryStep::Pause(pause)),
+            (Unknown, Retry::SameRequestId, RetryPolicy::Always, RetryStep::Next),
+            (Unknown, Retry::SameRequestId, RetryPolicy::WithSameId, RetryStep::Next),
+            (Unknown, Retry::SameRequestId, RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Later(pause), RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Elsewhere, RetryPolicy::Never, RetryStep::GiveUp),
+            (Unknown, Retry::Never, RetryPolicy::WithSameId, RetryStep::GiveUp),
+            (Unknown, Retry::Later(pause), RetryPolicy::WithSameId, RetryStep::Pause(pause)),
+        ];
+        for (effect, retry, policy, expected) in table {
+            assert_eq!(next_step(&failure(effect, retry), policy), expected, "{effect:?} {retry:?} {policy:?}");
+        }
+    }
+
+    #[test]
+    fn leader_hint_is_followed_immediately() {
+        let leader = Some(Box::new(LeaderHint { node: NodeId(2), address: "n2".to_owned() }));
+        let hinted = Failure { leader, ..failure(Effect::None, Retry::Elsewhere) };
+        assert_eq!(next_step(&hinted, RetryPolicy::WithSameId), RetryStep::Leader("n2".to_owned()));
+    }
+
+    #[test]
+    fn unmet_level_tries_next_replica_before_leader() {
+        let leader = Some(Box::new(LeaderHint { node: NodeId(2), address: "n2".to_owned() }));
+        let hinted = Failure { leader, reason: "TOO_STALE".to_owned(), ..failure(Effect::None, Retry::Elsewhere) };
+        assert_eq!(next_step(&hinted, RetryPolicy::Always), RetryStep::Next);
+    }
+
+    #[test]
+    fn client_overload_is_not_retried() {
+        let overloaded = Failure::overloaded("in_flight_bytes_max", 7, "n1");
+        assert_eq!(next_step(&overloaded, RetryPolicy::WithSameId), RetryStep::GiveUp);
+    }
+}

@@ -1,0 +1,309 @@
+//! Retry state of one call: the nodes left to try, the failures so far, backoff, and the final error.
+//!
+//! **Invariant.** Once one attempt of a write has an unknown effect, so has the whole call, whatever later attempts are
+//! rejected with; only a response resolves it. The timeout of an attempt that started too close to the deadline neither
+//! marks its node unresponsive nor replaces the cause of the failure.
+
+use crate::{
+    client::Inner,
+    failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
+    options::Options,
+    retry::RetryPolicy,
+    routing::shard_map::Address,
+    transport::pool::ConnectionPool,
+};
+use kvorum_api::{Effect, Retry};
+use rand::Rng as _;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// Leader hints and map updates followed without delay in one round. The limit makes a cycle of hints back off.
+const HINTS_PER_ROUND_MAX: u32 = 3;
+
+/// A call that got no response. The failure carries the combined effect of all attempts.
+#[derive(Debug)]
+pub(crate) struct CallFailure {
+    pub(crate) failure: Failure,
+    /// How many times the request was handed to a connection.
+    pub(crate) sent: u32,
+}
+
+/// The retry state of one call.
+#[derive(Debug, Default)]
+pub(crate) struct RetryState {
+    pub(crate) round: VecDeque<Address>,
+    pub(crate) rounds: u32,
+    /// Whether the round was built without a shard map, and should be rebuilt once there is one.
+    pub(crate) is_unrouted: bool,
+    pub(crate) sent: u32,
+    /// When it was first handed to a connection.
+    pub(crate) first_sent: Option<Instant>,
+    last_sent: Option<Instant>,
+    /// Attempts that start after this have too little time to judge their node.
+    full_attempt_until: Option<Instant>,
+    hints: u32,
+    level_failures: u32,
+    requested_pause: Duration,
+    has_new_stamp: bool,
+    has_new_map: bool,
+    /// Set when a node did not know the keyspace. The map is then refreshed, once.
+    pub(crate) unknown_keyspace: Option<Failure>,
+    /// The latest failure, and the first with an unknown effect.
+    last: Option<Failure>,
+    indeterminate: Option<Failure>,
+    /// Each node's last error, reported if nothing could be sent at all.
+    node_errors: BTreeMap<Box<str>, String>,
+    /// The last leader hint from each non-leader.
+    leader_hints: BTreeMap<Box<str>, Option<String>>,
+}
+
+impl RetryState {
+    /// Starts a call with a total `timeout`. Half of it always counts as enough for a node to respond, or a caller with
+    /// a short timeout would never learn to skip a hung node.
+    pub(crate) fn new(options: &Options, timeout: Duration) -> Self {
+        let attempt_min = options.attempt_timeout.min(options.connect_timeout).min(timeout / 2);
+        RetryState { full_attempt_until: Some(Instant::now() + (timeout - attempt_min)), ..RetryState::default() }
+    }
+
+    pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_unrouted: bool) {
+        self.round = round;
+        self.is_unrouted = is_unrouted;
+        self.rounds += 1;
+        self.hints = 0;
+        self.level_failures = 0;
+        self.requested_pause = Duration::ZERO;
+    }
+
+    /// Replaces the current round with a better-routed one, without backoff.
+    pub(crate) fn reroute(&mut self, round: VecDeque<Address>) {
+        self.round = round;
+        self.is_unrouted = false;
+    }
+
+    pub(crate) fn record_send(&mut self, now: Instant) {
+        self.sent += 1;
+        self.last_sent = Some(now);
+    }
+
+    pub(crate) fn record_failure(
+        &mut self,
+        pool: &ConnectionPool,
+        address: &str,
+        started_at: Instant,
+        failure: &Failure,
+        policy: RetryPolicy,
+    ) {
+        // An attempt may have waited on this side before it was sent.
+        let since = self.last_sent.map_or(started_at, |sent| sent.max(started_at));
+        if failure.is_timeout() && self.full_attempt_until.is_some_and(|until| since > until) {
+            self.record_cut_short(failure, policy);
+            pool.record_cut_short(address, failure, started_at);
+        } else {
+            self.record(failure, policy);
+            pool.record_failure(address, failure, started_at);
+        }
+    }
+
+    /// Keeps the earlier failure as the cause. A write may still have happened, however little time it had.
+    fn record_cut_short(&mut self, failure: &Failure, policy: RetryPolicy) {
+        // A call continues after a final rejection only to double-check it, so that rejection is not kept.
+        let retryable = self.last.as_ref().filter(|last| last.retry != Retry::Never);
+        let Some(last) = retryable else { return self.record(failure, policy) };
+        if is_indeterminate(failure, policy) && self.indeterminate.is_none() {
+            let message = format!("{}; before that: {}", failure.message, last.message);
+            self.record(&Failure { message, ..failure.clone() }, policy);
+        } else if let Some(node) = &failure.node {
+            self.node_errors.entry(node.clone()).or_insert_with(|| failure.message.clone());
+        }
+    }
+
+    fn record(&mut self, failure: &Failure, policy: RetryPolicy) {
+        if is_indeterminate(failure, policy) {
+            // Report the first unknown outcome: later attempts have less time and are less informative.
+            self.indeterminate.get_or_insert_with(|| failure.clone());
+        }
+        if let Some(node) = &failure.node {
+            self.node_errors.insert(node.clone(), failure.message.clone());
+            if failure.is(NOT_LEADER) {
+                self.leader_hints.insert(node.clone(), failure.leader.as_ref().map(|leader| leader.address.clone()));
+            }
+        }
+        self.last = Some(failure.clone());
+    }
+
+    /// Whether one more hint of this round may be followed at once.
+    pub(crate) fn may_follow_hint(&mut self) -> bool {
+        self.hints += 1;
+        self.hints <= HINTS_PER_ROUND_MAX
+    }
+
+    pub(crate) fn try_next(&mut self, address: Address) {
+        self.round.retain(|other| *other != address);
+        self.round.push_front(address);
+    }
+
+    /// Moves `address` to the end of the round, if present.
+    pub(crate) fn try_last(&mut self, address: &Address) {
+        let (mut same, others): (VecDeque<_>, _) = self.round.drain(..).partition(|other| other == address);
+        self.round = others;
+        self.round.append(&mut same);
+    }
+
+    /// A replica could not meet the read level. Returns `true` from the second time on: try the leader.
+    pub(crate) fn level_not_met(&mut self) -> bool {
+        self.level_failures += 1;
+        self.level_failures > 1
+    }
+
+    /// Allows one retry with a new stamp per call.
+    pub(crate) fn allow_new_stamp(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_new_stamp, true)
+    }
+
+    /// Allows one retry with a new map per call, in case the cached one is of a dropped keyspace.
+    pub(crate) fn allow_new_map(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_new_map, true)
+    }
+
+    pub(crate) fn pause(&mut self, pause: Duration) {
+        self.requested_pause = self.requested_pause.max(pause);
+        self.round.clear();
+    }
+
+    /// Waits before the next round; `false` if the deadline would pass meanwhile.
+    pub(crate) async fn back_off(&self, inner: &Inner, deadline: Instant) -> bool {
+        let Options { backoff_min, backoff_max, .. } = inner.options;
+        let own = backoff(self.rounds, backoff_min, backoff_max, inner.rng.lock().random());
+        let pause = own.max(self.requested_pause);
+        if Instant::now() + pause >= deadline {
+            return false;
+        }
+        sleep(pause).await;
+        true
+    }
+
+    /// The failure of the whole call. `timed_out` means that the deadline ended it.
+    pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
+        let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
+        let mut last = self.last.unwrap_or_else(no_nodes);
+        if last.is(NOT_LEADER) && !self.leader_hints.is_empty() {
+            last.message = format!("{}: {}", last.message, format_leader_hints(&self.leader_hints));
+        }
+        let mut failure = match self.indeterminate {
+            Some(first_unknown) if first_unknown != last => {
+                let message = format!("{first_unknown}; then {}", last.message);
+                Failure { message, node: last.node, ..first_unknown }
+            }
+            Some(first_unknown) => first_unknown,
+            // Detected locally, so independent of the node.
+            None if last.is(CLIENT_OVERLOADED) || last.is_foreign_token() => Failure { effect: Effect::None, ..last },
+            None if self.sent == 0 && !self.node_errors.is_empty() => {
+                let why: Vec<String> = self.node_errors.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+                let message = format!("no node answered: {}", why.join("; "));
+                Failure { message, node: None, effect: Effect::None, ..last }
+            }
+            // Every attempt was a read or had no effect.
+            None => Failure { effect: Effect::None, ..last },
+        };
+        if timed_out {
+            let times = match self.sent {
+                0 => String::new(),
+                1 => ", asked once".to_owned(),
+                more => format!(", asked {more} times"),
+            };
+            failure.message = format!("gave up after {timeout:?}{times}: {}", failure.message);
+        }
+        CallFailure { failure, sent: self.sent }
+    }
+}
+
+fn is_indeterminate(failure: &Failure, policy: RetryPolicy) -> bool {
+    failure.effect == Effect::Unknown && policy != RetryPolicy::Always
+}
+
+/// `a:1 names b:1, b:1 names no_nodes`.
+fn format_leader_hints(leader_hints: &BTreeMap<Box<str>, Option<String>>) -> String {
+    let hints =
+        leader_hints.iter().map(|(node, leader)| format!("{node} names {}", leader.as_deref().unwrap_or("nobody")));
+    hints.collect::<Vec<_>>().join(", ")
+}
+
+/// Exponential backoff after round `round` (from 1). Jitter takes off up to half, so that clients do not retry in step.
+fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
+    let doubled = min.saturating_mul(1_u32.checked_shl(round.saturating_sub(1)).unwrap_or(u32::MAX)).min(max);
+    doubled.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{NodeId, error::LeaderHint};
+    use proptest::prelude::*;
+
+    fn failure(effect: Effect, retry: Retry) -> Failure {
+        Failure { effect, retry, ..Failure::not_sent("R", "text".to_owned(), Some("n1")) }
+    }
+
+    #[test]
+    fn later_rejection_does_not_clear_unknown_effect() {
+        let mut state = RetryState::default();
+        state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::WithSameId);
+        state.record(&failure(Effect::None, Retry::Elsewhere), RetryPolicy::WithSameId);
+        assert_eq!(state.into_failure(Duration::from_secs(1), true).failure.effect, Effect::Unknown);
+    }
+
+    #[test]
+    fn error_lists_each_unreachable_node_with_its_reason() {
+        let mut state = RetryState::default();
+        for node in ["n1", "n2", "n1"] {
+            let failure = Failure::not_sent("UNAVAILABLE", format!("{node} is down"), Some(node));
+            state.record(&failure, RetryPolicy::WithSameId);
+        }
+        let failure = state.into_failure(Duration::from_secs(5), true).failure;
+        let text = "gave up after 5s: no node answered: n1: n1 is down; n2: n2 is down";
+        assert_eq!(failure.to_string(), text);
+        assert_eq!(failure.effect, Effect::None);
+    }
+
+    #[test]
+    fn error_lists_leader_hints_when_there_is_no_leader() {
+        let mut state = RetryState { sent: 3, ..RetryState::default() };
+        for (node, names) in [("n1", Some("n3")), ("n2", None), ("n1", Some("n2"))] {
+            let leader = names.map(|name| Box::new(LeaderHint { node: NodeId(9), address: name.to_owned() }));
+            let failure = Failure::not_sent(NOT_LEADER, "it does not lead".to_owned(), Some(node));
+            state.record(&Failure { leader, ..failure }, RetryPolicy::WithSameId);
+        }
+        let text = "gave up after 5s, asked 3 times: it does not lead: n1 names n2, n2 names nobody (asked n1)";
+        assert_eq!(state.into_failure(Duration::from_secs(5), true).failure.to_string(), text);
+    }
+
+    #[test]
+    fn unconfirmed_rejection_is_replaced_by_timeout() {
+        let mut state = RetryState { sent: 2, ..RetryState::default() };
+        state.record(&failure(Effect::None, Retry::Never), RetryPolicy::Always);
+        state.record_cut_short(&Failure::no_answer("n2", Duration::from_millis(1)), RetryPolicy::Always);
+        assert!(state.into_failure(Duration::from_secs(1), true).failure.is_timeout());
+    }
+
+    #[test]
+    fn failed_read_has_no_effect() {
+        let mut state = RetryState { sent: 1, ..RetryState::default() };
+        state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::Always);
+        assert_eq!(state.into_failure(Duration::from_secs(1), true).failure.effect, Effect::None);
+    }
+
+    proptest! {
+        #[test]
+        fn backoff_is_between_half_and_full_exponential_delay(round in 1_u32..80, jitter in 0.0..1.0_f64) {
+            let (min, max) = (Duration::from_millis(20), Duration::from_millis(500));
+            let full = backoff(round, min, max, 1.0);
+            let pause = backoff(round, min, max, jitter);
+            prop_assert!(pause <= full && full <= max);
+            prop_assert!(pause >= full.mul_f64(0.49));
+            prop_assert!(round < 6 || full == max);
+        }
+    }
+}

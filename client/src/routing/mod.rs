@@ -1,0 +1,5 @@
+//! Finds the shard of a key and selects the replica to call.
+
+pub(crate) mod cache;
+pub(crate) mod selector;
+pub(crate) mod shard_map;

@@ -1,0 +1,236 @@
+//! Replica selection: the order in which a call tries nodes. Pure.
+//!
+//! - `Route::Leader`: the leader, the other replicas, then the endpoints.
+//! - `Route::Any`: replicas that are endpoints, then other replicas (the near ones in rotation, the rest by latency),
+//!   then the leader and the endpoints.
+//! - `Route::Nearest`: likewise, but strictly by latency, because the replica that served a session has what the
+//!   session has seen.
+//!
+//! Slow nodes go last, followed by those that just failed. Unresponsive nodes cost a timeout, so they are skipped
+//! unless all are unresponsive.
+//!
+//! **Invariant.** A round has no duplicates and omits no node that could respond: a wrong guess costs time, never the
+//! result.
+
+use super::shard_map::Address;
+use kvorum_api::ReadLevel;
+use std::{collections::VecDeque, time::Duration};
+
+/// Which replicas can serve a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// Only the leader.
+    Leader,
+    /// Any replica. Configured endpoints come first, because a caller that names a node wants that node.
+    Any,
+    /// Any replica of an AP keyspace, preferring the lowest recent latency to rotation.
+    Nearest,
+}
+
+impl Route {
+    /// Linearizable reads need the leader; any replica can serve the weaker CP levels.
+    pub(crate) fn of(level: Option<ReadLevel>) -> Self {
+        match level {
+            Some(ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) | ReadLevel::One) => Route::Any,
+            None | Some(ReadLevel::Linearizable | ReadLevel::Quorum | ReadLevel::All) => Route::Leader,
+        }
+    }
+}
+
+/// A node's recent behaviour, best first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Health {
+    /// It responded, or has not been tried.
+    #[default]
+    Good,
+    /// It responds slowly.
+    Slow,
+    /// It refused or broke the connection, which is cheap to check again.
+    Failed,
+    /// Its circuit breaker is open.
+    Unresponsive,
+}
+
+/// A node's health and latency, as seen by this client.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct NodeStats {
+    pub(crate) health: Health,
+    /// Mean latency, or `None` without a recent sample.
+    pub(crate) latency: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SelectionInputs<'a> {
+    /// The last known address of the shard's leader.
+    pub(crate) leader: Option<&'a Address>,
+    /// Addresses of the shard's replicas.
+    pub(crate) replicas: &'a [Address],
+    /// The configured endpoints.
+    pub(crate) endpoints: &'a [Address],
+    /// Round-robin counter.
+    pub(crate) rotation: usize,
+}
+
+/// Orders the nodes for one round.
+pub(crate) fn order(
+    route: Route,
+    inputs: &SelectionInputs<'_>,
+    stats: impl Fn(&str) -> NodeStats,
+) -> VecDeque<Address> {
+    let start = inputs.rotation % inputs.endpoints.len().max(1);
+    let endpoints = inputs.endpoints[start..].iter().chain(&inputs.endpoints[..start]);
+    let mut all: Vec<&Address> = Vec::with_capacity(1 + inputs.replicas.len() + inputs.endpoints.len());
+    match route {
+        Route::Leader => {
+            all.extend(inputs.leader);
+            all.extend(inputs.replicas);
+        }
+        Route::Any => {
+            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
+            all.extend(near_first(named, inputs.rotation, &stats));
+            all.extend(near_first(others, inputs.rotation, &stats));
+            all.extend(inputs.leader);
+        }
+        Route::Nearest => {
+            let (named, others) = inputs.replicas.iter().partition(|replica| inputs.endpoints.contains(replica));
+            all.extend(fastest_first(named, inputs.rotation, &stats));
+            all.extend(fastest_first(others, inputs.rotation, &stats));
+        }
+    }
+    all.extend(endpoints);
+    let mut by_health: [VecDeque<Address>; 4] = Default::default();
+    for (index, address) in all.iter().enumerate() {
+        if !all[..index].contains(address) {
+            // No other node can serve for the leader, so a slow leader keeps its place.
+            let is_leader = route == Route::Leader && inputs.leader == Some(*address);
+            let bucket = match stats(address).health {
+                Health::Slow if is_leader => Health::Good,
+                health => health,
+            };
+            by_health[bucket as usize].push_back((*address).clone());
+        }
+    }
+    let [mut round, mut slow, mut failed, unresponsive] = by_health;
+    round.append(&mut slow);
+    round.append(&mut failed);
+    if round.is_empty() { unresponsive } else { round }
+}
+
+/// Near replicas in rotation, then the rest by latency. Unmeasured ones count as near, so that they get measured.
+fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
+    let latency = |address: &Address| stats(address).latency.unwrap_or_default();
+    let measured = replicas.iter().filter_map(|address| stats(address).latency);
+    let near_max = measured.min().map_or(Duration::MAX, |best| best * 2 + Duration::from_micros(500));
+    let (mut near, mut far): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|address| latency(address) <= near_max);
+    let start = rotation % near.len().max(1);
+    near.rotate_left(start);
+    far.sort_by_key(|address| latency(address));
+    near.extend(far);
+    near
+}
+
+/// By latency. Replicas without a recent sample come first, in rotation, so that they get measured again.
+fn fastest_first(mut replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
+    let start = rotation % replicas.len().max(1);
+    replicas.rotate_left(start);
+    replicas.sort_by_key(|address| stats(address).latency.unwrap_or_default());
+    replicas
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn owned(words: &[&str]) -> Vec<Address> {
+        words.iter().map(|word| Address::from(*word)).collect()
+    }
+
+    fn good(_: &str) -> NodeStats {
+        NodeStats::default()
+    }
+
+    #[test]
+    fn leader_comes_first_and_no_node_repeats() {
+        let (replicas, endpoints) = (owned(&["a", "b", "c"]), owned(&["c", "x"]));
+        let inputs =
+            SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, endpoints: &endpoints, rotation: 1 };
+        assert_eq!(order(Route::Leader, &inputs, good), owned(&["b", "a", "c", "x"]));
+    }
+
+    #[test]
+    fn failed_nodes_go_last_and_unresponsive_nodes_are_skipped() {
+        let replicas = owned(&["a", "b", "c"]);
+        let inputs = SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, ..SelectionInputs::default() };
+        let one =
+            |health| move |address: &str| if address == "b" { NodeStats { health, latency: None } } else { good("") };
+        assert_eq!(order(Route::Leader, &inputs, one(Health::Failed)), owned(&["a", "c", "b"]));
+        assert_eq!(order(Route::Leader, &inputs, one(Health::Unresponsive)), owned(&["a", "c"]));
+        assert_eq!(
+            order(Route::Leader, &inputs, one(Health::Slow)),
+            owned(&["b", "a", "c"]),
+            "only the leader can serve it"
+        );
+        assert_eq!(order(Route::Any, &inputs, one(Health::Slow)), owned(&["a", "c", "b"]));
+        let unresponsive = |_: &str| NodeStats { health: Health::Unresponsive, latency: None };
+        assert_eq!(order(Route::Leader, &inputs, unresponsive), owned(&["b", "a", "c"]));
+    }
+
+    #[test]
+    fn any_route_prefers_endpoints_then_rotates_near_replicas() {
+        let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "d"]));
+        let latency = |address: &str| {
+            let ms = match address {
+                "a" => 1,
+                "b" => 30,
+                _ => 2,
+            };
+            NodeStats { health: Health::Good, latency: Some(Duration::from_millis(ms)) }
+        };
+        let inputs =
+            SelectionInputs { leader: Some(&replicas[0]), replicas: &replicas, endpoints: &endpoints, rotation: 0 };
+        assert_eq!(order(Route::Any, &inputs, latency), owned(&["d", "a", "c", "b", "x"]));
+        assert_eq!(
+            order(Route::Any, &SelectionInputs { rotation: 1, ..inputs }, latency),
+            owned(&["d", "c", "a", "b", "x"])
+        );
+    }
+
+    #[test]
+    fn nearest_route_prefers_endpoints_then_unmeasured_or_fastest() {
+        let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "c", "b"]));
+        let latency = |address: &str| {
+            let ms = match address {
+                "a" => Some(1),
+                "b" => Some(3),
+                "c" => Some(2),
+                _ => None,
+            };
+            NodeStats { health: Health::Good, latency: ms.map(Duration::from_millis) }
+        };
+        let inputs = SelectionInputs { replicas: &replicas, endpoints: &endpoints, ..SelectionInputs::default() };
+        for rotation in 0..3 {
+            let round = order(Route::Nearest, &SelectionInputs { rotation, ..inputs }, latency);
+            assert_eq!(round.range(..4).cloned().collect::<Vec<_>>(), owned(&["c", "b", "d", "a"]));
+        }
+        let broken = |address: &str| match address {
+            "c" => NodeStats { health: Health::Unresponsive, latency: None },
+            other => latency(other),
+        };
+        assert_eq!(order(Route::Nearest, &inputs, broken), owned(&["b", "d", "a", "x"]));
+    }
+
+    #[test]
+    fn round_is_empty_without_known_nodes() {
+        assert!(order(Route::Leader, &SelectionInputs::default(), good).is_empty());
+    }
+
+    #[test]
+    fn any_replica_may_serve_session_and_bounded_reads() {
+        for level in [ReadLevel::Session, ReadLevel::Bounded(Duration::ZERO), ReadLevel::Local, ReadLevel::One] {
+            assert_eq!(Route::of(Some(level)), Route::Any);
+        }
+        for level in [None, Some(ReadLevel::Linearizable), Some(ReadLevel::Quorum), Some(ReadLevel::All)] {
+            assert_eq!(Route::of(level), Route::Leader);
+        }
+    }
+}

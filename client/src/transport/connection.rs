@@ -1,0 +1,207 @@
+//! The connection to one node: its channels, circuit breaker, in-flight limiter and request stream.
+//!
+//! Handshakes, unary calls and the stream share one channel. Scans use a second, opened on first use, so that slow
+//! readers do not block other requests.
+//!
+//! **Invariant.** After a failure, no write is sent until a handshake succeeds. A failure during the handshake
+//! therefore has no effect.
+
+use super::{
+    breaker::{Breaker, BreakerFailure},
+    limiter::InflightLimiter,
+    stream::{Stream, StreamContext, StreamTask},
+};
+use crate::{
+    failure::Failure,
+    options::{Options, Transport},
+    routing::{selector::NodeStats, shard_map::Address},
+    watch::connection::WatchConnection,
+};
+use kvorum_api::proto;
+use parking_lot::Mutex;
+use proto::{kv_client::KvClient, kv_stream_client::KvStreamClient};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+use tonic::transport::{Channel, Endpoint};
+
+/// Maximum reply size: a full batch of previous values, plus framing.
+pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
+
+/// Flow-control window of one scan: the bytes that may be buffered unread.
+const SCAN_WINDOW_BYTES: u32 = 1 << 20;
+
+/// Flow-control window of all scans of a node. Large enough that no scan waits for another's reader.
+const SCANS_WINDOW_BYTES: u32 = 1 << 30;
+
+/// Maximum HTTP/2 frame size. The server makes one system call per frame, and the default is 16 KiB.
+const HTTP2_FRAME_BYTES: u32 = 256 << 10;
+
+/// The connection to one node, identified by its address.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) address: Address,
+    pub(crate) channel: Channel,
+    endpoint: Endpoint,
+    scans: OnceLock<Channel>,
+    pub(crate) limiter: Arc<InflightLimiter>,
+    /// Serializes handshakes.
+    pub(crate) handshake_lock: tokio::sync::Mutex<()>,
+    handshake_done: AtomicBool,
+    breaker: Mutex<Breaker>,
+    /// Serializes opening the stream.
+    open_lock: tokio::sync::Mutex<()>,
+    stream: Mutex<Option<Arc<Stream>>>,
+    is_unary: AtomicBool,
+    pub(crate) watches: tokio::sync::Mutex<Option<Arc<WatchConnection>>>,
+}
+
+impl Connection {
+    pub(crate) fn new(address: Address, endpoint: Endpoint, options: &Options) -> Self {
+        let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
+        Connection {
+            address,
+            channel: endpoint.connect_lazy(),
+            endpoint,
+            scans: OnceLock::new(),
+            limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
+            handshake_lock: tokio::sync::Mutex::new(()),
+            handshake_done: AtomicBool::new(false),
+            breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
+            open_lock: tokio::sync::Mutex::new(()),
+            stream: Mutex::default(),
+            watches: tokio::sync::Mutex::default(),
+            is_unary: AtomicBool::new(options.transport == Transport::Unary),
+        }
+    }
+
+    pub(crate) fn kv(&self) -> KvClient<Channel> {
+        KvClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    pub(crate) fn scans(&self) -> KvClient<Channel> {
+        KvClient::new(self.bulk_channel()).max_decoding_message_size(REPLY_BYTES_MAX)
+    }
+
+    /// The connection for streams whose readers may be slow.
+    pub(crate) fn bulk_channel(&self) -> Channel {
+        let channel = self.scans.get_or_init(|| {
+            let endpoint = self.endpoint.clone().initial_stream_window_size(SCAN_WINDOW_BYTES);
+            endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES).connect_lazy()
+        });
+        channel.clone()
+    }
+
+    pub(crate) fn has_handshake(&self) -> bool {
+        self.handshake_done.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn record_handshake(&self) {
+        self.handshake_done.store(true, Ordering::Release);
+        self.breaker.lock().record_handshake(Instant::now());
+    }
+
+    /// Requires a new handshake before the next use.
+    pub(crate) fn reset_handshake(&self) {
+        self.handshake_done.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn record_success(&self, latency: Duration) {
+        self.breaker.lock().record_success(latency, Instant::now());
+    }
+
+    /// Another node responded first, while this one had been waiting for `latency`.
+    pub(crate) fn record_overtaken(&self, latency: Duration) {
+        self.breaker.lock().record_latency(latency, Instant::now());
+    }
+
+    /// Requires a new handshake, and makes other nodes preferred for a while.
+    pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
+        self.reset_handshake();
+        self.breaker.lock().record_failure(failure, sent_at, Instant::now());
+    }
+
+    pub(crate) fn was_reached(&self) -> bool {
+        self.breaker.lock().was_reached()
+    }
+
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.breaker.lock().is_unreachable(Instant::now())
+    }
+
+    pub(crate) fn stats(&self) -> NodeStats {
+        let breaker = self.breaker.lock();
+        let now = Instant::now();
+        NodeStats { health: breaker.health(now), latency: breaker.latency(now) }
+    }
+
+    /// Another node named this one as leader. Returns whether the caller should probe it.
+    pub(crate) fn try_start_leader_probe(&self) -> bool {
+        let (mut breaker, now) = (self.breaker.lock(), Instant::now());
+        breaker.record_leader_hint(now);
+        breaker.try_start_probe(now)
+    }
+
+    /// Whether the caller should probe the node.
+    pub(crate) fn try_start_probe(&self) -> bool {
+        self.breaker.lock().try_start_probe(Instant::now())
+    }
+
+    /// Records a probe's result in the breaker. Callers still do their own handshake.
+    pub(crate) fn record_probe(&self, outcome: Result<(), BreakerFailure>) {
+        let (mut breaker, now) = (self.breaker.lock(), Instant::now());
+        match outcome {
+            Ok(()) => breaker.record_handshake(now),
+            Err(failure) => breaker.record_failure(failure, now, now),
+        }
+    }
+
+    /// The node's stream, opened on demand; `None` if streaming is unsupported or disabled. `spawn` runs its I/O task.
+    ///
+    /// # Errors
+    /// The stream could not be opened; nothing was sent.
+    pub(crate) async fn stream(
+        &self,
+        context: &Arc<StreamContext>,
+        spawn: impl FnOnce(StreamTask) + Send,
+    ) -> Result<Option<Arc<Stream>>, Failure> {
+        if let Some(ready) = self.ready_stream() {
+            return Ok(ready);
+        }
+        let _one_at_a_time = self.open_lock.lock().await;
+        if let Some(ready) = self.ready_stream() {
+            return Ok(ready);
+        }
+        let client = KvStreamClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
+        match Stream::open(client, self.address.clone(), context.clone()).await {
+            Ok((stream, pump)) => {
+                let stream = Arc::new(stream);
+                *self.stream.lock() = Some(stream.clone());
+                spawn(pump);
+                Ok(Some(stream))
+            }
+            Err(status) if status.code() == tonic::Code::Unimplemented => {
+                tracing::info!(node = &*self.address, "node does not support streaming; using unary calls");
+                self.is_unary.store(true, Ordering::Release);
+                Ok(None)
+            }
+            Err(status) => {
+                let failure = Failure::from_status(&status, &self.address);
+                Err(Failure { effect: kvorum_api::Effect::None, retry: kvorum_api::Retry::Elsewhere, ..failure })
+            }
+        }
+    }
+
+    /// `None` if the stream must be opened; `Some(None)` if unary calls are used.
+    fn ready_stream(&self) -> Option<Option<Arc<Stream>>> {
+        if self.is_unary.load(Ordering::Acquire) {
+            return Some(None);
+        }
+        self.stream.lock().clone().filter(|stream| !stream.is_closed()).map(Some)
+    }
+}

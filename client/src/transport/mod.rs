@@ -1,0 +1,9 @@
+//! Connections to nodes: pool, circuit breaker, in-flight limit and request batching.
+
+pub(crate) mod batcher;
+pub(crate) mod breaker;
+pub(crate) mod connection;
+pub(crate) mod convert;
+mod limiter;
+pub(crate) mod pool;
+pub(crate) mod stream;

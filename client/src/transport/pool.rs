@@ -1,0 +1,561 @@
+//! The connection pool: one lazily opened connection per node, and the state learned from handshakes.
+//!
+//! ```text
+//!   endpoint ──▶ channel ──▶ handshake ──▶ stamp · cluster · nodes · maps of keyspaces ──▶ ready for requests
+//!                   ▲                                                                   │
+//!                   └───────── a broken connection needs a new handshake before reuse ◀─┘
+//! ```
+//!
+//! **Invariant.** All nodes of one client belong to one cluster. A handshake requests one keyspace, to keep responses
+//! small in a large cluster. It is repeated only for an unknown keyspace or after a failure.
+//!
+//! Retry decisions are in the `retry` module.
+
+use super::{
+    breaker::BreakerFailure,
+    connection::Connection,
+    stream::{Stream, StreamContext},
+};
+use crate::{
+    clock::ClientClock,
+    failure::Failure,
+    kv::{reply::ResponseMeta, session::SessionState, write::with_timeout},
+    options::{Options, Routing},
+    retry::inflight::InflightWrites,
+    routing::{
+        cache::RoutingCache,
+        selector::{Health, NodeStats, Route, SelectionInputs, order},
+        shard_map::{Address, Target},
+    },
+    watch::connection::WatchConnection,
+};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::pending,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+use tonic::transport::{Channel, Endpoint};
+
+/// HTTP/2 keep-alive interval and timeout. Without it, a stream cut by a partition would hang for minutes after the
+/// partition heals.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+
+/// How long a first handshake may take before other nodes are tried too.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
+
+#[derive(Debug, Default)]
+struct PoolState {
+    cluster: Option<String>,
+    nodes: BTreeMap<Address, Arc<Connection>>,
+    /// The cluster's members and their advertised addresses.
+    members: BTreeMap<NodeId, Address>,
+    routing: Routing,
+}
+
+/// Connections to all known nodes of one cluster.
+#[derive(Debug)]
+pub(crate) struct ConnectionPool {
+    pub(crate) cache: RoutingCache,
+    endpoints: Vec<Address>,
+    known: Mutex<PoolState>,
+    context: Arc<StreamContext>,
+    rotation: AtomicUsize,
+    /// False as long as no request can need forwarding, which spares each of them the check.
+    may_forward: AtomicBool,
+    options: Options,
+    /// Streams and probes; they end with the client.
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl ConnectionPool {
+    /// Parses the endpoints without connecting.
+    pub(crate) fn new(
+        endpoints: &[String],
+        options: &Options,
+        client: u128,
+        inflight: Arc<InflightWrites>,
+    ) -> Result<Self, Refused> {
+        let endpoints = endpoints.iter().map(|text| address_of(text)).collect::<Result<Vec<_>, _>>()?;
+        if endpoints.is_empty() {
+            return Err(malformed("none given: name at least one node as host:port".to_owned()));
+        }
+        for address in &endpoints {
+            endpoint_of(address)?;
+        }
+        let traceparent = options.traceparent.clone().unwrap_or_default();
+        let context = StreamContext {
+            client,
+            traceparent,
+            operations_max: options.in_flight_operations_max.max(1),
+            clock: Arc::default(),
+            inflight: inflight.clone(),
+        };
+        Ok(ConnectionPool {
+            cache: RoutingCache::new(inflight),
+            endpoints: endpoints.into_iter().map(Address::from).collect(),
+            known: Mutex::default(),
+            context: Arc::new(context),
+            rotation: AtomicUsize::new(0),
+            may_forward: AtomicBool::new(false),
+            options: options.clone(),
+            tasks: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn set_routing(&self, routing: Routing) {
+        self.known.lock().routing = routing;
+        self.may_forward.fetch_or(routing == Routing::Endpoints, Ordering::Relaxed);
+    }
+
+    /// Whether a request must be forwarded, because the nodes that can serve it are unreachable.
+    pub(crate) fn needs_forwarding(&self, keyspace: &str, target: &Target, route: impl FnOnce() -> Route) -> bool {
+        if !self.may_forward.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (shard_route, needs_leader) = (self.cache.route(keyspace, target), route() == Route::Leader);
+        let known = self.known.lock();
+        let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
+        match (known.routing, shard_route) {
+            (Routing::Endpoints, _) => true,
+            (Routing::Auto, Some(shard_route)) => match shard_route.leader.filter(|_| needs_leader) {
+                Some(leader) => is_unreachable(&leader),
+                None => shard_route.replicas.iter().all(is_unreachable),
+            },
+            (Routing::Auto | Routing::Direct, _) => false,
+        }
+    }
+
+    /// Moves the nodes that have never answered to the end of a round.
+    pub(crate) fn prefer_reached(&self, round: &mut VecDeque<Address>) {
+        let known = self.known.lock();
+        if known.routing == Routing::Auto {
+            let was_reached = |address: &Address| known.nodes.get(address).is_some_and(|node| node.was_reached());
+            round.make_contiguous().sort_by_cached_key(|address| !was_reached(address));
+        }
+    }
+
+    /// Records the leader after a response that only the leader can give. `responder` is the node it came from, or
+    /// `None` if that node may have forwarded the request.
+    pub(crate) fn update_leader(&self, keyspace: &str, target: &Target, responder: Option<&str>, served_by: NodeId) {
+        let advertised = responder.is_none().then(|| self.known.lock().members.get(&served_by).cloned()).flatten();
+        if let Some(leader) = responder.or(advertised.as_deref()) {
+            self.cache.update_leader(keyspace, target, leader);
+        }
+    }
+
+    fn clock(&self) -> &ClientClock {
+        &self.context.clock
+    }
+
+    /// The stamp of a request sent now.
+    pub(crate) fn stamp(&self) -> Stamp {
+        self.clock().at(Instant::now())
+    }
+
+    /// Advances the clock with a server's stamp.
+    pub(crate) fn observe(&self, stamp: Stamp) {
+        self.clock().observe(stamp, Instant::now());
+    }
+
+    /// The session state that tracks responses for `keyspace`: the explicit session, or else the handle's implicit one
+    /// if the keyspace's default level is `session`.
+    pub(crate) fn session_state<'a>(
+        &self,
+        keyspace: &str,
+        session: Option<&'a Arc<SessionState>>,
+        implicit: &'a Arc<SessionState>,
+    ) -> Option<&'a SessionState> {
+        let is_session = || self.cache.default_level(keyspace) == Some(ReadLevel::Session);
+        session.or_else(|| is_session().then_some(implicit)).map(|session_state| &**session_state)
+    }
+
+    /// Updates the clock, the session and the routing cache from a response. Returns `false` if the cached map was of a
+    /// dropped keyspace with that name.
+    pub(crate) fn observe_response(
+        &self,
+        keyspace: &str,
+        delivered: &ResponseMeta,
+        session: Option<&SessionState>,
+    ) -> bool {
+        self.observe(delivered.receipt.stamp);
+        let id = delivered.keyspace.or_else(|| self.cache.id_and_sharding(keyspace).map(|(id, _)| id));
+        if let Some((session, id)) = session.zip(id) {
+            session.observe(id, &delivered.receipt);
+        }
+        delivered.keyspace.is_none_or(|id| self.cache.confirm(keyspace, id))
+    }
+
+    /// A server rejected our stamp as too far ahead: resets the clock, so that the next handshake sets it.
+    pub(crate) fn reset_clock(&self) {
+        self.clock().reset();
+        self.reset_handshakes();
+    }
+
+    /// As [`ConnectionPool::connect_single`]. Before the first contact with the cluster, a slow node is raced against the other
+    /// endpoints, and fails if one of them answers first.
+    pub(crate) async fn connect(
+        &self,
+        address: &str,
+        keyspace: Option<&str>,
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
+        let node = self.node(address)?;
+        if self.has_handshake(&node, keyspace) {
+            return Ok(node);
+        }
+        let others = async {
+            if self.cluster().is_none() {
+                sleep(HEDGE_DELAY).await;
+                let others = self.endpoints.iter().filter(|other| ***other != *address);
+                let mut attempts: FuturesUnordered<_> =
+                    others.map(|other| self.connect_single(other, keyspace, time_limit)).collect();
+                while let Some(attempt) = attempts.next().await {
+                    if attempt.is_ok() {
+                        return;
+                    }
+                }
+            }
+            pending::<()>().await;
+        };
+        let race = async {
+            tokio::select! {
+                biased;
+                attempt = self.connect_single(address, keyspace, time_limit) => attempt,
+                () = others => Err(without_effect(Failure::handshake_superseded(address))),
+            }
+        };
+        // Boxed, so that the future of every request stays small.
+        Box::pin(race).await
+    }
+
+    /// As [`ConnectionPool::greeted`], for a request that another node could forward. An advertised address may drop
+    /// our packets, so its first handshake gets only a short wait and then continues in the background.
+    pub(crate) async fn connect_fast(
+        &self,
+        address: &str,
+        keyspace: &str,
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
+        let node = self.node(address)?;
+        if self.has_handshake(&node, Some(keyspace)) {
+            return Ok(node);
+        }
+        let is_endpoint = self.endpoints.contains(&node.address);
+        if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
+            return Box::pin(self.connect(address, Some(keyspace), time_limit)).await;
+        }
+        let (wait, mut handshake) = (time_limit.min(HEDGE_DELAY), None);
+        let attempt = self.ensure_handshake(&node, Some(keyspace), self.options.connect_timeout, &mut handshake);
+        let outcome = Box::pin(timeout(wait, attempt)).await.unwrap_or_else(|_elapsed| {
+            handshake.into_iter().for_each(|handshake| self.await_as_probe(node.clone(), handshake));
+            Err(Failure::no_answer(address, wait))
+        });
+        outcome.map(|()| node).map_err(without_effect)
+    }
+
+    fn has_handshake(&self, node: &Connection, keyspace: Option<&str>) -> bool {
+        node.has_handshake() && keyspace.is_none_or(|keyspace| self.cache.can_route(keyspace))
+    }
+
+    /// The connection to `address`. Does a handshake first if there was none since the last failure, or if `keyspace`
+    /// is not cached.
+    pub(crate) async fn connect_single(
+        &self,
+        address: &str,
+        keyspace: Option<&str>,
+        time_limit: Duration,
+    ) -> Result<Arc<Connection>, Failure> {
+        let node = self.node(address)?;
+        if self.has_handshake(&node, keyspace) {
+            return Ok(node);
+        }
+        let time_limit = time_limit.min(self.options.connect_timeout);
+        let outcome = timeout(time_limit, self.ensure_handshake(&node, keyspace, time_limit, &mut None)).await;
+        let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, time_limit)));
+        outcome.map(|()| node).map_err(without_effect)
+    }
+
+    /// Does a handshake unless another caller does so first. The call stored in `handshake` can outlive this future.
+    async fn ensure_handshake(
+        &self,
+        node: &Connection,
+        keyspace: Option<&str>,
+        time_limit: Duration,
+        handshake: &mut Option<Handshake>,
+    ) -> Result<(), Failure> {
+        let _one_at_a_time = node.handshake_lock.lock().await;
+        if !self.has_handshake(node, keyspace) {
+            let reply = handshake.insert(self.handshake(node, keyspace, time_limit)).await?;
+            self.apply_handshake(reply, &node.address, keyspace)?;
+            node.record_handshake();
+        }
+        Ok(())
+    }
+
+    fn handshake(&self, node: &Connection, keyspace: Option<&str>, time_limit: Duration) -> Handshake {
+        let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
+        let request = with_timeout(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, time_limit);
+        let (mut kv, address) = (node.kv(), node.address.clone());
+        Box::pin(async move {
+            match timeout(time_limit, kv.handshake(request)).await {
+                Ok(reply) => {
+                    reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &address))
+                }
+                Err(_elapsed) => Err(Failure::no_answer(&address, time_limit)),
+            }
+        })
+    }
+
+    /// The stream of a connected node, if it supports one.
+    pub(crate) async fn stream(&self, node: &Connection, time_limit: Duration) -> Result<Option<Arc<Stream>>, Failure> {
+        let spawn = |pump: super::stream::StreamTask| self.spawn(pump.run());
+        match timeout(time_limit.min(self.options.connect_timeout), node.stream(&self.context, spawn)).await {
+            Ok(stream) => stream,
+            Err(_elapsed) => Err(without_effect(Failure::no_answer(&node.address, time_limit))),
+        }
+    }
+
+    /// The watch stream to a node, opened on demand.
+    pub(crate) async fn watch_connection(&self, node: &Connection) -> Result<Arc<WatchConnection>, Failure> {
+        let mut slot = node.watches.lock().await;
+        if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
+            return Ok(connection.clone());
+        }
+        let (connection, deliver) = WatchConnection::open(node.bulk_channel(), node.address.clone()).await?;
+        self.spawn(deliver);
+        Ok(slot.insert(connection).clone())
+    }
+
+    /// The cluster's id, once a node has answered.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.known.lock().cluster.clone()
+    }
+
+    /// The channel to a node, for the other services.
+    pub(crate) fn channel(&self, address: &str) -> Result<Channel, Failure> {
+        Ok(self.node(address)?.channel.clone())
+    }
+
+    /// Counts a timeout or a broken connection against the node's breaker.
+    pub(crate) fn record_failure(&self, address: &str, failure: &Failure, sent_at: Instant) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        if let Some((node, kind)) = node.zip(failure.breaker_failure()) {
+            node.record_failure(kind, sent_at);
+            self.may_forward.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the failure of an attempt that had less than the usual time. One of these does not open the breaker.
+    pub(crate) fn record_cut_short(&self, address: &str, failure: &Failure, sent_at: Instant) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        if let Some(node) = node.filter(|_| failure.breaker_failure().is_some()) {
+            node.record_failure(BreakerFailure::Broken, sent_at);
+            self.may_forward.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Another node responded first, while the one at `address` had been waiting for `latency`.
+    pub(crate) fn record_overtaken(&self, address: &str, latency: Duration) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        node.iter().for_each(|node| node.record_overtaken(latency));
+    }
+
+    pub(crate) fn health(&self, address: &str) -> Health {
+        node_stats(&self.known.lock(), address).health
+    }
+
+    /// Requires a new handshake with this node, to refresh the map.
+    pub(crate) fn reset_handshake(&self, address: &str) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        node.iter().for_each(|node| node.reset_handshake());
+    }
+
+    /// Another node named this one as leader: shortens its cooldown and probes it if due. It may not be among the
+    /// cached replicas, which every round probes.
+    pub(crate) fn record_leader_hint(&self, address: &str, keyspace: &str) {
+        let node = self.known.lock().nodes.get(address).cloned();
+        if let Some(node) = node.filter(|node| node.try_start_leader_probe()) {
+            self.probe(node, keyspace);
+        }
+    }
+
+    /// Requires new handshakes with all nodes, to refresh stamps and leaders.
+    pub(crate) fn reset_handshakes(&self) {
+        self.known.lock().nodes.values().for_each(|node| node.reset_handshake());
+    }
+
+    /// The nodes to try, in order. Also starts any probes that are due.
+    pub(crate) fn round(&self, keyspace: &str, target: &Target, route: Route) -> VecDeque<Address> {
+        let shard_route = self.cache.route(keyspace, target);
+        let nodes = self.known.lock();
+        let is_direct = nodes.routing != Routing::Endpoints;
+        let shard_route = shard_route.filter(|_| is_direct);
+        let rotation =
+            if is_direct && route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
+        let inputs = SelectionInputs {
+            leader: shard_route.as_ref().and_then(|shard_route| shard_route.leader.as_ref()),
+            replicas: shard_route.as_ref().map_or(&[], |shard_route| &shard_route.replicas),
+            endpoints: &self.endpoints,
+            rotation,
+        };
+        let endpoints = if self.may_forward.load(Ordering::Relaxed) { inputs.endpoints } else { &[] };
+        let candidates = inputs.replicas.iter().chain(endpoints).filter_map(|address| nodes.nodes.get(address));
+        let to_probe: Vec<Arc<Connection>> = candidates.filter(|node| node.try_start_probe()).cloned().collect();
+        let round = order(route, &inputs, |address| node_stats(&nodes, address));
+        drop(nodes);
+        to_probe.into_iter().for_each(|node| self.probe(node, keyspace));
+        round
+    }
+
+    /// The lowest recent mean latency among the shard's replicas, or `None` without a sample.
+    pub(crate) fn best_latency(&self, keyspace: &str, target: &Target) -> Option<Duration> {
+        let shard_route = self.cache.route(keyspace, target)?;
+        let known = self.known.lock();
+        shard_route.replicas.iter().filter_map(|address| node_stats(&known, address).latency).min()
+    }
+
+    /// Checks in the background whether a node is back.
+    fn probe(&self, node: Arc<Connection>, keyspace: &str) {
+        let handshake = self.handshake(&node, Some(keyspace), self.options.connect_timeout);
+        self.await_as_probe(node, handshake);
+    }
+
+    fn await_as_probe(&self, node: Arc<Connection>, handshake: Handshake) {
+        self.spawn(async move {
+            // An error from the server itself shows that it is up.
+            node.record_probe(handshake.await.err().and_then(|failure| failure.breaker_failure()).map_or(Ok(()), Err));
+        });
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(task);
+    }
+
+    /// Every known address: endpoints first, then members, then replicas.
+    pub(crate) fn addresses(&self) -> Vec<Address> {
+        let mut all = self.endpoints.clone();
+        let members: Vec<Address> = self.known.lock().members.values().cloned().collect();
+        for address in members.into_iter().chain(self.cache.addresses()) {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+        all
+    }
+
+    /// The addresses that requests may be sent to.
+    pub(crate) fn routable_addresses(&self) -> Vec<Address> {
+        let routing = self.known.lock().routing;
+        if routing == Routing::Endpoints { self.endpoints.clone() } else { self.addresses() }
+    }
+
+    /// Every known address, with failed and unresponsive nodes last.
+    pub(crate) fn addresses_unresponsive_last(&self) -> Vec<Address> {
+        let mut all = self.addresses();
+        all.sort_by_key(|address| self.health(address).max(Health::Slow));
+        all
+    }
+
+    /// Whether the cluster lists this address for a node or replica.
+    pub(crate) fn is_member(&self, address: &str) -> bool {
+        let is_named = self.known.lock().members.values().any(|known| **known == *address);
+        is_named || self.cache.addresses().iter().any(|known| **known == *address)
+    }
+
+    fn node(&self, address: &str) -> Result<Arc<Connection>, Failure> {
+        let mut known = self.known.lock();
+        if let Some(node) = known.nodes.get(address) {
+            return Ok(node.clone());
+        }
+        let endpoint =
+            endpoint_of(address).map_err(|refused| Failure::not_sent("ADDRESS", refused.to_string(), Some(address)))?;
+        let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
+        let endpoint = endpoint.connect_timeout(self.options.connect_timeout);
+        let address = Address::from(address);
+        let node = Arc::new(Connection::new(address.clone(), endpoint, &self.options));
+        known.nodes.insert(address, node.clone());
+        Ok(node)
+    }
+
+    fn apply_handshake(
+        &self,
+        reply: proto::HandshakeReply,
+        address: &str,
+        requested: Option<&str>,
+    ) -> Result<(), Failure> {
+        let mut known = self.known.lock();
+        if let Some(cluster) = known.cluster.as_ref().filter(|cluster| **cluster != reply.cluster) {
+            let text = format!(
+                "node {} belongs to cluster {}, the others to {cluster}: give endpoints of one cluster",
+                reply.node, reply.cluster
+            );
+            return Err(Failure::not_sent("WRONG_CLUSTER", text, Some(address)));
+        }
+        known.cluster = Some(reply.cluster);
+        let named = reply.nodes.iter().filter(|node| !node.address.is_empty());
+        known.members.extend(named.map(|node| (NodeId(node.id), Address::from(node.address.as_str()))));
+        drop(known);
+        self.cache.update(&reply.keyspaces, reply.map_revision, requested);
+        self.observe(Stamp(reply.stamp));
+        Ok(())
+    }
+}
+
+/// Handshakes and stream opens change nothing, so their failures have no effect, whatever the transport reports.
+fn without_effect(failure: Failure) -> Failure {
+    Failure { effect: Effect::None, retry: Retry::Elsewhere, ..failure }
+}
+
+fn node_stats(known: &PoolState, address: &str) -> NodeStats {
+    known.nodes.get(address).map(|node| node.stats()).unwrap_or_default()
+}
+
+/// `host:port`, with or without `http://`.
+fn address_of(text: &str) -> Result<String, Refused> {
+    let address = text.trim().strip_prefix("http://").unwrap_or(text.trim()).trim_end_matches('/');
+    let port = address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then(|| port.parse::<u16>()));
+    match port {
+        Some(Ok(port)) if port > 0 && !address.contains('/') => Ok(address.to_owned()),
+        _ => Err(malformed(format!("{text:?} is not host:port, such as 127.0.0.1:7101"))),
+    }
+}
+
+fn endpoint_of(address: &str) -> Result<Endpoint, Refused> {
+    Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| malformed(format!("{address:?} is not host:port: {error}")))
+}
+
+fn malformed(problem: String) -> Refused {
+    Refused::Malformed { field: "endpoints", problem }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_must_be_host_and_port() {
+        for good in ["127.0.0.1:7101", "http://node-1:80", " [::1]:7101 ", "a:1/"] {
+            assert!(address_of(good).is_ok(), "{good:?}");
+        }
+        for bad in ["", "a", ":7101", "a:", "a:0", "a:70000", "https://a:1", "a:1/b"] {
+            let refused = address_of(bad).unwrap_err().to_string();
+            assert!(refused.contains("is not host:port"), "{bad:?}: {refused}");
+        }
+    }
+}
