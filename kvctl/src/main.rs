@@ -8,36 +8,12 @@
 //! is `docs/reference/kvctl.md`.
 
 mod args;
-mod batch;
-mod cluster;
-mod columns;
 mod commands;
 mod exit;
-mod export;
-mod facts;
-mod fate;
-mod foresee;
-mod import;
-mod keyspace;
-mod merged;
-mod node;
-mod operator;
 mod output;
 mod overwrite;
-mod recover;
-mod repair;
-mod rolling;
-mod scan;
 mod session;
-mod shard;
-mod single;
-mod status;
-mod table;
-mod text;
-#[cfg(test)]
-mod typed;
-mod upgrade;
-mod wellness;
+mod shard_status;
 
 use args::{Cli, Command, Globals, TransportArg};
 use clap::{CommandFactory as _, FromArgMatches as _};
@@ -69,35 +45,39 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
     let Cli { globals, command } = cli;
     let output = Output::new(globals.output, globals.quiet);
     match command {
-        Command::Get(get) => single::get(&globals, &output, get).await,
-        Command::Put(put) => single::put(&globals, &output, put).await,
-        Command::Del(delete) => single::delete(&globals, &output, delete).await,
-        Command::Cas(cas) => single::compare_and_set(&globals, &output, cas).await,
-        Command::Incr(increment) => single::increment(&globals, &output, increment).await,
-        Command::Set(set) => merged::run(&globals, &output, set).await,
-        Command::Scan(scan) => scan::run(&globals, &output, scan).await,
+        Command::Get(get) => commands::kv::get(&globals, &output, get).await,
+        Command::Put(put) => commands::kv::put(&globals, &output, put).await,
+        Command::Del(delete) => commands::kv::delete(&globals, &output, delete).await,
+        Command::Cas(cas) => commands::kv::compare_and_set(&globals, &output, cas).await,
+        Command::Incr(increment) => commands::kv::increment(&globals, &output, increment).await,
+        Command::Set(set) => commands::crdt::run(&globals, &output, set).await,
+        Command::Scan(scan) => commands::scan::run(&globals, &output, scan).await,
         Command::Watch(watch) => commands::watch::run(&globals, &output, watch).await,
-        Command::Batch(batch) => batch::run(&globals, &output, batch).await,
-        Command::Import(import) => import::run(&globals, &output, import).await,
-        Command::Export(export) => export::run(&globals, &output, export).await,
-        Command::Aggregate(aggregate) => columns::aggregate(&globals, &output, &aggregate).await,
-        Command::Query(query) => columns::query(globals, &output, &query, is_keyspace_given).await,
-        Command::Correlate(correlate) => columns::correlate(&globals, &output, &correlate).await,
-        Command::Keyspace(keyspace) => keyspace::run(&globals, &output, keyspace).await,
-        Command::Node(node) => node::run(&globals, &output, node).await,
-        Command::Shard(shard) => shard::run(&globals, &output, shard, is_keyspace_given).await,
-        Command::Operator(operator) => operator::run(&globals, &output, operator).await,
-        Command::Recover(command) => recover::run(&globals, &output, command).await,
-        Command::Repair(command) => repair::run(&globals, &output, command).await,
+        Command::Batch(batch) => commands::batch::run(&globals, &output, batch).await,
+        Command::Import(import) => commands::import::run(&globals, &output, import).await,
+        Command::Export(export) => commands::export::run(&globals, &output, export).await,
+        Command::Aggregate(aggregate) => commands::analytics::aggregate(&globals, &output, &aggregate).await,
+        Command::Query(query) => commands::analytics::query(globals, &output, &query, is_keyspace_given).await,
+        Command::Correlate(correlate) => commands::analytics::correlate(&globals, &output, &correlate).await,
+        Command::Keyspace(keyspace) => commands::keyspace::run(&globals, &output, keyspace).await,
+        Command::Node(node) => commands::node::run(&globals, &output, node).await,
+        Command::Shard(shard) => commands::shard::run(&globals, &output, shard, is_keyspace_given).await,
+        Command::Operator(operator) => commands::operator::run(&globals, &output, operator).await,
+        Command::Recover(command) => commands::recover::run(&globals, &output, command).await,
+        Command::Repair(command) => commands::repair::run(&globals, &output, command).await,
         Command::Cache(commands::cache::Cache::Stats) => {
             commands::cache::stats(&globals, &output, is_keyspace_given).await
         }
-        Command::Workers(workers) => node::workers(&globals, &output, workers).await,
+        Command::Workers(workers) => commands::node::workers(&globals, &output, workers).await,
         Command::Cluster(args::Cluster::Status(status)) | Command::Status(status) => {
-            cluster::status(&globals, &output, status).await
+            commands::cluster::status::status(&globals, &output, status).await
         }
-        Command::Cluster(args::Cluster::Upgrade(command)) => upgrade::run(&globals, &output, command).await,
-        Command::Cluster(args::Cluster::RollingRestart(restart)) => rolling::run(&globals, &output, restart).await,
+        Command::Cluster(args::Cluster::Upgrade(command)) => {
+            commands::cluster::upgrade::run(&globals, &output, command).await
+        }
+        Command::Cluster(args::Cluster::RollingRestart(restart)) => {
+            commands::cluster::rolling_restart::run(&globals, &output, restart).await
+        }
         Command::Completions { shell } => output.completions(shell),
         Command::Version => output.version(),
     }

@@ -1,6 +1,6 @@
 //! Arguments of `kvctl cluster`.
 
-use crate::text;
+use super::parse;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 
@@ -36,13 +36,13 @@ pub struct RollingRestart {
     #[arg(long, value_name = "COMMAND")]
     pub command: String,
     /// The nodes to restart, in this order [default: all, the metadata leader last]
-    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = text::node)]
+    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = parse::node)]
     pub nodes: Vec<u64>,
     /// Skip the nodes before this one
-    #[arg(long, value_name = "NODE", conflicts_with = "nodes", value_parser = text::node)]
+    #[arg(long, value_name = "NODE", conflicts_with = "nodes", value_parser = parse::node)]
     pub from: Option<u64>,
     /// How long to wait for the cluster to be healthy before each restart, and for the node after it
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = text::duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse::duration)]
     pub patience: Duration,
     /// Print the commands in order without running them
     #[arg(long)]

@@ -1,6 +1,6 @@
 //! Arguments of the key-value commands.
 
-use crate::text;
+use super::parse;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use kvorum_client::{Version, WriteAck};
@@ -32,7 +32,7 @@ pub struct Element {
     #[arg(allow_negative_numbers = true)]
     pub element: OsString,
     /// Replicas that must acknowledge the write: one, local_quorum, quorum, all [default: the keyspace's]
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
 }
 
@@ -47,7 +47,7 @@ pub struct If {
     #[arg(long)]
     pub if_present: bool,
     /// Only if the entry has this version
-    #[arg(long, value_name = "VERSION", value_parser = text::version)]
+    #[arg(long, value_name = "VERSION", value_parser = parse::version)]
     pub if_version: Option<Version>,
     /// Only if the entry has this value
     #[arg(long, value_name = "VALUE")]
@@ -61,7 +61,7 @@ pub struct Put {
     #[arg(allow_negative_numbers = true)]
     pub value: OsString,
     /// Time to live, a minimum: 500ms, 30s, 5m, 12h, 7d
-    #[arg(long, value_name = "TIME", value_parser = text::duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
     pub condition: If,
@@ -69,10 +69,10 @@ pub struct Put {
     #[arg(long)]
     pub prev: bool,
     /// The causal context printed by `get`; replaces the values it read (merge rule siblings)
-    #[arg(long, value_name = "CONTEXT", value_parser = text::context)]
+    #[arg(long, value_name = "CONTEXT", value_parser = parse::context)]
     pub context: Option<Bytes>,
     /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
 }
 
@@ -85,10 +85,10 @@ pub struct Delete {
     #[command(flatten)]
     pub range: DeleteRange,
     /// The causal context printed by `get`; removes the values it read (merge rule siblings)
-    #[arg(long, value_name = "CONTEXT", value_parser = text::context)]
+    #[arg(long, value_name = "CONTEXT", value_parser = parse::context)]
     pub context: Option<Bytes>,
     /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
     #[command(flatten)]
     pub condition: If,
@@ -128,7 +128,7 @@ pub struct CompareAndSet {
     #[arg(allow_negative_numbers = true)]
     pub new: OsString,
     /// Time to live of NEW, a minimum
-    #[arg(long, value_name = "TIME", value_parser = text::duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub ttl: Option<Duration>,
 }
 
@@ -142,7 +142,7 @@ pub struct Increment {
     #[arg(long)]
     pub prev: bool,
     /// Replicas that must acknowledge the write (ap): one, local_quorum, quorum, all [default: the keyspace's]
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
 }
 

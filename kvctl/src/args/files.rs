@@ -1,7 +1,6 @@
 //! Arguments of `import` and `export`.
 
-use super::Reading;
-use crate::text;
+use super::{Reading, parse};
 use clap::Args;
 use kvorum_client::WriteAck;
 use std::{ffi::OsString, path::PathBuf};
@@ -45,7 +44,7 @@ pub struct Import {
     #[arg(long, value_name = "ROWS", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub batch: u16,
     /// Replicas that must acknowledge each row (ap): one, local_quorum, quorum, all [default: the keyspace's]
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub ack: Option<WriteAck>,
     /// Concurrent requests
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]

@@ -2,19 +2,21 @@
 //!
 //! **Invariant.** A flag that a command would not use is rejected, not ignored ([`refuse_unused`]).
 
+mod analytics;
 mod cluster;
-mod columns;
 mod data;
 mod files;
+#[cfg(test)]
+pub(crate) mod fuzz;
 mod operator;
+pub(crate) mod parse;
 mod reading;
 mod recover;
 mod repair;
 
-use crate::text;
+pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
-pub use columns::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
@@ -61,11 +63,11 @@ pub struct Globals {
     pub endpoints: Vec<String>,
     /// How fresh a read must be: linearizable, session, bounded(500ms), local, one, quorum, all [default: the
     /// keyspace's]
-    #[arg(long, global = true, value_name = "LEVEL", value_parser = text::level)]
+    #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
     /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export and keyspace create:
     /// 30s; aggregate: as long as the nodes work on it]
-    #[arg(long, global = true, value_name = "TIME", value_parser = text::duration)]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
     #[arg(short, long, global = true, value_enum, value_name = "FORM", default_value_t = OutputFormat::Table)]

@@ -1,6 +1,6 @@
 //! Arguments of the admin commands: `keyspace`, `node`, `shard`, `operator` and `workers`.
 
-use crate::text;
+use super::parse;
 use clap::{Args, Subcommand};
 use kvorum_client::{ReadLevel, WriteAck};
 use std::{ffi::OsString, time::Duration};
@@ -31,13 +31,13 @@ pub struct Name {
 #[derive(Debug, Default, Args)]
 pub struct KeyspaceFlags {
     /// Default read level: linearizable, session, local, bounded:200ms; in ap session, one, quorum, all, bounded:200ms
-    #[arg(long, value_name = "LEVEL", value_parser = text::level)]
+    #[arg(long, value_name = "LEVEL", value_parser = parse::level)]
     pub read_level: Option<ReadLevel>,
     /// Default number of replicas that must acknowledge a write (ap): one, quorum, all
-    #[arg(long, value_name = "ACK", value_parser = text::ack)]
+    #[arg(long, value_name = "ACK", value_parser = parse::ack)]
     pub write_ack: Option<WriteAck>,
     /// Maximum value size: 64KiB, 1MiB
-    #[arg(long, value_name = "SIZE", value_parser = text::size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub value_bytes_max: Option<u64>,
     /// What the changelog keeps for `watch`: keys, new (also without a value), new_and_old; in ap also off [default:
     /// keys in cp, off in ap]
@@ -47,7 +47,7 @@ pub struct KeyspaceFlags {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub leases: Option<bool>,
     #[command(flatten)]
-    pub options: crate::keyspace::options::OptionFlags,
+    pub options: crate::commands::keyspace::options::OptionFlags,
 }
 
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub struct Create {
     pub merge: Option<String>,
     /// `synced`: writes are durable before they are acknowledged; `interval:10ms` (ap, immutable): they are
     /// acknowledged from memory and synced within this interval [default: synced]
-    #[arg(long, value_name = "HOW", value_parser = text::durability)]
+    #[arg(long, value_name = "HOW", value_parser = parse::durability)]
     pub durability: Option<u32>,
     /// `range`, or `hash:N` for N shards
     #[arg(long, value_name = "range|hash:N")]
@@ -107,7 +107,7 @@ pub enum Node {
     List,
     /// Show the status of one node, or of all
     Status {
-        #[arg(value_name = "NODE", value_parser = text::node)]
+        #[arg(value_name = "NODE", value_parser = parse::node)]
         id: Option<u64>,
     },
     /// Print the command that joins a new node to the cluster
@@ -120,7 +120,7 @@ pub enum Node {
     Drain(Drain),
     /// Let a drained node hold replicas again
     Recommission {
-        #[arg(value_name = "NODE", value_parser = text::node)]
+        #[arg(value_name = "NODE", value_parser = parse::node)]
         id: u64,
         /// Show the effect without changing anything
         #[arg(long)]
@@ -132,7 +132,7 @@ pub enum Node {
 
 #[derive(Debug, Args)]
 pub struct Drain {
-    #[arg(value_name = "NODE", value_parser = text::node)]
+    #[arg(value_name = "NODE", value_parser = parse::node)]
     pub id: u64,
     #[command(flatten)]
     pub waiting: WaitFlag,
@@ -151,7 +151,7 @@ pub struct WaitFlag {
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = "3650d",
-        value_parser = text::duration
+        value_parser = parse::duration
     )]
     pub wait: Option<Duration>,
 }
@@ -162,12 +162,12 @@ pub enum Operator {
     List(OperatorList),
     /// Show one operator in full
     Show {
-        #[arg(value_name = "OPERATOR", value_parser = text::operator)]
+        #[arg(value_name = "OPERATOR", value_parser = parse::operator)]
         id: u64,
     },
     /// Cancel an operator, if it can still be rolled back
     Cancel {
-        #[arg(value_name = "OPERATOR", value_parser = text::operator)]
+        #[arg(value_name = "OPERATOR", value_parser = parse::operator)]
         id: u64,
         /// Check whether it can be cancelled without changing anything
         #[arg(long)]
@@ -181,7 +181,7 @@ pub struct OperatorList {
     #[arg(long)]
     pub all: bool,
     /// Only operators of this shard
-    #[arg(long, value_name = "SHARD", value_parser = text::shard)]
+    #[arg(long, value_name = "SHARD", value_parser = parse::shard)]
     pub shard: Option<u64>,
     /// Only operators in this state
     #[arg(long, value_name = "STATE", value_parser = ["running", "cancelling", "done", "cancelled", "failed"])]
@@ -194,7 +194,7 @@ pub enum Shard {
     List,
     /// Show a shard's range and the state of each replica
     Describe {
-        #[arg(value_name = "SHARD", value_parser = text::shard)]
+        #[arg(value_name = "SHARD", value_parser = parse::shard)]
         id: u64,
     },
     /// Move a replica of a shard from one node to another
@@ -225,10 +225,10 @@ pub struct MoveReplica {
     #[arg(value_name = "KEYSPACE/SHARD", value_parser = shard_name)]
     pub shard: ShardName,
     /// The source node
-    #[arg(long, value_name = "NODE", value_parser = text::node)]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub from: u64,
     /// The target node
-    #[arg(long, value_name = "NODE", value_parser = text::node)]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub to: u64,
     #[command(flatten)]
     pub waiting: WaitFlag,
@@ -242,7 +242,7 @@ pub struct Transfer {
     #[arg(value_name = "SHARD", value_parser = shard_name)]
     pub shard: ShardName,
     /// The node that should lead [default: the best candidate]
-    #[arg(long, value_name = "NODE", value_parser = text::node)]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub to: Option<u64>,
     /// Wait until it leads, at most TIME
     #[arg(
@@ -252,7 +252,7 @@ pub struct Transfer {
         require_equals = true,
         default_value = "30s",
         default_missing_value = "30s",
-        value_parser = text::duration
+        value_parser = parse::duration
     )]
     pub wait: Duration,
     /// Do not wait
@@ -266,6 +266,6 @@ pub struct Transfer {
 #[derive(Debug, Args)]
 pub struct Workers {
     /// Only workers of this node
-    #[arg(long, value_name = "NODE", value_parser = text::node)]
+    #[arg(long, value_name = "NODE", value_parser = parse::node)]
     pub node: Option<u64>,
 }

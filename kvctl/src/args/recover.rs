@@ -1,6 +1,6 @@
 //! Arguments of `kvctl recover`: unsafe recovery after the permanent loss of a majority.
 
-use crate::text;
+use super::parse;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
@@ -16,7 +16,7 @@ pub enum Recover {
 #[derive(Debug, Args)]
 pub struct LostNodes {
     /// The permanently lost nodes; never start them again
-    #[arg(long, value_name = "NODES", required = true, value_delimiter = ',', value_parser = text::node)]
+    #[arg(long, value_name = "NODES", required = true, value_delimiter = ',', value_parser = parse::node)]
     pub lost: Vec<u64>,
 }
 

@@ -1,13 +1,12 @@
 //! `kvctl cache stats`: the row cache of every node.
 
+use super::keyspace;
 use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, OutputFormat},
     client,
     exit::print_stderr,
-    keyspace,
-    output::Output,
-    table::table,
+    output::{Output, table::table},
 };
 use clap::Subcommand;
 use kvorum_client::{

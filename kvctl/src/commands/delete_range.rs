@@ -1,14 +1,13 @@
 //! `kvctl del --prefix` and `--start`/`--end`: scans the keys a page at a time and deletes each. Not atomic.
 
+use super::keyspace;
 use crate::{
     TIMEOUT_LONG,
-    args::{Delete, Globals, OutputFormat},
+    args::{Delete, Globals, OutputFormat, parse},
     client,
     exit::{Usage, print_stderr},
-    keyspace,
     output::{Output, Stdout, escaped},
     session::KeyspaceAccess,
-    text,
 };
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -82,7 +81,7 @@ fn bounds(given: [Option<OsString>; 3]) -> Result<[Bytes; 3], &'static str> {
     if given.iter().flatten().any(|bound| bound.is_empty()) {
         return Err("a bound is empty: leave it out, or use `kvctl keyspace drop` to remove every key");
     }
-    let [prefix, start, end] = given.map(|bound| Bytes::from(bound.map(text::key).unwrap_or_default()));
+    let [prefix, start, end] = given.map(|bound| Bytes::from(bound.map(parse::key).unwrap_or_default()));
     if !end.is_empty() && end < start {
         return Err("--end is below --start: swap them");
     }

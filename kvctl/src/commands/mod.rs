@@ -1,5 +1,19 @@
 //! Subcommands, each with its arguments.
 
+pub(crate) mod analytics;
+pub(crate) mod batch;
 pub mod cache;
+pub(crate) mod cluster;
+pub(crate) mod crdt;
 pub mod delete_range;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod keyspace;
+pub(crate) mod kv;
+pub(crate) mod node;
+pub(crate) mod operator;
+pub(crate) mod recover;
+pub(crate) mod repair;
+pub(crate) mod scan;
+pub(crate) mod shard;
 pub mod watch;

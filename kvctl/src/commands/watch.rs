@@ -2,11 +2,10 @@
 
 use crate::{
     TIMEOUT_DEFAULT,
-    args::{Globals, OutputFormat},
+    args::{Globals, OutputFormat, parse},
     client,
     exit::{self, Usage, print_stderr},
     output::{Output, Stdout, bytes_json, escaped},
-    text,
 };
 use anyhow::Context as _;
 use clap::{ArgGroup, Args};
@@ -54,8 +53,8 @@ pub async fn run(globals: &Globals, output: &Output, args: Watch) -> anyhow::Res
     }
     let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
     let mut watch = match args.prefix {
-        Some(prefix) => keyspace.watch_prefix(text::key(prefix)),
-        None => keyspace.watch(text::key(args.key.unwrap_or_default())),
+        Some(prefix) => keyspace.watch_prefix(parse::key(prefix)),
+        None => keyspace.watch(parse::key(args.key.unwrap_or_default())),
     }
     .from(start);
     if args.initial {

@@ -1,0 +1,254 @@
+//! `aggregate`, `query` and `correlate` over a keyspace, whose rows are its JSON values.
+
+use super::{correlate::Input, file::Request, not_blank, print::print, usage, warn_of_estimates};
+use crate::{
+    args::{Distribution, Execution, Globals, Kernel, OutputFormat, Reading},
+    exit::print_stderr,
+    output::{
+        Output, escaped, receipt_json,
+        table::{table, text_or_dash},
+    },
+    session::KeyspaceAccess,
+};
+use kvorum_analytics::{
+    correlate::{SERIES_MAX, Series},
+    reader::for_each_field,
+    result::ResultSet,
+    value::Value,
+};
+use kvorum_api::Mode;
+use kvorum_client::query::{self, Aggregated, ShardReport, Skipped};
+use serde_json::{Map, Value as Json, json};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
+
+/// Numbers that `correlate` holds in memory: 1 GiB.
+const CELLS_MAX: usize = 1 << 27;
+
+/// Rows whose fields `*` stands for, and how many fields at most.
+const STAR_ROWS: u64 = 1_000;
+const STAR_COLUMNS_MAX: usize = 500;
+
+pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> anyhow::Result<()> {
+    match reading.file_flag().or(others.iter().find_map(|(flag, is_given)| is_given.then_some(*flag))) {
+        Some(flag) => Err(usage(format!("{flag} is for files (--from, or FROM 'FILE'), not for a keyspace"))),
+        None => Ok(()),
+    }
+}
+
+/// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
+async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Result<Vec<String>> {
+    let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
+    let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::<(String, bool)>::new());
+    while let Some(entry) = stream.next().await? {
+        let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
+            Some(index) => names[index].1 |= json.starts_with('{'),
+            None => names.extend((names.len() <= STAR_COLUMNS_MAX).then(|| (name.to_owned(), json.starts_with('{')))),
+        };
+        // A value that is no object has no fields.
+        let _ = for_each_field(String::from_utf8_lossy(&entry.value).trim(), note);
+    }
+    match names.len() {
+        0 => Ok(vec!["_key".to_owned(), "_value".to_owned()]),
+        1..=STAR_COLUMNS_MAX => Ok(names.into_iter().filter(|(_, is_object)| !is_object).map(|it| it.0).collect()),
+        _ => Err(usage(format!("`*` stands for more than {STAR_COLUMNS_MAX} fields: name the columns"))),
+    }
+}
+
+pub async fn run(
+    (globals, output): (&Globals, &Output),
+    reading: &Reading,
+    request: Request<'_>,
+    flags: &Execution,
+) -> anyhow::Result<()> {
+    let (threads, keep) = (("--threads", flags.threads.is_some()), ("--keep", flags.keep.is_some()));
+    refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
+    let (access, started) = (KeyspaceAccess::open(globals)?, Instant::now());
+    let request = match request {
+        Request::Sql(text, false) => access.query(text),
+        Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
+        Request::Clauses(it) => {
+            let request = access.aggregate(it.aggregates).filter(it.filter).group_by(it.group_by);
+            it.limit.into_iter().fold(request.having(it.having).order_by(it.order_by), query::Aggregate::limit)
+        }
+    };
+    let mut request = request
+        .schema(not_blank("--schema", reading.schema.as_deref())?)
+        .executor(match flags.executor {
+            Kernel::Auto => query::Executor::Auto,
+            Kernel::Cuda => query::Executor::Cuda,
+            Kernel::Cpu => query::Executor::Cpu,
+            Kernel::Scalar => query::Executor::Scalar,
+        })
+        .distribution(match flags.distribution {
+            None | Some(Distribution::Dynamic) => query::Distribution::Dynamic,
+            Some(Distribution::RoundRobin) => query::Distribution::RoundRobin,
+            Some(Distribution::LoadBalanced) => query::Distribution::LoadBalanced,
+            Some(Distribution::Affinity) => query::Distribution::Affinity,
+        });
+    if let Some(level) = globals.level {
+        request = request.level(level);
+    }
+    if let Some(timeout) = globals.timeout {
+        request = request.timeout(timeout);
+    }
+    let Aggregated { columns, rows, estimates, shards, skipped, .. } = access.finish(request.await)?;
+    let elapsed = started.elapsed();
+    let rows = rows.into_iter().map(|row| row.into_iter().map(value).collect()).collect();
+    print(globals, output, flags.form, &ResultSet::of_rows(columns, rows))?;
+    warn_of_estimates(&estimates, "query.memory_max");
+    warn_of_skipped(&skipped);
+    if flags.executor == Kernel::Cuda {
+        warn_of_fallbacks(&shards);
+    }
+    if flags.explain {
+        print_stderr(&format!("{}\ntotal {:.3} ms", explanation(&shards), elapsed.as_secs_f64() * 1e3));
+    }
+    if !output.quiet {
+        print_stderr(&receipt(output.format, &shards, &skipped));
+    }
+    Ok(())
+}
+
+fn value(cell: query::Value) -> Value {
+    match cell {
+        query::Value::Integer(number) => i64::try_from(number).map_or(Value::Wide(number), Value::I64),
+        query::Value::Float(number) => Value::F64(number),
+        query::Value::Bool(flag) => Value::Bool(flag),
+        query::Value::Timestamp(micros) => Value::Timestamp(micros),
+        query::Value::Text(text) => Value::Text(text.into()),
+        query::Value::List(cells) => Value::List(cells.into_iter().map(value).collect()),
+        _ => Value::Missing,
+    }
+}
+
+/// Printed even with `--quiet`: the answer is not what the user may take it for.
+pub fn warn_of_skipped(skipped: &Skipped) {
+    if skipped.not_json > 0 {
+        print_stderr(&format!("warning: values that are not JSON, whose fields count as null: {}", skipped.not_json));
+    }
+    for mismatch in &skipped.mismatches {
+        warn_of_mismatch(&mismatch.column, &mismatch.column_type, mismatch.values);
+    }
+}
+
+fn warn_of_mismatch(column: &str, kind: &str, values: u64) {
+    let column = escaped(column.as_bytes());
+    print_stderr(&format!("warning: values of `{column}` that are not {kind} and count as null: {values}"));
+}
+
+fn warn_of_fallbacks(shards: &[ShardReport]) {
+    let reasons = shards.iter().flat_map(|shard| shard.fallbacks.iter().map(|why| (shard.receipt.node, why)));
+    for (node, why) in reasons.collect::<BTreeSet<_>>() {
+        print_stderr(&format!("warning: node {node} fell back to the CPU from {why}"));
+    }
+}
+
+fn explanation(shards: &[ShardReport]) -> String {
+    let row = |shard: &ShardReport| {
+        let mut notes: Vec<String> = shard.fallbacks.iter().map(|why| format!("fell back from {why}")).collect();
+        notes.extend((!shard.source_reason.is_empty()).then(|| escaped(shard.source_reason.as_bytes())));
+        notes
+            .extend((shard.rounds > 1).then(|| format!("ran again in round {} with other column types", shard.rounds)));
+        [
+            shard.receipt.shard.to_string(),
+            shard.receipt.node.to_string(),
+            shard.source.clone(),
+            text_or_dash(&shard.executor),
+            shard.rows.to_string(),
+            format!("{:.3} ms", shard.elapsed.as_secs_f64() * 1e3),
+            notes.join("; "),
+        ]
+    };
+    table(["SHARD", "NODE", "SOURCE", "EXECUTOR", "ROWS", "TIME", ""], shards.iter().map(row))
+}
+
+/// One line for stderr, so that stdout is the same as for a file.
+fn receipt(form: OutputFormat, shards: &[ShardReport], skipped: &Skipped) -> String {
+    let rows: u64 = shards.iter().map(|shard| shard.rows).sum();
+    if form == OutputFormat::Json {
+        let receipts: Vec<Json> = shards.iter().map(|shard| receipt_json(&shard.receipt)).collect();
+        let mismatched: Map<_, _> = skipped.mismatches.iter().map(|it| (it.column.clone(), json!(it.values))).collect();
+        return json!({ "rows": rows, "not_json": skipped.not_json, "mismatched": mismatched, "receipts": receipts })
+            .to_string();
+    }
+    let position = |ShardReport { receipt, .. }: &ShardReport| match receipt.mode {
+        Mode::Cp => format!("shard {} at {}", receipt.shard, receipt.position),
+        Mode::Ap => format!("shard {} on node {}", receipt.shard, receipt.node),
+    };
+    let first = shards.first().map(|shard| &shard.receipt);
+    let level = first.and_then(|receipt| Some(format!("{} · {}", receipt.mode, receipt.level?))).unwrap_or_default();
+    format!("{level} · {rows} rows · {}", shards.iter().map(position).collect::<Vec<_>>().join(", "))
+}
+
+/// One field of all rows.
+#[derive(Default)]
+struct Field {
+    /// NaN where the row has no number; may be shorter than the rows.
+    numbers: Vec<f64>,
+    number_count: u64,
+    other_count: u64,
+}
+
+fn collect_fields(fields: &mut BTreeMap<String, Field>, row: usize, prefix: &str, object: Map<String, Json>) {
+    for (name, value) in object {
+        let name = format!("{prefix}{name}");
+        if let Json::Object(nested) = value {
+            collect_fields(fields, row, &format!("{name}."), nested);
+            continue;
+        }
+        let field = fields.entry(name).or_default();
+        let written = || value.as_str()?.trim().parse().ok().filter(|number: &f64| number.is_finite());
+        if let Some(number) = value.as_f64().or_else(written) {
+            field.numbers.resize(row, f64::NAN);
+            field.numbers.push(number);
+            field.number_count += 1;
+        } else if !value.is_null() {
+            field.other_count += 1;
+        }
+    }
+}
+
+/// The numeric columns of a keyspace in key order. A return depends on the previous row, which may be in another
+/// shard, so the rows are fetched; only the wanted columns travel.
+pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> anyhow::Result<Input> {
+    let access = KeyspaceAccess::open(globals)?;
+    let wanted: Vec<&str> = wanted.iter().map(|name| name.trim()).collect();
+    let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
+    let mut stream = scan.select(wanted.iter().copied()).await?;
+    let (mut keys, mut fields, mut skipped) = (Vec::new(), BTreeMap::new(), Skipped::default());
+    while let Some(entry) = stream.next().await? {
+        match serde_json::from_slice(&entry.value) {
+            Ok(Json::Object(object)) => collect_fields(&mut fields, keys.len(), "", object),
+            Ok(_) => {}
+            Err(_) => skipped.not_json += 1,
+        }
+        keys.push(bytes::Bytes::copy_from_slice(&entry.key));
+        if fields.len() > SERIES_MAX || keys.len() * fields.len().max(8) > CELLS_MAX {
+            let limits = format!("{SERIES_MAX} fields or {CELLS_MAX} values");
+            return Err(usage(format!("more than {limits}: name fewer --columns, or use aggregate 'corr(a, b)'")));
+        }
+    }
+    access.save_session()?;
+    stream.receipts().iter().for_each(|receipt| output.receipt(receipt));
+    skipped.not_json += stream.skipped().not_json;
+    warn_of_skipped(&skipped);
+    let is_numeric = |field: &Field| field.number_count > 0 && field.number_count >= field.other_count;
+    let names: Vec<String> = match wanted.is_empty() {
+        true => fields.iter().filter(|(_, field)| is_numeric(field)).map(|(name, _)| name.clone()).collect(),
+        false => wanted.iter().map(|name| (*name).to_owned()).collect(),
+    };
+    let mut order: Vec<usize> = (0..keys.len()).collect();
+    order.sort_by_key(|row| &keys[*row]);
+    let column = |name: &String| {
+        let field = fields.get(name).filter(|field| is_numeric(field));
+        let field = field.ok_or_else(|| usage(format!("--columns: `{name}` is not a column of numbers")))?;
+        if field.other_count > 0 {
+            warn_of_mismatch(name, "numbers", field.other_count);
+        }
+        Ok(order.iter().map(|row| field.numbers.get(*row).copied().unwrap_or(f64::NAN)).collect())
+    };
+    let series = Series::new(names.iter().map(column).collect::<anyhow::Result<_>>()?).map_err(usage)?;
+    let labels = order.iter().map(|row| Value::Text(String::from_utf8_lossy(&keys[*row]).into())).collect();
+    Ok(Input { names, series, labels })
+}

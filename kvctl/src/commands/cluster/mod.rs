@@ -1,0 +1,6 @@
+//! `kvctl cluster`: status, rolling restart and upgrade.
+
+mod health;
+pub(crate) mod rolling_restart;
+pub(crate) mod status;
+pub(crate) mod upgrade;

@@ -1,0 +1,156 @@
+//! The export format: one JSON object per entry, which `import` reads.
+//!
+//! ```text
+//!   {"key":"greeting","value":"hello"}
+//!   {"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}
+//! ```
+//!
+//! **Invariant.** Bytes round-trip exactly: as text if they are UTF-8, else as base64. Equal entries give equal lines.
+//!
+//! Versions are not exported: an imported entry gets a new one.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use kvorum_api::limits;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+/// Maximum line length: the largest key and value with every byte JSON-escaped.
+pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY_BYTES_MAX) + 1_024;
+
+/// One entry of an export.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExportedEntry {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// Expiry in Unix milliseconds; `None` if it never expires.
+    pub expires_ms: Option<u64>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line<'a> {
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    key: Option<Cow<'a, str>>,
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    key_base64: Option<Cow<'a, str>>,
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    value: Option<Cow<'a, str>>,
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
+    value_base64: Option<Cow<'a, str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    expires_ms: Option<u64>,
+}
+
+/// Appends an entry's line, including the newline.
+pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
+    let (key, key_base64) = encode(&entry.key);
+    let (value, value_base64) = encode(&entry.value);
+    let line = Line { key, key_base64, value, value_base64, expires_ms: entry.expires_ms };
+    serde_json::to_writer(&mut *text, &line).expect("serializing strings into a buffer cannot fail");
+    text.push(b'\n');
+}
+
+pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
+    let line: Line<'_> = serde_json::from_slice(line)
+        .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
+    Ok(ExportedEntry {
+        key: decode("key", line.key, line.key_base64)?,
+        value: decode("value", line.value, line.value_base64)?,
+        expires_ms: line.expires_ms,
+    })
+}
+
+fn encode(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<Cow<'_, str>>) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (Some(text.into()), None),
+        Err(_) => (None, Some(BASE64_STANDARD.encode(bytes).into())),
+    }
+}
+
+fn decode(field: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Bytes, String> {
+    match (text, base64) {
+        (Some(text), None) => Ok(Bytes::from(text.into_owned())),
+        (None, Some(base64)) => BASE64_STANDARD
+            .decode(base64.as_bytes())
+            .map(Bytes::from)
+            .map_err(|error| format!("{field}_base64: {error}")),
+        _ => Err(format!("a line of an export has one of {field} and {field}_base64; rows of another kind need --key")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn line(key: &'static [u8], value: &'static [u8], expires_ms: Option<u64>) -> String {
+        let mut text = Vec::new();
+        push(&mut text, &ExportedEntry { key: key.into(), value: value.into(), expires_ms });
+        String::from_utf8(text).unwrap()
+    }
+
+    /// Exports are kept for years, so the format must not change.
+    #[test]
+    fn line_format_golden_bytes() {
+        assert_eq!(line(b"greeting", b"hello", None), "{\"key\":\"greeting\",\"value\":\"hello\"}\n");
+        let binary = "{\"key_base64\":\"/wA=\",\"value\":\"{\\\"n\\\":1}\",\"expires_ms\":1700000000000}\n";
+        assert_eq!(line(&[0xff, 0], b"{\"n\":1}", Some(1_700_000_000_000)), binary);
+        assert_eq!(line(b"k", &[0x80], None), "{\"key\":\"k\",\"value_base64\":\"gA==\"}\n");
+    }
+
+    #[test]
+    fn invalid_lines_are_rejected() {
+        let lines = [
+            r#"{"key":"a"}"#,
+            r#"{"value":"a"}"#,
+            r#"{"key":"a","key_base64":"YQ==","value":"b"}"#,
+            r#"{"key":"a","value":"b","ttl":5}"#,
+            r#"{"key":1,"value":"b"}"#,
+            r#"{"key_base64":"?","value":"b"}"#,
+            r#"{"key":"a","value":"b","expires_ms":-1}"#,
+            r#"["a","b"]"#,
+            "a,b",
+        ];
+        for line in lines {
+            assert!(parse(line.as_bytes()).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn fuzz_line_is_rejected_or_round_trips() {
+        let valid = r#"{"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}"#;
+        bolero::check!().with_iterations(3_000).with_max_len(40).for_each(|input: &[u8]| {
+            for line in [input.to_vec(), crate::args::fuzz::mutate(valid, input)] {
+                let Ok(entry) = parse(&line) else { continue };
+                let mut again = Vec::new();
+                push(&mut again, &entry);
+                assert_eq!(parse(&again), Ok(entry));
+            }
+        });
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_round_trip(
+            key in proptest::collection::vec(any::<u8>(), 0..60),
+            value in proptest::collection::vec(any::<u8>(), 0..200),
+            text in "\\PC*|[\\x00-\\x7f]*",
+            expires_ms: Option<u64>,
+        ) {
+            for value in [Bytes::from(value), Bytes::from(text)] {
+                let entry = ExportedEntry { key: key.clone().into(), value, expires_ms };
+                let mut line = Vec::new();
+                push(&mut line, &entry);
+                prop_assert!(line.len() <= 6 * (entry.key.len() + entry.value.len()) + 1_024);
+                prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1, "one line per entry");
+                prop_assert_eq!(parse(&line).unwrap(), entry);
+            }
+        }
+
+        #[test]
+        fn parser_never_panics(line: Vec<u8>) {
+            let _ = parse(&line);
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! `kvctl export`: writes keys and values as JSON Lines, in placement order.
+//!
+//! A file is written in parts. Each is synced and then checkpointed in `FILE.resume`, which is removed at the end.
+//!
+//! **Invariant.** `import` restores the entries unchanged. An interrupted export to a file resumes after the last
+//! checkpointed row. The result equals an uninterrupted export, except that its shards were read at two positions.
+
+pub mod line;
+pub mod sidecar;
+mod sink;
+
+use super::keyspace::{merge_rule, target};
+use crate::{
+    TIMEOUT_LONG,
+    args::{Export, Globals, OutputFormat, parse},
+    client,
+    exit::{INTERRUPTED, Usage, print_stderr},
+    output::{Output, Stdout},
+};
+use anyhow::Context as _;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
+use kvorum_api::MergeRule;
+use kvorum_client::{Client, ScanStream};
+use line::ExportedEntry;
+use serde_json::json;
+use sidecar::Sidecar;
+use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
+use std::{ffi::OsString, fs, process::ExitCode};
+use tokio::time::Instant;
+
+/// Format version of the checkpoint.
+const FORMAT: u32 = 1;
+
+/// Rows between progress bar updates.
+const PROGRESS_EVERY: u64 = 1_024;
+
+pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::Result<ExitCode> {
+    let is_stdout = export.file.as_os_str() == "-";
+    if is_stdout && (export.resume || export.overwrite) {
+        return Err(Usage("--resume and --overwrite need a file: kvctl export FILE --resume".to_owned()).into());
+    }
+    if is_stdout && output.format == OutputFormat::Json {
+        return Err(Usage("stdout carries the lines already: -o json is for an export to a file".to_owned()).into());
+    }
+    let client = client(globals, TIMEOUT_LONG)?;
+    check_values(&client, &globals.keyspace).await?;
+    let checkpoint = if is_stdout { None } else { Some(load_checkpoint(&client, globals, &export).await?) };
+    let mut scan = client.keyspace(&globals.keyspace).scan();
+    if let Some(level) = globals.level {
+        scan = scan.level(level);
+    }
+    if let Some(prefix) = export.prefix.clone() {
+        scan = scan.prefix(parse::key(prefix));
+    }
+    if let Some(from) = export.from.clone() {
+        scan = scan.start(parse::key(from));
+    }
+    if let Some(to) = export.to.clone() {
+        scan = scan.end(parse::key(to));
+    }
+    if export.full_scan {
+        scan = scan.full_scan();
+    }
+    if let Some(last_key) = checkpoint.as_ref().and_then(|checkpoint| checkpoint.last_key.as_ref()) {
+        let unreadable =
+            || format!("the checkpoint of {} cannot be read: use --overwrite to start over", export.file.display());
+        scan = scan.after(BASE64_STANDARD.decode(last_key).with_context(unreadable)?);
+    }
+    let started = Instant::now();
+    // The file is not touched until the cluster has responded.
+    let stream = scan.await?;
+    let mut sink = match checkpoint {
+        None => Sink::Stdout(Stdout::new()),
+        Some(checkpoint) => Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?)),
+    };
+    let copied = copy(stream, &mut sink, output, is_stdout).await;
+    let shown = export.file.display();
+    let rows = match copied {
+        Ok(CopyOutcome::Complete(rows)) => rows,
+        Ok(CopyOutcome::Interrupted) => {
+            let saved = sink.interrupt()?.unwrap_or(0);
+            print_stderr(&format!("interrupted: {saved} rows are saved. Repeat the command with --resume to continue"));
+            return Ok(ExitCode::from(INTERRUPTED));
+        }
+        Err(error) => {
+            if let Some(saved) = sink.interrupt()? {
+                print_stderr(&format!("{shown} holds {saved} saved rows: use --resume to continue"));
+            }
+            return Err(error);
+        }
+    };
+    sink.finish()?;
+    let seconds = started.elapsed().as_secs_f64();
+    if output.format == OutputFormat::Json {
+        output.json(&json!({ "rows": rows, "seconds": seconds }))?;
+    } else if !output.quiet {
+        print_stderr(&format!("{} rows in {seconds:.1} s", HumanCount(rows)));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Rejects keyspaces with several values per key, since a line holds one. Counters export as plain numbers.
+async fn check_values(client: &Client, name: &str) -> Result<(), Usage> {
+    // If the lookup fails, the export continues and reports the error itself.
+    let described = client.admin().keyspaces(&[name]).await.unwrap_or_default();
+    let rule = described.iter().find(|keyspace| keyspace.name == name).and_then(merge_rule);
+    match rule.filter(|rule| *rule != MergeRule::Counter.as_str()) {
+        None => Ok(()),
+        Some(rule) => Err(Usage(format!(
+            "{name} merges by {rule}: a key has several values there, and a line of an export has one. `kvctl scan -o json` \
+             prints all of them"
+        ))),
+    }
+}
+
+enum CopyOutcome {
+    Complete(u64),
+    Interrupted,
+}
+
+/// Copies rows until the scan ends or Ctrl-C.
+async fn copy(
+    mut stream: ScanStream,
+    sink: &mut Sink,
+    output: &Output,
+    is_stdout: bool,
+) -> anyhow::Result<CopyOutcome> {
+    let target = if output.quiet || is_stdout { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+    let bar = ProgressBar::with_draw_target(None, target);
+    let interrupted = async {
+        match is_stdout {
+            // With stdout there is nothing to save, so the default signal handling applies.
+            true => std::future::pending().await,
+            false => tokio::signal::ctrl_c().await,
+        }
+    };
+    tokio::pin!(interrupted);
+    let mut rows = 0_u64;
+    loop {
+        let next = tokio::select! {
+            // Check the signal first, however fast rows arrive.
+            biased;
+            signal = &mut interrupted => {
+                signal.context("cannot listen for Ctrl-C")?;
+                return Ok(CopyOutcome::Interrupted);
+            }
+            next = stream.next() => next?,
+        };
+        let Some(entry) = next else { break };
+        sink.push(&ExportedEntry { key: entry.key, value: entry.value, expires_ms: entry.expires_ms })?;
+        rows += 1;
+        if rows.is_multiple_of(PROGRESS_EVERY) {
+            bar.set_message(format!("{} rows", HumanCount(rows)));
+            bar.tick();
+        }
+    }
+    bar.finish_and_clear();
+    Ok(CopyOutcome::Complete(rows))
+}
+
+fn sidecar_of(export: &Export) -> Sidecar {
+    Sidecar::beside(&export.file, "resume")
+}
+
+/// The checkpoint to start from; an empty one for a new export. Changes nothing.
+async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) -> anyhow::Result<ExportCheckpoint> {
+    let bound = |key: &Option<OsString>| BASE64_STANDARD.encode(key.clone().map(parse::key).unwrap_or_default());
+    let prefix = export.prefix.as_ref().map(|_| format!("{}*", bound(&export.prefix)));
+    let scope = Scope {
+        keyspace: globals.keyspace.clone(),
+        keyspace_id: target(&client.admin(), &globals.keyspace).await?.id,
+        start: prefix.unwrap_or_else(|| bound(&export.from)),
+        end: bound(&export.to),
+    };
+    let sidecar = sidecar_of(export);
+    let (shown, sidecar_path) = (export.file.display(), sidecar.path().display());
+    let existing: Option<ExportCheckpoint> = if export.overwrite { None } else { sidecar.read()? };
+    let checkpoint = match existing {
+        Some(_) if !export.resume => {
+            let problem = format!(
+                "an export into {shown} was interrupted: use --resume to continue or --overwrite to start over"
+            );
+            return Err(Usage(problem).into());
+        }
+        Some(checkpoint) if checkpoint.format != FORMAT => {
+            return Err(Usage(format!(
+                "{sidecar_path} was written by another version of kvctl: use --overwrite to start over"
+            ))
+            .into());
+        }
+        Some(checkpoint) if checkpoint.scope != scope => {
+            let problem = if checkpoint.scope.keyspace_id == scope.keyspace_id {
+                "other bounds".to_owned()
+            } else {
+                format!(
+                    "keyspace {} with id {}, not {}",
+                    checkpoint.scope.keyspace, checkpoint.scope.keyspace_id, scope.keyspace_id
+                )
+            };
+            return Err(Usage(format!("{shown} was begun with {problem}: use --overwrite to start over")).into());
+        }
+        Some(checkpoint) => checkpoint,
+        None if export.resume && export.file.exists() => {
+            return Err(Usage(format!(
+                "{shown} is complete or is not an export: there is no {sidecar_path} to resume from"
+            ))
+            .into());
+        }
+        None if !export.overwrite && fs::metadata(&export.file).is_ok_and(|file| file.len() > 0) => {
+            return Err(Usage(format!("{shown} already exists and is not empty: --overwrite replaces it")).into());
+        }
+        None => ExportCheckpoint { format: FORMAT, scope, rows: 0, bytes: 0, last_key: None },
+    };
+    if checkpoint.rows > 0 {
+        print_stderr(&format!("resuming after {} rows", HumanCount(checkpoint.rows)));
+    }
+    Ok(checkpoint)
+}

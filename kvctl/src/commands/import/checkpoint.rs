@@ -1,0 +1,272 @@
+//! The import checkpoint: the longest prefix of the file whose rows all have an outcome.
+//!
+//! ```text
+//!   chunks read   │ 1 ✓ │ 2 ✓ │ 3 … │ 4 ✓ │ 5 … │
+//!                             ▲ checkpoint, saved next to the file; the rest is sent again
+//! ```
+//!
+//! **Invariant.** The checkpoint never covers a row without an outcome. A resumed import resends puts in file order, so
+//! the last row of a key still wins.
+
+use super::rows::{Chunk, Row};
+use crate::{
+    commands::export::sidecar::Sidecar,
+    exit::{Usage, print_stderr},
+};
+use flate2::Crc;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::Instant;
+
+/// Format version of the checkpoint.
+const FORMAT: u32 = 1;
+
+/// Interval between checkpoints while the import makes progress.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A position in a file's rows, with a summary of the rows before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportPosition {
+    pub rows: u64,
+    /// How many of them were rejected.
+    pub rejected: u64,
+    /// Checksum of the rows.
+    pub checksum: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct CheckpointFile {
+    format: u32,
+    keyspace: String,
+    keyspace_id: u32,
+    /// Bytes of the file.
+    file_bytes: u64,
+    mark: ImportPosition,
+}
+
+/// What is imported. Resuming requires the same scope.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scope {
+    pub keyspace: String,
+    pub keyspace_id: u32,
+    pub file_bytes: u64,
+}
+
+/// Tracks the rows in flight and saves checkpoints.
+#[derive(Debug)]
+pub struct Checkpointer {
+    sidecar: Option<(Sidecar, Scope)>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    window: Window,
+    last_saved: Option<(Instant, ImportPosition)>,
+    is_broken: bool,
+}
+
+impl Checkpointer {
+    /// Starts at `from`. Without a sidecar no checkpoints are saved.
+    pub fn begin(sidecar: Option<(Sidecar, Scope)>, from: ImportPosition) -> Self {
+        let state = State { window: Window::begin(from), last_saved: None, is_broken: false };
+        Checkpointer { sidecar, state: Mutex::new(state) }
+    }
+
+    /// Loads the position of an interrupted import.
+    pub fn load(sidecar: &Sidecar, scope: &Scope) -> anyhow::Result<Option<ImportPosition>> {
+        let Some(saved) = sidecar.read::<CheckpointFile>()? else { return Ok(None) };
+        let problem = if saved.format != FORMAT {
+            "was written by another version of kvctl"
+        } else if saved.keyspace_id != scope.keyspace_id {
+            "is for a dropped keyspace of the same name"
+        } else if saved.file_bytes != scope.file_bytes {
+            "is for a file of another length: the input was changed"
+        } else {
+            return Ok(Some(saved.mark));
+        };
+        let path = sidecar.path().display();
+        Err(Usage(format!("{path} {problem}. Omit --resume to start over")).into())
+    }
+
+    /// Registers a chunk that ends at row `rows`, and tags its rows with the chunk's number.
+    pub fn read(&self, chunk: &mut Chunk, rows: u64, checksum: u32) {
+        let mut state = self.state.lock();
+        let number = state.window.read(rows, checksum, chunk.rows.len(), chunk.bad.len() as u64);
+        chunk.rows.iter_mut().for_each(|row| row.chunk = number);
+    }
+
+    /// Records that these rows have an outcome.
+    pub fn complete(&self, rows: &[Row], rejected: bool) {
+        let mut state = self.state.lock();
+        rows.iter().for_each(|row| state.window.complete(row.chunk, rejected));
+    }
+
+    /// The position up to which every row has an outcome.
+    pub fn completed(&self) -> ImportPosition {
+        self.state.lock().window.done
+    }
+
+    /// Saves a checkpoint if one is due. Blocks on disk I/O.
+    pub fn save_if_due(&self) {
+        let is_due = {
+            let state = self.state.lock();
+            state.last_saved.is_none_or(|(at, mark)| at.elapsed() >= SAVE_INTERVAL && mark != state.window.done)
+        };
+        if is_due {
+            self.save();
+        }
+    }
+
+    /// Saves a checkpoint. After a failure it warns once, and the import continues without checkpoints.
+    pub fn save(&self) {
+        let Some((sidecar, scope)) = &self.sidecar else { return };
+        let (mark, is_broken) = {
+            let state = self.state.lock();
+            (state.window.done, state.is_broken)
+        };
+        if mark.rows == 0 || is_broken {
+            return;
+        }
+        let Scope { keyspace, keyspace_id, file_bytes } = scope.clone();
+        let written = sidecar.write(&CheckpointFile { format: FORMAT, keyspace, keyspace_id, file_bytes, mark });
+        let mut state = self.state.lock();
+        state.last_saved = Some((Instant::now(), mark));
+        if let Err(error) = written {
+            state.is_broken = true;
+            print_stderr(&format!("warning: {error:#}: if interrupted, this import cannot be resumed"));
+        }
+    }
+
+    pub fn can_resume(&self) -> bool {
+        self.sidecar.is_some() && !self.state.lock().is_broken
+    }
+
+    /// Removes the checkpoint after a complete import.
+    pub fn remove(&self) -> anyhow::Result<()> {
+        self.sidecar.as_ref().map_or(Ok(()), |(sidecar, _)| sidecar.remove())
+    }
+}
+
+/// A running checksum of the rows.
+#[derive(Debug, Default)]
+pub struct Checksum(Crc);
+
+impl Checksum {
+    pub fn add(&mut self, chunk: &Chunk) {
+        for row in &chunk.rows {
+            for part in [&row.key, &row.value] {
+                self.0.update(&(part.len() as u64).to_be_bytes());
+                self.0.update(part);
+            }
+        }
+        for bad in &chunk.bad {
+            self.0.update(&bad.line.to_be_bytes());
+            self.0.update(bad.text.as_bytes());
+        }
+    }
+
+    pub fn sum(&self) -> u32 {
+        self.0.sum()
+    }
+}
+
+/// Chunks that were read and are not checkpointed yet. Pure.
+#[derive(Debug)]
+struct Window {
+    done: ImportPosition,
+    /// The number of the first pending chunk.
+    first: u64,
+    pending: VecDeque<PendingChunk>,
+}
+
+#[derive(Debug)]
+struct PendingChunk {
+    rows: u64,
+    checksum: u32,
+    rejected: u64,
+    /// Rows without an outcome.
+    remaining: usize,
+}
+
+impl Window {
+    fn begin(done: ImportPosition) -> Self {
+        Window { done, first: 0, pending: VecDeque::new() }
+    }
+
+    fn read(&mut self, rows: u64, checksum: u32, remaining: usize, rejected: u64) -> u64 {
+        let number = self.first + self.pending.len() as u64;
+        self.pending.push_back(PendingChunk { rows, checksum, rejected, remaining });
+        self.advance();
+        number
+    }
+
+    fn complete(&mut self, chunk: u64, rejected: bool) {
+        let index = chunk.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        let pending = index.and_then(|index| self.pending.get_mut(index));
+        let pending = pending.expect("a chunk stays until all its rows have an outcome");
+        pending.remaining -= 1;
+        pending.rejected += u64::from(rejected);
+        self.advance();
+    }
+
+    fn advance(&mut self) {
+        while let Some(first) = self.pending.pop_front_if(|first| first.remaining == 0) {
+            let rejected = self.done.rejected + first.rejected;
+            self.done = ImportPosition { rows: first.rows, rejected, checksum: first.checksum };
+            self.first += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use tempfile::TempDir;
+
+    #[test]
+    fn checkpoint_is_tied_to_its_file_and_keyspace() {
+        let folder = TempDir::new().unwrap();
+        let sidecar = Sidecar::beside(&folder.path().join("a.csv"), "orders.import");
+        let scope = Scope { keyspace: "orders".to_owned(), keyspace_id: 7, file_bytes: 90 };
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), None);
+        let mark = ImportPosition { rows: 5, rejected: 1, checksum: 9 };
+        Checkpointer::begin(Some((sidecar.clone(), scope.clone())), mark).save();
+        assert_eq!(Checkpointer::load(&sidecar, &scope).unwrap(), Some(mark));
+        for other in [Scope { keyspace_id: 8, ..scope.clone() }, Scope { file_bytes: 91, ..scope }] {
+            assert!(Checkpointer::load(&sidecar, &other).unwrap_err().is::<Usage>());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn checkpoint_never_passes_a_row_without_outcome(
+            chunks in proptest::collection::vec((0..4_usize, 0..3_u64), 1..12),
+            order in proptest::collection::vec(any::<(u16, bool)>(), 64),
+        ) {
+            let mut window = Window::begin(ImportPosition::default());
+            let mut rows = 0;
+            // Rows that have no outcome yet: the chunk, and where it begins.
+            let mut remaining = Vec::new();
+            for (good, bad) in chunks {
+                let begin = rows;
+                rows += good as u64 + bad;
+                let number = window.read(rows, rows as u32, good, bad);
+                remaining.extend(std::iter::repeat_n((number, begin), good));
+            }
+            for (pick, rejected) in order {
+                let first_without = remaining.iter().map(|(_, begin)| *begin).min();
+                prop_assert!(window.done.rows <= first_without.unwrap_or(rows));
+                prop_assert_eq!(u64::from(window.done.checksum), window.done.rows);
+                if remaining.is_empty() {
+                    prop_assert_eq!(window.done.rows, rows);
+                    break;
+                }
+                let (number, _) = remaining.swap_remove(usize::from(pick) % remaining.len());
+                window.complete(number, rejected);
+            }
+        }
+    }
+}

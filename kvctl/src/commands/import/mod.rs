@@ -1,0 +1,245 @@
+//! `kvctl import`: loads a file's rows as JSON values, or restores the output of `export`.
+//!
+//! ```text
+//!   file ─▶ reader ─▶ rows ─▶ key + value ─▶ lane of the key ─▶ rows of one shard ─▶ put, put, put … in one request
+//!   └── one blocking task, which saves ──┘   └ N lanes, each one load at a time ┘
+//!       the checkpoints
+//! ```
+//!
+//! **Invariant.** The rows of one key stay in file order: a key always takes the same lane, and a lane waits for each
+//! outcome before it sends more. So the last row of a key wins, whatever is retried. Memory is bounded by lanes × batch
+//! size, not by the file.
+
+mod checkpoint;
+mod clock;
+mod duplicates;
+mod report;
+mod rows;
+mod shard_grouping;
+mod template;
+mod workers;
+
+use super::{
+    export::sidecar::Sidecar,
+    keyspace::{is_leaderless, merge_rule},
+};
+use crate::{
+    TIMEOUT_LONG,
+    args::{Globals, Import, OutputFormat},
+    client,
+    exit::{INTERRUPTED, LOCAL, Usage, print_stderr},
+    output::Output,
+    overwrite,
+};
+use anyhow::Context as _;
+use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
+use clock::Clock;
+use indicatif::HumanCount;
+use kvorum_api::proto::KeyspaceDescription;
+use kvorum_client::Client;
+use report::Report;
+use rows::{Chunk, Rows};
+use shard_grouping::ShardGrouping;
+use std::{path::Path, process::ExitCode, sync::Arc};
+use tokio::{signal::ctrl_c, sync::mpsc};
+use workers::{ImportContext, Lanes, WriteMode};
+
+/// Parsed chunks waiting for lanes.
+const CHUNKS_WAITING_MAX: usize = 2;
+
+pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::Result<ExitCode> {
+    import.errors.iter().try_for_each(|path| overwrite::check("--errors", path, &import.file, b"{\"line\":"))?;
+    let rows = Rows::open(&import)?;
+    let file_bytes = rows.reader.bytes_total();
+    if import.resume && file_bytes.is_none() {
+        return Err(Usage("--resume needs a file, which can be read from its beginning".to_owned()).into());
+    }
+    let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
+    let client = client(globals, TIMEOUT_LONG)?;
+    let described = describe(&client, &globals.keyspace).await;
+    let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, described.as_ref())?;
+    let context = Arc::new(ImportContext {
+        keyspace: client.keyspace(&globals.keyspace),
+        grouping: ShardGrouping::of(described.as_ref()),
+        report: report.clone(),
+        checkpointer: checkpointer.clone(),
+        clock: Clock::default(),
+        batch_rows: usize::from(import.batch),
+        mode: write_mode(globals, &import, described.as_ref())?,
+    });
+
+    let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
+    let reader = {
+        let (checkpointer, name) = (checkpointer.clone(), name_of(&import.file));
+        tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name))
+    };
+    let mut lanes = Lanes::start(&context, import.concurrency);
+    let is_interrupted = feed(parsed, &mut lanes, &report).await?;
+    let sent = match is_interrupted {
+        true => stop(lanes).await?,
+        false => lanes.finish().await,
+    };
+    let read = reader.await?;
+    let summary = report.finish()?;
+    summary.print(output)?;
+    if is_interrupted || sent.is_err() || read.is_err() {
+        checkpointer.save();
+        let completed = HumanCount(checkpointer.completed().rows);
+        if checkpointer.can_resume() && checkpointer.completed().rows > 0 {
+            print_stderr(&format!("{completed} rows are done: repeat the command with --resume to continue"));
+        } else if is_interrupted {
+            print_stderr("interrupted: importing the file again is safe");
+        }
+    }
+    sent?;
+    read?;
+    if is_interrupted {
+        return Ok(ExitCode::from(INTERRUPTED));
+    }
+    checkpointer.remove()?;
+    let is_clean = checkpointer.completed().rejected == 0 || import.lenient;
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::from(LOCAL) })
+}
+
+/// The keyspace's description. If the lookup fails, the import continues and reports the error itself.
+async fn describe(client: &Client, name: &str) -> Option<KeyspaceDescription> {
+    let found = client.admin().keyspaces(&[name]).await;
+    found.ok()?.into_iter().find(|keyspace| keyspace.name == name)
+}
+
+/// CP keyspaces take atomic batches. AP keyspaces take single puts, with a choice of acknowledgement level.
+fn write_mode(globals: &Globals, import: &Import, described: Option<&KeyspaceDescription>) -> Result<WriteMode, Usage> {
+    if let Some(rule) = described.and_then(merge_rule) {
+        return Err(Usage(format!(
+            "{} merges by {rule}, and a file has whole values: import into a keyspace of mode cp, or of mode ap that merges \
+             by lww",
+            globals.keyspace
+        )));
+    }
+    match described.map(is_leaderless) {
+        Some(false) if import.ack.is_some() => Err(Usage(format!(
+            "--ack: {} is a cp keyspace, which acknowledges by a majority, always: leave it out",
+            globals.keyspace
+        ))),
+        Some(false) => Ok(WriteMode::Batched),
+        None if import.ack.is_none() => Ok(WriteMode::Batched),
+        Some(true) | None => Ok(WriteMode::individual(import.ack)),
+    }
+}
+
+/// The import's checkpointer and starting position.
+fn open_checkpointer(
+    globals: &Globals,
+    import: &Import,
+    file_bytes: Option<u64>,
+    described: Option<&KeyspaceDescription>,
+) -> anyhow::Result<(Arc<Checkpointer>, ImportPosition)> {
+    let (Some(file_bytes), Some(described)) = (file_bytes, described) else {
+        if import.resume {
+            let name = &globals.keyspace;
+            return Err(Usage(format!("--resume: could not look up keyspace {name}")).into());
+        }
+        return Ok((Arc::new(Checkpointer::begin(None, ImportPosition::default())), ImportPosition::default()));
+    };
+    let sidecar = Sidecar::beside(&import.file, &format!("{}.import", globals.keyspace));
+    let scope = Scope { keyspace: globals.keyspace.clone(), keyspace_id: described.id, file_bytes };
+    let mut from = ImportPosition::default();
+    if import.resume {
+        from = Checkpointer::load(&sidecar, &scope)?.unwrap_or_default();
+        match from.rows {
+            0 => print_stderr("no checkpoint to resume from: starting with the first row"),
+            rows => print_stderr(&format!("resuming after {} rows", HumanCount(rows))),
+        }
+    } else {
+        // An earlier import's checkpoint does not apply to this one.
+        sidecar.remove()?;
+    }
+    Ok((Arc::new(Checkpointer::begin(Some((sidecar, scope)), from)), from))
+}
+
+/// Feeds rows to the lanes until the input ends or a lane fails. Returns `true` on Ctrl-C.
+async fn feed(mut parsed: mpsc::Receiver<Chunk>, lanes: &mut Lanes, report: &Report) -> anyhow::Result<bool> {
+    let interrupted = ctrl_c();
+    tokio::pin!(interrupted);
+    loop {
+        let taken = async {
+            let Some(chunk) = parsed.recv().await else { return false };
+            report.read(&chunk);
+            lanes.push(chunk.rows).await
+        };
+        tokio::select! {
+            // Check the signal first, however fast rows arrive.
+            biased;
+            signal = &mut interrupted => {
+                signal.context("cannot listen for Ctrl-C")?;
+                return Ok(true);
+            }
+            has_more = taken => {
+                if !has_more {
+                    // Dropping the receiver unblocks a reader that is waiting to send its next chunk.
+                    return Ok(false);
+                }
+            }
+        }
+    }
+}
+
+/// Waits for the requests in flight, unless Ctrl-C is pressed again.
+async fn stop(lanes: Lanes) -> anyhow::Result<Result<(), kvorum_client::ClientError>> {
+    print_stderr("interrupted: waiting for requests in flight; press Ctrl-C again to stop now");
+    tokio::select! {
+        biased;
+        signal = ctrl_c() => {
+            signal.context("cannot listen for Ctrl-C")?;
+            Ok(Ok(()))
+        }
+        outcome = lanes.stop() => Ok(outcome),
+    }
+}
+
+/// Parses until the input ends, an error occurs or the receiver is dropped. Rows before `from` are verified and
+/// skipped.
+fn read(
+    mut rows: Rows,
+    from: ImportPosition,
+    checkpointer: &Checkpointer,
+    chunks: &mpsc::Sender<Chunk>,
+    name: &str,
+) -> anyhow::Result<()> {
+    let changed = || {
+        let problem = format!("{name} has changed: its first {} rows differ. Import it without --resume", from.rows);
+        anyhow::Error::from(Usage(problem))
+    };
+    let mut checksum = Checksum::default();
+    let mut count = 0;
+    while let Some(mut chunk) = rows.next_chunk()? {
+        checksum.add(&chunk);
+        count += chunk.len() as u64;
+        if count <= from.rows {
+            if count == from.rows && checksum.sum() != from.checksum {
+                return Err(changed());
+            }
+            continue;
+        }
+        // Chunking is deterministic, so a checkpoint must fall on a chunk boundary.
+        if count - (chunk.len() as u64) < from.rows {
+            return Err(changed());
+        }
+        checkpointer.read(&mut chunk, count, checksum.sum());
+        if chunks.blocking_send(chunk).is_err() {
+            return Ok(());
+        }
+        checkpointer.save_if_due();
+    }
+    if count < from.rows { Err(changed()) } else { Ok(()) }
+}
+
+/// The file's display name.
+pub fn name_of(path: &Path) -> String {
+    if path.as_os_str() == "-" { "stdin".to_owned() } else { path.display().to_string() }
+}
+
+/// Whether the summary is data (JSON) or a line for people.
+fn is_json(output: &Output) -> bool {
+    output.format == OutputFormat::Json
+}

@@ -1,0 +1,186 @@
+//! Import reporting: progress, rejected rows and the final summary.
+
+use super::{
+    duplicates::Duplicates,
+    is_json,
+    rows::{Bad, Chunk, Row},
+};
+use crate::{commands::analytics::warn, exit::print_stderr, output::Output, overwrite};
+use anyhow::Context as _;
+use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kvorum_analytics::reader::Reader;
+use parking_lot::Mutex;
+use serde_json::json;
+use std::{
+    fs::File,
+    io::{BufWriter, Write as _},
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Rejected rows that are shown; the rest is counted.
+const SHOWN_MAX: u64 = 10;
+
+pub struct Report {
+    bar: ProgressBar,
+    bytes_read: Arc<AtomicU64>,
+    started: Instant,
+    rows: AtomicU64,
+    imported: AtomicU64,
+    bytes: AtomicU64,
+    expired: AtomicU64,
+    rejections: Mutex<Rejections>,
+    duplicates: Mutex<Duplicates>,
+}
+
+struct Rejections {
+    count: u64,
+    file: Option<BufWriter<File>>,
+    file_error: Option<std::io::Error>,
+}
+
+/// The totals of an import.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Summary {
+    pub rows: u64,
+    pub imported: u64,
+    pub rejected: u64,
+    /// Imported rows whose key an earlier one had; `None` if they could not be counted.
+    pub replaced: Option<u64>,
+    /// Rows that had already expired and were not stored.
+    pub expired: u64,
+    /// Bytes of keys and values stored.
+    pub bytes: u64,
+    pub elapsed: Duration,
+}
+
+impl Report {
+    pub fn start(output: &Output, reader: &Reader, errors: Option<&Path>) -> anyhow::Result<Self> {
+        // Hidden where stderr is no terminal.
+        let target = if output.quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let bar = ProgressBar::with_draw_target(reader.bytes_total(), target);
+        let template = match reader.bytes_total() {
+            Some(_) => "{msg} {wide_bar} {percent}% {bytes_per_sec} {eta}",
+            None => "{msg} {spinner} {bytes} {bytes_per_sec}",
+        };
+        bar.set_style(ProgressStyle::with_template(template).context("progress bar")?);
+        let create = |path| {
+            if overwrite::is_stream(path) { File::options().append(true).open(path) } else { File::create(path) }
+        };
+        let file = errors.map(|path| create(path).with_context(|| format!("cannot write {}", path.display())));
+        let file = file.transpose()?.map(BufWriter::new);
+        Ok(Report {
+            bar,
+            bytes_read: reader.bytes_read(),
+            started: Instant::now(),
+            rows: AtomicU64::new(0),
+            imported: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+            expired: AtomicU64::new(0),
+            rejections: Mutex::new(Rejections { count: 0, file, file_error: None }),
+            duplicates: Mutex::default(),
+        })
+    }
+
+    /// Counts a chunk that was read, and reports its invalid rows.
+    pub fn read(&self, chunk: &Chunk) {
+        self.rows.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        self.rejected(chunk.bad.iter().cloned());
+        self.bar.set_position(self.bytes_read.load(Ordering::Relaxed));
+    }
+
+    /// Counts rows that were stored durably.
+    pub fn stored(&self, rows: &[Row]) {
+        let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+        let mut duplicates = self.duplicates.lock();
+        rows.iter().for_each(|row| duplicates.add(&row.key));
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let imported = self.imported.fetch_add(rows.len() as u64, Ordering::Relaxed) + rows.len() as u64;
+        self.bar.set_message(format!("{} rows", HumanCount(imported)));
+    }
+
+    pub fn expired(&self, rows: &[Row]) {
+        self.expired.fetch_add(rows.len() as u64, Ordering::Relaxed);
+    }
+
+    /// Reports rejected rows.
+    pub fn rejected(&self, bad: impl IntoIterator<Item = Bad>) {
+        let mut rejections = self.rejections.lock();
+        for bad in bad {
+            rejections.count += 1;
+            if rejections.count <= SHOWN_MAX {
+                self.bar.suspend(|| print_stderr(&format!("line {}: {}", bad.line, bad.problem)));
+            }
+            let line = json!({ "line": bad.line, "problem": bad.problem, "text": bad.text });
+            if let Some(file) = &mut rejections.file
+                && let Err(error) = writeln!(file, "{line}")
+            {
+                rejections.file_error = Some(error);
+            }
+        }
+    }
+
+    pub fn finish(&self) -> anyhow::Result<Summary> {
+        self.bar.finish_and_clear();
+        let mut rejections = self.rejections.lock();
+        if rejections.count > SHOWN_MAX {
+            let rest = rejections.count - SHOWN_MAX;
+            print_stderr(&format!("and {rest} more rejected rows: --errors FILE writes all of them"));
+        }
+        let flushed = rejections.file.as_mut().map_or(Ok(()), BufWriter::flush);
+        if let Some(error) = rejections.file_error.take().or(flushed.err()) {
+            print_stderr(&format!("warning: the file of rejected rows is not complete: {error}"));
+        }
+        let replaced = std::mem::take(&mut *self.duplicates.lock()).count();
+        let replaced = replaced.inspect_err(|error| warn(&format!("repeated keys were not counted: TMPDIR: {error}")));
+        Ok(Summary {
+            replaced: replaced.ok(),
+            rows: self.rows.load(Ordering::Relaxed),
+            imported: self.imported.load(Ordering::Relaxed),
+            rejected: rejections.count,
+            expired: self.expired.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+            elapsed: self.started.elapsed(),
+        })
+    }
+}
+
+impl Summary {
+    fn rows_per_second(&self) -> f64 {
+        self.imported as f64 / self.elapsed.as_secs_f64().max(0.001)
+    }
+
+    /// On stderr for people, on stdout for programs.
+    pub fn print(&self, output: &Output) -> anyhow::Result<()> {
+        if is_json(output) {
+            return output.json(&json!({
+                "rows": self.rows,
+                "imported": self.imported,
+                "rejected": self.rejected,
+                "replaced": self.replaced,
+                "expired": self.expired,
+                "bytes": self.bytes,
+                "seconds": self.elapsed.as_secs_f64(),
+                "rows_per_second": self.rows_per_second(),
+            }));
+        }
+        let replaced = self.replaced.filter(|count| *count > 0).map(HumanCount);
+        print_stderr(&format!(
+            "{} rows: {} imported, {} rejected{}{}; {} of keys and values in {:.1} s, {} rows/s",
+            HumanCount(self.rows),
+            HumanCount(self.imported),
+            HumanCount(self.rejected),
+            replaced.map(|count| format!(", {count} replaced an earlier row with the same key")).unwrap_or_default(),
+            if self.expired > 0 { format!(", {} expired", HumanCount(self.expired)) } else { String::new() },
+            HumanBytes(self.bytes),
+            self.elapsed.as_secs_f64(),
+            HumanCount(self.rows_per_second() as u64),
+        ));
+        Ok(())
+    }
+}

@@ -1,0 +1,322 @@
+//! Rows: from the records of a file to keys and JSON values, a chunk at a time.
+//!
+//! **Invariant.** A row that cannot be read is a [`Bad`] row with its line number; the rows after it are read. Only an
+//! input that cannot be read on (a broken disk, a cut gzip, a quote left open) ends the import, and says where.
+
+use super::template::Template;
+use crate::{
+    args::Import,
+    commands::{
+        analytics::{read_error, warn},
+        export::line::{LINE_BYTES_MAX, parse},
+    },
+    exit::Usage,
+    output::escaped,
+};
+use bytes::Bytes;
+use kvorum_analytics::reader::{Cells, ColumnType, Format, ReadError, Reader, Record, for_each_field};
+use std::{collections::BTreeMap, path::PathBuf};
+
+/// Rows of one chunk.
+const CHUNK_ROWS_MAX: usize = 512;
+
+/// Bytes of one chunk, about.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+/// Characters of a bad row that are kept to show it.
+const SHOWN_CHARS_MAX: usize = 200;
+
+/// A row to be stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    pub line: u64,
+    pub key: Bytes,
+    pub value: Bytes,
+    /// Unix milliseconds at which it goes; `None` = it stays.
+    pub expires_ms: Option<u64>,
+    /// The chunk it came in.
+    pub chunk: u64,
+}
+
+/// A row that is not stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bad {
+    pub line: u64,
+    pub problem: String,
+    /// The beginning of its text.
+    pub text: String,
+}
+
+/// Some rows, in file order.
+#[derive(Debug, Default)]
+pub struct Chunk {
+    pub rows: Vec<Row>,
+    pub bad: Vec<Bad>,
+}
+
+impl Chunk {
+    pub fn len(&self) -> usize {
+        self.rows.len() + self.bad.len()
+    }
+}
+
+/// All rows of a file.
+pub struct Rows {
+    pub reader: Reader,
+    path: PathBuf,
+    encoder: Encoder,
+    /// Ends the reading after the rows before it.
+    error: Option<ReadError>,
+}
+
+/// Makes the key and the value of a record.
+struct Encoder {
+    /// `None` = the lines of an export, which bring their keys.
+    template: Option<Template>,
+    /// The place of each column of the template.
+    places: BTreeMap<String, usize>,
+    /// Each column's `"name":` as JSON, and its type.
+    columns: Vec<(String, ColumnType)>,
+    nulls: Vec<String>,
+}
+
+/// The entry that a template means by `wanted`: names match as they are, else without regard to case.
+fn find<'a, T>(entries: impl Iterator<Item = (&'a str, T)> + Clone, wanted: &str) -> Option<T> {
+    let exact = entries.clone().find(|(name, _)| *name == wanted);
+    exact.or_else(|| entries.clone().find(|(name, _)| name.eq_ignore_ascii_case(wanted.trim()))).map(|(_, it)| it)
+}
+
+fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    escaped(names.take(100).collect::<Vec<_>>().join(", ").as_bytes())
+}
+
+impl Rows {
+    /// Reads the header, and for CSV the types of the columns.
+    pub fn open(import: &Import) -> anyhow::Result<Rows> {
+        let template = import.key.as_deref().map(Template::parse).transpose().map_err(Usage)?;
+        let (mut options, path) = (import.reading.options()?, import.file.clone());
+        options.row_bytes_max = template.is_none().then_some(LINE_BYTES_MAX);
+        let mut reader = Reader::open(&path, &options).map_err(|error| read_error(error, &path, false))?;
+        let conversions = [
+            ("--null", !options.nulls.is_empty()),
+            ("--schema", options.schema.is_some()),
+            ("--date-format", options.date_format.is_some()),
+        ];
+        let is_delimited = reader.format() == Format::Delimited;
+        if let Some((flag, _)) = conversions.iter().find(|(_, is_given)| *is_given && !is_delimited) {
+            return Err(
+                Usage(format!("{flag} is for csv and tsv: JSON and Parquet rows are stored as they are")).into()
+            );
+        }
+        if template.is_none() && matches!(reader.format(), Format::Delimited | Format::Parquet) {
+            return Err(
+                Usage("rows need --key: how their keys are made of their columns, as in --key '{id}'".into()).into()
+            );
+        }
+        let names = reader.columns().to_vec();
+        let mut places = BTreeMap::new();
+        for column in template.iter().flat_map(Template::columns).filter(|_| is_delimited) {
+            let Some(place) = find(names.iter().map(String::as_str).zip(0..), column) else {
+                let (name, there) = (super::name_of(&path), listed(names.iter().map(String::as_str)));
+                return Err(Usage(format!("--key: unknown column {column:?}: {name} has {there}")).into());
+            };
+            places.insert(column.to_owned(), place);
+        }
+        let (types, warnings) = reader.infer_types().map_err(|error| read_error(error, &path, true))?;
+        warnings.iter().for_each(|warning| warn(&warning.message));
+        let columns = names.into_iter().map(|name| format!("{}:", serde_json::Value::from(name))).zip(types).collect();
+        Ok(Rows { reader, path, encoder: Encoder { template, places, columns, nulls: options.nulls }, error: None })
+    }
+
+    /// The next rows; `None` at the end.
+    pub fn next_chunk(&mut self) -> anyhow::Result<Option<Chunk>> {
+        let (mut chunk, mut bytes) = (Chunk::default(), 0);
+        while chunk.len() < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX && self.error.is_none() {
+            match self.reader.next_record().map(|found| found.map(|(line, record)| self.encoder.row(line, record))) {
+                Ok(Some(Ok(row))) => {
+                    bytes += row.key.len() + row.value.len();
+                    chunk.rows.push(row);
+                }
+                Ok(Some(Err(bad))) => chunk.bad.push(bad),
+                Ok(None) => break,
+                Err(error) => self.error = Some(error),
+            }
+        }
+        if chunk.len() > 0 {
+            return Ok(Some(chunk));
+        }
+        self.reader.warnings().iter().for_each(|warning| warn(&warning.message));
+        self.error.take().map_or(Ok(None), |error| Err(read_error(error, &self.path, false)))
+    }
+}
+
+impl Encoder {
+    fn row(&self, line: u64, record: Record<'_>) -> Result<Row, Bad> {
+        let bad = |problem, text: &str| Bad { line, problem, text: text.chars().take(SHOWN_CHARS_MAX).collect() };
+        let row = |key, value, expires_ms| Row { line, key, value, expires_ms, chunk: 0 };
+        match (record, &self.template) {
+            (Record::Cells(cells), Some(template)) => match self.key_of_cells(template, cells) {
+                Ok(key) => Ok(row(key.into(), self.value_of(cells), None)),
+                Err(problem) => Err(bad(problem, &cells.iter().collect::<Vec<_>>().join(","))),
+            },
+            (Record::Object(text), Some(template)) => match key_of_object(template, text) {
+                Ok(key) => Ok(row(key.into(), Bytes::copy_from_slice(text.as_bytes()), None)),
+                Err(problem) => Err(bad(problem, text)),
+            },
+            (Record::Object(text), None) => match parse(text.as_bytes()) {
+                Ok(entry) => Ok(row(entry.key, entry.value, entry.expires_ms)),
+                Err(problem) => Err(bad(problem, text)),
+            },
+            (Record::Ragged { cells, columns, hint, text }, _) => {
+                Err(bad(format!("{cells} fields, the header has {columns}{hint}"), &text))
+            }
+            (Record::Bad { problem, text }, _) => Err(bad(problem, &text)),
+            _ => Err(bad("the row needs --key".to_owned(), "")),
+        }
+    }
+
+    fn key_of_cells(&self, template: &Template, cells: &Cells) -> Result<String, String> {
+        template.render(|name| match cells.get(self.places[name]) {
+            cell if cell.is_empty() || self.nulls.iter().any(|null| null == cell) => {
+                Err(format!("column {name} is empty, and the key needs it"))
+            }
+            cell => Ok(cell),
+        })
+    }
+
+    fn value_of(&self, cells: &Cells) -> Bytes {
+        let mut value = vec![b'{'];
+        for ((label, column), cell) in self.columns.iter().zip(cells.iter()).filter(|(it, cell)| !it.1.omits(cell)) {
+            value.extend((value.len() > 1).then_some(b','));
+            value.extend_from_slice(label.as_bytes());
+            column.write_json(cell, &mut value);
+        }
+        value.push(b'}');
+        value.into()
+    }
+}
+
+/// Text without its quotes; numbers and truth values as they are written.
+fn key_of_object(template: &Template, text: &str) -> Result<String, String> {
+    let mut fields = Vec::new();
+    let is_named = |name: &str| template.columns().any(|column| column.trim().eq_ignore_ascii_case(name.trim()));
+    let collect = |name: &str, json| fields.extend(is_named(name).then(|| (name.to_owned(), json)));
+    for_each_field(text, collect).map_err(|error| error.to_string())?;
+    template.render(|name| {
+        let Some(json) = find(fields.iter().rev().map(|(name, json)| (name.as_str(), *json)), name) else {
+            let mut known = std::collections::BTreeSet::new();
+            let _ = for_each_field(text, |name, _| known.extend((known.len() < 100).then(|| name.to_owned())));
+            return Err(format!("no field {name:?}: the row has {}", listed(known.iter().map(String::as_str))));
+        };
+        match json.as_bytes().first() {
+            Some(b'"') => serde_json::from_str(json).map_err(|error| format!("field {name}: {error}")),
+            Some(b'n') => Err(format!("field {name} is null, and the key needs it")),
+            Some(b'{' | b'[') => Err(format!("field {name} is not a single value: a key needs text or a number")),
+            _ => Ok(json.to_owned()),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        import: Import,
+    }
+
+    /// `key = value` of each row, then `line N: problem` of each bad one, chunk by chunk.
+    fn read(name: &str, bytes: &[u8], flags: &[&str]) -> anyhow::Result<Vec<String>> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(name);
+        std::fs::write(&path, bytes).unwrap();
+        let line = Line::parse_from([&["import", path.to_str().unwrap()], flags].concat());
+        let (mut rows, mut found) = (Rows::open(&line.import)?, Vec::new());
+        while let Some(chunk) = rows.next_chunk()? {
+            let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+            found.extend(chunk.rows.iter().map(|row| format!("{} = {}", text(&row.key), text(&row.value))));
+            found.extend(chunk.bad.iter().map(|bad| format!("line {}: {}", bad.line, bad.problem)));
+        }
+        Ok(found)
+    }
+
+    #[test]
+    fn cells_become_json_by_the_type_of_their_column() {
+        let text = "\u{feff}Id, zip, x, ok, day, tail, note,,\r\n\
+                    1, 01067, 0.30000000000000004, TRUE, 31.01.2024, NA, \"a \"\"b\"\", c\",,\r\n\
+                    2, 1067, NA, false, 01.02.2024, N1,\"two\nlines\",,\r\n,,,,,,,,\r\n";
+        let expected = [
+            r#"1 = {"Id":1,"zip":"01067","x":0.30000000000000004,"ok":true,"day":"2024-01-31","tail":null,"note":"a \"b\", c"}"#,
+            r#"2 = {"Id":2,"zip":1067,"x":null,"ok":false,"day":"2024-02-01","tail":"N1","note":"two\nlines"}"#,
+        ];
+        assert_eq!(read("f.csv", text.as_bytes(), &["--key", "{id}"]).unwrap(), expected);
+        let declared = read("f.csv", b"zip,country\n1067,NA\n", &["--key", "{zip}", "--schema", "zip:text"]);
+        assert_eq!(declared.unwrap(), [r#"1067 = {"zip":"1067","country":"NA"}"#]);
+    }
+
+    #[test]
+    fn bad_rows_are_reported_with_their_lines_and_the_rest_is_read() {
+        let rows =
+            read("f.csv", b"a,b\r\n1,\xc3\xa9\r\n3\r\n\xff,7\r\nNA,8\r\n9,x\r\n", &["--key", "{a}", "--null", "NA"]);
+        let starts = ["1 = ", "9 = ", "line 3: 1 fields", "line 4: not UTF-8", "line 5: column a is empty"];
+        let rows = rows.unwrap();
+        assert!(rows.len() == 5 && rows.iter().zip(starts).all(|(row, start)| row.starts_with(start)), "{rows:?}");
+        let text = b"{\"a\":1}\nnonsense\n{\"a\":\n{\"\\u001b\":1}\n{\"a\":null}\n\n{\"a\":[]}\n{\"A\":2}\n";
+        let rows = read("f.jsonl", text, &["--key", "{a}"]).unwrap();
+        assert_eq!(rows[..3], [r#"1 = {"a":1}"#, r#"2 = {"A":2}"#, "line 2: not a JSON object"]);
+        assert_eq!(rows[4], r#"line 4: no field "a": the row has \u{1b}"#);
+        assert!(rows[3].starts_with("line 3: not JSON") && rows[6].starts_with("line 7: field a is not a single"));
+    }
+
+    #[test]
+    fn json_is_stored_as_it_stands() {
+        let row = r#"{"user": {"id": 10000000000000000001}, "n": 1.10, "name": "\u00fc"}"#;
+        for text in [format!(" {row} \r\n\n"), format!("\u{feff}[\n{row}\n]")] {
+            let rows = read("f.json", text.as_bytes(), &["--key", "{user.id}/{name}/{n}"]).unwrap();
+            assert_eq!(rows, [format!("10000000000000000001/ü/1.10 = {row}")]);
+        }
+    }
+
+    #[test]
+    fn lines_of_an_export_bring_their_keys() {
+        let rows = read("f.jsonl", b"{\"key\":\"a\",\"value\":\"1\"}\n{\"id\":5}\n", &[]).unwrap();
+        assert!(rows[0] == "a = 1" && rows[1].starts_with("line 2") && rows[1].contains("--key"), "{rows:?}");
+    }
+
+    #[test]
+    fn line_beyond_the_limit_is_a_bad_row_and_an_open_quote_is_an_error() {
+        let long = vec![b'x'; kvorum_analytics::reader::ROW_BYTES_MAX + (1 << 20)];
+        let rows = read("f.jsonl", &[&long, &b"\n{\"a\":1}\n"[..]].concat(), &["--key", "{a}"]).unwrap();
+        assert!(rows.len() == 2 && rows[1].starts_with("line 1: the row is longer than the limit"), "{rows:?}");
+        for rest in [&b"2,x\n"[..], &long] {
+            let error = read("f.csv", &[b"a,b\n1,\"open\n", rest].concat(), &["--key", "{a}"]).unwrap_err().to_string();
+            assert!(error.contains("line 2: the quote") && error.contains("never closed"), "{error}");
+        }
+    }
+
+    #[test]
+    fn unknown_key_column_is_named_with_the_columns_there_are() {
+        let error = read("f.csv", b"a,\x1bb\n", &["--key", "{a}{c}"]).unwrap_err().to_string();
+        assert!(error.starts_with("--key: unknown column \"c\": ") && error.ends_with("has a, \\u{1b}b"), "{error}");
+    }
+
+    #[test]
+    fn fuzz_any_file_is_refused_or_gives_json_objects() {
+        let samples =
+            [("f.csv", "a,b\n1,x\n\"2\",\"y \"\"q\"\"\"\n3,NA\r\n,5\n"), ("f.json", "[{\"a\":1},\n{\"a\":\"}\"}]")];
+        bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
+            for (name, sample) in samples {
+                let rows =
+                    read(name, &crate::args::fuzz::mutate(sample, input), &["--key", "k{a}"]).unwrap_or_default();
+                for (_, value) in
+                    rows.iter().filter(|row| row.starts_with('k')).filter_map(|row| row.split_once(" = {"))
+                {
+                    assert!(serde_json::from_str::<serde::de::IgnoredAny>(&format!("{{{value}")).is_ok(), "{value}");
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,318 @@
+//! Parallel import writers that keep the rows of each key in order.
+//!
+//! Rows are hashed by key to a lane. A lane takes one load of rows at a time, groups it by shard, and writes the shards
+//! concurrently, each with sequential requests.
+
+use super::{
+    checkpoint::Checkpointer,
+    clock::Clock,
+    report::Report,
+    rows::{Bad, Row},
+    shard_grouping::ShardGrouping,
+};
+use futures::future::join_all;
+use kvorum_client::{ClientError, Cp, Effect, Keyspace, Put, WriteAck};
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    task::JoinSet,
+};
+
+/// Approximate size of one request. A larger row is sent alone.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+/// Caps a load at this many full requests. With more shards than this, requests are less full.
+const LOAD_REQUESTS_MAX: usize = 8;
+
+/// State shared by all lanes.
+pub struct ImportContext {
+    pub keyspace: Keyspace<Cp>,
+    pub grouping: ShardGrouping,
+    pub report: Arc<Report>,
+    pub checkpointer: Arc<Checkpointer>,
+    pub clock: Clock,
+    /// Rows per request.
+    pub batch_rows: usize,
+    pub mode: WriteMode,
+}
+
+/// How rows are stored.
+pub enum WriteMode {
+    /// One atomic batch per request, which is one entry of the shard's log.
+    Batched,
+    /// One put per row, for AP keyspaces, with this acknowledgement level and a concurrency limit.
+    Individual(Option<WriteAck>, Semaphore),
+}
+
+impl WriteMode {
+    /// Below the client's per-node in-flight limit.
+    const IN_FLIGHT_MAX: usize = 512;
+
+    pub fn individual(ack: Option<WriteAck>) -> Self {
+        WriteMode::Individual(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
+    }
+}
+
+/// All lanes of an import.
+pub struct Lanes {
+    lanes: Vec<Lane>,
+    load_rows: usize,
+    load_bytes: usize,
+    workers: JoinSet<Result<(), ClientError>>,
+}
+
+struct Lane {
+    waiting: Vec<Row>,
+    bytes: usize,
+    loads: mpsc::Sender<Vec<Row>>,
+}
+
+impl Lanes {
+    pub fn start(context: &Arc<ImportContext>, concurrency: u16) -> Self {
+        let mut workers = JoinSet::new();
+        let lanes = (0..concurrency).map(|_| {
+            let (loads, queue) = mpsc::channel(1);
+            workers.spawn(run_lane(context.clone(), queue));
+            Lane { waiting: Vec::new(), bytes: 0, loads }
+        });
+        let lanes = lanes.collect();
+        let requests = context.grouping.count().min(LOAD_REQUESTS_MAX);
+        Lanes { lanes, load_rows: context.batch_rows * requests, load_bytes: REQUEST_BYTES_MAX * requests, workers }
+    }
+
+    /// Queues rows in file order, waiting while their lanes are busy. Returns `false` if a lane has failed.
+    pub async fn push(&mut self, rows: Vec<Row>) -> bool {
+        for row in rows {
+            let lane = lane_of(&row.key, self.lanes.len());
+            let lane = &mut self.lanes[lane];
+            let row_bytes = row.key.len() + row.value.len();
+            let is_full = lane.waiting.len() >= self.load_rows || lane.bytes + row_bytes > self.load_bytes;
+            if is_full && !lane.flush().await {
+                return false;
+            }
+            lane.bytes += row_bytes;
+            lane.waiting.push(row);
+        }
+        true
+    }
+
+    /// Sends the buffered rows and waits for every outcome.
+    pub async fn finish(mut self) -> Result<(), ClientError> {
+        for lane in &mut self.lanes {
+            // A failed lane's error is returned by `stop`.
+            let _has_ended = lane.flush().await;
+        }
+        self.stop().await
+    }
+
+    /// Drops the buffered rows and waits for the requests in flight.
+    pub async fn stop(mut self) -> Result<(), ClientError> {
+        self.lanes.clear();
+        let mut outcomes = Vec::new();
+        while let Some(ended) = self.workers.join_next().await {
+            outcomes.push(ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())));
+        }
+        worst(outcomes)
+    }
+}
+
+/// The error to report: an unknown outcome takes precedence over a rejection.
+fn worst(outcomes: impl IntoIterator<Item = Result<(), ClientError>>) -> Result<(), ClientError> {
+    let mut worst = Ok(());
+    for outcome in outcomes {
+        match outcome {
+            Err(error) if error.effect() == Effect::Unknown => worst = Err(error),
+            Err(error) if worst.is_ok() => worst = Err(error),
+            Ok(()) | Err(_) => {}
+        }
+    }
+    worst
+}
+
+impl Lane {
+    async fn flush(&mut self) -> bool {
+        self.bytes = 0;
+        let rows = mem::take(&mut self.waiting);
+        rows.is_empty() || self.loads.send(rows).await.is_ok()
+    }
+}
+
+fn lane_of(key: &[u8], lanes: usize) -> usize {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    usize::try_from(hasher.finish() % lanes as u64).expect("a remainder is smaller than the number of lanes")
+}
+
+/// One lane's task: writes loads one at a time.
+async fn run_lane(context: Arc<ImportContext>, mut queue: mpsc::Receiver<Vec<Row>>) -> Result<(), ClientError> {
+    while let Some(rows) = queue.recv().await {
+        let mut shards: BTreeMap<usize, Vec<Row>> = BTreeMap::new();
+        for row in rows {
+            shards.entry(context.grouping.group_of(&row.key)).or_default().push(row);
+        }
+        // Two shards have no key in common: their order does not matter.
+        worst(join_all(shards.into_values().map(|rows| context.store_in_order(rows))).await)?;
+    }
+    Ok(())
+}
+
+/// Splits rows into requests within the row and byte limits.
+fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
+    let mut requests: Vec<Vec<Row>> = Vec::new();
+    let mut bytes = 0;
+    for row in rows {
+        let row_bytes = row.key.len() + row.value.len();
+        match requests.last_mut().filter(|last| last.len() < batch_rows && bytes + row_bytes <= REQUEST_BYTES_MAX) {
+            Some(last) => {
+                bytes += row_bytes;
+                last.push(row);
+            }
+            None => {
+                bytes = row_bytes;
+                requests.push(vec![row]);
+            }
+        }
+    }
+    requests
+}
+
+impl ImportContext {
+    async fn store_in_order(&self, rows: Vec<Row>) -> Result<(), ClientError> {
+        // A stack: the last part is sent next.
+        let mut parts = requests(rows, self.batch_rows);
+        parts.reverse();
+        while let Some(mut part) = parts.pop() {
+            match self.store(&part).await {
+                Ok(()) => {}
+                Err(error) if !is_row_error(&error) => return Err(error),
+                // A row is over a limit, or the rows span shards. Bisect to find out, keeping the order.
+                Err(_) if part.len() > 1 => {
+                    let second = part.split_off(part.len() / 2);
+                    parts.push(second);
+                    parts.push(part);
+                }
+                Err(error) => {
+                    self.report.rejected(part.iter().map(|row| rejected_row(row, &error)));
+                    self.checkpointer.complete(&part, true);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the rows, atomically where there are batches. Of several rows with one key the last is sent.
+    async fn store(&self, rows: &[Row]) -> Result<(), ClientError> {
+        let newest: BTreeMap<&[u8], &Row> = rows.iter().map(|row| (&row.key[..], row)).collect();
+        let mut puts = Vec::with_capacity(newest.len());
+        let mut expired = Vec::new();
+        for row in newest.into_values() {
+            match row.expires_ms {
+                None => puts.push((row, None)),
+                Some(expires_ms) => match self.clock.remaining_ttl(&self.keyspace, expires_ms).await? {
+                    Some(remaining) => puts.push((row, Some(remaining))),
+                    None => expired.push(row.clone()),
+                },
+            }
+        }
+        match &self.mode {
+            WriteMode::Batched if puts.is_empty() => {}
+            WriteMode::Batched => {
+                let puts = puts.into_iter().map(|(row, ttl)| {
+                    let put = Put::new(row.key.clone(), row.value.clone());
+                    match ttl {
+                        Some(ttl) => put.ttl(ttl).into(),
+                        None => put.into(),
+                    }
+                });
+                self.keyspace.batch().operations(puts).await?;
+            }
+            WriteMode::Individual(ack, permits) => {
+                worst(join_all(puts.into_iter().map(|(row, ttl)| self.store_row(row, ttl, *ack, permits))).await)?;
+            }
+        }
+        let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
+        let stored: Vec<Row> = rows.iter().filter(|row| !is_expired(row)).cloned().collect();
+        self.report.stored(&stored);
+        self.report.expired(&expired);
+        self.checkpointer.complete(rows, false);
+        Ok(())
+    }
+
+    async fn store_row(
+        &self,
+        row: &Row,
+        ttl: Option<Duration>,
+        ack: Option<WriteAck>,
+        permits: &Semaphore,
+    ) -> Result<(), ClientError> {
+        let _permit = permits.acquire().await.expect("the semaphore is never closed");
+        let mut write = self.keyspace.leaderless().put(row.key.clone(), row.value.clone());
+        if let Some(ttl) = ttl {
+            write = write.ttl(ttl);
+        }
+        match ack {
+            Some(ack) => write.ack(ack).await.map(drop),
+            None => write.await.map(drop),
+        }
+    }
+}
+
+/// Whether the error is specific to these rows, rather than one that all rows would hit.
+fn is_row_error(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(_) => true,
+        ClientError::Failed(failure) => {
+            failure.effect == Effect::None
+                && matches!(failure.reason.as_str(), "OVER_LIMIT" | "KEY_EMPTY" | "MALFORMED")
+        }
+        ClientError::NotApplied(_) | ClientError::Unknown(_) => false,
+    }
+}
+
+fn rejected_row(row: &Row, error: &ClientError) -> Bad {
+    let text = String::from_utf8_lossy(&row.value).chars().take(200).collect();
+    Bad { line: row.line, problem: error.to_string(), text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn key_always_maps_to_same_lane(key: Vec<u8>, lanes in 1_usize..300) {
+            let lane = lane_of(&key, lanes);
+            prop_assert!(lane < lanes);
+            prop_assert_eq!(lane, lane_of(&key, lanes));
+        }
+
+        #[test]
+        fn requests_keep_order_and_limits(
+            sizes in proptest::collection::vec(prop_oneof![0..100_usize, 400_000..1_500_000_usize], 0..40),
+            batch_rows in 1_usize..10,
+        ) {
+            let row = |(line, bytes): (usize, usize)| Row {
+                line: line as u64,
+                key: "k".into(),
+                value: vec![0; bytes].into(),
+                expires_ms: None,
+                chunk: 0,
+            };
+            let count = sizes.len() as u64;
+            let requests = requests(sizes.into_iter().enumerate().map(row).collect(), batch_rows);
+            for request in &requests {
+                let bytes: usize = request.iter().map(|row| row.key.len() + row.value.len()).sum();
+                prop_assert!(request.len() <= batch_rows && (bytes <= REQUEST_BYTES_MAX || request.len() == 1));
+            }
+            let lines: Vec<u64> = requests.iter().flatten().map(|row| row.line).collect();
+            prop_assert_eq!(lines, (0..count).collect::<Vec<_>>());
+        }
+    }
+}

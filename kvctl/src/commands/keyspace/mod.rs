@@ -1,0 +1,175 @@
+//! `kvctl keyspace`: create, alter, describe, list and drop keyspaces.
+
+mod describe;
+mod mirrors;
+pub mod options;
+mod ready;
+mod spec;
+
+use crate::{
+    TIMEOUT_DEFAULT, TIMEOUT_LONG,
+    args::{Alter, Create, DropKeyspace, Globals, Keyspace, OutputFormat},
+    client,
+    exit::{NotFound, Usage, print_stderr},
+    output::{Output, table::table},
+};
+pub use describe::{keyspace_json, range_text, shards_table};
+use kvorum_api::{MergeRule, Mode, proto::KeyspaceDescription};
+use kvorum_client::{ClientError, admin::Admin};
+use serde_json::{Value, json};
+use std::{
+    io::{self, IsTerminal as _},
+    process::ExitCode,
+};
+
+pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyhow::Result<ExitCode> {
+    match command {
+        Keyspace::Create(create) => self::create(globals, output, create).await,
+        Keyspace::Alter(alter) => self::alter(globals, output, alter).await,
+        Keyspace::Describe(name) => describe::run(globals, output, &name.name).await,
+        Keyspace::List => list(globals, output).await,
+        Keyspace::Drop(drop) => drop_keyspace(globals, output, drop).await,
+        Keyspace::Capabilities => capabilities(globals, output).await,
+    }
+}
+
+pub fn is_leaderless(keyspace: &KeyspaceDescription) -> bool {
+    keyspace.wish.as_ref().is_some_and(|spec| spec.mode == Mode::Ap.as_str())
+}
+
+/// The keyspace's merge rule, unless it is last-writer-wins. Import and export treat other rules specially.
+pub fn merge_rule(keyspace: &KeyspaceDescription) -> Option<&str> {
+    keyspace.wish.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
+}
+
+/// Looks up a keyspace by name.
+pub async fn find(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescription> {
+    let mut found = admin.keyspaces(&[name]).await?;
+    found.retain(|keyspace| keyspace.name == name);
+    found.pop().ok_or_else(|| NotFound(format!("there is no keyspace {name}: see `kvctl keyspace list`")).into())
+}
+
+/// Looks up the keyspace given with `-k` for a data command, where an unknown name is a usage error.
+pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescription> {
+    find(admin, name).await.map_err(|error| {
+        let client = error.downcast_ref::<ClientError>();
+        let is_unknown = client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "NOT_FOUND");
+        match is_unknown || error.is::<NotFound>() {
+            true => {
+                Usage(format!("unknown keyspace {name}: choose one with -k NAME; see `kvctl keyspace list`")).into()
+            }
+            false => error,
+        }
+    })
+}
+
+async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
+    let name = create.keyspace.name.clone();
+    let options = create.wish.options.to_options();
+    let spec = spec::of_create(create).map_err(Usage)?;
+    let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
+    let admin = client(globals, TIMEOUT_LONG)?.admin();
+    let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
+    let ready = ready::wait(&admin, created, timeout, output).await?;
+    match output.format {
+        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
+        OutputFormat::Table | OutputFormat::Raw => {
+            let shards = ready.shards.len();
+            let plural = if shards == 1 { "" } else { "s" };
+            let how = if is_leaderless(&ready) { "ready" } else { "ready and led" };
+            output.line(&format!("created {name} (id {}): {shards} shard{plural}, {how}", ready.id))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
+    let options = alter.wish.options.to_options();
+    let spec = spec::of_alter(alter.wish, alter.replicas).map_err(Usage)?;
+    let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
+    let altered = admin.alter_keyspace_with(&alter.keyspace.name, spec, options.clone()).await?;
+    // The change is made: a failure to read the other options back must not hide that.
+    let options = options::of(&admin, &altered.name).await.unwrap_or(options);
+    match output.format {
+        OutputFormat::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
+        OutputFormat::Table | OutputFormat::Raw => {
+            let settings = describe::spec_text(&altered) + &options::text(&options);
+            output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
+        }
+    }
+    let is_changing = |count| altered.shards.iter().any(|shard| shard.replicas.len() != count as usize);
+    if alter.replicas.is_some_and(is_changing) && !output.quiet {
+        print_stderr(&format!(
+            "note: the balancer adds or removes the replicas in the background; `kvctl keyspace describe {}` shows them",
+            altered.name
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn list(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
+    let keyspaces = client(globals, TIMEOUT_DEFAULT)?.admin().keyspaces(&[]).await?;
+    if output.format == OutputFormat::Json {
+        let keyspaces: Vec<Value> = keyspaces.iter().map(|keyspace| keyspace_json(keyspace, None)).collect();
+        output.json(&json!({ "keyspaces": keyspaces }))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let rows = keyspaces.iter().map(|keyspace| {
+        let spec = keyspace.wish.clone().unwrap_or_default();
+        let ready = keyspace.shards.iter().filter(|shard| shard.state == "ready").count();
+        [
+            keyspace.name.clone(),
+            keyspace.id.to_string(),
+            spec.mode.clone(),
+            spec.shard_by.clone(),
+            keyspace.shards.len().to_string(),
+            ready.to_string(),
+            spec.replicas.to_string(),
+            describe::level_text(&spec),
+            describe::write_ack(&spec).to_owned(),
+        ]
+    });
+    let header = ["KEYSPACE", "ID", "MODE", "SHARD BY", "SHARDS", "READY", "REPLICAS", "READ LEVEL", "WRITE ACK"];
+    output.line(&table(header, rows))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn drop_keyspace(globals: &Globals, output: &Output, drop: DropKeyspace) -> anyhow::Result<ExitCode> {
+    let name = &drop.keyspace.name;
+    if !drop.yes {
+        confirm(name)?;
+    }
+    let id = client(globals, TIMEOUT_DEFAULT)?.admin().drop_keyspace(name).await?;
+    match output.format {
+        OutputFormat::Json => output.json(&json!({ "name": name, "id": id, "dropped": true }))?,
+        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("dropped {name} (id {id})"))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prompts for the keyspace's name on a terminal. Without a terminal, `--yes` is required.
+fn confirm(name: &str) -> anyhow::Result<()> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(Usage(format!("dropping {name} drops everything in it: pass --yes")).into());
+    }
+    print_stderr(&format!("dropping {name} drops everything in it. Type its name to confirm:"));
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    if line.trim_end_matches(['\r', '\n']) == name {
+        return Ok(());
+    }
+    Err(Usage(format!("that is not {name}: nothing was dropped")).into())
+}
+
+async fn capabilities(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
+    let rows = client(globals, TIMEOUT_DEFAULT)?.admin().capabilities().await?;
+    if output.format == OutputFormat::Json {
+        let rows: Vec<Value> =
+            rows.iter().map(|row| json!({ "feature": row.feature, "cp": row.cp, "ap": row.ap })).collect();
+        output.json(&json!({ "capabilities": rows }))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let rows = rows.into_iter().map(|row| [row.feature, row.cp, row.ap]);
+    output.line(&table(["FEATURE", "CP", "AP"], rows))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,157 @@
+//! `kvctl scan`: streams entries, holding one message in memory.
+
+use crate::{
+    args::{Globals, OutputFormat, Scan, parse},
+    exit::print_stderr,
+    output::{Output, Stdout, bytes_json, entry_json, escaped, receipt_json},
+    session::KeyspaceAccess,
+};
+use bytes::Bytes;
+use kvorum_client::{ClientError, Entry, Receipt, ScanStream, query::FilteredStream};
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+pub async fn run(globals: &Globals, output: &Output, scan: Scan) -> anyhow::Result<ExitCode> {
+    let access = KeyspaceAccess::open(globals)?;
+    let mut request = access.scan();
+    if let Some(level) = globals.level {
+        request = request.level(level);
+    }
+    if let Some(prefix) = scan.prefix {
+        request = request.prefix(parse::key(prefix));
+    }
+    if let Some(start) = scan.start {
+        request = request.start(parse::key(start));
+    }
+    if let Some(end) = scan.end {
+        request = request.end(parse::key(end));
+    }
+    if let Some(limit) = scan.limit {
+        request = request.limit(limit);
+    }
+    if scan.reverse {
+        request = request.reverse();
+    }
+    if scan.full_scan {
+        request = request.full_scan();
+    }
+    let parts = if scan.keys_only {
+        Parts::Keys
+    } else if scan.values_only {
+        Parts::Values
+    } else {
+        Parts::Both
+    };
+    if parts == Parts::Keys {
+        request = request.keys_only();
+    }
+    let stream = match (scan.filter, scan.select) {
+        (None, select) if select.is_empty() => Source::Plain(Box::new(request.await?)),
+        (filter, select) => {
+            let request = request.filter(filter.unwrap_or_default()).select(select.iter().map(|name| name.trim()));
+            Source::Filtered(Box::new(request.await?))
+        }
+    };
+    print_all(&access, output, parts, stream).await
+}
+
+enum Source {
+    Plain(Box<ScanStream>),
+    Filtered(Box<FilteredStream>),
+}
+
+impl Source {
+    async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
+        match self {
+            Source::Plain(stream) => stream.next().await,
+            Source::Filtered(stream) => stream.next().await,
+        }
+    }
+
+    fn receipts(&self) -> &[Receipt] {
+        match self {
+            Source::Plain(stream) => stream.receipts(),
+            Source::Filtered(stream) => stream.receipts(),
+        }
+    }
+}
+
+async fn print_all(
+    access: &KeyspaceAccess,
+    output: &Output,
+    parts: Parts,
+    mut stream: Source,
+) -> anyhow::Result<ExitCode> {
+    let mut stdout = Stdout::new();
+    let mut entries = 0_u64;
+    loop {
+        let next = match stream.next().await {
+            Ok(next) => next,
+            Err(error) => {
+                // Entries received so far are valid: print them before the error.
+                stdout.flush()?;
+                return Err(error.into());
+            }
+        };
+        let Some(entry) = next else { break };
+        entries += 1;
+        print(&mut stdout, output.format, parts, &entry)?;
+        // Show the first row immediately.
+        if entries == 1 {
+            stdout.flush()?;
+        }
+    }
+    if output.format == OutputFormat::Json {
+        let receipts: Vec<Value> = stream.receipts().iter().map(receipt_json).collect();
+        stdout.json(&json!({ "entries": entries, "receipts": receipts }))?;
+    }
+    stdout.flush()?;
+    access.save_session()?;
+    if let Source::Filtered(stream) = &stream {
+        super::analytics::warn_of_skipped(stream.skipped());
+    }
+    for receipt in stream.receipts() {
+        output.receipt(receipt);
+    }
+    if output.format == OutputFormat::Table && !output.quiet {
+        print_stderr(&format!("{entries} {}", if entries == 1 { "entry" } else { "entries" }));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Parts {
+    Keys,
+    Values,
+    Both,
+}
+
+fn print(stdout: &mut Stdout, format: OutputFormat, parts: Parts, entry: &Entry) -> anyhow::Result<()> {
+    // Each sibling or set element gets its own line, with the key repeated.
+    if !entry.values.is_empty() && format != OutputFormat::Json && parts != Parts::Keys {
+        let alone = |value: &Bytes| Entry { value: value.clone(), values: Vec::new(), ..entry.clone() };
+        return entry.values.iter().try_for_each(|value| print(stdout, format, parts, &alone(value)));
+    }
+    match (format, parts) {
+        (OutputFormat::Table, Parts::Keys) => stdout.line(&escaped(&entry.key)),
+        (OutputFormat::Table, Parts::Values) => stdout.line(&escaped(&entry.value)),
+        (OutputFormat::Table, Parts::Both) => {
+            stdout.line(&format!("{}\t{}", escaped(&entry.key), escaped(&entry.value)))
+        }
+        (OutputFormat::Raw, Parts::Keys) => line_of(stdout, &[&entry.key]),
+        (OutputFormat::Raw, Parts::Values) => line_of(stdout, &[&entry.value]),
+        (OutputFormat::Raw, Parts::Both) => line_of(stdout, &[&entry.key, b"\t", &entry.value]),
+        (OutputFormat::Json, Parts::Keys) => {
+            stdout.json(&json!({ "key": bytes_json(&entry.key), "version": entry.version.to_string() }))
+        }
+        (OutputFormat::Json, Parts::Values) => {
+            stdout.json(&json!({ "value": bytes_json(&entry.value), "version": entry.version.to_string() }))
+        }
+        (OutputFormat::Json, Parts::Both) => stdout.json(&entry_json(entry)),
+    }
+}
+
+fn line_of(stdout: &mut Stdout, parts: &[&[u8]]) -> anyhow::Result<()> {
+    parts.iter().try_for_each(|part| stdout.write(part))?;
+    stdout.write(b"\n")
+}
