@@ -9,7 +9,7 @@
 #![allow(clippy::print_stdout, reason = "a command-line program")]
 
 use anyhow::{Context, Result, ensure};
-use kvorum_jepsen::real::fabric::{self, NetworkKind};
+use kvorum_jepsen::real::network::{self, NetworkKind};
 use std::{
     net::SocketAddr,
     process::{Child, Stdio},
@@ -35,7 +35,7 @@ async fn main() -> Result<()> {
     for (choice, is_direct) in
         [(NetworkKind::Proxies, true), (NetworkKind::Proxies, false), (NetworkKind::Namespaces, false)]
     {
-        let network = match fabric::create(choice, 3, 1).await {
+        let network = match network::create(choice, 3, 1).await {
             Ok(made) => made.network,
             Err(error) => {
                 println!("{error:#}");

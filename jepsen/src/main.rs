@@ -11,7 +11,7 @@ use kvorum_jepsen::{
     experiment::command as experiments,
     history::Format,
     planted::command::{self as planting, RANGES},
-    real::{directory::HOME, fabric::NetworkKind},
+    real::{directory::HOME, network::NetworkKind},
     sim::{
         command as simulation,
         replay::{self, Options},

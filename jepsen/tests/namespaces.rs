@@ -6,8 +6,8 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers may panic and print")]
 
 use kvorum_jepsen::real::{
-    fabric::{self, CreatedNetwork, End, Link, LinkFaults, LinkStats, Network, NetworkKind},
     namespace::Host,
+    network::{self, CreatedNetwork, End, Link, LinkFaults, LinkStats, Network, NetworkKind},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -31,7 +31,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// A network of two nodes, or `None` after printing why the test is skipped.
 async fn namespaces() -> Option<Arc<dyn Network>> {
-    match fabric::create(NetworkKind::Namespaces, 2, 7).await {
+    match network::create(NetworkKind::Namespaces, 2, 7).await {
         Ok(CreatedNetwork { network, .. }) => Some(network),
         // Any other error is a bug.
         Err(refused) if Host::here().ip().is_err() || refused.to_string().contains("capabilit") => {

@@ -11,8 +11,8 @@ use kvorum_client::{Client, Options, admin::KeyspaceWish};
 use kvorum_jepsen::real::{
     cluster::Cluster,
     directory::RunDirectory,
-    fabric::{self, Link, LinkFaults, NetworkKind},
     namespace::Host,
+    network::{self, Link, LinkFaults, NetworkKind},
     shim::Preload,
 };
 use serde_json::Value;
@@ -247,7 +247,7 @@ fn forwarded_requests_hold_under_leader_kills() {
 async fn largest_write_commits_over_slow_and_distant_links() {
     let Some(kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let network = fabric::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
+    let network = network::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
     let cluster = Cluster::start(directory, network.clone(), (&kvd, &Preload::NotWanted), (3, 0), false).await.unwrap();
     let faults = LinkFaults { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..LinkFaults::default() };

@@ -12,7 +12,7 @@ use crate::{
         command::{self as experiments, RunArgs},
         library::LIBRARY,
     },
-    real::{cluster::find_kvd, fabric::NetworkKind, names},
+    real::{cluster::find_kvd, names, network::NetworkKind},
     sim::command as simulation,
 };
 use anyhow::{Context, Result, bail};

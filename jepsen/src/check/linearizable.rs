@@ -6,12 +6,12 @@
 //! **Invariant.** An undecided key makes the verdict unknown, unless another key has a violation.
 
 use super::{
+    budget::{Limit, SearchBudget},
     coverage::Coverage,
-    meter::{Limit, SearchBudget},
     report::{Finding, InvalidHistory, Options, Report},
     search::{SearchResult, TimedCall, search},
     shrink::{Counterexample, shrink},
-    zones,
+    unique_writes,
 };
 use crate::{
     history::{History, Operation, Outcome},
@@ -58,7 +58,7 @@ pub fn register(name: &str, history: &History, method: Method, options: &Options
         if method == Method::Search {
             return decide_by_search(&model, history, part, budget, options);
         }
-        match zones::decide(&model.initial, &part.calls) {
+        match unique_writes::decide(&model.initial, &part.calls) {
             None => decide_by_search(&model, history, part, budget, options),
             Some(Ok(())) => Decision::Linearizable,
             Some(Err(conflict)) => {

@@ -16,14 +16,14 @@
 //! Multi-key transactions are not checked.
 
 mod aggregate;
+mod budget;
 mod cache;
+mod changelog;
 pub mod command;
 mod counter;
 mod coverage;
-mod diary;
 mod hashes;
 mod linearizable;
-mod meter;
 mod monotonic;
 mod receipts;
 mod registry;
@@ -34,13 +34,13 @@ mod set;
 mod shrink;
 #[cfg(test)]
 pub(crate) mod testing;
-mod timeline;
+pub(crate) mod timeline;
 mod unique_ids;
+mod unique_writes;
 mod versions;
 mod watch;
-mod window;
+pub(crate) mod window;
 mod writes;
-mod zones;
 
 pub use coverage::Coverage;
 pub use linearizable::{Method, linearizable, register};

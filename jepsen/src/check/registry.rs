@@ -1,7 +1,7 @@
 //! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
-    aggregate, cache, counter, diary, hashes,
+    aggregate, cache, changelog, counter, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, receipts,
     report::{InvalidHistory, Options, Report},
@@ -63,7 +63,7 @@ pub const REGISTRY: &[Check] = &[
     Check {
         name: "diary",
         about: "changelog (read-changes): no gaps, versions increase, readers agree",
-        run: diary::check,
+        run: changelog::check,
     },
     Check { name: "hashes", about: "hash: replicas at the same position have the same hash", run: hashes::check },
     Check { name: "versions", about: "versions in receipts name writes and grow with time", run: versions::check },

@@ -16,7 +16,7 @@
 //!
 //! References: Wing and Gong, 1993; Lowe, "Testing for linearizability", 2017; Porcupine for the list.
 
-use super::meter::{Limit, Reservation, SearchBudget};
+use super::budget::{Limit, Reservation, SearchBudget};
 use crate::model::Model;
 use std::{
     collections::BTreeSet,

@@ -7,7 +7,7 @@
 //! **Invariant.** The result is still not linearizable: the same search rejects it on weaker evidence.
 
 use super::{
-    meter::SearchBudget,
+    budget::SearchBudget,
     report::{Finding, Options, Role, Row},
     search::{Explanation, SearchResult, TimedCall, explain, search},
 };

@@ -5,21 +5,21 @@
 //! **Invariant.** Only a completed run has a verdict. Data directories are kept unless the verdict is ok.
 
 use super::{
-    judge::evaluate,
     library::LIBRARY,
     progress,
     report::page,
     result::{replay, to_json},
     run::{Request, run},
     spec::Experiment,
+    verdict::evaluate,
 };
 use crate::{
     check::{self, Verdict},
     real::{
         cluster::find_kvd,
         directory::{self, HOME, RunDirectory},
-        fabric::NetworkKind,
         names, namespace,
+        network::NetworkKind,
     },
 };
 use anyhow::{Context, Result, bail};

@@ -7,7 +7,6 @@
 //! **Invariant.** A harness failure is an error, never a verdict. A run that tested nothing is never ok.
 
 pub mod command;
-mod judge;
 pub mod library;
 mod measure;
 mod nemeses;
@@ -18,6 +17,7 @@ mod result;
 mod run;
 mod spec;
 mod svg;
+mod verdict;
 
 pub use library::LIBRARY;
 pub use spec::Experiment;

@@ -1,13 +1,13 @@
 //! The self-contained HTML report of a run: verdict, claims, plots over time, faults and checks.
 
 use super::{
-    judge::Evaluation,
     measure::Window,
     nemeses::{FaultAttempt, outcome_name},
     probe::ClaimResult,
     result::replay,
     run::{Request, RunData},
     svg::{Series, Shade, escape, plot},
+    verdict::Evaluation,
 };
 use crate::{check, history::RecordKind, real::nemesis::Outcome};
 use std::fmt::Write as _;

@@ -1,16 +1,16 @@
 //! `result.json`: the machine-readable verdict of a run, with its evidence.
 
 use super::{
-    judge::{CheckedHistory, Evaluation},
     measure::{Window, recovery_ms},
     nemeses::{FaultAttempt, outcome_name},
     probe::ClaimResult,
     run::{Request, RunData},
+    verdict::{CheckedHistory, Evaluation},
 };
 use crate::{
     check::Report,
     history::RecordKind,
-    real::{affairs::OperatorOutcomes, fabric::NetworkKind, nemesis::Outcome, node::Crash, schedule::Event},
+    real::{nemesis::Outcome, network::NetworkKind, node::Crash, pending_ops::OperatorOutcomes, schedule::Event},
 };
 use serde_json::{Value as Json, json};
 

@@ -13,13 +13,13 @@ use super::{
 use crate::{
     history::{Process, Rank, Receipt, Record, RecordKind, Value, write_jsonl},
     real::{
-        affairs::OperatorOutcomes,
         cluster::{Cluster, NODE_TIMEOUT},
         directory::RunDirectory,
-        fabric::{self, CreatedNetwork, NetworkKind},
         nemesis::Requirement,
+        network::{self, CreatedNetwork, NetworkKind},
         node::Crash,
         observer::{Observer, ReplicaHash},
+        pending_ops::OperatorOutcomes,
         schedule::{self, Event},
         shim::{Preload, layout::Part},
     },
@@ -166,7 +166,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     let Request { experiment, seed, .. } = request;
     let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
     let CreatedNetwork { network: test_network, fallback_reason } =
-        fabric::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
+        network::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
     let network =
         NetworkInfo { name: test_network.name().to_owned(), limitations: test_network.limitations(), fallback_reason };
     if request.prints_progress {

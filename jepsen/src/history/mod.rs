@@ -11,10 +11,10 @@
 
 mod edn;
 mod error;
-mod invent;
+mod generate;
 mod jepsen;
 mod jsonl;
-mod load;
+pub(crate) mod load;
 mod operation;
 mod porcupine;
 mod record;
@@ -22,7 +22,7 @@ mod validate;
 mod value;
 
 pub use error::{HistoryError, Malformed};
-pub use invent::{HistorySpec, generate};
+pub use generate::{HistorySpec, generate};
 pub use jepsen::{read_edn, write_edn};
 pub use jsonl::{JsonLines, to_json, write_jsonl};
 pub use load::{Format, load, parse};

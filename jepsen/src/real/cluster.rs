@@ -6,13 +6,13 @@
 //! blocked.
 
 use super::{
-    affairs::{PendingOps, count_outcomes},
+    admin_client,
     directory::RunDirectory,
-    fabric::Network,
+    fault_locks::FaultLock,
+    network::Network,
     node::{MemberState, Node, Readiness},
     observer::Observer,
-    people,
-    seats::FaultLock,
+    pending_ops::{PendingOps, count_outcomes},
     shim::Preload,
 };
 use anyhow::{Context, Result, bail};
@@ -259,7 +259,7 @@ impl Cluster {
             if failures.is_empty() {
                 failures.extend(self.finish_admin_ops().await.err());
             }
-            match people::all_operators(self, ADMIN_TIMEOUT).await {
+            match admin_client::all_operators(self, ADMIN_TIMEOUT).await {
                 Ok(listed) => self.pending_ops.outcomes = count_outcomes(&self.pending_ops.requested, &listed),
                 Err(why) => failures.push(format!("cannot list the operators: {why}")),
             }
@@ -272,10 +272,10 @@ impl Cluster {
         // Recommission first, to make room for the replicas of lost nodes.
         self.pending_ops.pending_states.sort_by_key(|(node, state)| (*state, *node));
         for (node, state) in std::mem::take(&mut self.pending_ops.pending_states) {
-            let given = people::change_node_with_retry(self, node, state, ADMIN_TIMEOUT).await;
+            let given = admin_client::change_node_with_retry(self, node, state, ADMIN_TIMEOUT).await;
             given.map_err(|why| format!("n{node} should be {state}: {why}"))?;
         }
-        people::until_settled(self, ADMIN_TIMEOUT).await
+        admin_client::until_settled(self, ADMIN_TIMEOUT).await
     }
 }
 

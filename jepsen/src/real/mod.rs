@@ -12,19 +12,19 @@
 //!
 //! Clients are in [`crate::workload`] and checkers in [`crate::check`].
 
-pub mod affairs;
+pub mod admin_client;
 pub mod cluster;
 pub mod directory;
-pub mod fabric;
+pub mod fault_locks;
 pub mod loopback;
 pub mod names;
 pub mod namespace;
 pub mod nemesis;
+pub mod network;
 pub mod node;
 pub mod observer;
-pub mod people;
+pub mod pending_ops;
 pub mod power;
 pub mod schedule;
-pub mod seats;
 pub mod shim;
 pub mod units;

@@ -12,7 +12,7 @@
 //! deleted key has no version). The staleness invariant checks weaker reads, and `verdict` runs the checkers of
 //! [`crate::check`].
 
-use super::freshness;
+use super::invariants::staleness;
 use bytes::Bytes;
 use kvorum_api::{KeyspaceId, ReadLevel, Receipt, Version};
 use parking_lot::Mutex;
@@ -133,7 +133,7 @@ pub fn violations(history: &[Record], final_reads: &[Record]) -> Vec<String> {
     let mut found = Vec::new();
     for (key, records) in keys {
         check_real_time_order(&records, &mut found);
-        freshness::check(&records, &mut found);
+        staleness::check(&records, &mut found);
         if let Some(end) = ends.get(key) {
             check_no_lost_writes(&records, end.observed_version(), &mut found);
         }

@@ -2,7 +2,7 @@
 //!
 //! A run that exercised too little is marked as vacuous.
 
-use super::audit::TraceHash;
+use super::trace::TraceHash;
 use crate::history::Record;
 use std::{fmt, time::Duration};
 
@@ -77,8 +77,8 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
-    use super::super::audit::EventTrace;
     use super::*;
+    use crate::sim::trace::EventTrace;
 
     #[tokio::test(start_paused = true)]
     async fn vacuous_run_is_marked() {

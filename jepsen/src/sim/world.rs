@@ -7,29 +7,38 @@
 //! files are tested elsewhere.
 
 use super::{
-    audit::EventTrace,
-    chance::SimRng,
-    crew::AdminActor,
-    crowd,
-    diary::{self, ChangelogRead},
-    diary_reader::ChangelogReader,
-    disk::OpenedDisk,
-    draw::Scenario,
-    faults::{Fault, around_leader},
+    actors::{
+        admin::AdminActor,
+        ap_client,
+        changelog_reader::ChangelogReader,
+        changelog_trimmer::ChangelogTrimmer,
+        cp_client::{Client, WorkloadContext},
+        keyspace_admin::KeyspaceAdmin,
+        membership::Membership,
+    },
+    env::{
+        disk::OpenedDisk,
+        machine::{Machine, Running, node_config, node_row},
+        network::{Boot, Link, Network},
+        rng::SimRng,
+    },
     feed,
     history::{self, Completion},
-    leaderless::{guests, visits::ApOpRecord},
-    machine::{Machine, Running, node_config, node_row},
-    members::Membership,
-    moving::MembershipScenario,
-    network::{Boot, Link, Network},
-    observe::{ObservedNode, Observer},
-    plan::{FaultSchedule, schedule_faults},
+    invariants::{
+        ObservedNode, Observer,
+        ap_history::ApOpRecord,
+        changelog::{self, ChangelogRead},
+    },
     report::Report,
-    steward::KeyspaceAdmin,
-    trimmer::ChangelogTrimmer,
+    scenario::{
+        Scenario,
+        fault_schedule::{FaultSchedule, schedule_faults},
+        faults::{Fault, around_leader},
+        high_load,
+        membership::MembershipScenario,
+    },
+    trace::EventTrace,
     verdict,
-    workload::{Client, WorkloadContext},
 };
 use kvorum_api::NodeId;
 use kvorum_consensus::{
@@ -152,9 +161,9 @@ impl World {
         }
         self.network.close();
         let (history, changelog_reads) = (history.lock(), changelog_reads.lock());
-        let (changes, resyncs) = diary::count(&changelog_reads);
+        let (changes, resyncs) = changelog::count(&changelog_reads);
         let mut histories = verdict::files(&history, &self.final_reads);
-        histories.push(("diary.jsonl", diary::to_history(&changelog_reads)));
+        histories.push(("diary.jsonl", changelog::to_history(&changelog_reads)));
         histories.append(&mut self.feed_histories);
         let unknown = history.iter().filter(|record| record.result == Completion::Unknown).count();
         Report {
@@ -217,7 +226,7 @@ impl World {
         clients.spawn(ChangelogTrimmer::new(self.seed, ctx.clone()).run());
         clients.spawn(KeyspaceAdmin::new(self.seed, ctx.clone()).run());
         clients.spawn(AdminActor::new(self.seed, ctx.clone()).run());
-        guests::spawn_clients(&mut clients, self.seed, ctx);
+        ap_client::spawn_clients(&mut clients, self.seed, ctx);
         self.feed = feed::start(&mut clients, self.seed, ctx);
         let began = Instant::now();
         for (at, fault) in schedule.steps {
@@ -333,7 +342,7 @@ impl World {
             transport: Arc::new(link),
             clock: machine.clock.as_clock(),
             blocking: Blocking::inline(),
-            idle_probe: crowd::idle_probe(self.scenario.high_load, seed, &self.observer.idle_waits),
+            idle_probe: high_load::idle_probe(self.scenario.high_load, seed, &self.observer.idle_waits),
             seed,
         };
         let mut config = node_config(id, opened.start, boot_nonce, machine.bootstrap.clone());

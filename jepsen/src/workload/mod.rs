@@ -6,6 +6,7 @@
 //! **Invariant.** Every operation is recorded before it is sent and again when it completes. An error's effect decides
 //! between failed and unknown. Written values are unique wherever a checker can use that.
 
+mod ap;
 mod bounded;
 mod caller;
 mod cas_register;
@@ -13,7 +14,6 @@ mod conditional_put;
 pub mod feed;
 mod increment;
 mod keys;
-mod leaderless;
 mod recorder;
 mod register;
 mod retry;
@@ -126,28 +126,28 @@ pub const KINDS: &[WorkloadKind] = &[
         about: "ap: registers with one writer each, written, deleted and read at quorum through any node",
         checks: &["register"],
         clients: 6,
-        make: || Box::new(leaderless::ApRegisters::default()),
+        make: || Box::new(ap::ApRegisters::default()),
     },
     WorkloadKind {
         name: "gather",
         about: "ap: adds to sets that one replica acknowledges; in the end every node has them all",
         checks: &["set"],
         clients: 5,
-        make: || Box::new(leaderless::ApSets::default()),
+        make: || Box::new(ap::ApSets::default()),
     },
     WorkloadKind {
         name: "likes",
         about: "ap: increments and reads of counters at quorum, through any node",
         checks: &["counter"],
         clients: 5,
-        make: || Box::new(leaderless::ApCounters::default()),
+        make: || Box::new(ap::ApCounters::default()),
     },
     WorkloadKind {
         name: "roam",
         about: "ap: sessions that go from node to node with their token",
         checks: &["sessions"],
         clients: 5,
-        make: || Box::new(leaderless::ApSessions::default()),
+        make: || Box::new(ap::ApSessions::default()),
     },
     WorkloadKind {
         name: "watch",

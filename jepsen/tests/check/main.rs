@@ -13,9 +13,9 @@
 
 mod cases;
 mod command;
-mod invented;
-mod plain;
+mod generated;
 mod recorded;
+mod reference;
 
 use std::path::{Path, PathBuf};
 

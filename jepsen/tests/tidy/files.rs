@@ -2,7 +2,7 @@
 
 use crate::{
     Source,
-    arrows::{code_only, has_word},
+    dependencies::{code_only, has_word},
 };
 
 /// Lines of one source file, not counting tests. A longer file probably has more than one job.

@@ -11,7 +11,7 @@
 //!
 //! Nothing is checked here that the compiler, rustfmt or clippy already check.
 
-mod arrows;
+mod dependencies;
 mod documents;
 mod files;
 
@@ -72,12 +72,12 @@ fn assert_tidy(violations: &[String]) {
 
 #[test]
 fn crates_import_only_downwards() {
-    let violations: Vec<String> = arrows::CRATE_RULES
+    let violations: Vec<String> = dependencies::CRATE_RULES
         .iter()
         .flat_map(|rule| {
             let path = root().join(rule.name).join("Cargo.toml");
             let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-            arrows::check_manifest(rule, &text.parse().expect("cargo reads it too"))
+            dependencies::check_manifest(rule, &text.parse().expect("cargo reads it too"))
         })
         .collect();
     assert_tidy(&violations);
@@ -89,7 +89,7 @@ fn every_workspace_member_has_dependency_rules() {
     let manifest: toml::Table = text.parse().expect("cargo reads it too");
     let members = manifest["workspace"]["members"].as_array().expect("members is a list");
     let mut members: Vec<&str> = members.iter().filter_map(toml::Value::as_str).collect();
-    let mut listed: Vec<&str> = arrows::CRATE_RULES.iter().map(|rule| rule.name).collect();
+    let mut listed: Vec<&str> = dependencies::CRATE_RULES.iter().map(|rule| rule.name).collect();
     members.sort_unstable();
     listed.sort_unstable();
     assert_eq!(members, listed, "a crate without a row in tidy's table could import anything");
@@ -97,7 +97,7 @@ fn every_workspace_member_has_dependency_rules() {
 
 #[test]
 fn restricted_words_stay_in_their_directories() {
-    assert_tidy(&sources().iter().flat_map(arrows::check_words).collect::<Vec<_>>());
+    assert_tidy(&sources().iter().flat_map(dependencies::check_words).collect::<Vec<_>>());
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! only proxy addresses, and replies pass through the relay too.
 
 use super::links::Links;
-use crate::real::fabric::Link;
+use crate::real::network::Link;
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use tokio::{
     net::UdpSocket,

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** Every change wakes the tasks that wait for a link, so healing takes effect at once.
 
-use crate::real::fabric::{End, Link, LinkFaults, LinkStats, NetworkStats};
+use crate::real::network::{End, Link, LinkFaults, LinkStats, NetworkStats};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{collections::BTreeMap, time::Duration};

@@ -16,7 +16,7 @@ mod links;
 mod ports;
 mod pump;
 
-use super::fabric::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats};
+use super::network::{Addresses, End, Link, LinkFaults, LinkStats, Network, NetworkStats};
 use anyhow::{Context, Result};
 use links::{Links, State};
 use parking_lot::Mutex;

@@ -6,7 +6,7 @@
 //! **Invariant.** Bytes stay in order, and a chunk is written only while its link is not cut.
 
 use super::links::{Delivery, Links};
-use crate::real::fabric::Link;
+use crate::real::network::Link;
 use std::io;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},

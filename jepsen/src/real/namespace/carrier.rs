@@ -3,7 +3,7 @@
 //! **Invariant.** Writes never block: a packet that a device does not accept at once is dropped and counted.
 
 use super::switch::{Delivery, Forwarding, Switch};
-use crate::real::fabric::End;
+use crate::real::network::End;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{

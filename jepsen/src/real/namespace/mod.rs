@@ -21,7 +21,7 @@ mod switch;
 
 use super::{
     directory::ProcessIdentity,
-    fabric::{Addresses, End, Link, LinkFaults, Network, NetworkStats},
+    network::{Addresses, End, Link, LinkFaults, Network, NetworkStats},
 };
 use anyhow::{Context, Result, bail};
 pub use host::Host;

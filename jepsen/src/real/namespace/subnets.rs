@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** An address belongs to exactly one end and one subnet.
 
-use crate::real::fabric::End;
+use crate::real::network::End;
 use std::net::Ipv4Addr;
 
 /// Number of subnet pairs.

@@ -7,7 +7,7 @@
 use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, numbers, pick_targets};
 use crate::{
     history::Value,
-    real::{seats::FaultLock, shim::layout::Counter, units},
+    real::{fault_locks::FaultLock, shim::layout::Counter, units},
 };
 use anyhow::{Context, Result};
 use futures::future::BoxFuture;

@@ -9,8 +9,8 @@ use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details,
 use crate::{
     history::Value,
     real::{
+        fault_locks::FaultLock,
         names,
-        seats::FaultLock,
         shim::layout::{ALL_PARTS, Counter, Fault, Part},
         units,
     },

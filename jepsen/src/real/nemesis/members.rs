@@ -11,13 +11,13 @@
 //! action is skipped with its reason. Timeouts are short because other faults wait meanwhile: a node state that is not
 //! accepted at once stays pending and must succeed after healing.
 
-use super::{Cluster, Nemesis, Observation, Outcome, count, details, trial::run_lifecycle};
+use super::{Cluster, Nemesis, Observation, Outcome, count, details, lifecycle::run_lifecycle};
 use crate::{
     history::Value,
     real::{
-        affairs::Loss,
+        admin_client,
         node::{MemberState, Readiness},
-        people,
+        pending_ops::Loss,
     },
 };
 use anyhow::{Result, bail};
@@ -91,9 +91,9 @@ impl MembershipChange {
 
     async fn drain(&mut self, cluster: &mut Cluster) -> Result<Value, String> {
         let node = self.pick(cluster)?;
-        let held = people::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
+        let held = admin_client::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
         self.held = held.filter(|held| *held > 0).ok_or_else(|| format!("n{node} has no replicas to drain"))?;
-        people::change_node(cluster, node, "draining", SHORT_TIMEOUT).await?;
+        admin_client::change_node(cluster, node, "draining", SHORT_TIMEOUT).await?;
         self.node = Some(node);
         Ok(details(&[], [("drained", name(node)), ("replicas", count(self.held))]))
     }
@@ -112,8 +112,8 @@ impl MembershipChange {
                 break;
             }
             let result = match self.action {
-                Action::TransferLeader => people::transfer_leader(cluster, shard, to).await,
-                _ => people::move_replica(cluster, shard, (leader, to)).await,
+                Action::TransferLeader => admin_client::transfer_leader(cluster, shard, to).await,
+                _ => admin_client::move_replica(cluster, shard, (leader, to)).await,
             };
             match result {
                 Ok(operator) => {
@@ -135,8 +135,8 @@ impl MembershipChange {
             Ok(_) if cluster.members().len() <= REMAINING_MIN && waiting(cluster).is_none() => {
                 Err("no spare machine is left to replace it".to_owned())
             }
-            Ok(node) => match people::check_lost_nodes_removed(cluster, SHORT_TIMEOUT).await {
-                Ok(()) => people::check_all_joined(cluster, SHORT_TIMEOUT).await.map(|()| node),
+            Ok(node) => match admin_client::check_lost_nodes_removed(cluster, SHORT_TIMEOUT).await {
+                Ok(()) => admin_client::check_all_joined(cluster, SHORT_TIMEOUT).await.map(|()| node),
                 Err(why) => Err(why),
             },
             refused => refused,
@@ -165,11 +165,11 @@ impl MembershipChange {
                 details(&[], [("lost", name(node)), ("forgotten", given)]).into()
             }
             (_, _, Some(operator)) => {
-                let found = people::operators(cluster, vec![operator], SHORT_TIMEOUT).await;
+                let found = admin_client::operators(cluster, vec![operator], SHORT_TIMEOUT).await;
                 let found = found.map(|found| found.into_iter().next());
                 match found {
                     Ok(Some(operator)) => {
-                        let description = people::describe_operator(&operator);
+                        let description = admin_client::describe_operator(&operator);
                         let is_aborted = ["failed", "cancelled"].contains(&operator.state.as_str());
                         Observation {
                             value: Value::Text(description.clone()),
@@ -186,7 +186,7 @@ impl MembershipChange {
 
     /// Recommissions the node. The drain is inconclusive if no replica has left it.
     async fn recommission(&self, cluster: &mut Cluster, node: u64) -> Observation {
-        let left = people::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
+        let left = admin_client::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
         let given = match cluster.node(node).member_state() {
             MemberState::Gone => Value::from("the node was lost permanently"),
             MemberState::Waiting | MemberState::Member => request_state(cluster, node, "active").await,
@@ -201,7 +201,7 @@ impl MembershipChange {
 
 /// Requests a node state. If that fails, records it as pending.
 async fn request_state(cluster: &mut Cluster, node: u64, state: &'static str) -> Value {
-    match people::change_node(cluster, node, state, SHORT_TIMEOUT).await {
+    match admin_client::change_node(cluster, node, state, SHORT_TIMEOUT).await {
         Ok(()) => Value::Bool(true),
         Err(why) => {
             cluster.pending_ops.pending_states.push((node, state));
@@ -246,7 +246,7 @@ pub(super) async fn join_next(cluster: &mut Cluster, timeout: Duration) -> Resul
         return Ok(Outcome::Skipped("no machine is waiting to join".to_owned()));
     };
     // Join one at a time, so that each machine's number matches the node id it gets.
-    if let Err(why) = people::check_all_joined(cluster, SHORT_TIMEOUT).await {
+    if let Err(why) = admin_client::check_all_joined(cluster, SHORT_TIMEOUT).await {
         return Ok(Outcome::Skipped(why));
     }
     let began = Instant::now();
@@ -257,7 +257,7 @@ pub(super) async fn join_next(cluster: &mut Cluster, timeout: Duration) -> Resul
         Readiness::NotReady(why) => return Ok(Outcome::Indeterminate(format!("n{number} has not joined yet: {why}"))),
         Readiness::Exited(why) => return Ok(Outcome::Indeterminate(format!("n{number} ended: {why}"))),
     }
-    let given = people::status_of(cluster, number).await.map(|status| status.node);
+    let given = admin_client::status_of(cluster, number).await.map(|status| status.node);
     if given.is_some_and(|given| given != number) {
         bail!("machine n{number} joined as node {given:?}: later requests would target the wrong node");
     }

@@ -6,18 +6,18 @@
 //! **Invariant.** A nemesis reports what it observed, not what it attempted: a fault that had no effect says so.
 
 mod clock;
+mod corrupt_engine;
+mod corrupt_journal;
 mod disk;
-mod flip;
 mod kill;
+mod lifecycle;
 mod members;
+mod netem;
 mod partition;
 mod pause;
 mod power;
-mod rot;
 mod storm;
-mod trial;
 mod upgrade;
-mod weather;
 
 use super::cluster::Cluster;
 use crate::{history::Value, real::names};
@@ -158,7 +158,7 @@ pub const KINDS: &[FaultKind] = &[
         targets: &["all", "one", "leader"],
         fields: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
         needs: Requirement::Nothing,
-        build: |spec, target, rng| Ok(Box::new(weather::DegradeLinks::new(spec, target, rng)?)),
+        build: |spec, target, rng| Ok(Box::new(netem::DegradeLinks::new(spec, target, rng)?)),
     },
     FaultKind {
         name: "kill",
@@ -243,7 +243,7 @@ pub const KINDS: &[FaultKind] = &[
         targets: &["one", "leader"],
         fields: &[],
         needs: Requirement::Nothing,
-        build: |_, target, rng| Ok(Box::new(flip::CorruptJournal::new(target, rng))),
+        build: |_, target, rng| Ok(Box::new(corrupt_journal::CorruptJournal::new(target, rng))),
     },
     FaultKind {
         name: "flip-engine",
@@ -252,7 +252,7 @@ pub const KINDS: &[FaultKind] = &[
         targets: &["one", "leader"],
         fields: &[],
         needs: Requirement::Nothing,
-        build: |_, target, rng| Ok(Box::new(rot::CorruptEngine::new(target, rng))),
+        build: |_, target, rng| Ok(Box::new(corrupt_engine::CorruptEngine::new(target, rng))),
     },
     FaultKind {
         name: "slow-sync",

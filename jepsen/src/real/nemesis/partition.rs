@@ -13,7 +13,7 @@
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{
     history::Value,
-    real::fabric::{End, Link, LinkStats, NetworkStats},
+    real::network::{End, Link, LinkStats, NetworkStats},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;

@@ -9,8 +9,8 @@ use super::{Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details,
 use crate::{
     history::Value,
     real::{
+        fault_locks::FaultLock,
         power::LossStats,
-        seats::FaultLock,
         shim::{
             Shim,
             layout::{ALL_PARTS, Fault},

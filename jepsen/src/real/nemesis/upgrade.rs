@@ -2,9 +2,9 @@
 
 use super::{Cluster, Nemesis, Observation, Outcome, count, details};
 use crate::real::{
+    admin_client,
     cluster::{NODE_TIMEOUT, find_kvd},
     node::Readiness,
-    people,
 };
 use anyhow::{Result, anyhow, bail};
 use futures::future::BoxFuture;
@@ -25,7 +25,7 @@ impl Nemesis for Upgrade {
             if nodes.iter().any(|number| cluster.node(*number).program.is_some()) {
                 return Ok(Outcome::Skipped("the cluster is upgraded already".to_owned()));
             }
-            let status = people::call(cluster, NODE_TIMEOUT, async |mut admin| {
+            let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
                 admin.upgrade_status(UpgradeStatusRequest {}).await
             });
             let before = status.await.map_err(|why| anyhow!(why))?.behaviour;
@@ -34,7 +34,7 @@ impl Nemesis for Upgrade {
                     restart(cluster, *number, program).await?;
                 }
             }
-            let finalized = people::call(cluster, NODE_TIMEOUT, async |mut admin| {
+            let finalized = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
                 admin.finalize_upgrade(FinalizeUpgradeRequest {}).await
             });
             let after = finalized.await.map_err(|why| anyhow!("finalize is refused: {why}"))?.behaviour;

@@ -7,7 +7,7 @@ mod query;
 mod store;
 mod watch;
 
-use super::{chance::SimRng, leaderless, verdict::run_checks_on_events, workload::WorkloadContext};
+use super::{actors::cp_client::WorkloadContext, env::rng::SimRng, scenario::ap, verdict::run_checks_on_events};
 use crate::{
     history::{Record, RecordKind},
     workload::{
@@ -78,7 +78,7 @@ pub struct Running {
 pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &WorkloadContext) -> Vec<Running> {
     let start = |spec: &&'static Spec| {
         let mut rng = SimRng::new(seed, spec.name);
-        let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { leaderless::NAME };
+        let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { ap::NAME };
         let workload = (spec.make)(SimStore::new(desk, keyspace, rng.any())?);
         let recorder = Arc::new(Recorder::in_memory(desk.began));
         let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);

@@ -3,11 +3,12 @@
 use super::{query::Queries, watch::SimWatch};
 use crate::{
     sim::{
-        attempt::Target,
-        chance::SimRng,
+        actors::{
+            cp_client::{Client, WorkloadContext},
+            request::Target,
+        },
+        env::{network::Boot, rng::SimRng},
         history::Key,
-        network::Boot,
-        workload::{Client, WorkloadContext},
     },
     workload::{
         CallError, Caller,

@@ -2,7 +2,7 @@
 
 use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::{
-    sim::chance::SimRng,
+    sim::env::rng::SimRng,
     workload::{
         CallError,
         feed::{Event, Watch},

@@ -1,0 +1,232 @@
+//! Simulated clients of the LWW keyspace. They write, delete and read through any node, and never retry a write.
+//!
+//! **Invariant.** A client that drops its stamp starts a new session, because its writes are no longer guaranteed to
+//! supersede its earlier ones.
+
+use super::{
+    bootstrap::shard_in,
+    cp_client::{Client, WorkloadContext},
+    crdt_client,
+    request::Target,
+};
+use crate::sim::{
+    history::Key,
+    invariants::{
+        ap_acks::Epochs,
+        ap_history::{ApCompletion, ApInvocation, ApOpRecord},
+    },
+    scenario::{
+        ap::{ApScenario, NAME},
+        ap_faults,
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{Effect, KeyspaceId, ReadLevel, ShardId, Version, WriteAck, WriteError};
+use kvorum_consensus::{RequestContext, replicator::WriteResult};
+use kvorum_storage::{Condition, Operation, Outcome, WriteCommand};
+use std::time::Duration;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+/// Id of the first AP client; CP clients have lower ids.
+const FIRST_ID: u64 = 101;
+
+/// Share of operations that start a new session.
+const NEW_SESSIONS_PER_MILLE: u32 = 20;
+
+/// A client of the LWW keyspace.
+pub struct ApClient {
+    client: Client,
+    keyspace: KeyspaceId,
+    shard: ShardId,
+    scenario: ApScenario,
+}
+
+/// Spawns the scenario's LWW clients, CRDT clients and AP nemesis.
+pub fn spawn_clients(tasks: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) {
+    crdt_client::spawn_clients(tasks, seed, ctx);
+    if ctx.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.has_nemesis) {
+        tasks.spawn(ap_faults::run(seed, ctx.clone()));
+    }
+    let numbers = 0..ctx.scenario.leaderless.as_ref().map_or(0, |scenario| scenario.clients);
+    for actor in numbers.filter_map(|number| ApClient::new(number, seed, ctx)) {
+        tasks.spawn(actor.run());
+    }
+}
+
+impl ApClient {
+    /// `None` if the keyspace does not exist.
+    pub fn new(number: u64, seed: u64, ctx: &WorkloadContext) -> Option<Self> {
+        let scenario = ctx.scenario.leaderless.clone()?;
+        let known = |id| shard_in(&ctx.network.node(id)?.0.map(), NAME).map(|row| (row.keyspace, row.shard));
+        let (keyspace, shard) = ctx.nodes().into_iter().find_map(known)?;
+        Some(ApClient { client: Client::new(FIRST_ID + number, seed, ctx.clone()), keyspace, shard, scenario })
+    }
+
+    async fn run(mut self) {
+        while Instant::now() < self.client.ctx.until {
+            let (name, op) = self.next_op();
+            self.perform(name, op).await;
+            sleep(self.client.rng.millis(0..self.scenario.think_ms_max)).await;
+        }
+    }
+
+    /// Retries a write until all replicas acknowledge it. Call after all faults are healed.
+    pub(crate) async fn write_to_all(&mut self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while Instant::now() < deadline {
+            let value = Bytes::from(format!("last-{}", self.client.sequence));
+            if let ApCompletion::Written(..) = self.perform("k0".into(), ApInvocation::Put(value, WriteAck::All)).await
+            {
+                return true;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        false
+    }
+
+    fn next_op(&mut self) -> (Bytes, ApInvocation) {
+        let rng = &mut self.client.rng;
+        let name = Bytes::from(format!("k{}", rng.within(0..self.scenario.keys)));
+        let (ack, bound) = (*rng.pick(&WriteAck::ALL), rng.millis(1..2_500));
+        let ack = if self.scenario.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
+        let op = match rng.within(0..20) {
+            0..=7 => ApInvocation::Put(Bytes::from(format!("g{}-{}", self.client.id, self.client.sequence)), ack),
+            8..=9 => ApInvocation::Delete(ack),
+            10..=13 => ApInvocation::Read(ReadLevel::Session),
+            14..=16 => ApInvocation::Read(ReadLevel::Quorum),
+            17 => ApInvocation::Read(ReadLevel::All),
+            18 => ApInvocation::Read(ReadLevel::Bounded(bound)),
+            _ => ApInvocation::Read(ReadLevel::One),
+        };
+        (name, op)
+    }
+
+    async fn perform(&mut self, name: Bytes, op: ApInvocation) -> ApCompletion {
+        let client = &mut self.client;
+        if client.stamp.is_none() || client.rng.hits(NEW_SESSIONS_PER_MILLE) {
+            client.sessions.remove(&self.keyspace);
+        }
+        client.sequence += 1;
+        let key = Key { keyspace: self.keyspace, name: name.clone() };
+        let (session_version, began, began_at) = (client.session_version(&key), client.ctx.tick(), Instant::now());
+        client.ctx.trace.event(format_args!("guest {} asks {op:?} of {key}", client.id));
+        let target = client.pick_target(&key, false).await;
+        // A stamp from a clock too far ahead is not propagated, so such a write may win over later ones.
+        let is_above = |session_version: &Version| {
+            target.as_ref().is_some_and(|target| target.context.stamp >= session_version.stamp)
+        };
+        let session_version =
+            session_version.filter(|session_version| matches!(op, ApInvocation::Read(_)) || is_above(session_version));
+        let result = match target {
+            Some(target) => self.send(&key, &op, target).await,
+            None => ApCompletion::Nothing,
+        };
+        let client = &mut self.client;
+        client.ctx.trace.event(format_args!("guest {} is told {result:?}", client.id));
+        let ticks = (began, client.ctx.tick());
+        let times = (began_at - client.ctx.began, client.ctx.began.elapsed());
+        let record = ApOpRecord { client: client.id, name, op, ticks, times, result: result.clone(), session_version };
+        if let (Some(version), Some(session)) = (record.observed_version(), client.sessions.get_mut(&self.keyspace)) {
+            let newest = session.seen.entry(record.name.clone()).or_insert(version);
+            *newest = (*newest).max(version);
+        }
+        client.ctx.ap_history.lock().push(record);
+        result
+    }
+
+    async fn send(&mut self, key: &Key, op: &ApInvocation, target: Target) -> ApCompletion {
+        let client = &mut self.client;
+        let Target { node, boot, replicator, placement, context } = target;
+        let context = RequestContext { timeout: client.rng.millis(300..5_000), ..context };
+        let (operation, ack) = match op {
+            ApInvocation::Read(level) => {
+                // Every other read uses the multi-get path.
+                let is_single_get = client.sequence.is_multiple_of(2);
+                let read = async {
+                    match is_single_get {
+                        true => replicator.get(placement, *level, context).await,
+                        false => replicator.get_many(vec![placement], *level, context).await.into_per_key().remove(0),
+                    }
+                };
+                let found = tokio::select! {
+                    biased;
+                    () = boot.ended() => return ApCompletion::Nothing,
+                    found = read => found,
+                };
+                if !client.response_arrives(node, &boot).await {
+                    return ApCompletion::Nothing;
+                }
+                return match found {
+                    Ok(found) => {
+                        client.apply_receipt(key, &found.receipt);
+                        ApCompletion::Found(found.entry.and_then(|entry| Some((entry.version, entry.value?))))
+                    }
+                    Err(error) => {
+                        client.ctx.trace.event(format_args!("guest {} read error: {error}", client.id));
+                        ApCompletion::Nothing
+                    }
+                };
+            }
+            ApInvocation::Put(value, ack) => (put(placement, value.clone()), *ack),
+            ApInvocation::Delete(ack) => {
+                let condition = Condition::Always;
+                (Operation::Delete { key: placement, condition, return_previous: false }, *ack)
+            }
+        };
+        let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.ctx, self.shard));
+        let command = WriteCommand { request: None, operations: vec![operation] };
+        let written = tokio::select! {
+            biased;
+            () = boot.ended() => return ApCompletion::Unknown,
+            written = replicator.write(command, RequestContext { ack, ..context }) => written,
+        };
+        if let Ok(written) = &written {
+            let stored = (&stored_key, version_of(&written.outcome));
+            let violation = epochs.violation(&client.ctx, ack, stored, &written.receipt);
+            violation.into_iter().for_each(|violation| client.ctx.report_violation(violation));
+        }
+        if !client.response_arrives(node, &boot).await {
+            return ApCompletion::Unknown;
+        }
+        self.check_write(key, ack, written)
+    }
+
+    fn check_write(&mut self, key: &Key, ack: WriteAck, written: Result<WriteResult, WriteError>) -> ApCompletion {
+        let client = &mut self.client;
+        match written {
+            Ok(written) => {
+                client.apply_receipt(key, &written.receipt);
+                let durable = written.receipt.durable_replicas as usize;
+                let counts_all_zones = ack != WriteAck::LocalQuorum || self.scenario.zones.len() == 1;
+                if counts_all_zones
+                    && self.scenario.interval_ms.is_none()
+                    && durable < ack.needs(self.scenario.replicas as usize)
+                {
+                    client.ctx.report_violation(format!("a write at {ack} was answered when {durable} had it"));
+                }
+                ApCompletion::Written(version_of(&written.outcome), durable)
+            }
+            Err(error) => {
+                client.ctx.trace.event(format_args!("guest {} write error: {error}", client.id));
+                match error.effect() {
+                    Effect::None => ApCompletion::Nothing,
+                    Effect::Unknown => ApCompletion::Unknown,
+                }
+            }
+        }
+    }
+}
+
+fn put(key: Bytes, value: Bytes) -> Operation {
+    Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false }
+}
+
+fn version_of(outcome: &Outcome) -> Version {
+    match outcome {
+        Outcome::Written { results, .. } => results[0].version.expect("an applied write has a version"),
+        other => unreachable!("a blind write was answered with {other:?}"),
+    }
+}

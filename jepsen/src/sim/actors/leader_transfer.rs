@@ -1,0 +1,52 @@
+//! Finds shard leaders and triggers leader transfers in the simulator.
+//!
+//! Roles are self-reported, so several replicas may claim to lead one shard.
+
+use crate::sim::{env::network::Boot, world::World};
+use kvorum_api::{NodeId, ShardId};
+use kvorum_consensus::{
+    replicas::CpReplica,
+    replicator::{ReplicaStatus, Role},
+};
+use std::{sync::Arc, time::Duration};
+
+/// Timeout of a leader transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl World {
+    /// Transfers the leadership of the shard selected by `draw` to a node.
+    pub(crate) fn transfer_leader(&mut self, draw: u64, to: NodeId) {
+        let Some((_, replica, boot)) = self.leader(draw) else { return };
+        let shard = replica.shard_id();
+        let trace = self.trace.clone();
+        self.background.spawn(async move {
+            tokio::select! {
+                biased;
+                () = boot.ended() => {}
+                moved = replica.transfer(Some(to), TRANSFER_TIMEOUT) => {
+                    trace.event(format_args!("shard {shard} was moved: {moved:?}"));
+                }
+            }
+        });
+    }
+
+    /// The leader replica selected by `draw`, with its node and boot.
+    pub(crate) fn leader(&self, draw: u64) -> Option<(NodeId, Arc<CpReplica>, Boot)> {
+        let running = || self.machines.iter().filter_map(|(id, machine)| Some((*id, machine.running.as_ref()?)));
+        let leaders = running().flat_map(|(id, running)| {
+            let status = running.node.status();
+            let led = status.replicas.into_iter().filter(|replica| replica.role == Role::Leader);
+            led.filter_map(move |replica| Some((id, running.node.replica(replica.shard)?, running.boot.clone())))
+                .collect::<Vec<_>>()
+        });
+        let leaders: Vec<_> = leaders.collect();
+        let at = (draw as usize).checked_rem(leaders.len())?;
+        leaders.into_iter().nth(at)
+    }
+
+    /// The node that leads a shard.
+    pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
+        let leads = |replica: &ReplicaStatus| replica.shard == shard && replica.role == Role::Leader;
+        self.running().find(|(_, node)| node.status().replicas.iter().any(leads)).map(|(id, _)| id)
+    }
+}

@@ -1,0 +1,13 @@
+//! Simulated clients and administrators.
+
+pub mod admin;
+pub mod ap_client;
+pub(crate) mod bootstrap;
+pub mod changelog_reader;
+pub mod changelog_trimmer;
+pub mod cp_client;
+pub mod crdt_client;
+pub mod keyspace_admin;
+mod leader_transfer;
+pub(crate) mod membership;
+pub mod request;

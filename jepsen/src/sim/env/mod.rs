@@ -1,0 +1,8 @@
+//! The simulated environment: random streams, clocks, disks, network and machines.
+
+pub mod clock;
+pub mod disk;
+pub mod journal;
+pub mod machine;
+pub mod network;
+pub mod rng;

@@ -1,0 +1,266 @@
+//! Per-step invariants of AP replicas: dots, version vectors and rows.
+//!
+//! - A dot or a version identifies exactly one write of one key.
+//! - If a version vector covers a write, the replica holds that write or a newer one.
+//! - A row never goes back to an older version, even after a power loss.
+//! - Only keys deleted below the GC watermark disappear.
+//!
+//! A replica's log, vector and rows are read at the same instant. Observations are kept across restarts.
+
+use super::ap_handoff::Logged;
+use bytes::Bytes;
+use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, VersionVector};
+use kvorum_consensus::ap::ApReplica;
+use kvorum_storage::{
+    Entry, Journal, StorageError,
+    ap_shard::{ApRecord, ApShard},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// All dots and versions observed so far.
+#[derive(Default)]
+pub struct DotChecker {
+    /// The write that each dot identifies.
+    writes: BTreeMap<Dot, (Bytes, Version)>,
+    /// The entry that each version identifies.
+    entries: BTreeMap<Version, (Bytes, Entry)>,
+    /// Dots that some replica covered explicitly, before their actor was retired. Any other dot of a retired actor was
+    /// lost in its coordinator's power failure and identifies nothing.
+    explicitly_covered: BTreeSet<Dot>,
+    replicas: BTreeMap<(NodeId, ReplicaId), ReplicaState>,
+}
+
+/// The observed state of one replica.
+#[derive(Default)]
+struct ReplicaState {
+    /// Its rows as last seen; kept across restarts, unlike the other fields.
+    held: BTreeMap<Bytes, Version>,
+    /// Index of the last log record read.
+    read: u64,
+    /// Its vector at the last check, and the number of dots known then.
+    covered: (Arc<VersionVector>, usize),
+    /// Covered dots that were already checked against its rows.
+    checked: BTreeSet<Dot>,
+}
+
+impl DotChecker {
+    /// Checks a replica's log and, if `has_durable_rows`, its rows. Returns the violations and the writes it has
+    /// coordinated since the last check.
+    pub fn check(
+        &mut self,
+        id: NodeId,
+        replica: &ApReplica,
+        journal: &dyn Journal,
+        has_durable_rows: bool,
+    ) -> (Vec<String>, Vec<Logged>) {
+        let (mut violations, mut own) = (Vec::new(), Vec::new());
+        let (shard, id) = (replica.shard(), (id, replica.id()));
+        // Read errors are left to the node to report.
+        if self.read_log(id, shard, journal, &mut violations, &mut own).is_ok() && has_durable_rows {
+            drop(self.check_rows(id, shard, &mut violations));
+        }
+        (violations, own)
+    }
+
+    /// Resets the per-boot state of a node: after a restart its log may be shorter.
+    pub fn on_crash(&mut self, id: NodeId) {
+        for (_, state) in self.replicas.iter_mut().filter(|((node, _), _)| *node == id) {
+            *state = ReplicaState { held: std::mem::take(&mut state.held), ..ReplicaState::default() };
+        }
+    }
+
+    fn read_log(
+        &mut self,
+        id: (NodeId, ReplicaId),
+        shard: &ApShard,
+        journal: &dyn Journal,
+        violations: &mut Vec<String>,
+        own: &mut Vec<Logged>,
+    ) -> Result<(), StorageError> {
+        let group = shard.spec().shard.into();
+        let Some((first, last)) = journal.group(group).entries else { return Ok(()) };
+        let next = self.replicas.entry(id).or_default().read.max(first - 1) + 1;
+        if next > last {
+            return Ok(());
+        }
+        for record in journal.entries(group, next..last + 1, usize::MAX)? {
+            let merge = ApRecord::decode(record.payload)?;
+            if merge.first.is_some_and(|first| first.actor.node == id.0) {
+                own.extend(merge.writes.iter().map(|write| (record.index, write.key.clone(), write.entry.version)));
+            }
+            self.register(id.0, merge, violations);
+            self.replicas.entry(id).or_default().read = record.index;
+        }
+        Ok(())
+    }
+
+    /// Registers the writes of one log record.
+    fn register(&mut self, id: NodeId, merge: ApRecord, violations: &mut Vec<String>) {
+        for write in merge.writes {
+            let version = write.entry.version;
+            if let Some(dot) = write.entry.dot() {
+                let known = self.writes.entry(dot).or_insert_with(|| (write.key.clone(), version));
+                if *known != (write.key.clone(), version) {
+                    violations.push(format!(
+                        "{dot:?} is two writes: {known:?}, and on node {id} {:?}",
+                        (&write.key, version)
+                    ));
+                }
+            }
+            let written = (write.key, write.entry);
+            let known = self.entries.entry(version).or_insert_with(|| written.clone());
+            if *known != written {
+                violations.push(format!("{version:?} is two writes: {known:?}, and on node {id} {written:?}"));
+            }
+        }
+    }
+
+    /// Whether a key with this version may be garbage-collected: this or a later version is a delete at or below the GC
+    /// watermark.
+    fn may_be_collected(&self, key: &Bytes, version: Version, watermark: Stamp) -> bool {
+        let since = self.entries.range(version..).take_while(|(version, _)| version.stamp <= watermark);
+        since.into_iter().any(|(_, (deleted, entry))| deleted == key && entry.value.is_none())
+    }
+
+    fn check_rows(
+        &mut self,
+        id: (NodeId, ReplicaId),
+        shard: &ApShard,
+        violations: &mut Vec<String>,
+    ) -> Result<(), StorageError> {
+        let rows = shard.versions(&PlacementRange::all(), usize::MAX)?.into_iter();
+        let rows: BTreeMap<Bytes, Version> = rows.map(|(key, digest)| (key, digest.version)).collect();
+        let watermark = shard.marks().gc_watermark;
+        let mut state = self.replicas.remove(&id).unwrap_or_default();
+        for (key, before) in &state.held {
+            let now = rows.get(key);
+            if now < Some(before) && !(now.is_none() && self.may_be_collected(key, *before, watermark)) {
+                violations.push(format!("{key:?} went back on node {} from {before:?} to {now:?}", id.0));
+            }
+        }
+        state.held = rows;
+        let covered = (shard.vector(), self.writes.len());
+        let claims = if state.covered == covered { None } else { Some(&self.writes) };
+        for (dot, (key, version)) in claims.into_iter().flatten() {
+            let is_retired = covered.0.is_retired(dot.actor);
+            if !covered.0.has(*dot)
+                || (is_retired && !self.explicitly_covered.contains(dot))
+                || !state.checked.insert(*dot)
+            {
+                continue;
+            }
+            if !is_retired {
+                self.explicitly_covered.insert(*dot);
+            }
+            let held = state.held.get(key);
+            if held < Some(version) && !(held.is_none() && self.may_be_collected(key, *version, watermark)) {
+                violations.push(format!("node {} claims {dot:?}, {version:?} of {key:?}, and holds {held:?}", id.0));
+            }
+        }
+        state.covered = covered;
+        self.replicas.insert(id, state);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{Actor, KeyspaceId, MergeRule, ShardId, StartCount};
+    use kvorum_storage::{
+        ap_shard::{ApShardSpec, ApWrite, DurableMarks},
+        engine::mem::MemEngine,
+    };
+
+    const ONE: (NodeId, ReplicaId) = (NodeId(1), ReplicaId(1));
+    const THREE: (NodeId, ReplicaId) = (NodeId(3), ReplicaId(3));
+
+    fn actor() -> Actor {
+        Actor { node: NodeId(1), start: StartCount(1) }
+    }
+
+    fn merge(number: u64, key: &'static str, stamp: u64) -> ApRecord {
+        let version = Version { stamp: Stamp(stamp), actor: actor() };
+        let entry = Entry { version, value: Some(key.into()), expires_ms: None, number, rule: MergeRule::Lww };
+        let writes = vec![ApWrite { key: key.into(), entry }];
+        ApRecord { first: Some(Dot { actor: actor(), number }), writes, ..ApRecord::default() }
+    }
+
+    fn shard() -> Arc<ApShard> {
+        let (shard, keyspace, range, node) = (ShardId(1), KeyspaceId(1), PlacementRange::all(), NodeId(1));
+        ApShard::open(MemEngine::fresh(), ApShardSpec { shard, keyspace, range, node }).unwrap()
+    }
+
+    #[test]
+    fn dot_or_version_reused_for_another_write_is_detected() {
+        let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+        dots.register(NodeId(1), merge(1, "a", 5), &mut violations);
+        dots.register(NodeId(2), merge(1, "a", 5), &mut violations);
+        assert_eq!(violations, Vec::<String>::new());
+        dots.register(NodeId(2), merge(1, "a", 6), &mut violations);
+        dots.register(NodeId(2), merge(2, "b", 5), &mut violations);
+        assert_eq!(violations.len(), 2, "{violations:?}");
+    }
+
+    #[test]
+    fn missing_covered_write_and_row_regression_are_detected() {
+        let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+        dots.register(NodeId(2), merge(1, "a", 5), &mut violations);
+        dots.register(NodeId(2), merge(2, "a", 6), &mut violations);
+        let correct = shard();
+        correct.merge(&[(1, merge(2, "a", 6))]).unwrap();
+        correct.merge(&[(2, merge(1, "a", 5))]).unwrap();
+        dots.check_rows(ONE, &correct, &mut violations).unwrap();
+        assert_eq!(violations, Vec::<String>::new());
+        let faulty = shard();
+        let mut covered = VersionVector::new();
+        covered.add_run(actor(), 1, 1);
+        faulty.merge(&[(1, ApRecord { covered, ..ApRecord::default() })]).unwrap();
+        dots.check_rows(THREE, &faulty, &mut violations).unwrap();
+        assert!(violations.join("").contains("node 3 claims"), "{violations:?}");
+        dots.check_rows(ONE, &shard(), &mut violations).unwrap();
+        assert!(violations.join("").contains("went back on node 1"), "{violations:?}");
+    }
+
+    #[test]
+    fn write_lost_with_its_coordinator_may_be_absent() {
+        let violation_count = |was_kept: bool| {
+            let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+            dots.register(NodeId(1), merge(1, "a", 5), &mut violations);
+            if was_kept {
+                let correct = shard();
+                correct.merge(&[(1, merge(1, "a", 5))]).unwrap();
+                dots.check_rows(ONE, &correct, &mut violations).unwrap();
+            }
+            let (other, mut covered) = (shard(), VersionVector::new());
+            covered.retire_actors_before(actor().node, StartCount(2));
+            other.merge(&[(1, ApRecord { covered, ..ApRecord::default() })]).unwrap();
+            dots.check_rows(THREE, &other, &mut violations).unwrap();
+            violations.len()
+        };
+        assert_eq!([violation_count(false), violation_count(true)], [0, 1]);
+    }
+
+    #[test]
+    fn only_keys_deleted_below_watermark_may_disappear() {
+        let gone = |deletes: bool, watermark| {
+            let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+            let mut last = merge(2, "a", 6);
+            last.writes[0].entry.value = last.writes[0].entry.value.take().filter(|_| !deletes);
+            dots.register(NodeId(2), merge(1, "a", 5), &mut violations);
+            dots.register(NodeId(2), last.clone(), &mut violations);
+            let correct = shard();
+            correct.merge(&[(1, merge(1, "a", 5)), (2, last)]).unwrap();
+            dots.check_rows(ONE, &correct, &mut violations).unwrap();
+            let collected = shard();
+            let marks = DurableMarks { gc_watermark: Stamp(watermark), ..DurableMarks::default() };
+            collected.merge(&[(1, ApRecord { marks, ..ApRecord::default() })]).unwrap();
+            dots.check_rows(ONE, &collected, &mut violations).unwrap();
+            violations.len()
+        };
+        assert_eq!([gone(true, 6), gone(true, 5), gone(false, 6)], [0, 1, 1]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Faults aimed at the AP shard. Random faults hit whole links, and rarely leave a replica that answers but misses
+//! writes, or one that serves with an old map: the states in which hinted handoff and moves can go wrong.
+
+use super::ap::NAME;
+use crate::sim::{
+    actors::{bootstrap::shard_in, cp_client::WorkloadContext},
+    env::{network::Filter, rng::SimRng},
+};
+use kvorum_api::NodeId;
+use kvorum_consensus::metadata::{MetadataCommand, OperatorSpec, Origin};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs until the clients stop. In worlds whose members change, it moves a replica under these faults.
+pub async fn run(seed: u64, workload: WorkloadContext) {
+    let mut rng = SimRng::new(seed, "ap nemesis");
+    while Instant::now() < workload.until {
+        sleep(rng.millis(200..1_500)).await;
+        let nodes = workload.nodes();
+        let Some((node, _)) = workload.network.node(*rng.pick(&nodes)) else { continue };
+        let map = node.map();
+        let Some(row) = shard_in(&map, NAME) else { continue };
+        let holders: Vec<NodeId> = row.replicas.iter().map(|replica| replica.node).collect();
+        let free: Vec<NodeId> = nodes.into_iter().filter(|node| !holders.contains(node)).collect();
+        let (from, other) = (*rng.pick(&holders), *rng.pick(&holders));
+        let to = (workload.scenario.membership.is_some() && !free.is_empty()).then(|| *rng.pick(&free));
+        let misses_map = to.is_some() && rng.hits(600);
+        let filter = Filter { misses_writes: Some(to.unwrap_or(from)), misses_map: misses_map.then_some(other) };
+        workload.trace.event(format_args!("now: {filter:?}"));
+        workload.network.set_filter(filter);
+        if let Some(to) = to {
+            let (spec, cause) = (OperatorSpec::Move { from, to }, "the nemesis moves it".to_owned());
+            let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::Balance, cause };
+            let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
+            workload.trace.event(format_args!("the AP shard moves from node {from} to node {to}: {reply:?}"));
+        }
+        drop(node);
+        sleep(rng.millis(1_000..3_000)).await;
+        workload.network.set_filter(Filter::default());
+    }
+}

@@ -1,0 +1,264 @@
+//! Scenario generation: derives the cluster size, keyspaces and workload parameters from a seed.
+//!
+//! **Invariant.** The scenario is a pure function of the seed and is printed with every run.
+
+pub mod ap;
+pub(crate) mod ap_faults;
+pub mod crdt;
+pub mod fault_schedule;
+pub mod faults;
+pub mod high_load;
+pub mod membership;
+
+use super::{
+    env::{machine::timing_at, rng::SimRng},
+    feed,
+};
+use ap::ApScenario;
+use bytes::Bytes;
+use high_load::HighLoad;
+use kvorum_api::{Mode, NodeId, Sharding};
+use kvorum_consensus::{
+    metadata::KeyspaceSpec,
+    node::{SizeLimits, Timing},
+};
+use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
+use membership::MembershipScenario;
+use std::{fmt, time::Duration};
+
+/// First letters of keys. Range split points lie between them.
+pub const LETTERS: [char; 3] = ['b', 'm', 't'];
+
+/// Possible split points of a range keyspace.
+const SPLIT_POINTS: [&str; 2] = ["h", "p"];
+
+/// Share of scenarios with more than three nodes.
+const LARGE_PER_MILLE: u32 = 250;
+
+/// Number of clients, except under high load.
+const CLIENTS: u64 = 5;
+
+/// The parameters of one run.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    /// Number of initial members.
+    pub nodes: u64,
+    /// Membership changes, if any.
+    pub membership: Option<MembershipScenario>,
+    /// The AP workload, if any.
+    pub leaderless: Option<ApScenario>,
+    /// The watch, cache and aggregate workloads that run.
+    pub feed: Vec<&'static feed::Spec>,
+    /// High-load parameters, if any.
+    pub high_load: Option<HighLoad>,
+    /// Number of CP clients.
+    pub clients: u64,
+    /// Registers per first letter.
+    pub registers: u64,
+    pub changelog_readers: u64,
+    /// Size that changelogs are trimmed to; `None` disables trimming.
+    pub changelog_bytes: Option<u64>,
+    /// Retained log size. A small value forces log purges and snapshot transfers.
+    pub log_bytes: u64,
+    /// Idle time after which a group hibernates; 0 disables hibernation.
+    pub idle_close_after: Duration,
+    /// The initial keyspaces.
+    pub keyspaces: Vec<(String, KeyspaceSpec)>,
+    /// Maximum think time between two requests of a client.
+    pub think_ms_max: u64,
+    /// Length of a phase, during which clients mostly use one keyspace.
+    pub phase_ms: u64,
+    /// Number of read-mostly clients.
+    pub readers: u64,
+    /// Small segments exercise recycling, and small caches exercise disk reads.
+    pub journal: JournalOptions,
+    /// Rate of each node's monotonic clock (1000 is nominal). It scales the node's timeouts.
+    pub rates_per_mille: Vec<u32>,
+}
+
+impl Scenario {
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        let membership = MembershipScenario::new(seed);
+        let (nodes, replicas) = size(seed, membership.as_ref());
+        let mut changelog_rng = SimRng::new(seed, "diaries");
+        let mut rng = SimRng::new(seed, "drawn");
+        let split_count = rng.within(0..1 + SPLIT_POINTS.len() as u64) as usize;
+        let flights = KeyspaceSpec {
+            split_at: SPLIT_POINTS[..split_count].iter().map(|point| Bytes::from_static(point.as_bytes())).collect(),
+            replicas: replicas[0],
+            ..random_options(&mut rng)
+        };
+        let (high_load, orders) = (HighLoad::new(seed), hashed_keyspace(&mut rng));
+        let shards = high_load.map(|high_load| high_load.shards).or(orders.shards);
+        let orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
+        let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);
+        Scenario {
+            nodes,
+            high_load,
+            clients: high_load.map_or(CLIENTS, |_| high_load::CLIENTS),
+            registers: high_load.map_or(2, |_| high_load::REGISTERS),
+            feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
+            leaderless,
+            membership,
+            changelog_readers: changelog_rng.within(1..4),
+            changelog_bytes: *changelog_rng.pick(&[None, Some(0), Some(1 << 10)]),
+            log_bytes: *rng.pick(&[16 << 10, 64 << 10, 1 << 20]),
+            idle_close_after: Duration::from_millis(*rng.pick(&[600, 1_000, 2_000, 4_000, 0])),
+            keyspaces: vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)],
+            think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),
+            phase_ms: *rng.pick(&[2_000, 4_000, 8_000]),
+            readers: *rng.pick(&[0, 0, 2, 3]),
+            journal: journal_options(&mut rng),
+            rates_per_mille: if rng.hits(300) {
+                (0..nodes).map(|_| 900 + rng.within(0..200) as u32).collect()
+            } else {
+                vec![1_000; nodes as usize]
+            },
+        }
+    }
+}
+
+/// The number of nodes and the replication factors of the initial keyspaces.
+fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32>; 2]) {
+    let mut rng = SimRng::new(seed, "size");
+    if let Some(membership) = membership {
+        let replicas_max = if membership.initial_members >= 3 { 3 } else { 1 };
+        let one =
+            |rng: &mut SimRng| if rng.hits(200) && membership.loss.is_none() { Some(1) } else { Some(replicas_max) };
+        return (membership.initial_members, [(); 2].map(|()| one(&mut rng)));
+    }
+    if !rng.hits(LARGE_PER_MILLE) {
+        return (3, [None; 2]);
+    }
+    (5, [(); 2].map(|()| Some(*rng.pick(&[3, 5]))))
+}
+
+impl Scenario {
+    /// Whether the AP keyspace needs a changelog.
+    #[must_use]
+    pub fn has_ap_changelog(&self) -> bool {
+        self.feed.iter().any(|workload| workload.mode == Mode::Ap)
+    }
+
+    /// Whether the AP keyspace acknowledges writes from memory.
+    #[must_use]
+    pub fn has_ap_interval(&self) -> bool {
+        self.leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_some())
+    }
+
+    #[must_use]
+    pub fn zone(&self, node: NodeId) -> &'static str {
+        self.leaderless.as_ref().map_or("", |scenario| scenario.zones[node.0 as usize % scenario.zones.len()])
+    }
+
+    /// A node's limits for moving replicas.
+    #[must_use]
+    pub fn size_limits(&self) -> SizeLimits {
+        let Some(MembershipScenario { balancer: rules, move_bytes_per_second, .. }) = self.membership else {
+            return SizeLimits::default();
+        };
+        let erased_wait_max = Duration::from_secs(20);
+        SizeLimits { balance: rules, move_bytes_per_second, erased_wait_max, ..SizeLimits::default() }
+    }
+
+    /// A node's timeouts, scaled by its clock rate.
+    #[must_use]
+    pub fn timing(&self, id: NodeId, timing: Timing) -> Timing {
+        let rate = self.rates_per_mille[(id.0 - 1) as usize % self.rates_per_mille.len()];
+        let gc_delay = self.leaderless.as_ref().map_or(timing.gc_grace, |gc_delay| gc_delay.gc_delay);
+        Timing { hibernate_after: self.idle_close_after, gc_grace: gc_delay, ..timing_at(rate, timing) }
+    }
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} nodes, {} bytes of log, groups close after {:?}",
+            self.nodes, self.log_bytes, self.idle_close_after
+        )?;
+        write!(f, ", clients think {} ms and stay {} ms", self.think_ms_max, self.phase_ms)?;
+        write!(f, ", {} of them read, segments of {} bytes", self.readers, self.journal.segment_bytes)?;
+        write!(f, ", {} cached, clocks at {:?} ‰", self.journal.cache_bytes_max, self.rates_per_mille)?;
+        write!(f, ", {} readers of diaries, which are ", self.changelog_readers)?;
+        match self.changelog_bytes {
+            None => write!(f, "not trimmed")?,
+            Some(bytes) => write!(f, "trimmed to {bytes} bytes")?,
+        }
+        if let Some(high_load) = &self.high_load {
+            write!(f, ", {high_load}")?;
+        }
+        if let Some(membership) = &self.membership {
+            write!(f, ", {membership}")?;
+        }
+        if let Some(leaderless) = &self.leaderless {
+            write!(f, ", {leaderless}")?;
+        }
+        self.feed.iter().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
+        for (name, spec) in &self.keyspaces {
+            let shards = spec.shards.unwrap_or(spec.split_at.len() as u32 + 1);
+            let leases = if spec.has_leases == Some(true) { " with leases" } else { "" };
+            let replicas = spec.replicas.map(|replicas| format!(" on {replicas} nodes")).unwrap_or_default();
+            write!(f, ", {name}: {} of {shards}{replicas}{leases}", spec.sharding.unwrap_or(Sharding::Range))?;
+        }
+        Ok(())
+    }
+}
+
+fn journal_options(rng: &mut SimRng) -> JournalOptions {
+    let segment_bytes = *rng.pick(&[16 << 10, 64 << 10, 4 << 20]);
+    JournalOptions {
+        segment_bytes,
+        bytes_max: 4 * segment_bytes,
+        cache_bytes_max: *rng.pick(&[1 << 10, 1 << 20]),
+        ..JournalOptions::small()
+    }
+}
+
+/// A keyspace sharded by hash.
+pub fn hashed_keyspace(rng: &mut SimRng) -> KeyspaceSpec {
+    let shards = Some(rng.within(2..5) as u32);
+    KeyspaceSpec { sharding: Some(Sharding::Hash), shards, ..random_options(rng) }
+}
+
+/// A keyspace with one shard.
+pub fn single_shard_keyspace(rng: &mut SimRng) -> KeyspaceSpec {
+    random_options(rng)
+}
+
+fn random_options(rng: &mut SimRng) -> KeyspaceSpec {
+    KeyspaceSpec {
+        images: rng.hits(500).then_some(ChangeImages::NewAndOld),
+        has_leases: Some(rng.hits(500)),
+        ..KeyspaceSpec::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scenarios_vary_by_seed_and_are_repeatable() {
+        let scenario: Vec<String> = (0..40).map(|seed| Scenario::new(seed).to_string()).collect();
+        let again: Vec<String> = (0..40).map(|seed| Scenario::new(seed).to_string()).collect();
+        assert_eq!(scenario, again);
+        for word in ["of 1", "of 2", "of 3", "of 4", "leases", "close after 0ns", "16384 bytes", "on 5 nodes"] {
+            assert!(scenario.iter().any(|scenario| scenario.contains(word)), "no world with {word:?}");
+        }
+        for word in ["1 readers", "3 readers", "not trimmed", "trimmed to 0", "crowded"] {
+            assert!(scenario.iter().any(|scenario| scenario.contains(word)), "no world with {word:?}");
+        }
+    }
+
+    #[test]
+    fn about_one_scenario_in_four_has_five_nodes() {
+        let large = (0..800).map(Scenario::new).filter(|scenario| scenario.nodes == 5 && scenario.membership.is_none());
+        let large: Vec<Scenario> = large.collect();
+        assert!((60..140).contains(&large.len()), "{} of about 400", large.len());
+        assert!(large.iter().all(|scenario| scenario.rates_per_mille.len() == 5));
+        let replicas = |wanted| large.iter().any(|scenario| scenario.keyspaces[0].1.replicas == Some(wanted));
+        assert!(replicas(3) && replicas(5));
+    }
+}
