@@ -4,11 +4,11 @@
 //! slow phase of the machine affects them alike. A failed request ends the run.
 
 use crate::{
-    cell::preload,
+    case::preload,
     drivers::{Driver, REQUEST_TIMEOUT, Values, key},
-    peers::{Cluster, ClusterOptions},
     pin_generator,
-    suite::spread::{Spread, format_value},
+    suite::stats::{Spread, format_value},
+    targets::{Cluster, ClusterOptions},
     workload::{Mix, Request, RequestGenerator, Workload},
 };
 use anyhow::{Result, bail, ensure};

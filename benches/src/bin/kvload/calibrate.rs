@@ -8,12 +8,12 @@
 //! ZooKeeper ships no load tool, and Kvorum's is this one, so neither is calibrated.
 
 use crate::{
-    cell::{CaseResult, CaseSpec, preload},
+    case::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
     load::Load,
-    peers::{Cluster, ClusterOptions, System},
     pin_generator,
     suite::Spread,
+    targets::{Cluster, ClusterOptions, System},
     workload::Workload,
 };
 use anyhow::{Context as _, Result, bail};

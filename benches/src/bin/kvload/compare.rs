@@ -5,8 +5,8 @@
 //!   replicas.
 
 use crate::{
-    peers::System,
     suite::{CaseConfig, LaunchSpec, OneOrMany, Suite, measure, table},
+    targets::System,
 };
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};

@@ -7,12 +7,12 @@
 //! **Invariant.** First requests are measured only after all shards were seen hibernated on every node.
 
 use crate::{
-    accounting::Usage,
-    cell::{CaseResult, CaseSpec},
+    case::{CaseResult, CaseSpec},
     drivers::Driver,
     load::Load,
-    peers::{Cluster, ClusterOptions},
     pin_generator,
+    process_stats::Usage,
+    targets::{Cluster, ClusterOptions},
     workload::Workload,
 };
 use anyhow::{Context as _, Result, anyhow, bail};

@@ -11,11 +11,11 @@
 //! ongoing load. The minimum is what it holds at the end, by its engine's estimate. The new node reports both.
 
 use crate::{
-    accounting::{Usage, metric},
     drivers::{Driver, key},
     open_loop::{LoadSpec, OpenLoop, PhaseStats},
-    peers::{Cluster, ClusterOptions},
     pin_generator,
+    process_stats::{Usage, metric},
+    targets::{Cluster, ClusterOptions},
 };
 use anyhow::{Context as _, Result, bail};
 use clap::Args;

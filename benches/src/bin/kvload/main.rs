@@ -9,24 +9,24 @@
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
-mod accounting;
 mod cache;
 mod calibrate;
-mod cell;
+mod case;
 mod compare;
 mod drivers;
 mod groups;
 mod grow;
 mod load;
 mod open_loop;
-mod peers;
+mod process_stats;
 mod slow;
 mod suite;
+mod targets;
 mod watch;
 mod workload;
 
 use anyhow::{Result, bail};
-use cell::{CaseResult, CaseSpec, preload};
+use case::{CaseResult, CaseSpec, preload};
 use clap::{Args, Parser, Subcommand};
 use drivers::{Driver, Target};
 use load::{Arrivals, Load, check_rate};

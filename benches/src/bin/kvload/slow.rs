@@ -6,11 +6,11 @@
 //! **Invariant.** The proxies neither reorder nor drop bytes: the node is slow, not faulty.
 
 use crate::{
-    cell::{CaseResult, CaseSpec, preload},
+    case::{CaseResult, CaseSpec, preload},
     drivers::Driver,
     load::Load,
-    peers::{Cluster, ClusterOptions, ap_keyspace_config},
     pin_generator,
+    targets::{Cluster, ClusterOptions, ap_keyspace_config},
     workload::{Level, Workload},
 };
 use anyhow::{Result, bail};

@@ -5,14 +5,14 @@
 //! puts too.
 
 use crate::{
-    accounting::Usage,
     drivers::{
         CONNECTIONS_MAX, Driver, channel,
         etcd::{interface as etcd, leader},
     },
-    peers::{Cluster, ClusterOptions, System},
     pin_generator,
-    suite::spread::Spread,
+    process_stats::Usage,
+    suite::stats::Spread,
+    targets::{Cluster, ClusterOptions, System},
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;

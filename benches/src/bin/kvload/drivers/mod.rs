@@ -23,7 +23,7 @@ pub use values::Values;
 pub use zookeeper::four_letter_command as zookeeper_says;
 
 use crate::{
-    peers::System,
+    targets::System,
     workload::{Level, Operation, Request, Workload},
 };
 use anyhow::{Context as _, Result, bail};

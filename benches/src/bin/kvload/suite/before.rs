@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     load::{Load, check_rate},
-    peers::{System, check_port_free},
+    targets::{System, check_port_free},
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};

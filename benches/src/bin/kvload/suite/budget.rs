@@ -5,9 +5,9 @@
 
 use super::{
     file::Plan,
-    spread::{REPETITIONS_MIN, Spread},
+    stats::{REPETITIONS_MIN, Spread},
 };
-use crate::cell::CaseResult;
+use crate::case::CaseResult;
 use anyhow::{Result, bail};
 use serde::Deserialize;
 

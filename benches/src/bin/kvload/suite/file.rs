@@ -9,7 +9,7 @@ use super::budget::Budget;
 use crate::{
     drivers::Driver,
     load::{Arrivals, Load, OPEN_CLIENTS},
-    peers::System,
+    targets::System,
     workload::{Distribution, Level, Mix, Operation, Workload},
 };
 use anyhow::{Context as _, Result, bail};

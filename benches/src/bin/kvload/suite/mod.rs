@@ -14,24 +14,24 @@ mod file;
 mod machine;
 mod plot;
 mod report;
-pub mod spread;
+pub(crate) mod stats;
 
 pub use file::{CaseConfig, LaunchSpec, OneOrMany, Suite};
 pub use report::cells as table;
-pub use spread::Spread;
+pub use stats::Spread;
 
 use crate::{
-    cell::{CaseResult, CaseSpec, preload},
+    case::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
     load::Load,
-    peers::{Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
+    targets::{Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use file::{Plan, Stage};
 use serde::Serialize;
-use spread::format_value;
+use stats::format_value;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},

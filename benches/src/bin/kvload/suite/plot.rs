@@ -2,7 +2,7 @@
 //!
 //! All numeric axes are logarithmic, so equal ratios have equal distances.
 
-use super::spread::Spread;
+use super::stats::Spread;
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 860.0;

@@ -8,9 +8,9 @@ use super::{
     budget::{Budget, Metric},
     file::{Plan, Suite},
     plot::{self, Series},
-    spread::{Spread, format_value},
+    stats::{Spread, format_value},
 };
-use crate::cell::CaseResult;
+use crate::case::CaseResult;
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use std::{collections::BTreeMap, fmt::Write as _};
 

@@ -8,9 +8,9 @@
 //! response is charged to this case.
 
 use crate::{
-    accounting::{Usage, wait_until_idle},
     drivers::{Caller, REQUEST_TIMEOUT, Target},
     load::{Arrivals, LAG_MAX, Load, Queue, Schedule, histogram, record_latency},
+    process_stats::{Usage, wait_until_idle},
     workload::{Request, RequestGenerator, Workload},
 };
 use anyhow::{Context as _, Result, bail};

@@ -11,9 +11,9 @@ mod others;
 pub use kvorum::{ap_keyspace_config, range_keyspace_config};
 
 use crate::{
-    accounting::metric,
     drivers::{Driver, Target, zookeeper_says},
     find_program,
+    process_stats::metric,
 };
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
