@@ -32,4 +32,6 @@ mod text;
 pub mod timestamp;
 pub mod value;
 
+/// Alias of [`result`], kept for compatibility.
+pub use result as answer;
 pub use value::{Kind, Value, ValueType};

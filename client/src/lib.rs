@@ -67,9 +67,9 @@ mod routing;
 mod transport;
 pub mod watch;
 
-pub use admin::Admin;
 pub use admin::operators::{NodeFate, NodeState};
 pub use admin::status::NodeReport;
+pub use admin::{Admin, operators, recovery, repair, upgrade};
 pub use client::Client;
 pub use error::{ClientError, NotApplied};
 pub use failure::{Failure, FailureKind};

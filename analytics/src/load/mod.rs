@@ -162,3 +162,6 @@ pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError
 
 #[cfg(test)]
 mod tests;
+
+/// Alias of [`key_value`], kept for compatibility.
+pub use key_value as keyed;

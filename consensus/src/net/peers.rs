@@ -95,7 +95,7 @@ pub struct Peers {
     /// When and why a peer with an unverified boot last rejected this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
     table: Mutex<PeerTable>,
-    coalescer: HeartbeatCoalescer,
+    pub(super) coalescer: HeartbeatCoalescer,
 }
 
 impl Peers {

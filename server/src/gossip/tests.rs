@@ -121,7 +121,7 @@ async fn node_without_encryption_is_isolated() {
         round: Some(ROUND_IN_TESTS),
     };
     let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
-    let transport = EncryptedTransport::new(socket, seal::GossipCipher::new(&key(1), config.cluster));
+    let transport = EncryptedTransport::new(socket, crypto::GossipCipher::new(&key(1), config.cluster));
     let nodes: PeerAddressesFn = Box::new(BTreeMap::new);
     let supervisor =
         Supervisor { config, transport, nodes, summary: Box::new(Summary::default), state: GossipState::default() };
@@ -164,7 +164,7 @@ async fn node_is_visible_again_after_chitchat_restart() {
     };
     let addresses = cluster.addresses.clone();
     let supervisor = Supervisor {
-        transport: EncryptedTransport::new(Arc::new(socket), seal::GossipCipher::new(&key(1), config.cluster)),
+        transport: EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(&key(1), config.cluster)),
         config,
         nodes: Box::new(move || addresses.lock().clone()),
         summary: Box::new(|| Summary { zone: "zone-4".into(), ..Summary::default() }),

@@ -9,5 +9,3 @@ mod outbound;
 pub mod service;
 pub mod tcp;
 pub mod transport;
-#[cfg(test)]
-mod transport_tests;

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 /// Well below an election timeout.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ impl TcpTransport {
     }
 }
 
-fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
+pub(super) fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -103,3 +103,6 @@ impl Transport for TcpTransport {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -90,7 +90,7 @@ impl JointQuorum {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::net::handshake::majority;
     use proptest::prelude::*;

@@ -60,7 +60,7 @@ const FIELDS: [&str; 27] = [
 
 /// A request to a metadata replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MetadataRequest {
+pub(crate) enum MetadataRequest {
     /// Sent before any command, so that a failed search for the leader has no effect.
     GetLeader,
     /// Runs a command within this timeout.
@@ -73,7 +73,7 @@ pub(super) enum MetadataRequest {
 
 /// The response to a metadata request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MetadataResponse {
+pub(crate) enum MetadataResponse {
     /// The receiver is the leader.
     IsLeader,
     /// The receiver is not the leader; it suggests this node.
@@ -88,7 +88,7 @@ pub(super) enum MetadataResponse {
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum CommandResult {
+pub(crate) enum CommandResult {
     /// The change is committed.
     Done(MetadataReply),
     /// The command is invalid.

@@ -304,8 +304,8 @@ impl SimDisk {
             }
             Ok(corrupted) => {
                 // Compare whole batches, which covers both entries and meta records.
-                let kept = journal::inspect(&corrupted.disk().image())?;
-                let held = journal::inspect(&expected.disk().image())?;
+                let kept = journal::contents(&corrupted.disk().image())?;
+                let held = journal::contents(&expected.disk().image())?;
                 let mut lost = held.into_iter().filter(|(batch, records)| kept.get(batch) != Some(records));
                 match lost.next() {
                     // Corruption is indistinguishable from a torn tail only in the last synced batch.

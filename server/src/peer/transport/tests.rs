@@ -1,9 +1,10 @@
 //! Tests of peer connections over loopback.
 
-use super::{
+use super::*;
+use crate::peer::{
     acceptor,
     inbound::{self, FRAME_BYTES_MAX, ResponseStream},
-    transport::*,
+    tcp,
 };
 use futures::{FutureExt, StreamExt as _, future::join_all};
 use kvorum_api::proto::{
@@ -166,10 +167,10 @@ async fn falls_back_to_grpc_for_grpc_only_peer() {
 async fn connection_is_closed_after_caller_closes_its_side() {
     let remote = RemotePeer::echo().await;
     let mut connection = tokio::net::TcpStream::connect(remote.address).await.unwrap();
-    assert!(plain::handshake(&mut connection).await);
+    assert!(tcp::handshake(&mut connection).await);
     let (reader, writer) = connection.into_split();
     drop(writer);
-    assert_eq!(timeout(WAIT_TIMEOUT, plain::receive(reader).count()).await, Ok(0));
+    assert_eq!(timeout(WAIT_TIMEOUT, tcp::receive(reader).count()).await, Ok(0));
 }
 
 #[tokio::test]
