@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn reference_lists_every_field_with_its_default() {
-        let reference = include_str!("../../../docs/operations.md");
+        let reference = include_str!("../../../docs/reference/configuration.md");
         for field in FIELDS {
             let default = match field.default {
                 None => "-".to_owned(),
@@ -360,7 +360,7 @@ mod tests {
                 Some(text) => format!("`{text}`"),
             };
             let row = format!("| `{}` | {default} | {} |", field.name, field.description);
-            assert!(reference.contains(&row), "docs/operations.md lacks this row of [{}]:\n{row}", field.section);
+            assert!(reference.contains(&row), "docs/reference/configuration.md lacks this row of [{}]:\n{row}", field.section);
         }
     }
 }

@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     fn every_error_is_documented_with_its_code_effect_and_retry() {
-        const DOCUMENT: &str = include_str!("../../../docs/errors.md");
+        const DOCUMENT: &str = include_str!("../../../docs/reference/errors.md");
         let rows: BTreeMap<String, Vec<String>> = DOCUMENT
             .lines()
             .filter(|line| line.starts_with("| `"))
