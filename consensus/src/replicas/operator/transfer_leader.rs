@@ -48,8 +48,7 @@ impl CpReplica {
             None => active.group.transfer_leadership(deadline.duration_since(Instant::now())).await,
         };
         if !has_started {
-            let target = to.map_or_else(|| "no other replica".to_owned(), |node| format!("the replica on node {node}"));
-            return Err(TransferError::NotReady(format!("{target} is alive, up to date and willing to lead")));
+            return Err(not_ready(to));
         }
         timeout(deadline.duration_since(Instant::now()), self.wait_for_new_leader(me))
             .await
@@ -72,5 +71,26 @@ impl CpReplica {
                 Some(_) | None => sleep(POLL_INTERVAL).await,
             }
         }
+    }
+}
+
+fn not_ready(to: Option<NodeId>) -> TransferError {
+    let subject = match to {
+        Some(node) => format!("the replica on node {node} is not"),
+        None => "no other replica is".to_owned(),
+    };
+    TransferError::NotReady(format!("{subject} alive, up to date and willing to lead"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_says_that_the_target_is_not_ready() {
+        let named = "the replica on node 2 is not alive, up to date and willing to lead";
+        assert_eq!(not_ready(Some(NodeId(2))), TransferError::NotReady(named.to_owned()));
+        let any = "no other replica is alive, up to date and willing to lead";
+        assert_eq!(not_ready(None), TransferError::NotReady(any.to_owned()));
     }
 }
