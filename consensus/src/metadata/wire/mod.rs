@@ -28,7 +28,7 @@ use std::{collections::BTreeMap, time::Duration};
 const FORMAT: u8 = 2;
 
 /// The fields that an error may name. Any other, such as a newer build's, is decoded as `request`.
-const FIELDS: [&str; 27] = [
+const FIELDS: [&str; 31] = [
     "name",
     "mode",
     "shard_by",
@@ -56,6 +56,10 @@ const FIELDS: [&str; 27] = [
     "leases",
     "merge",
     "durability",
+    "columnar",
+    "schema",
+    "row_cache",
+    "lost",
 ];
 
 /// A request to a metadata replica.
@@ -618,5 +622,14 @@ mod tests {
         let page = MapUpdate::Page { revision: 1, total: 2, bytes: Bytes::from_static(b"x") };
         let expected = [2, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, b'x'];
         assert_eq!(page.encode(), &expected[..]);
+    }
+
+    #[test]
+    fn forwarded_error_keeps_the_field_of_an_option_or_recovery() {
+        for field in ["columnar", "schema", "row_cache", "changes", "lost"] {
+            let error = AdminError::Invalid { field, problem: "problem".into() };
+            let response = MetadataResponse::CommandResult(CommandResult::Refused(error));
+            assert_eq!(MetadataResponse::decode(response.encode()).unwrap(), response);
+        }
     }
 }
