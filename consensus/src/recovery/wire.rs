@@ -15,7 +15,7 @@
 use super::{FencedNodes, NodeReport, ReplicaReport};
 use crate::metadata::{
     RecoveredShard, RecoveryId,
-    codec::recovery::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
+    codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, ShardId};

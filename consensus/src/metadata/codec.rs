@@ -12,37 +12,42 @@
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
-//!   shard, metadata, operator: see `shard`; recovery: see `recovery`
+//!   shard    │ 2 │ keyspace (4) │ flags │ start │ end? │ epoch (8) │ incarnation (4) │ initial │ preferred leader (8)
+//!            │ stage │ replicas                             format 1: without replicas, which equal initial
+//!   metadata │ 2 │ replicas                                 format 1: initial
+//!   operator │ 1 │ shard (8) │ task │ origin │ cause │ state │ why? │ created (8) │ ended (8)
+//!   recovery │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ shard …
+//!   (shard)  │ id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
+//!            │ written ms (8) │ voters (4) │ lost (4)
 //!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
 //! ```
 //!
-//! Byte strings have a 4-byte length prefix.
+//! Byte strings have a 4-byte length prefix. `initial` (the initial members) is a count (4) and pairs of replica (8)
+//! and node (8); `replicas` adds a state (1) to each. A task is a tag (1) and its arguments.
 //!
 //! **Invariant.** Decoding never panics. Numbers are append-only. A key with an unknown prefix comes from a newer build
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
-pub(crate) mod recovery;
-pub(crate) mod shard;
-
 use super::{
     KeyspaceOptions,
     model::{
-        ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, Row, RowEdit, RowKey,
-        recovery::RecoveryId,
+        ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
+        RowKey, ShardRow, ShardStage,
+        operator::{OperatorRow, OperatorState, Origin, Task},
+        recovery::{RecoveredShard, RecoveryId, RecoveryRow},
     },
 };
 use bytes::Bytes;
 use kvorum_api::{
-    KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, ReadLevel, ReplicaId, ShardId, Sharding, Stamp, WriteAck,
+    KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
+    Stamp, WriteAck,
 };
 use kvorum_storage::{
     StorageError,
     codec::{Reader, Writer},
     command::ChangeImages,
 };
-use recovery::{put_recovery, recovery};
-use shard::{metadata, operator, put_operator, put_replicas, put_shard, shard};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// The format of maps this build writes.
 const FORMAT: u8 = 1;
@@ -432,6 +437,239 @@ pub(super) fn level(reader: &mut Reader) -> Result<ReadLevel, StorageError> {
         6 => ReadLevel::Quorum,
         7 => ReadLevel::All,
         other => return Err(reader.format_error(format!("level {other}"))),
+    })
+}
+
+const HAS_END: u8 = 1;
+const ADDS: u8 = 1;
+const REMOVES: u8 = 2;
+
+pub(crate) fn put_shard(writer: &mut Writer, row: &ShardRow) {
+    writer.u32(row.keyspace.0);
+    writer.u8(if row.range.end.is_some() { HAS_END } else { 0 });
+    writer.bytes(&row.range.start);
+    row.range.end.iter().for_each(|end| writer.bytes(end));
+    writer.u64(row.epoch);
+    writer.u32(row.incarnation);
+    put_addresses(writer, &row.initial_members);
+    writer.u64(row.preferred_leader.0);
+    writer.u8(match row.stage {
+        ShardStage::Creating => 1,
+        ShardStage::Ready => 2,
+    });
+    put_replicas(writer, &row.replicas);
+}
+
+pub(crate) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<ShardRow, StorageError> {
+    let keyspace = KeyspaceId(reader.u32()?);
+    let has_end = reader.flags(HAS_END)? & HAS_END != 0;
+    // Copied, so that the row does not pin the page it was read from.
+    let start = Bytes::copy_from_slice(&reader.bytes()?);
+    let end = if has_end { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
+    let (epoch, incarnation, initial_members) = (reader.u64()?, reader.u32()?, addresses(reader)?);
+    let preferred_leader = NodeId(reader.u64()?);
+    let stage = match reader.u8()? {
+        1 => ShardStage::Creating,
+        2 => ShardStage::Ready,
+        other => return Err(reader.format_error(format!("stage {other}"))),
+    };
+    let replicas = if format == 1 { ReplicaRow::members(&initial_members) } else { replicas(reader)? };
+    let range = PlacementRange { start, end };
+    Ok(ShardRow { shard: id, keyspace, range, epoch, incarnation, initial_members, replicas, preferred_leader, stage })
+}
+
+/// Decodes the replicas of the metadata group.
+pub(crate) fn metadata(reader: &mut Reader, format: u8) -> Result<Vec<ReplicaRow>, StorageError> {
+    if format == 1 { Ok(ReplicaRow::members(&addresses(reader)?)) } else { replicas(reader) }
+}
+
+pub(crate) fn put_replicas(writer: &mut Writer, replicas: &[ReplicaRow]) {
+    writer.count(replicas.len());
+    for row in replicas {
+        put_address(writer, row.address());
+        writer.u8(match row.state {
+            ReplicaState::Member => 1,
+            ReplicaState::Joining => 2,
+            ReplicaState::Leaving => 3,
+        });
+    }
+}
+
+fn replicas(reader: &mut Reader) -> Result<Vec<ReplicaRow>, StorageError> {
+    let row = |reader: &mut Reader| {
+        let (replica, node) = address(reader)?;
+        let state = match reader.u8()? {
+            1 => ReplicaState::Member,
+            2 => ReplicaState::Joining,
+            3 => ReplicaState::Leaving,
+            other => return Err(reader.format_error(format!("replica state {other}"))),
+        };
+        Ok(ReplicaRow { replica, node, state })
+    };
+    (0..reader.count(17)?).map(|_| row(reader)).collect()
+}
+
+pub(crate) fn addresses(reader: &mut Reader) -> Result<Vec<(ReplicaId, NodeId)>, StorageError> {
+    (0..reader.count(16)?).map(|_| address(reader)).collect()
+}
+
+pub(crate) fn put_addresses(writer: &mut Writer, addresses: &[(ReplicaId, NodeId)]) {
+    writer.count(addresses.len());
+    addresses.iter().for_each(|address| put_address(writer, *address));
+}
+
+fn put_address(writer: &mut Writer, (replica, node): (ReplicaId, NodeId)) {
+    writer.u64(replica.0);
+    writer.u64(node.0);
+}
+
+fn address(reader: &mut Reader) -> Result<(ReplicaId, NodeId), StorageError> {
+    Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)))
+}
+
+pub(crate) fn put_operator(writer: &mut Writer, row: &OperatorRow) {
+    writer.u64(row.shard.0);
+    match row.task {
+        Task::Change { add, remove } => {
+            writer.u8(1);
+            writer.u8(if add.is_some() { ADDS } else { 0 } | if remove.is_some() { REMOVES } else { 0 });
+            [add, remove].into_iter().flatten().for_each(|changed| put_address(writer, changed));
+        }
+        Task::Lead(node) => {
+            writer.u8(2);
+            writer.u64(node.0);
+        }
+    }
+    put_origin(writer, row.origin);
+    writer.bytes(row.cause.as_bytes());
+    match &row.state {
+        OperatorState::Running => writer.u8(1),
+        OperatorState::Cancelling => writer.u8(2),
+        OperatorState::Done => writer.u8(3),
+        OperatorState::Cancelled => writer.u8(4),
+        OperatorState::Failed(why) => {
+            writer.u8(5);
+            writer.bytes(why.as_bytes());
+        }
+    }
+    writer.u64(row.created_ms);
+    writer.u64(row.ended_ms);
+}
+
+pub(crate) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRow, StorageError> {
+    let shard = ShardId(reader.u64()?);
+    let task = match reader.u8()? {
+        1 => {
+            let flags = reader.flags(ADDS | REMOVES)?;
+            let add = if flags & ADDS != 0 { Some(address(reader)?) } else { None };
+            let remove = if flags & REMOVES != 0 { Some(address(reader)?) } else { None };
+            Task::Change { add, remove }
+        }
+        2 => Task::Lead(NodeId(reader.u64()?)),
+        other => return Err(reader.format_error(format!("task {other}"))),
+    };
+    let (origin, cause) = (origin(reader)?, text(reader)?);
+    let state = match reader.u8()? {
+        1 => OperatorState::Running,
+        2 => OperatorState::Cancelling,
+        3 => OperatorState::Done,
+        4 => OperatorState::Cancelled,
+        5 => OperatorState::Failed(text(reader)?),
+        other => return Err(reader.format_error(format!("state {other} of an operator"))),
+    };
+    let (created_ms, ended_ms) = (reader.u64()?, reader.u64()?);
+    Ok(OperatorRow { id, shard, task, origin, cause, state, created_ms, ended_ms })
+}
+
+pub(crate) fn put_origin(writer: &mut Writer, origin: Origin) {
+    writer.u8(match origin {
+        Origin::User => 1,
+        Origin::Drain => 2,
+        Origin::Repair => 3,
+        Origin::Balance => 4,
+    });
+}
+
+pub(crate) fn origin(reader: &mut Reader) -> Result<Origin, StorageError> {
+    match reader.u8()? {
+        1 => Ok(Origin::User),
+        2 => Ok(Origin::Drain),
+        3 => Ok(Origin::Repair),
+        4 => Ok(Origin::Balance),
+        other => Err(reader.format_error(format!("origin {other}"))),
+    }
+}
+
+const HAS_SOURCE: u8 = 1;
+
+/// Minimum encoded size of a recovered shard.
+const RECOVERED_SHARD_BYTES_MIN: usize = 57;
+
+pub(crate) fn put_recovery_id(writer: &mut Writer, id: RecoveryId) {
+    writer.u64(id.stamp.0);
+    writer.u64(id.node.0);
+}
+
+pub(crate) fn recovery_id(reader: &mut Reader) -> Result<RecoveryId, StorageError> {
+    Ok(RecoveryId { stamp: Stamp(reader.u64()?), node: NodeId(reader.u64()?) })
+}
+
+pub(crate) fn put_nodes(writer: &mut Writer, nodes: &BTreeSet<NodeId>) {
+    writer.count(nodes.len());
+    nodes.iter().for_each(|node| writer.u64(node.0));
+}
+
+pub(crate) fn nodes(reader: &mut Reader) -> Result<BTreeSet<NodeId>, StorageError> {
+    (0..reader.count(8)?).map(|_| reader.u64().map(NodeId)).collect()
+}
+
+pub(crate) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
+    put_nodes(writer, &row.lost);
+    writer.u64(row.at_ms);
+    writer.u64(row.revision);
+    writer.count(row.shards.len());
+    row.shards.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
+}
+
+pub(crate) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRow, StorageError> {
+    let (lost, at_ms, revision) = (nodes(reader)?, reader.u64()?, reader.u64()?);
+    let shards: Result<Vec<RecoveredShard>, StorageError> =
+        (0..reader.count(RECOVERED_SHARD_BYTES_MIN)?).map(|_| recovered_shard(reader)).collect();
+    let shards = shards?;
+    if !shards.is_sorted_by_key(|recovered| recovered.shard) {
+        return Err(reader.format_error("recovered shards out of order"));
+    }
+    Ok(RecoveryRow { id, lost, at_ms, revision, shards })
+}
+
+pub(crate) fn put_recovered_shard(writer: &mut Writer, recovered: &RecoveredShard) {
+    writer.u64(recovered.shard.0);
+    writer.u8(if recovered.source.is_some() { HAS_SOURCE } else { 0 });
+    if let Some((source, node)) = recovered.source {
+        writer.u64(source.0);
+        writer.u64(node.0);
+    }
+    writer.u64(recovered.successor.0);
+    writer.position(recovered.last);
+    writer.u64(recovered.committed);
+    writer.u64(recovered.written_ms);
+    writer.u32(recovered.voters);
+    writer.u32(recovered.lost);
+}
+
+pub(crate) fn recovered_shard(reader: &mut Reader) -> Result<RecoveredShard, StorageError> {
+    let shard = ShardId(reader.u64()?);
+    let has_source = reader.flags(HAS_SOURCE)? & HAS_SOURCE != 0;
+    let source = if has_source { Some((ReplicaId(reader.u64()?), NodeId(reader.u64()?))) } else { None };
+    Ok(RecoveredShard {
+        shard,
+        source,
+        successor: ReplicaId(reader.u64()?),
+        last: reader.position()?,
+        committed: reader.u64()?,
+        written_ms: reader.u64()?,
+        voters: reader.u32()?,
+        lost: reader.u32()?,
     })
 }
 
