@@ -1,37 +1,11 @@
-//! Node configuration: identity, initial shards, timings and size limits.
-//!
-//! Peer addresses are not part of it; the transport resolves them.
+//! Settings shared by all layers: a shard's placement, timings and size limits.
 
-use crate::metadata::{BootstrapConfig, ClusterMap, ReplicaRow, scheduler::BalanceConfig};
-use kvorum_api::{ClusterId, KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId, StartCount};
+use kvorum_api::{KeyspaceId, MergeRule, NodeId, ReplicaId, ShardId};
 use kvorum_storage::command::{ChangeImages, Settings};
 use std::{collections::BTreeMap, time::Duration};
 
-/// A node's startup configuration.
-#[derive(Clone, Debug)]
-pub struct NodeConfig {
-    /// The cluster it belongs to.
-    pub cluster: ClusterId,
-    /// Its id.
-    pub node: NodeId,
-    /// The start count of this boot. The caller persists it before `start`.
-    pub start: StartCount,
-    /// Random per process; distinguishes two processes started from the same directory image.
-    pub boot_nonce: u64,
-    /// What the initial members create at their first start. This node's row always gives its location; the rest is
-    /// ignored once a map exists.
-    pub bootstrap: BootstrapConfig,
-    /// The newest map persisted by an earlier boot or by joining.
-    pub map: Option<ClusterMap>,
-    /// Client addresses of all nodes, itself included (`host:port`), for leader hints.
-    pub nodes: BTreeMap<NodeId, String>,
-    /// The shards and where their replicas are.
-    pub shards: Vec<ShardConfig>,
-    /// Raft timings.
-    pub timing: Timing,
-    /// Queue and log size limits.
-    pub limits: SizeLimits,
-}
+/// The shard of the metadata.
+pub const METADATA_SHARD: ShardId = ShardId(0);
 
 /// The configuration and placement of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +64,54 @@ impl ShardConfig {
     /// The nodes of the current replicas, excluding joining ones.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.replicas.iter().filter(|row| row.is_member()).map(|row| row.node)
+    }
+}
+
+/// One replica of a shard and its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaRow {
+    /// Its id, never reused.
+    pub replica: ReplicaId,
+    /// The node that holds it.
+    pub node: NodeId,
+    /// Member, joining or leaving.
+    pub state: ReplicaState,
+}
+
+/// A replica's state in the map. Raft's own membership decides which replicas vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaState {
+    /// A full member.
+    Member,
+    /// Being created and catching up.
+    Joining,
+    /// Still a member until the operator that removes it finishes.
+    Leaving,
+}
+
+impl ReplicaRow {
+    /// A full member.
+    #[must_use]
+    pub fn member((replica, node): (ReplicaId, NodeId)) -> Self {
+        ReplicaRow { replica, node, state: ReplicaState::Member }
+    }
+
+    /// The rows of a new shard's initial members.
+    #[must_use]
+    pub fn members(initial_members: &[(ReplicaId, NodeId)]) -> Vec<Self> {
+        initial_members.iter().copied().map(ReplicaRow::member).collect()
+    }
+
+    /// The replica's id and node.
+    #[must_use]
+    pub fn address(&self) -> (ReplicaId, NodeId) {
+        (self.replica, self.node)
+    }
+
+    /// Whether it is a current member, which includes leaving replicas but not joining ones.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        self.state != ReplicaState::Joining
     }
 }
 
@@ -185,5 +207,22 @@ impl Default for SizeLimits {
             recover_after: Duration::from_secs(60),
             balance: BalanceConfig::default(),
         }
+    }
+}
+
+/// Balancer settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BalanceConfig {
+    /// Whether it acts on its own. Nodes being drained or removed are always emptied.
+    pub is_enabled: bool,
+    /// A node that is down for longer has its replicas replaced.
+    pub replace_after: Duration,
+    /// Concurrent incoming replicas per node.
+    pub moves_max: usize,
+}
+
+impl Default for BalanceConfig {
+    fn default() -> Self {
+        BalanceConfig { is_enabled: false, replace_after: Duration::from_secs(600), moves_max: 2 }
     }
 }

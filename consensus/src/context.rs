@@ -1,16 +1,17 @@
 //! The node-wide context shared by all replicas: environment, peers and common limits.
 
 use crate::{
-    ap::DotAllocators,
     clock::hlc::Hlc,
-    config::{ShardConfig, SizeLimits, Timing},
-    cp::{Addresses, CrossShardBatcher, GroupContext, RateLimiter},
+    config::{SizeLimits, Timing},
+    dot_allocator::DotAllocators,
     env::Env,
     health::Health,
     net::{liveness::Liveness, peers::Peers},
-    replicas::cp_replica::CpReplica,
+    rate_limit::RateLimiter,
 };
-use kvorum_api::{Actor, GroupId, NodeId, error::LeaderHint};
+use arc_swap::ArcSwap;
+use kvorum_api::{Actor, NodeId, error::LeaderHint};
+use kvorum_storage::changelog::RingBudget;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -23,67 +24,61 @@ use std::{
 };
 use tokio::{sync::Semaphore, task::JoinSet, time::Instant};
 
-/// Maximum concurrent wakes.
-const WAKES_MAX: usize = 16;
-
-/// Maximum concurrent hibernations.
-const HIBERNATIONS_MAX: usize = 16;
-
 /// The minimum interval between engine flushes requested for hibernation. One flush serves all waiting groups.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// State shared by all replicas of a node.
-pub(crate) struct NodeContext {
+pub struct NodeContext {
     pub(crate) env: Env,
     pub(crate) actor: Actor,
-    pub(crate) addresses: Addresses,
+    /// Client addresses of all nodes, for leader hints. Updated from the cluster map.
+    pub(crate) addresses: ArcSwap<BTreeMap<NodeId, String>>,
     pub(crate) timing: Timing,
     pub(crate) size_limits: SizeLimits,
     /// The memory budget shared by the in-memory change rings of all shards.
-    pub(crate) ring_budget: Arc<kvorum_storage::changelog::RingBudget>,
+    pub(crate) ring_budget: Arc<RingBudget>,
     pub(crate) hlc: Arc<Hlc>,
     pub(crate) health: Arc<Health>,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) rate_limiter: Arc<RateLimiter>,
-    pub(crate) batcher: Arc<CrossShardBatcher>,
+    pub(crate) rate_limiter: RateLimiter,
     pub(crate) liveness: Arc<Liveness>,
-    pub(crate) wake_permits: Semaphore,
-    pub(crate) hibernate_permits: Semaphore,
     /// Held by the one AP replica that is running a full repair.
     pub(crate) full_repair_permits: Semaphore,
     pub(crate) issued: DotAllocators,
     pub(crate) tasks: NodeTasks,
     pub(crate) flush_requests: FlushRequests,
-    /// Whether this node's replicas may campaign.
-    pub(crate) is_electable: AtomicBool,
-    /// Replicas with a running Raft instance. Tasks that run more than once a second visit only these.
-    pub(crate) active: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
 }
 
 impl NodeContext {
-    pub(crate) fn limits() -> (Semaphore, Semaphore) {
-        (Semaphore::new(WAKES_MAX), Semaphore::new(HIBERNATIONS_MAX))
+    /// Creates the context of the node that `peers` speaks for, with the same clock and health.
+    pub fn new(
+        env: Env,
+        peers: Arc<Peers>,
+        addresses: BTreeMap<NodeId, String>,
+        timing: Timing,
+        size_limits: SizeLimits,
+    ) -> Arc<Self> {
+        Arc::new(NodeContext {
+            env,
+            actor: Actor { node: peers.me.node, start: peers.me.start },
+            addresses: ArcSwap::from_pointee(addresses),
+            timing,
+            size_limits,
+            ring_budget: RingBudget::new(size_limits.change_ring_bytes_max),
+            hlc: Arc::clone(&peers.hlc),
+            health: Arc::clone(&peers.health),
+            rate_limiter: RateLimiter::new(size_limits.move_bytes_per_second),
+            liveness: Arc::new(Liveness::new(peers.me.node)),
+            peers,
+            full_repair_permits: Semaphore::new(1),
+            issued: DotAllocators::default(),
+            tasks: NodeTasks::default(),
+            flush_requests: FlushRequests::default(),
+        })
     }
 
     pub(crate) fn me(&self) -> NodeId {
         self.actor.node
-    }
-
-    /// What a group needs from its node.
-    pub(crate) fn group_context(&self, config: ShardConfig) -> GroupContext {
-        GroupContext {
-            env: self.env.clone(),
-            config,
-            actor: self.actor,
-            nodes: self.addresses.clone(),
-            timing: self.timing,
-            size_limits: self.size_limits,
-            hlc: self.hlc.clone(),
-            health: self.health.clone(),
-            peers: self.peers.clone(),
-            rate_limiter: self.rate_limiter.clone(),
-            batcher: self.batcher.clone(),
-        }
     }
 
     /// A node's client address, as a leader hint.

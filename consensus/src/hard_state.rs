@@ -22,20 +22,24 @@
 
 use crate::{
     clock::hlc::Hlc,
+    metadata::{
+        RecoveredShard, RecoveryId,
+        codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
+    },
     net::{
         fencing::{BootHistory, BootId, PastBoot, UNKNOWN_NONCE},
         peers::Peers,
     },
-    recovery::FencedNodes,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{NodeId, Stamp, StartCount};
 use kvorum_storage::{
     Journal, StorageError,
+    codec::{Reader, Writer},
     journal::{BatchNumber, Completion, MetaRecord, NODE_GROUP},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -339,6 +343,55 @@ impl HardStateWriter {
         });
         Ok(())
     }
+}
+
+/// The format of [`FencedNodes`], and its flag for a forced metadata group.
+const FENCED_FORMAT: u8 = 1;
+const HAS_METADATA: u8 = 1;
+
+/// The nodes that this node has permanently fenced off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FencedNodes {
+    /// The newest recovery that this node takes part in. Only that one may create a group here.
+    pub id: RecoveryId,
+    /// The nodes declared permanently lost.
+    pub lost: BTreeSet<NodeId>,
+    /// Set if a new metadata group was forced on the local replica; the map records it afterwards.
+    pub metadata: Option<RecoveredShard>,
+}
+
+impl FencedNodes {
+    /// Encodes the fenced nodes.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut writer = Writer::new(FENCED_FORMAT, 64);
+        put_fenced_nodes(&mut writer, self);
+        writer.finish()
+    }
+
+    /// Decodes the fenced nodes.
+    ///
+    /// # Errors
+    /// An unknown format or malformed bytes.
+    pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
+        let mut reader = Reader::open("fenced nodes", bytes, FENCED_FORMAT)?;
+        let fenced = fenced_nodes(&mut reader)?;
+        reader.end()?;
+        Ok(fenced)
+    }
+}
+
+pub(crate) fn put_fenced_nodes(writer: &mut Writer, fenced: &FencedNodes) {
+    put_recovery_id(writer, fenced.id);
+    put_nodes(writer, &fenced.lost);
+    writer.u8(if fenced.metadata.is_some() { HAS_METADATA } else { 0 });
+    fenced.metadata.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
+}
+
+pub(crate) fn fenced_nodes(reader: &mut Reader) -> Result<FencedNodes, StorageError> {
+    let (id, lost) = (recovery_id(reader)?, nodes(reader)?);
+    let has_metadata = reader.flags(HAS_METADATA)? & HAS_METADATA != 0;
+    Ok(FencedNodes { id, lost, metadata: if has_metadata { Some(recovered_shard(reader)?) } else { None } })
 }
 
 #[cfg(test)]

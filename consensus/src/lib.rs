@@ -9,17 +9,23 @@
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
+//! Imports point one way: `node`, then `recovery` and `replicas`, then `cp`, `ap` and `metadata`, then `context`,
+//! `net`, `clock` and the other shared modules. The tidy test checks this.
+//!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
 
 pub mod ap;
 pub mod batching;
 pub mod clock;
+pub mod codec;
 pub mod config;
-mod context;
+pub mod context;
 pub mod cp;
+mod dot_allocator;
 mod durability;
 pub mod env;
+mod error;
 pub mod feed;
 pub mod hard_state;
 pub mod health;

@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** Every background task of a node is listed here, and none outlives [`Workers::stop`].
 
-use crate::node::{WorkerFailure, WorkerStatus};
+use crate::status::{WorkerFailure, WorkerStatus};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
@@ -20,6 +20,11 @@ const LOG_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// The result of one step.
 pub type StepResult = Result<(), String>;
+
+/// The result of a step that continued after these failures.
+pub(crate) fn join_failures(failures: Vec<String>) -> StepResult {
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+}
 
 /// The background tasks of one node.
 pub struct Workers {

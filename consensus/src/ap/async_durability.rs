@@ -146,7 +146,7 @@ impl ApReplica {
     }
 
     async fn notify_unclean_restart(&self, peer: (ReplicaId, NodeId)) {
-        let mut request = crate::cp::codec::begin(8);
+        let mut request = crate::codec::begin(8);
         request.put_u64(self.boot());
         if let Err(error) =
             self.send(MessageKind::UncleanRestart, Lane::Control, peer, request.freeze(), RPC_TIMEOUT).await
@@ -159,7 +159,7 @@ impl ApReplica {
     /// Schedules a full repair of a peer that may have lost acknowledged writes.
     pub(super) async fn handle_unclean_restart(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
         let mut reader =
-            crate::cp::codec::Reader::open(payload, "an unclean restart notice").map_err(|error| error.to_string())?;
+            crate::codec::Reader::open(payload, "an unclean restart notice").map_err(|error| error.to_string())?;
         let boot = reader.u64().map_err(|error| error.to_string())?;
         reader.end().map_err(|error| error.to_string())?;
         if self.unclean_boot_of(from) != boot {

@@ -10,8 +10,8 @@
 //! no record older than the interval is unsynced.
 
 use crate::{
+    context::NodeContext,
     durability::{poison_if_fatal, wait_durable},
-    replicas::NodeContext,
 };
 use bytes::Bytes;
 use kvorum_api::GroupId;

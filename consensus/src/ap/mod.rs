@@ -28,4 +28,3 @@ mod startup;
 mod write;
 
 pub use replica::ApReplica;
-pub(crate) use write::dot_allocator::DotAllocators;

@@ -10,14 +10,15 @@ use super::{
     read::replicated_dots::ReplicatedDots,
     repair::{ack_watermark::AckWatermark, anti_entropy::PeerRepair, tombstone_gc::GcState},
     startup::recover,
-    write::{crdt::PendingEntries, dot_allocator::DotAllocator, lost_updates::LostUpdates, queue::WriteQueue},
+    write::{crdt::PendingEntries, lost_updates::LostUpdates, queue::WriteQueue},
 };
 use crate::{
     config::ShardConfig,
+    context::NodeContext,
+    dot_allocator::DotAllocator,
     durability::poison_if_fatal,
+    error::StartError,
     metadata::ReplicaState,
-    node::StartError,
-    replicas::NodeContext,
     replicator::{ReplicaStatus, Role},
 };
 use arc_swap::ArcSwap;

@@ -27,16 +27,8 @@ use super::{
     types::{Member, Runtime, Types},
     write::{cross_shard_batch::CrossShardBatcher, proposer::Proposer, queue::ProposalQueue},
 };
-use crate::{
-    clock::hlc::Hlc,
-    env::Env,
-    health::Health,
-    net::peers::Peers,
-    node::{ShardConfig, SizeLimits, StartError, Timing},
-    rate_limit::RateLimiter,
-};
-use arc_swap::ArcSwap;
-use kvorum_api::{Actor, GroupId, NodeId, ReplicaId};
+use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError};
+use kvorum_api::{GroupId, ReplicaId};
 use kvorum_storage::{CpShard, cp_shard::ShardSpec};
 use openraft::{
     Config, Raft, SnapshotPolicy,
@@ -63,9 +55,6 @@ const APPEND_ENTRIES_MAX: u64 = 1_024;
 /// Watch channel of openraft's role.
 type RoleReceiver = openraft::alias::WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
-/// Client addresses of all nodes, for leader hints. Updated from the cluster map.
-pub type Addresses = Arc<ArcSwap<BTreeMap<NodeId, String>>>;
-
 /// Options for starting one Raft instance of a replica.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
@@ -82,26 +71,10 @@ pub struct OpenOptions {
 /// What a group needs from its node.
 #[derive(Clone)]
 pub struct GroupContext {
-    /// Storage, network, clock and randomness.
-    pub env: Env,
+    /// The state shared by all replicas of the node.
+    pub node: Arc<NodeContext>,
     /// The shard and its initial members.
     pub config: ShardConfig,
-    /// This node and its start count.
-    pub actor: Actor,
-    /// Client addresses, for leader hints.
-    pub nodes: Addresses,
-    /// Timings.
-    pub timing: Timing,
-    /// Queue and log size limits.
-    pub size_limits: SizeLimits,
-    /// The node's clock.
-    pub hlc: Arc<Hlc>,
-    /// The node's degraded states.
-    pub health: Arc<Health>,
-    /// RPC to other nodes.
-    pub peers: Arc<Peers>,
-    /// The node's rate limit for sending snapshots.
-    pub rate_limiter: Arc<RateLimiter>,
     /// The node's cross-shard batcher.
     pub batcher: Arc<CrossShardBatcher>,
 }
@@ -126,7 +99,7 @@ impl Group {
     /// # Errors
     /// Storage cannot be opened, or openraft fails to start.
     pub async fn open(context: GroupContext) -> Result<Arc<Group>, StartError> {
-        let shard = open_shard(&context.env, &context.config).await?;
+        let shard = open_shard(&context.node.env, &context.config).await?;
         let token = Arc::new(ApplyFence::default()).new_token();
         let promised_before = Instant::now();
         let options = OpenOptions { token, may_restore: false, may_campaign: true, promised_before };
@@ -144,8 +117,8 @@ impl Group {
     ) -> Result<Arc<Group>, StartError> {
         let shard_id = context.config.shard;
         let start_error = |why: String| StartError::Group { shard: shard_id, why };
-        let Some(replica) = context.config.replica_on(context.actor.node) else {
-            return Err(start_error(format!("node {} holds none of its replicas", context.actor.node)));
+        let Some(replica) = context.config.replica_on(context.node.actor.node) else {
+            return Err(start_error(format!("node {} holds none of its replicas", context.node.actor.node)));
         };
         let store = open_store(&context, shard).await?;
         let config = raft_config(&context, &options).validate().map_err(|error| start_error(error.to_string()))?;
@@ -214,7 +187,7 @@ impl Group {
     /// # Errors
     /// openraft rejects the initialization.
     pub async fn initialize(&self) -> Result<(), StartError> {
-        let initial_members = &self.core.context.config.initial_members;
+        let initial_members = &self.core.config.initial_members;
         let members: BTreeMap<u64, Member> =
             initial_members.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
         let initialized = self
@@ -303,9 +276,9 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
 }
 
 async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
-    let Env { engine, journal, blocking, .. } = &context.env;
+    let Env { engine, journal, blocking, .. } = &context.node.env;
     let parts = (journal.clone(), engine.clone(), blocking.clone());
-    let (health, read_bytes_max) = (context.health.clone(), context.size_limits.proposal_bytes_max);
+    let (health, read_bytes_max) = (context.node.health.clone(), context.node.size_limits.proposal_bytes_max);
     Ok(blocking.run(move || ReplicaStore::open(parts, shard, health, read_bytes_max)).await?)
 }
 
@@ -319,7 +292,7 @@ fn seed(core: &GroupState, instance: u64) -> u64 {
 }
 
 fn raft_config(context: &GroupContext, options: &OpenOptions) -> Config {
-    let timing = context.timing;
+    let timing = context.node.timing;
     Config {
         cluster_name: format!("shard {}", GroupId::from(context.config.shard)),
         // openraft uses this as the heartbeat RPC timeout, so it must exceed the round trip. The ticker sends the

@@ -10,19 +10,13 @@
 //! entries are in the journal and outlive the Raft instance. The agreement only avoids an election when the group
 //! wakes.
 
-use super::{
-    codec::{DecodeError, Reader, begin, put_bytes, raft::decode_vote},
-    group::Group,
-    metrics,
-    state::RaftRole,
-    types::LogId,
-};
+use super::{codec::raft::decode_vote, group::Group, metrics, state::RaftRole, types::LogId};
 use crate::{
+    codec::{DecodeError, Reader, begin, put_bytes},
     net::{
         peers::{MessageKind, Outgoing},
         transport::Lane,
     },
-    replicas::hibernate::policy::{HibernateInputs, Voter},
 };
 use bytes::{BufMut, Bytes};
 use futures::future::join_all;
@@ -31,6 +25,36 @@ use kvorum_storage::Journal;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
+
+/// One voter, as the leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Voter {
+    /// The voter's id.
+    pub replica: ReplicaId,
+    /// The last index known to be in its log.
+    pub matched: Option<u64>,
+    /// Whether its node is lost.
+    pub is_lost: bool,
+}
+
+/// What a leader checks before hibernating its group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HibernateInputs {
+    /// The current term, if this replica leads and has committed an entry in it.
+    pub leader_term: Option<u64>,
+    /// Whether the initial settings are applied.
+    pub is_initialized: bool,
+    /// Whether anything is queued, in flight or being installed.
+    pub is_busy: bool,
+    /// The last index of its log.
+    pub last: Option<u64>,
+    /// The last index applied.
+    pub applied: Option<u64>,
+    /// The last index flushed by the engine.
+    pub flushed: u64,
+    /// All voters, including the leader.
+    pub voters: Vec<Voter>,
+}
 
 /// A leader's request to hibernate: its term and last log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

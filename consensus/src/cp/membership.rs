@@ -9,7 +9,6 @@ use super::{
     group::Group,
     types::{LogId, Member, Types},
 };
-use crate::replicas::operator::steps::MembershipView;
 use kvorum_api::{NodeId, ReplicaId};
 use kvorum_storage::{CpShard, cp_shard::ShardState};
 use openraft::{ChangeMembers, ServerState, async_runtime::Instant as _, raft::Precondition};
@@ -18,6 +17,31 @@ use std::{
     time::Duration,
 };
 use tokio::time::timeout;
+
+/// A leader's view of its group's membership.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MembershipView {
+    /// The leader itself.
+    pub me: ReplicaId,
+    /// One voter set, or two in a joint configuration.
+    pub voters: Vec<BTreeSet<ReplicaId>>,
+    /// Non-voting replicas.
+    pub learners: BTreeSet<ReplicaId>,
+    /// Whether the newest membership is committed.
+    pub is_committed: bool,
+    /// The learner's lag in entries; `None` = it has not responded yet.
+    pub lag: Option<u64>,
+    /// Replicas that responded recently, including the leader.
+    pub responsive: BTreeSet<ReplicaId>,
+}
+
+impl MembershipView {
+    /// Whether there is a joint configuration or a learner.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.voters.len() != 1 || !self.learners.is_empty()
+    }
+}
 
 /// The term and membership on which a membership change was decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

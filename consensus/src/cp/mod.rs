@@ -34,7 +34,6 @@ pub mod storage;
 pub mod types;
 mod write;
 
-pub use crate::rate_limit::RateLimiter;
-pub use group::{Addresses, Group, GroupContext};
-pub use membership::Members;
+pub use group::{Group, GroupContext};
+pub use membership::{Members, MembershipView};
 pub use write::cross_shard_batch::CrossShardBatcher;

@@ -145,13 +145,13 @@ impl Group {
     }
 
     fn receipt(&self, position: LogPosition, version: Option<Version>, staleness: Option<Duration>) -> Receipt {
-        let GroupState { context, .. } = &*self.core;
+        let GroupState { context, config, .. } = &*self.core;
         Receipt {
             mode: Mode::Cp,
             level: None,
-            shard: context.config.shard,
+            shard: config.shard,
             epoch: self.epoch(),
-            incarnation: context.config.incarnation,
+            incarnation: config.incarnation,
             node: context.actor.node,
             version,
             position,

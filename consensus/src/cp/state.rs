@@ -4,6 +4,7 @@
 //! them.
 
 use super::{
+    CrossShardBatcher,
     codec::message::{AppendExtras, LocalTime, ReplyExtras},
     group::GroupContext,
     read::{
@@ -14,6 +15,7 @@ use super::{
     storage::ReplicaStore,
     types::{Metrics, Types},
 };
+use crate::{config::ShardConfig, context::NodeContext};
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
@@ -32,7 +34,9 @@ pub(crate) type MetricsReceiver = openraft::alias::WatchReceiverOf<Types, Metric
 
 /// The shared state of one Raft replica.
 pub(crate) struct GroupState {
-    pub(crate) context: GroupContext,
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) config: ShardConfig,
+    pub(crate) batcher: Arc<CrossShardBatcher>,
     pub(crate) replica: ReplicaId,
     pub(crate) group: GroupId,
     pub(crate) store: Arc<ReplicaStore>,
@@ -77,9 +81,10 @@ impl GroupState {
         store: Arc<ReplicaStore>,
         promised_before: Instant,
     ) -> Arc<Self> {
+        let GroupContext { node: context, config, batcher } = context;
         // HLC timestamps are unique across restarts of the node, so one identifies this run of the replica.
         let run_id = context.hlc.now().0;
-        let may_have_promised = Lease::may_have_promised(&store, &context.config.settings);
+        let may_have_promised = Lease::may_have_promised(&store, &config.settings);
         let lease = Lease::new(&context.timing, may_have_promised.then_some(promised_before));
         Arc::new(GroupState {
             replica,
@@ -98,6 +103,8 @@ impl GroupState {
             ack_times: AckTimes::default(),
             lazy_followers: Arc::default(),
             context,
+            config,
+            batcher,
             store,
         })
     }
@@ -117,7 +124,7 @@ impl GroupState {
     }
 
     pub(crate) fn shard_id(&self) -> ShardId {
-        self.context.config.shard
+        self.config.shard
     }
 
     /// Called once, when the Raft instance is created.
@@ -178,14 +185,12 @@ impl GroupState {
         let known = self.with_metrics(|metrics| {
             metrics.membership_config.membership().get_node(&replica).map(|member| member.node)
         });
-        known.flatten().or_else(|| self.context.config.node_of(ReplicaId(replica)))
+        known.flatten().or_else(|| self.config.node_of(ReplicaId(replica)))
     }
 
     /// The leader's node and client address.
     pub(crate) fn leader_hint(&self, leader: Option<u64>) -> Option<LeaderHint> {
-        let node = self.node_of(leader?)?;
-        let address = self.context.nodes.load().get(&node)?.clone();
-        Some(LeaderHint { node, address })
+        self.context.leader_hint(self.node_of(leader?)?)
     }
 
     /// The minimum number of replicas on which a committed entry is durable.

@@ -15,6 +15,7 @@ pub mod scheduler;
 pub mod service;
 mod wire;
 
+pub use crate::config::METADATA_SHARD;
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow};
 pub use model::{
@@ -27,14 +28,12 @@ pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
 pub use plan::recovery::Recovery;
 pub use scheduler::dry_run::{DryRun, PlannedMove};
 pub use service::MetadataService;
+pub(crate) use service::report_operator_result;
 
 use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
 
 /// The keyspace of the metadata.
 pub const METADATA_KEYSPACE: KeyspaceId = KeyspaceId(0);
-
-/// The shard of the metadata.
-pub const METADATA_SHARD: ShardId = ShardId(0);
 
 /// The group of the metadata.
 pub const METADATA_GROUP: GroupId = GroupId(0);

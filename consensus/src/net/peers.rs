@@ -17,7 +17,7 @@
 use super::{
     envelope::{Envelope, EnvelopeForm, Refusal},
     fencing::{BootId, Identity},
-    handshake::Handshake,
+    handshake::{Handshake, has_met_majority},
     heartbeat::{coalescer::HeartbeatCoalescer, codec::Heartbeat},
     peer_table::{PeerTable, RejectReason, not_in_cluster_message},
     transport::{Lane, Transport, TransportError},
@@ -84,13 +84,13 @@ impl Incoming {
 
 /// This node's RPC interface to all other nodes.
 pub struct Peers {
-    me: Identity,
+    pub(crate) me: Identity,
     transport: Arc<dyn Transport>,
     journal: Arc<dyn Journal>,
-    hlc: Arc<Hlc>,
+    pub(crate) hlc: Arc<Hlc>,
     /// The raw wall clock, sent to peers so that they can measure its skew.
     wall: Clock,
-    health: Arc<Health>,
+    pub(crate) health: Arc<Health>,
     is_admitted: AtomicBool,
     /// When and why a peer with an unverified boot last rejected this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
@@ -154,6 +154,15 @@ impl Peers {
     /// Lets replicas send, once enough peers have confirmed this node's identity in this run.
     pub fn admit(&self) {
         self.is_admitted.store(true, Ordering::Release);
+    }
+
+    /// Lets the replicas take part once a majority has confirmed this node's identity.
+    pub(crate) fn admit_if_known(&self) {
+        let voting_peers = self.quorum_nodes();
+        let responded = self.handshakes().keys().filter(|node| voting_peers.contains(node)).count();
+        if has_met_majority(voting_peers.len() + 1, responded) {
+            self.admit();
+        }
     }
 
     /// Sends one message and returns the payload of its response.

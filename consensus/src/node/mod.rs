@@ -19,106 +19,91 @@
 //! the node's identity during this boot. Nothing here is fenced by an epoch.
 
 mod dispatch;
+mod eligibility;
+mod handshakes;
+#[cfg(test)]
+mod hibernate_tests;
 mod tasks;
 
 use crate::{
     clock::{
         hlc::{BOUND_AHEAD_MS, Hlc},
         jump_guard::GuardedClock,
-        skew::SkewCheck,
     },
-    cp::{CrossShardBatcher, RateLimiter},
+    context::NodeContext,
     env::Env,
     hard_state::HardStateWriter,
-    health::Health,
-    metadata::{ClusterMap, MetadataService, ShardStage},
+    metadata::{BootstrapConfig, ClusterMap, MetadataCommand, MetadataReply, MetadataService, RecoveryId},
     net::{
         fencing::Identity,
-        handshake::{Handshake, HeldReplica, has_met_majority, majority},
+        handshake::majority,
+        liveness::Liveness,
         peers::{Peers, TRACE},
     },
-    replicas::{CpReplica, FlushRequests, Liveness, NodeContext, NodeTasks, ReadyReport, ReplicaRegistry},
+    recovery::{Coordinator, RecoveryPlan},
+    replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
     replicator::Replicator,
     worker::Workers,
 };
-use arc_swap::ArcSwap;
 use bytes::Bytes;
+use eligibility::EligibilityMonitor;
 use futures::future::join_all;
-use kvorum_api::{Actor, GroupId, ShardId, Stamp};
+use handshakes::HandshakeTracker;
+use kvorum_api::{AdminError, ClusterId, GroupId, NodeId, ShardId, Stamp, StartCount};
 use kvorum_storage::StorageError;
-use parking_lot::Mutex;
 use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
-use tasks::HandshakeTracker;
-use thiserror::Error;
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep},
-};
+use tokio::{sync::watch, time::sleep};
 
 pub use crate::{
-    config::{ApConfig, NodeConfig, ShardConfig, SizeLimits, Timing},
+    config::{ApConfig, ShardConfig, SizeLimits, Timing},
+    error::StartError,
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
 };
-
-/// Timeout of a handshake.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of each final write at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why a node failed to start.
-#[derive(Debug, Error)]
-pub enum StartError {
-    /// Its storage could not be opened.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// A shard's group could not be started.
-    #[error("group of shard {shard}: {why}")]
-    Group {
-        /// The shard.
-        shard: ShardId,
-        /// The underlying error.
-        why: String,
-    },
+/// A node's startup configuration. Peer addresses are not part of it; the transport resolves them.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// The cluster it belongs to.
+    pub cluster: ClusterId,
+    /// Its id.
+    pub node: NodeId,
+    /// The start count of this boot. The caller persists it before `start`.
+    pub start: StartCount,
+    /// Random per process; distinguishes two processes started from the same directory image.
+    pub boot_nonce: u64,
+    /// What the initial members create at their first start. This node's row always gives its location; the rest is
+    /// ignored once a map exists.
+    pub bootstrap: BootstrapConfig,
+    /// The newest map persisted by an earlier boot or by joining.
+    pub map: Option<ClusterMap>,
+    /// Client addresses of all nodes, itself included (`host:port`), for leader hints.
+    pub nodes: BTreeMap<NodeId, String>,
+    /// The shards and where their replicas are.
+    pub shards: Vec<ShardConfig>,
+    /// Raft timings.
+    pub timing: Timing,
+    /// Queue and log size limits.
+    pub limits: SizeLimits,
 }
 
 /// A node without its network listeners.
 pub struct Node {
-    pub(crate) env: Env,
-    pub(crate) config: NodeConfig,
-    pub(crate) hlc: Arc<Hlc>,
-    pub(crate) guarded_clock: Arc<GuardedClock>,
-    pub(crate) health: Arc<Health>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) hard_state: HardStateWriter,
-    pub(crate) eligibility: Mutex<Eligibility>,
-    pub(crate) replicas: ReplicaRegistry,
-    pub(crate) metadata: Arc<MetadataService>,
-    /// Held while the local metadata replica is created or taken over, and while nodes are being fenced.
-    pub(crate) takeover_lock: tokio::sync::Mutex<()>,
-    /// Set once the node answers handshakes.
-    pub(crate) is_open: AtomicBool,
-    pub(crate) handshakes: HandshakeTracker,
+    context: Arc<NodeContext>,
+    static_shards: Vec<ShardConfig>,
+    hard_state: Arc<HardStateWriter>,
+    eligibility: EligibilityMonitor,
+    replicas: Arc<ReplicaRegistry>,
+    metadata: Arc<MetadataService>,
+    reconciler: Reconciler,
+    handshakes: HandshakeTracker,
     workers: Workers,
-}
-
-/// The result of the last leader-eligibility check.
-pub(crate) struct Eligibility {
-    /// Whether this node may lead.
-    pub(crate) is_eligible: bool,
-    /// The value last applied to the replicas.
-    pub(crate) is_electable: bool,
-    pub(crate) clock: SkewCheck,
-    pub(crate) sync_overdue: Option<String>,
-    /// When the disk became full.
-    pub(crate) full_since: Option<Instant>,
 }
 
 impl Node {
@@ -144,62 +129,24 @@ impl Node {
         let guarded_clock = GuardedClock::new(env.clock.clone(), offset_max_ms);
         let env = Env { clock: guarded_clock.as_clock(), ..env };
         let hlc = Arc::new(Hlc::bounded(env.clock.clone(), hard_state.at_start().bound, offset_max_ms));
-        let health = Arc::new(Health::default());
         let me =
             Identity { cluster: config.cluster, node: config.node, start: config.start, boot_nonce: config.boot_nonce };
         let nodes: BTreeSet<_> = config.nodes.keys().copied().collect();
-        let peers =
-            Peers::new(me, &nodes, &hard_state.at_start().peers, &wall_env, Arc::clone(&hlc), Arc::clone(&health));
-        let eligibility = Eligibility {
-            is_eligible: true,
-            is_electable: true,
-            clock: SkewCheck::TooFewSamples,
-            sync_overdue: None,
-            full_since: None,
-        };
+        let peers = Peers::new(me, &nodes, &hard_state.at_start().peers, &wall_env, hlc, Arc::default());
         // Nodes fenced in a recovery stay fenced, even if the map does not record it yet.
         peers.fence(&hard_state.fenced_nodes().lost);
-        let liveness = Arc::new(Liveness::new(config.node));
-        let erased_serial = hard_state.erased_serial();
-        let (bootstrap, map) = (config.bootstrap.clone(), config.map.clone());
-        let metadata =
-            MetadataService::new(config.node, (env.clone(), Arc::clone(&peers)), Arc::clone(&liveness), bootstrap, map);
-        let (openings, closings) = NodeContext::limits();
-        let shared = NodeContext {
-            env: env.clone(),
-            actor: Actor { node: config.node, start: config.start },
-            addresses: Arc::new(ArcSwap::from_pointee(config.nodes.clone())),
-            timing: config.timing,
-            size_limits: config.limits,
-            ring_budget: kvorum_storage::changelog::RingBudget::new(config.limits.change_ring_bytes_max),
-            hlc: Arc::clone(&hlc),
-            health: Arc::clone(&health),
-            peers: Arc::clone(&peers),
-            rate_limiter: Arc::new(RateLimiter::new(config.limits.move_bytes_per_second)),
-            batcher: CrossShardBatcher::new(env.idle_probe.clone(), &config.timing),
-            liveness,
-            wake_permits: openings,
-            hibernate_permits: closings,
-            full_repair_permits: Semaphore::new(1),
-            issued: Default::default(),
-            tasks: NodeTasks::default(),
-            flush_requests: FlushRequests::default(),
-            is_electable: AtomicBool::new(true),
-            active: Mutex::default(),
-        };
+        let context = NodeContext::new(env, peers, config.nodes, config.timing, config.limits);
+        let metadata = MetadataService::new(&context, config.bootstrap, config.map);
+        let replicas = Arc::new(ReplicaRegistry::new(Arc::clone(&context), hard_state.erased_serial()));
+        let hard_state = Arc::new(hard_state);
         Ok(Arc::new(Node {
-            env,
-            config,
-            hlc,
-            guarded_clock,
-            health,
-            peers,
+            static_shards: config.shards,
+            eligibility: EligibilityMonitor::new(Arc::clone(&context), guarded_clock),
+            reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
+            context,
             hard_state,
-            eligibility: Mutex::new(eligibility),
-            replicas: ReplicaRegistry::new(Arc::new(shared), erased_serial),
+            replicas,
             metadata,
-            takeover_lock: tokio::sync::Mutex::default(),
-            is_open: AtomicBool::new(false),
             handshakes: HandshakeTracker::default(),
             workers: Workers::default(),
         }))
@@ -213,45 +160,31 @@ impl Node {
     pub async fn open(self: &Arc<Self>) -> Result<(), StartError> {
         // Must come first: journal batches that an aborted start wrote before this would be attributed to the previous
         // boot.
-        self.hard_state.persist_boot(&self.peers).await?;
+        self.hard_state.persist_boot(&self.context.peers).await?;
         self.wait_for_clock().await;
-        self.hard_state.persist_if_due(&self.hlc, &self.peers).await?;
-        for config in &self.config.shards {
-            self.replicas.open_pinned(config.clone(), ShardStage::Creating).await?;
-        }
-        let map = self.map();
-        self.update_addresses(&map);
-        // If a former replica is not destroyed yet, the reconcile task creates this one later.
-        if let Some(assignment) = self
-            .metadata_assignment(&map)
-            .filter(|assignment| self.replicas.check_can_open(assignment, map.counters.serial).is_ok())
-        {
-            self.replicas.open_or_update(assignment, map.counters.serial).await?;
-        }
-        self.attach_metadata_replica(&map).await;
-        self.replicas.open_initial(&map).await?;
-        self.is_open.store(true, Ordering::Release);
-        self.admit_if_known();
-        self.start_tasks(&self.workers);
+        self.hard_state.persist_if_due(&self.context.hlc, &self.context.peers).await?;
+        self.reconciler.open(&self.static_shards).await?;
+        self.context.peers.admit_if_known();
+        tasks::start_all(self);
         Ok(())
     }
 
     /// Handles one envelope from a peer. Never fails: errors, including malformed input, are returned as refusal
     /// envelopes.
     pub async fn handle(&self, envelope: Bytes) -> Bytes {
-        let request = match self.peers.receive(&envelope) {
+        let request = match self.context.peers.receive(&envelope) {
             Ok(request) => request,
             Err(refusal) => return refusal,
         };
         let trace = request.envelope.trace.clone();
-        TRACE.scope(trace, self.respond(request)).await
+        TRACE.scope(trace, dispatch::respond(self, request)).await
     }
 
     /// The replica of a shard on this node.
     pub fn replicator(&self, shard: ShardId) -> Option<Arc<dyn Replicator>> {
         // If the map already lists a different replica here, the old one is about to stop, and callers must not cache
         // it.
-        let named = self.map().replica_on(shard, self.config.node);
+        let named = self.map().replica_on(shard, self.context.me());
         let is_named = |id| named.is_none_or(|named| named == id);
         let ap_replica = || self.replicas.ap_replica(shard).filter(|replica| is_named(replica.id()));
         match self.replica(shard).filter(|replica| is_named(replica.id())) {
@@ -284,28 +217,75 @@ impl Node {
         Ok(wanted.iter().map(|replica| replica.shard_id()).collect())
     }
 
-    /// Reconciles the local replicas, and the addresses used in leader hints, with `map`. A map older than the last one
-    /// has no effect.
+    /// The metadata service.
+    pub fn metadata(&self) -> &MetadataService {
+        &self.metadata
+    }
+
+    /// The newest map this node has.
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.metadata.map()
+    }
+
+    /// The newest map, as it changes.
+    pub fn watch_map(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.metadata.watch()
+    }
+
+    /// Waits until the local map includes everything committed before this call. Concurrent calls share one request.
+    ///
+    /// # Errors
+    /// Why that could not be confirmed.
+    pub async fn catch_up_with_map(&self, time_limit: Duration) -> Result<(), String> {
+        self.metadata.catch_up(time_limit).await
+    }
+
+    /// Runs a command on the metadata leader.
+    ///
+    /// # Errors
+    /// The command is invalid, or `Unavailable` with its effect.
+    pub async fn change_metadata(
+        &self,
+        command: MetadataCommand,
+        time_limit: Duration,
+    ) -> Result<MetadataReply, AdminError> {
+        self.metadata.command(command, time_limit).await
+    }
+
+    /// Reconciles the local replicas with `map`, unless it is older than the last one.
     ///
     /// # Errors
     /// The first replica that could not be created or destroyed; the others are reconciled.
     pub async fn reconcile(&self, map: &ClusterMap) -> Result<(), StartError> {
-        self.update_addresses(map);
-        if self.replicas.would_erase(map) {
-            self.replicas.record_erased_serial(map.counters.serial);
-            self.hard_state.persist_erased_serial(map.counters.serial, &self.hlc, &self.peers).await?;
-        }
-        self.attach_metadata_replica(map).await;
-        let reconciled = self.replicas.reconcile(map).await;
-        let metadata_result = self.reconcile_metadata(map).await;
-        reconciled.and(metadata_result)
+        self.reconciler.reconcile(map).await
     }
 
-    fn update_addresses(&self, map: &ClusterMap) {
-        if !map.nodes.is_empty() {
-            let addresses = map.nodes.values().map(|row| (row.node, row.client.clone())).collect();
-            self.replicas.context.addresses.store(Arc::new(addresses));
-        }
+    /// How long a node must be unreachable before it can be declared lost.
+    pub fn recover_after(&self) -> Duration {
+        self.context.size_limits.recover_after
+    }
+
+    /// Plans a recovery without the `lost` nodes. Changes nothing.
+    ///
+    /// # Errors
+    /// `lost` is empty, or names an unknown node or this one.
+    pub async fn plan_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan, AdminError> {
+        Coordinator::new(&self.reconciler).plan(lost).await
+    }
+
+    /// Continues from the replicas that survived the loss of these nodes. With `begins_empty`, shards without a
+    /// survivor restart empty. Also finishes an interrupted recovery. Returns the id under which the map records it.
+    ///
+    /// # Errors
+    /// A blocker, in which case no group was created; or the map could not be updated in time, in which case repeat the
+    /// call.
+    pub async fn recover(
+        &self,
+        lost: &BTreeSet<NodeId>,
+        begins_empty: bool,
+        time_limit: Duration,
+    ) -> Result<RecoveryId, AdminError> {
+        Coordinator::new(&self.reconciler).recover(lost, begins_empty, time_limit).await
     }
 
     /// Sets the callback that reports bootstrapped shards led by this node.
@@ -315,12 +295,12 @@ impl Node {
 
     /// The failure detector.
     pub fn liveness(&self) -> &Arc<Liveness> {
-        &self.replicas.context.liveness
+        &self.context.liveness
     }
 
     /// Snapshot bytes that this node has sent to joining and lagging replicas.
     pub fn move_bytes(&self) -> u64 {
-        self.replicas.context.rate_limiter.sent_bytes()
+        self.context.rate_limiter.sent_bytes()
     }
 
     /// The registry of local replicas.
@@ -330,7 +310,7 @@ impl Node {
 
     /// The current HLC stamp, capped so that other nodes accept it.
     pub fn stamp(&self) -> Stamp {
-        self.hlc.now_advertised()
+        self.context.hlc.now_advertised()
     }
 
     /// Adopts a stamp received from a client, unless it is too far ahead.
@@ -338,18 +318,18 @@ impl Node {
     /// # Errors
     /// How far it is ahead of this node's physical clock, in milliseconds.
     pub fn observe(&self, stamp: Stamp) -> Result<(), u64> {
-        self.hlc.observe(stamp)
+        self.context.hlc.observe(stamp)
     }
 
     /// Sets whether free space is below the low-water mark. Then writes are rejected, deletes and reads are served, and
     /// leadership moves to a node with space if there is one.
     pub fn set_disk_full(&self, why: Option<String>) {
-        self.health.set_disk_full(why);
+        self.context.health.set_disk_full(why);
     }
 
     pub fn status(&self) -> NodeStatus {
-        let eligibility = self.eligibility.lock();
-        let causes = self.health.causes();
+        let eligibility = self.eligibility.state.lock();
+        let causes = self.context.health.causes();
         let degraded = [
             causes.poisoned.map(|why| format!("poisoned: {why}")),
             causes.clock_suspect.map(|why| format!("clock_suspect: {why}")),
@@ -366,7 +346,7 @@ impl Node {
         let differs = replicas
             .iter()
             .filter_map(|replica| Some(format!("differs: shard {}: {}", replica.shard, replica.differs.as_ref()?)));
-        let peers = self.peers.peer_states().into_iter().map(|(node, seen)| PeerStatus {
+        let peers = self.context.peers.peer_states().into_iter().map(|(node, seen)| PeerStatus {
             node,
             start: seen.boot.map(|boot| boot.start),
             heard_ago: seen.last_contact.map(|heard| heard.elapsed()),
@@ -379,24 +359,24 @@ impl Node {
             peers: peers.collect(),
             workers: self.workers.status(),
             clock_offset_ms: eligibility.clock.ahead_ms(),
-            refused: self.peers.rejection(),
+            refused: self.context.peers.rejection(),
         }
     }
 
     /// The `check_cut_off` degraded state, if this node cannot reach a majority of nodes.
     fn check_cut_off(&self) -> Option<String> {
-        let others = self.peers.quorum_nodes();
-        let lost = others.iter().filter(|node| self.liveness().is_lost(**node)).count();
+        let others = self.context.peers.quorum_nodes();
+        let lost = others.iter().filter(|node| self.context.liveness.is_lost(**node)).count();
         let (all, live) = (others.len() + 1, others.len() + 1 - lost);
         (live < majority(all)).then(|| format!("cut_off: {live} of {all} nodes live, as seen from here"))
     }
 
     /// Rejects new requests, transfers leadership, and waits up to `time_limit` for other nodes to take over.
     pub async fn drain(&self, time_limit: Duration) {
-        self.health.set_draining();
+        self.context.health.set_draining();
         {
             // Leadership is transferred here, so the eligibility task need not do it too.
-            let mut eligibility = self.eligibility.lock();
+            let mut eligibility = self.eligibility.state.lock();
             (eligibility.is_eligible, eligibility.is_electable) = (false, false);
         }
         let open = self.replicas.active();
@@ -407,16 +387,17 @@ impl Node {
 
     /// Stops all tasks and replicas, flushes the engine and stops the journal.
     pub async fn stop(&self) {
-        self.health.set_draining();
+        self.context.health.set_draining();
         self.workers.stop().await;
         self.replicas.stop().await;
         // Persist the exact HLC value, so that the next boot need not wait out the unused part of the bound.
-        let final_write = tokio::time::timeout(STOP_TIMEOUT, self.hard_state.persist_final(&self.hlc, &self.peers));
+        let final_write =
+            tokio::time::timeout(STOP_TIMEOUT, self.hard_state.persist_final(&self.context.hlc, &self.context.peers));
         if !matches!(final_write.await, Ok(Ok(()))) {
             tracing::warn!("could not persist the node's hard state at shutdown");
         }
-        let engine = Arc::clone(&self.env.engine);
-        match self.env.blocking.run(move || engine.flush()).await {
+        let engine = Arc::clone(&self.context.env.engine);
+        match self.context.env.blocking.run(move || engine.flush()).await {
             Ok(()) => {
                 if !matches!(tokio::time::timeout(STOP_TIMEOUT, self.replicas.remove_flushed()).await, Ok(Ok(()))) {
                     tracing::warn!("could not finish removing destroyed replicas; the next start will");
@@ -424,56 +405,14 @@ impl Node {
             }
             Err(error) => tracing::warn!(%error, "could not flush the engine at shutdown"),
         }
-        self.env.journal.stop();
-    }
-
-    /// This node's handshake message.
-    pub(crate) fn handshake(&self) -> Handshake {
-        // Only groups that are being bootstrapped are listed, so the message stays small with many groups.
-        let creating = self.replicas.creating();
-        let groups = creating.iter().map(|replica| {
-            (replica.group_id(), HeldReplica { replica: replica.id(), is_pristine: replica.is_pristine() })
-        });
-        Handshake {
-            is_disk_full: self.health.causes().disk_full.is_some(),
-            is_poisoned: self.health.is_poisoned(),
-            groups: groups.collect(),
-            past_boots: self.hard_state.boot_history().past.clone(),
-        }
-    }
-
-    /// The number of nodes that count towards a majority, including this one.
-    pub(crate) fn node_count(&self) -> usize {
-        self.peers.quorum_nodes().len() + 1
-    }
-
-    /// Lets the replicas take part once a majority has confirmed this node's identity.
-    pub(crate) fn admit_if_known(&self) {
-        let voting_peers = self.peers.quorum_nodes();
-        let responded = self.peers.handshakes().keys().filter(|node| voting_peers.contains(node)).count();
-        if has_met_majority(voting_peers.len() + 1, responded) {
-            self.peers.admit();
-        }
+        self.context.env.journal.stop();
     }
 
     /// After a crash the HLC starts slightly ahead of the physical clock. Waits for that to catch up, or other nodes
     /// would reject the stamps. A clock that was set far back is not waited for; skew detection flags it.
     async fn wait_for_clock(&self) {
-        let ahead_ms = self.hlc.highest().ms().saturating_sub(self.hlc.physical_ms());
-        let wait_ms = ahead_ms.saturating_sub(self.config.timing.clock_offset_max.as_millis() as u64 / 2);
+        let ahead_ms = self.context.hlc.highest().ms().saturating_sub(self.context.hlc.physical_ms());
+        let wait_ms = ahead_ms.saturating_sub(self.context.timing.clock_offset_max.as_millis() as u64 / 2);
         sleep(Duration::from_millis(wait_ms.min(BOUND_AHEAD_MS))).await;
-    }
-
-    /// Peer clock offsets measured within `age_max`, and later than `after` if given.
-    pub(crate) fn clock_offsets_ms(&self, age_max: Duration, after: Option<Instant>) -> Vec<i64> {
-        let now = Instant::now();
-        let fresh =
-            |measured: Instant| now.duration_since(measured) <= age_max && after.is_none_or(|after| measured > after);
-        let seen = self.peers.peer_states();
-        seen.values()
-            .filter_map(|seen| seen.clock)
-            .filter(|(_, at)| fresh(*at))
-            .map(|(offset_ms, _)| offset_ms)
-            .collect()
     }
 }

@@ -8,19 +8,20 @@
 //! fenced in id order, so one of two simultaneous recoveries fails before it has fenced any.
 
 use super::{
-    NodeReport, ReplicaReport, ShardAssessment, ShardRecoverability, assess_shards, participant::heard_recently_error,
-    wire::RecoveryRequest,
+    NodeReport, Participant, ReplicaReport, ShardAssessment, ShardRecoverability, assess_shards,
+    participant::heard_recently_error, wire::RecoveryRequest,
 };
 use crate::{
+    context::NodeContext,
     metadata::{
-        ClusterMap, METADATA_SHARD, MetadataCommand, RecoveredShard, Recovery, RecoveryId, RecoveryRow,
-        plan::recovery::metadata_successor, unknown_node,
+        ClusterMap, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery, RecoveryId,
+        RecoveryRow, plan::recovery::metadata_successor, unknown_node,
     },
     net::{
         message::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
-    node::Node,
+    replicas::Reconciler,
 };
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ReplicaId};
@@ -56,19 +57,27 @@ struct NewMetadataGroup {
     voters: Vec<(ReplicaId, NodeId)>,
 }
 
-impl Node {
-    /// How long a node must be unreachable before it can be declared lost.
-    pub fn recover_after(&self) -> Duration {
-        self.config.limits.recover_after
+/// Drives one recovery.
+pub(crate) struct Coordinator<'a> {
+    context: &'a NodeContext,
+    metadata: &'a MetadataService,
+    /// This node is one of the survivors.
+    local: Participant<'a>,
+}
+
+impl<'a> Coordinator<'a> {
+    pub(crate) fn new(reconciler: &'a Reconciler) -> Self {
+        Coordinator {
+            context: &reconciler.context,
+            metadata: &reconciler.metadata,
+            local: Participant::new(reconciler),
+        }
     }
 
-    /// Plans a recovery without the `lost` nodes. Changes nothing.
-    ///
-    /// # Errors
-    /// `lost` is empty, or names an unknown node or this one.
-    pub async fn plan_recovery(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan, AdminError> {
+    /// Collects reports and assesses each shard. Changes nothing.
+    pub(crate) async fn plan(&self, lost: &BTreeSet<NodeId>) -> Result<RecoveryPlan, AdminError> {
         let (reports, mut blockers) = self.collect_reports(lost).await?;
-        let map = self.map();
+        let map = self.metadata.map();
         let assessments = assess_shards(&map, &reports);
         let is_lost = |assessment: &ShardAssessment| {
             matches!(assessment.recoverability, ShardRecoverability::MajorityLost(_) | ShardRecoverability::NoSurvivor)
@@ -87,23 +96,18 @@ impl Node {
         Ok(RecoveryPlan { survivors: reports.into_keys().collect(), blockers, assessments })
     }
 
-    /// Continues from the replicas that survived the loss of these nodes. With `begins_empty`, shards without a
-    /// survivor restart empty. Also finishes an interrupted recovery. Returns the id under which the map records it.
-    ///
-    /// # Errors
-    /// A blocker, in which case no group was created; or the map could not be updated in time, in which case repeat the
-    /// call.
-    pub async fn recover(
+    /// Fences the lost nodes, chooses the new groups and records them in the map.
+    pub(crate) async fn recover(
         &self,
         lost: &BTreeSet<NodeId>,
         begins_empty: bool,
         time_limit: Duration,
     ) -> Result<RecoveryId, AdminError> {
-        let plan = self.plan_recovery(lost).await?;
+        let plan = self.plan(lost).await?;
         if !plan.blockers.is_empty() {
             return Err(refused(plan.blockers.join("; ")));
         }
-        let map = self.map();
+        let map = self.metadata.map();
         let is_recoverable =
             |assessment: &ShardAssessment| assessment.chosen().is_some() || assessment.is_unrecorded(&map);
         if !begins_empty && !plan.assessments.iter().any(is_recoverable) {
@@ -117,10 +121,10 @@ impl Node {
                 gone.join(", ")
             )));
         }
-        let id = RecoveryId { stamp: self.hlc.now(), node: self.config.node };
+        let id = RecoveryId { stamp: self.context.hlc.now(), node: self.context.me() };
         let reports = self.fence_on_survivors(id, lost, &plan.survivors).await?;
         self.sync_newest_map(&reports).await?;
-        let map = self.map();
+        let map = self.metadata.map();
         let assessments = assess_shards(&map, &reports);
         let mut row = RecoveryRow { id, lost: lost.clone(), ..RecoveryRow::default() };
         row.revision = reports.values().map(|report| report.revision).max().unwrap_or(0);
@@ -148,7 +152,7 @@ impl Node {
         let mut blockers = Vec::new();
         let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
         let mut queried = BTreeSet::new();
-        let mut to_query = BTreeSet::from([self.config.node]);
+        let mut to_query = BTreeSet::from([self.context.me()]);
         while !to_query.is_empty() {
             let responses =
                 join_all(to_query.iter().map(|node| self.call_survivor(*node, RecoveryRequest::Report(lost.clone()))))
@@ -166,21 +170,21 @@ impl Node {
             let known = reports.values().flat_map(|report| &report.nodes).copied();
             to_query = known.filter(|node| !queried.contains(node) && !lost.contains(node)).collect();
         }
-        let map = self.map();
+        let map = self.metadata.map();
         let is_known = |node: &NodeId| {
             map.fenced_nodes().contains(node) || reports.values().any(|report| report.nodes.contains(node))
         };
         if let Some(node) = lost.iter().find(|node| !is_known(node)) {
             return Err(unknown_node(&map, *node));
         }
-        if lost.is_empty() || lost.contains(&self.config.node) {
-            let me = self.config.node;
+        if lost.is_empty() || lost.contains(&self.context.me()) {
+            let me = self.context.me();
             return Err(refused(format!(
                 "name the nodes that are permanently gone; node {me}, which received this request, is not one"
             )));
         }
         for (node, report) in &reports {
-            let required_silence = self.recover_after();
+            let required_silence = self.context.size_limits.recover_after;
             let heard = report.unreachable_for.iter().filter(|(_, silence)| **silence < required_silence);
             blockers
                 .extend(heard.map(|(lost, silence)| heard_recently_error(*node, *lost, *silence, required_silence)));
@@ -219,7 +223,7 @@ impl Node {
     /// Adopts the newest map that any survivor has.
     async fn sync_newest_map(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Result<(), AdminError> {
         let newest = reports.iter().max_by_key(|(_, report)| report.revision);
-        let Some((node, _)) = newest.filter(|(_, report)| report.revision > self.map().revision) else {
+        let Some((node, _)) = newest.filter(|(_, report)| report.revision > self.metadata.map().revision) else {
             return Ok(());
         };
         let synced = self.metadata.sync_once_from(*node).await;
@@ -261,8 +265,8 @@ impl Node {
     }
 
     async fn call_survivor(&self, node: NodeId, request: RecoveryRequest) -> Result<NodeReport, String> {
-        if node == self.config.node {
-            return self.serve_recovery_request(request).await;
+        if node == self.context.me() {
+            return self.local.serve(request).await;
         }
         let no_replica = ReplicaId(0);
         let message = Outgoing {
@@ -275,7 +279,7 @@ impl Node {
             payload: request.encode(),
             timeout: RPC_TIMEOUT,
         };
-        let response = self.peers.call(message).await.map_err(|error| match error {
+        let response = self.context.peers.call(message).await.map_err(|error| match error {
             CallError::Refused(why) => why,
             CallError::Unreachable(_) | CallError::Timeout(_) => error.to_string(),
         })?;

@@ -18,21 +18,9 @@ mod plan;
 mod report;
 mod wire;
 
+pub use crate::hard_state::FencedNodes;
+pub(crate) use coordinator::Coordinator;
 pub use coordinator::RecoveryPlan;
+pub(crate) use participant::Participant;
 pub use plan::{ShardAssessment, ShardRecoverability, assess_shards};
 pub use report::{NodeReport, ReplicaReport};
-
-use crate::metadata::{RecoveredShard, RecoveryId};
-use kvorum_api::NodeId;
-use std::collections::BTreeSet;
-
-/// The nodes that this node has permanently fenced off.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FencedNodes {
-    /// The newest recovery that this node takes part in. Only that one may create a group here.
-    pub id: RecoveryId,
-    /// The nodes declared permanently lost.
-    pub lost: BTreeSet<NodeId>,
-    /// Set if a new metadata group was forced on the local replica; the map records it afterwards.
-    pub metadata: Option<RecoveredShard>,
-}

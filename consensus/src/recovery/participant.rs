@@ -7,12 +7,14 @@
 //! **Invariant.** The fenced set only grows, because a new group may already rely on it. After fencing, a reported log
 //! cannot change in any client-visible way, since the nodes needed to commit more are fenced.
 
-use super::{FencedNodes, NodeReport, ReplicaReport, wire::RecoveryRequest};
+use super::{NodeReport, ReplicaReport, wire::RecoveryRequest};
 use crate::{
+    context::NodeContext,
     cp::storage::force_new_group::log_end,
-    metadata::{METADATA_SHARD, RecoveredShard, RecoveryId},
+    hard_state::{FencedNodes, HardStateWriter},
+    metadata::{METADATA_SHARD, MetadataService, RecoveredShard, RecoveryId},
     net::peers::VerifiedRequest,
-    node::Node,
+    replicas::{Reconciler, ReplicaRegistry},
 };
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId};
@@ -37,17 +39,31 @@ pub(super) fn heard_recently_error(
     )
 }
 
-impl Node {
+/// Serves the coordinator's requests.
+pub(crate) struct Participant<'a> {
+    context: &'a NodeContext,
+    replicas: &'a ReplicaRegistry,
+    metadata: &'a MetadataService,
+    hard_state: &'a HardStateWriter,
+    reconciler: &'a Reconciler,
+}
+
+impl<'a> Participant<'a> {
+    pub(crate) fn new(reconciler: &'a Reconciler) -> Self {
+        let Reconciler { context, replicas, metadata, hard_state, .. } = reconciler;
+        Participant { context, replicas, metadata, hard_state, reconciler }
+    }
+
     /// Handles a recovery RPC from a peer.
-    pub(crate) async fn handle_recovery(&self, request: &VerifiedRequest) -> Result<Bytes, String> {
+    pub(crate) async fn handle(&self, request: &VerifiedRequest) -> Result<Bytes, String> {
         let recovery_request =
             RecoveryRequest::decode(request.envelope.payload.clone()).map_err(|error| error.to_string())?;
-        self.serve_recovery_request(recovery_request).await.map(|recovery_report| recovery_report.encode())
+        self.serve(recovery_request).await.map(|recovery_report| recovery_report.encode())
     }
 
     /// Carries out a request and returns this node's report.
-    pub(super) async fn serve_recovery_request(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, String> {
-        if !self.is_open.load(std::sync::atomic::Ordering::Acquire) {
+    pub(super) async fn serve(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, String> {
+        if !self.reconciler.is_open() {
             return Err("it is starting".to_owned());
         }
         match recovery_request {
@@ -61,10 +77,10 @@ impl Node {
     }
 
     async fn recovery_report(&self, lost: &BTreeSet<NodeId>) -> Result<NodeReport, String> {
-        let map = self.map();
+        let map = self.metadata.map();
         let replicas = self.replicas.all();
-        let journal = self.env.journal.clone();
-        let reports = self.env.blocking.run(move || {
+        let journal = self.context.env.journal.clone();
+        let reports = self.context.env.blocking.run(move || {
             let held = replicas.iter().map(|replica| {
                 let end = log_end(&*journal, replica.shard())?;
                 Ok(ReplicaReport {
@@ -81,7 +97,7 @@ impl Node {
         let mut reports = reports.await.map_err(|error| error.to_string())?;
         // A replica that is in the journal but not opened yet may still be a voter, and must not be counted as lost.
         let unopened =
-            self.env.journal.groups().into_iter().filter(|group| {
+            self.context.env.journal.groups().into_iter().filter(|group| {
                 *group != NODE_GROUP && reports.iter().all(|report| GroupId::from(report.shard) != *group)
             });
         let unopened = unopened.filter_map(|group| {
@@ -102,7 +118,7 @@ impl Node {
 
     /// How long each of these nodes has been unreachable during this boot.
     fn silence_of(&self, lost: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Duration> {
-        let (seen, age) = (self.peers.peer_states(), self.liveness().age());
+        let (seen, age) = (self.context.peers.peer_states(), self.context.liveness.age());
         let fenced = self.hard_state.fenced_nodes().lost;
         let silence = |node: &NodeId| match seen.get(node).and_then(|seen| seen.last_contact) {
             // A fenced node counts as unreachable forever.
@@ -115,51 +131,51 @@ impl Node {
 
     /// Permanently fences off the lost nodes.
     async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, String> {
-        let _one_at_a_time = self.takeover_lock.lock().await;
-        let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.config.limits.recover_after);
+        let _one_at_a_time = self.reconciler.takeover_lock.lock().await;
+        let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.context.size_limits.recover_after);
         if fenced.id > id {
             return Err(format!("a later recovery, {}, was begun through node {}", fenced.id, fenced.id.node));
         }
-        if lost.contains(&self.config.node) {
+        if lost.contains(&self.context.me()) {
             return Err("it was declared lost but is running".to_owned());
         }
         if let Some((node, silence)) =
             self.silence_of(&lost).into_iter().find(|(_, silence)| *silence < required_silence)
         {
-            return Err(heard_recently_error(self.config.node, node, silence, required_silence));
+            return Err(heard_recently_error(self.context.me(), node, silence, required_silence));
         }
-        self.peers.fence(&lost);
+        self.context.peers.fence(&lost);
         let new_fenced = FencedNodes { id, lost: &fenced.lost | &lost, metadata: fenced.metadata };
-        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
+        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.context.hlc, &self.context.peers).await;
         persisted.map_err(|error| format!("it could not persist the fenced nodes: {error}"))?;
         tracing::warn!(recovery = %id, ?lost, "permanently fenced off the lost nodes");
         // The fenced nodes no longer count towards the handshake majority.
-        self.admit_if_known();
+        self.context.peers.admit_if_known();
         self.recovery_report(&BTreeSet::new()).await
     }
 
     /// Forces a new group on the local metadata replica.
     async fn force_new_metadata_group(&self, id: RecoveryId, recovered: RecoveredShard) -> Result<(), String> {
-        let _one_at_a_time = self.takeover_lock.lock().await;
+        let _one_at_a_time = self.reconciler.takeover_lock.lock().await;
         let fenced = self.hard_state.fenced_nodes();
         if fenced.id != id {
             return Err(format!("it takes part in recovery {}, not in {id}", fenced.id));
         }
         let group = GroupId::from(METADATA_SHARD);
         let replica =
-            self.replicas.get(group).filter(|replica| Some((replica.id(), self.config.node)) == recovered.source);
+            self.replicas.get(group).filter(|replica| Some((replica.id(), self.context.me())) == recovered.source);
         let Some(replica) = replica else {
             return Err("it does not hold that replica of the metadata any more".to_owned());
         };
         let new_fenced = FencedNodes { metadata: Some(recovered), ..fenced };
-        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.hlc, &self.peers).await;
+        let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.context.hlc, &self.context.peers).await;
         persisted.map_err(|error| format!("it could not persist the new metadata group: {error}"))?;
         let config = replica.assignment().config.clone();
         let transferred = self.replicas.transfer_to_successor(&config, replica.id(), recovered.successor).await;
         // Reopen the replica that the journal now records: the successor or, after a failure, the old one.
-        let map = self.map();
+        let map = self.metadata.map();
         self.metadata.set_local_replica(None).await;
-        let held = self.reconcile_metadata_locked(&map).await;
+        let held = self.reconciler.reconcile_metadata_locked(&map).await;
         transferred.and(held).map_err(|error| error.to_string())
     }
 }

@@ -1,6 +1,6 @@
 //! A surviving node's report for unsafe recovery.
 
-use super::FencedNodes;
+use crate::hard_state::FencedNodes;
 use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId};
 use std::{
     collections::{BTreeMap, BTreeSet},

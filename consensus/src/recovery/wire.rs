@@ -12,10 +12,13 @@
 //!
 //! **Invariant.** Decoding never panics. Numbers are append-only.
 
-use super::{FencedNodes, NodeReport, ReplicaReport};
-use crate::metadata::{
-    RecoveredShard, RecoveryId,
-    codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
+use super::{NodeReport, ReplicaReport};
+use crate::{
+    hard_state::{fenced_nodes, put_fenced_nodes},
+    metadata::{
+        RecoveredShard, RecoveryId,
+        codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, ShardId};
@@ -27,7 +30,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 const FORMAT: u8 = 1;
 
-const HAS_METADATA: u8 = 1;
 const HAS_LOGGED: u8 = 1;
 
 /// Minimum encoded size of a replica report.
@@ -77,40 +79,6 @@ impl RecoveryRequest {
         reader.end()?;
         Ok(request)
     }
-}
-
-impl FencedNodes {
-    /// Encodes the fenced nodes.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 64);
-        put_fenced_nodes(&mut writer, self);
-        writer.finish()
-    }
-
-    /// Decodes the fenced nodes.
-    ///
-    /// # Errors
-    /// An unknown format or malformed bytes.
-    pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("fenced nodes", bytes, FORMAT)?;
-        let fenced = fenced_nodes(&mut reader)?;
-        reader.end()?;
-        Ok(fenced)
-    }
-}
-
-fn put_fenced_nodes(writer: &mut Writer, fenced: &FencedNodes) {
-    put_recovery_id(writer, fenced.id);
-    put_nodes(writer, &fenced.lost);
-    writer.u8(if fenced.metadata.is_some() { HAS_METADATA } else { 0 });
-    fenced.metadata.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
-}
-
-fn fenced_nodes(reader: &mut Reader) -> Result<FencedNodes, StorageError> {
-    let (id, lost) = (recovery_id(reader)?, nodes(reader)?);
-    let has_metadata = reader.flags(HAS_METADATA)? & HAS_METADATA != 0;
-    Ok(FencedNodes { id, lost, metadata: if has_metadata { Some(recovered_shard(reader)?) } else { None } })
 }
 
 impl NodeReport {

@@ -5,7 +5,7 @@
 //! It is then erased at once. Leftovers of an interrupted erase are found in the journal with the other orphans.
 
 use super::{Assignment, ReplicaRegistry, assignment_of, gc::erase_error};
-use crate::{ap::ApReplica, cp::storage::destroy, metadata::ClusterMap, node::StartError};
+use crate::{ap::ApReplica, cp::storage::destroy, error::StartError, metadata::ClusterMap};
 use kvorum_api::{GroupId, Mode, ShardId};
 use std::sync::Arc;
 

@@ -20,28 +20,38 @@ use crate::{
     config::ShardConfig,
     context::NodeContext,
     cp::{
-        Group,
+        CrossShardBatcher, Group, GroupContext,
         group::{OpenOptions, open_shard},
         hibernate::last_leader,
         membership::is_applied_member,
         storage::{apply_fence::ApplyFence, destroy::erase, force_new_group::write_first_entry},
     },
+    error::StartError,
     metadata::ShardStage,
     net::liveness::NodeLiveness,
-    node::StartError,
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
 use kvorum_storage::{CpShard, StorageError, planted};
 use parking_lot::Mutex;
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    time::Instant,
+};
+
+/// Maximum concurrent wakes.
+const WAKES_MAX: usize = 16;
+
+/// Maximum concurrent hibernations.
+const HIBERNATIONS_MAX: usize = 16;
 
 /// The pause after a rejected or unanswered hibernate request. Each failed attempt wakes the followers that had
 /// hibernated.
@@ -68,9 +78,33 @@ pub(crate) struct Assignment {
     pub(crate) has_operator: bool,
 }
 
+/// What the Raft instances of a node share.
+pub(crate) struct RaftInstances {
+    /// Replicas with a running instance. Tasks that run more than once a second visit only these.
+    pub(super) active: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
+    /// Whether they may campaign.
+    pub(super) is_electable: AtomicBool,
+    pub(super) hibernate_permits: Semaphore,
+    wake_permits: Semaphore,
+    batcher: Arc<CrossShardBatcher>,
+}
+
+impl RaftInstances {
+    pub(super) fn new(context: &NodeContext) -> Arc<Self> {
+        Arc::new(RaftInstances {
+            active: Mutex::default(),
+            is_electable: AtomicBool::new(true),
+            hibernate_permits: Semaphore::new(HIBERNATIONS_MAX),
+            wake_permits: Semaphore::new(WAKES_MAX),
+            batcher: CrossShardBatcher::new(context.env.idle_probe.clone(), &context.timing),
+        })
+    }
+}
+
 /// One replica of a CP shard on this node.
 pub struct CpReplica {
     pub(crate) context: Arc<NodeContext>,
+    instances: Arc<RaftInstances>,
     pub(crate) id: ReplicaId,
     pub(crate) shard: Arc<CpShard>,
     pub(crate) gate: RequestGate,
@@ -106,7 +140,11 @@ pub struct CpReplica {
 
 impl CpReplica {
     /// Opens a replica in the hibernated state, which is read from the journal and the shard.
-    pub(crate) async fn new(context: Arc<NodeContext>, assignment: Assignment) -> Result<Arc<Self>, StartError> {
+    pub(crate) async fn new(
+        context: Arc<NodeContext>,
+        instances: Arc<RaftInstances>,
+        assignment: Assignment,
+    ) -> Result<Arc<Self>, StartError> {
         let (shard_id, me) = (assignment.config.shard, context.me());
         let Some(id) = assignment.config.replica_on(me) else {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
@@ -123,6 +161,7 @@ impl CpReplica {
         };
         Ok(Arc::new_cyclic(|me| CpReplica {
             context,
+            instances,
             id,
             shard,
             gate: RequestGate::default(),
@@ -382,7 +421,7 @@ impl CpReplica {
             return Err(why);
         }
         let context = &self.context;
-        let _permit = context.wake_permits.acquire().await.map_err(|error| error.to_string())?;
+        let _permit = self.instances.wake_permits.acquire().await.map_err(|error| error.to_string())?;
         let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
         let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
         if mode == WakeMode::Initialize && !self.has_log() {
@@ -399,7 +438,11 @@ impl CpReplica {
             may_campaign: mode != WakeMode::Follow,
             promised_before,
         };
-        let group_context = context.group_context(self.assignment().config.clone());
+        let group_context = GroupContext {
+            node: context.clone(),
+            config: self.assignment().config.clone(),
+            batcher: self.instances.batcher.clone(),
+        };
         let group =
             Group::open_on(group_context, self.shard.clone(), options).await.map_err(|error| error.to_string())?;
         tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
@@ -407,8 +450,8 @@ impl CpReplica {
         *self.redirects.lock() = None;
         self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
         self.active.store(Some(group.clone()));
-        context.active.lock().insert(self.group_id(), self.clone());
-        if !context.is_electable.load(Ordering::Acquire) {
+        self.instances.active.lock().insert(self.group_id(), self.clone());
+        if !self.instances.is_electable.load(Ordering::Acquire) {
             group.mark_ineligible();
         }
         if mode == WakeMode::Campaign {
@@ -446,7 +489,7 @@ impl CpReplica {
             skipped,
         };
         self.active.store(None);
-        self.context.active.lock().remove(&self.group_id());
+        self.instances.active.lock().remove(&self.group_id());
         tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
     }
 
@@ -467,7 +510,7 @@ impl CpReplica {
         // Fence out all earlier instances.
         drop(self.fence.new_token());
         self.active.store(None);
-        self.context.active.lock().remove(&self.group_id());
+        self.instances.active.lock().remove(&self.group_id());
     }
 
     /// Stops the Raft instance at node shutdown.

@@ -15,6 +15,7 @@ pub(crate) mod cp_replica;
 mod gc;
 pub(crate) mod hibernate;
 pub mod operator;
+mod reconciler;
 mod service;
 mod takeover;
 mod tasks;
@@ -22,15 +23,16 @@ mod tasks;
 use crate::{
     ap::ApReplica,
     config::{ApConfig, ShardConfig},
-    metadata::{ClusterMap, ClusterVersion, KeyspaceRow, ShardRow, ShardStage},
-    node::StartError,
+    context::NodeContext,
+    error::StartError,
+    metadata::{ClusterMap, KeyspaceRow, ShardRow, ShardStage, model::settings_of},
 };
+use cp_replica::RaftInstances;
 use futures::future::join_all;
 use hibernate::policy::WakeMode;
-use kvorum_api::{GroupId, Mode, NodeId, ReplicaId, limits};
+use kvorum_api::{GroupId, Mode, NodeId, ReplicaId};
 use kvorum_storage::{
     StorageError,
-    command::Settings,
     journal::{Completion, MetaRecord},
 };
 use parking_lot::{Mutex, RwLock};
@@ -44,19 +46,19 @@ use std::{
 };
 use tokio::time::Instant;
 
-pub(crate) use crate::context::{FlushRequests, NodeContext, NodeTasks};
 pub use crate::net::liveness::{Liveness, NodeLiveness};
 pub(crate) use cp_replica::Assignment;
 pub use cp_replica::CpReplica;
 pub(crate) use hibernate::HandleError;
 pub use hibernate::policy::HibernatedState;
-pub(crate) use operator::report_operator_result;
 pub use operator::transfer_leader::TransferError;
+pub(crate) use reconciler::Reconciler;
 pub use tasks::ReadyReport;
 
 /// The registry of this node's replicas.
 pub struct ReplicaRegistry {
     pub(crate) context: Arc<NodeContext>,
+    instances: Arc<RaftInstances>,
     held: RwLock<BTreeMap<GroupId, Arc<CpReplica>>>,
     /// Replicas whose shard is being created. Handshakes report these.
     creating: Mutex<BTreeMap<GroupId, Arc<CpReplica>>>,
@@ -78,6 +80,7 @@ impl ReplicaRegistry {
     /// Creates an empty registry.
     pub(crate) fn new(context: Arc<NodeContext>, erased_serial: u64) -> Self {
         ReplicaRegistry {
+            instances: RaftInstances::new(&context),
             context,
             held: RwLock::default(),
             creating: Mutex::default(),
@@ -107,7 +110,7 @@ impl ReplicaRegistry {
 
     /// The replicas with a running Raft instance.
     pub fn active(&self) -> Vec<Arc<CpReplica>> {
-        self.context.active.lock().values().cloned().collect()
+        self.instances.active.lock().values().cloned().collect()
     }
 
     /// Opens a replica that never hibernates: the metadata shard, or a statically configured one.
@@ -233,7 +236,7 @@ impl ReplicaRegistry {
 
     async fn open_replica(&self, assignment: Assignment) -> Result<(), StartError> {
         let starts_active = assignment.is_pinned || assignment.stage == ShardStage::Creating;
-        let replica = CpReplica::new(self.context.clone(), assignment).await?;
+        let replica = CpReplica::new(self.context.clone(), self.instances.clone(), assignment).await?;
         self.record_owner(replica.group_id(), replica.id(), &replica.assignment().config.initial_members)?;
         self.held.write().insert(replica.group_id(), replica.clone());
         self.track_creating(&replica);
@@ -277,7 +280,7 @@ impl ReplicaRegistry {
 
     /// Sets whether replicas may campaign, including those woken later.
     pub(crate) async fn set_electable(&self, is_electable: bool) {
-        self.context.is_electable.store(is_electable, Ordering::Release);
+        self.instances.is_electable.store(is_electable, Ordering::Release);
         let active = self.active();
         let groups = active.iter().filter_map(|replica| replica.group());
         join_all(groups.map(|group| async move { group.set_electable(is_electable).await })).await;
@@ -325,18 +328,4 @@ fn assignment_of(map: &ClusterMap, row: &ShardRow) -> Option<Assignment> {
         is_pinned: false,
         has_operator,
     })
-}
-
-/// The desired settings of a shard.
-#[must_use]
-pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: ClusterVersion) -> Settings {
-    Settings {
-        feature_version: feature_version.0,
-        images: keyspace.images,
-        request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
-        request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,
-        range: shard.range.clone(),
-        epoch: shard.epoch,
-        has_leases: keyspace.has_leases,
-    }
 }

@@ -11,7 +11,7 @@
 
 use super::ReplicaRegistry;
 use crate::{
-    config::ShardConfig, cp::storage::force_new_group::force_new_group, metadata::ClusterMap, node::StartError,
+    config::ShardConfig, cp::storage::force_new_group::force_new_group, error::StartError, metadata::ClusterMap,
 };
 use kvorum_api::{GroupId, ReplicaId};
 

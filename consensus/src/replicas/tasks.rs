@@ -111,9 +111,9 @@ impl ReplicaRegistry {
             is_ours && may_hibernate && is_idle
         });
         for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
-            let context = self.context.clone();
+            let instances = self.instances.clone();
             self.context.tasks.spawn(async move {
-                let Ok(_permit) = context.hibernate_permits.acquire().await else { return };
+                let Ok(_permit) = instances.hibernate_permits.acquire().await else { return };
                 if let Err(why) = replica.try_hibernate().await {
                     tracing::debug!(shard = %replica.shard_id(), why, "the group cannot hibernate yet");
                 }

@@ -2,15 +2,15 @@
 
 use crate::support::{BEGIN_MS, Machine, Port, Receiver, TestNetwork};
 pub use crate::support::{context, increment};
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use kvorum_api::{
-    Actor, ClusterId, KeyspaceId, NodeId, ReadError, ReadLevel, ReplicaId, ShardId, Stamp, StartCount, WriteError,
+    ClusterId, KeyspaceId, NodeId, ReadError, ReadLevel, ReplicaId, ShardId, Stamp, StartCount, WriteError,
 };
 use kvorum_consensus::{
     Env, Replicator, WriteResult,
     clock::hlc::Hlc,
+    context::NodeContext,
     cp::{Group, GroupContext},
     health::Health,
     net::{
@@ -292,9 +292,11 @@ impl GroupCluster {
         let nodes: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
         let peers = Peers::new(me, &nodes, &BTreeMap::new(), &env, hlc.clone(), health.clone());
         peers.admit();
+        let addresses = (1..=3).map(|node| (NodeId(node), format!("node{node}:7100"))).collect();
+        let limits = SizeLimits { move_bytes_per_second: 0, ..self.budget };
         let context = GroupContext {
             batcher: kvorum_consensus::cp::CrossShardBatcher::new(env.idle_probe.clone(), &timing),
-            env,
+            node: NodeContext::new(env, peers.clone(), addresses, timing, limits),
             config: ShardConfig {
                 shard: SPEC.shard,
                 keyspace: SPEC.keyspace,
@@ -304,16 +306,6 @@ impl GroupCluster {
                 settings: self.settings.clone(),
                 ap: ApConfig::default(),
             },
-            actor: Actor { node: NodeId(node), start },
-            nodes: Arc::new(ArcSwap::from_pointee(
-                (1..=3).map(|node| (NodeId(node), format!("node{node}:7100"))).collect(),
-            )),
-            timing,
-            size_limits: self.budget,
-            hlc,
-            health: health.clone(),
-            peers: peers.clone(),
-            rate_limiter: Arc::new(kvorum_consensus::cp::RateLimiter::new(0)),
         };
         let group = Group::open(context).await?;
         let last_synced = journal.status().last_synced;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   dependencies  which crate may import which, and restricted identifiers
+//!   layers        imports inside `consensus` point one way
 //!   files         headers, lengths, widths, leftovers, names
 //!   documents     documented rules name existing tests, links resolve
 //! ```
@@ -14,6 +15,7 @@
 mod dependencies;
 mod documents;
 mod files;
+mod layers;
 
 use std::{
     fs,
@@ -93,6 +95,11 @@ fn every_workspace_member_has_dependency_rules() {
     members.sort_unstable();
     listed.sort_unstable();
     assert_eq!(members, listed, "a crate without a row in tidy's table could import anything");
+}
+
+#[test]
+fn consensus_modules_import_only_downwards() {
+    assert_tidy(&sources().iter().flat_map(layers::check_imports).collect::<Vec<_>>());
 }
 
 #[test]

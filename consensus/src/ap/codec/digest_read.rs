@@ -12,7 +12,7 @@
 use super::{ReplyHeader, decode_indexes, decode_versions, encode_indexes, encode_versions};
 use crate::{
     ap::replica::ApReplica,
-    cp::codec::{DecodeError, Reader, begin},
+    codec::{DecodeError, Reader, begin},
 };
 use bytes::{BufMut, Bytes};
 use kvorum_api::Version;

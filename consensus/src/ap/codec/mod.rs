@@ -19,7 +19,7 @@
 pub(crate) mod digest_read;
 pub(crate) mod scan_digest;
 
-use crate::cp::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
+use crate::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
 use kvorum_storage::{Entry, EntryDigest, ap_shard::Superseded};

@@ -13,7 +13,7 @@
 use super::{RangeDigest, ReplyHeader, decode_range_digests, decode_versions, encode_range_digests, encode_versions};
 use crate::{
     ap::replica::ApReplica,
-    cp::codec::{DecodeError, Reader, begin, put_bytes, put_option},
+    codec::{DecodeError, Reader, begin, put_bytes, put_option},
 };
 use bytes::{BufMut, Bytes};
 use kvorum_api::PlacementRange;

@@ -24,9 +24,9 @@ use crate::{
     },
     metadata::{
         ClusterMap, MetadataService, NodeState, OperatorResult, OperatorRow, OperatorState, Origin, ReplicaState, Task,
+        report_operator_result,
     },
     net::{message::MessageKind, transport::Lane},
-    replicas::report_operator_result,
 };
 use bytes::Bytes;
 use futures::future::join_all;

@@ -3,7 +3,6 @@
 mod ack_tracker;
 mod coordinator;
 pub(crate) mod crdt;
-pub(crate) mod dot_allocator;
 pub(crate) mod lost_updates;
 pub(crate) mod queue;
 mod waiter;

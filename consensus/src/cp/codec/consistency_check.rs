@@ -1,6 +1,6 @@
 //! Messages of the replica consistency check, in which a leader compares apply hashes with its followers.
 
-use super::{DecodeError, Reader, begin};
+use crate::codec::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 
 /// A log index and the rolling hash of a replica after applying up to it.

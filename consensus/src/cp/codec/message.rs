@@ -3,15 +3,16 @@
 //! Besides openraft's request, an append carries what the follower needs to bound its staleness and how much log it
 //! must retain. The reply carries a timestamp that the leader echoes in its next append.
 
-use super::{
-    DecodeError, Reader, begin, put_bytes, put_option,
-    raft::{decode_entry, encode_entry, put_log_id, put_vote, read_log_id, read_vote},
+use super::raft::{decode_entry, encode_entry, put_log_id, put_vote, read_log_id, read_vote};
+use crate::{
+    codec::{DecodeError, Reader, begin, put_bytes, put_option},
+    cp::types::{LogId, Types, Vote},
 };
-use crate::cp::types::{LogId, Types, Vote};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_storage::journal::LogRecord;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
-use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
 use std::time::Duration;
 
 /// A time on one replica's monotonic clock, meaningful only to that replica.

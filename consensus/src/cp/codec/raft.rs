@@ -1,7 +1,9 @@
 //! Encoding of Raft log ids, votes, memberships and log entries.
 
-use super::{DecodeError, Reader, begin, put_option};
-use crate::cp::types::{EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote};
+use crate::{
+    codec::{DecodeError, Reader, begin, put_option},
+    cp::types::{EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote},
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::NodeId;
 use kvorum_storage::{StorageError, codec, command::Proposal, journal::LogRecord};

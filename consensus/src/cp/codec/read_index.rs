@@ -1,6 +1,6 @@
 //! Follower ReadIndex messages, sent to the leader before a `bounded` read.
 
-use super::{DecodeError, Reader, begin};
+use crate::codec::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 
 /// Encodes a request for the index a follower must apply to see every write acknowledged before the request.

@@ -6,11 +6,11 @@
 //!   finish { session, chunks }                        ─▶ progress { vote, after installing }
 //! ```
 
-use super::{
-    DecodeError, Reader, begin, put_option,
-    raft::{put_log_id, put_stored_membership, put_vote, read_log_id, read_stored_membership, read_vote},
+use super::raft::{put_log_id, put_stored_membership, put_vote, read_log_id, read_stored_membership, read_vote};
+use crate::{
+    codec::{DecodeError, Reader, begin, put_option},
+    cp::types::{SnapshotMeta, Vote},
 };
-use crate::cp::types::{SnapshotMeta, Vote};
 use bytes::{BufMut, Bytes};
 
 /// Starts a snapshot transfer.

@@ -168,7 +168,7 @@ impl Group {
     /// committed entry, so the term is not compared.
     async fn prove_session(&self, context: &RequestContext, deadline: Instant) -> Result<(), ReadError> {
         let Some(token) = &context.session else { return Ok(()) };
-        let config = &self.core.context.config;
+        let config = &self.core.config;
         let malformed = |problem: String| Err(Refused::Malformed { field: "session_token", problem }.into());
         if token.keyspace != config.keyspace {
             return malformed(format!(

@@ -4,9 +4,10 @@
 //! that sent it.
 
 use crate::{
+    codec::DecodeError,
+    config::METADATA_SHARD,
     cp::{
         codec::{
-            DecodeError,
             message::{
                 decode_append, decode_transfer, decode_vote_request, encode_append_reply, encode_transfer_reply,
                 encode_vote_reply,
@@ -16,7 +17,6 @@ use crate::{
         group::Group,
         state::RaftRole,
     },
-    metadata::METADATA_SHARD,
     net::peers::{Incoming, MessageKind},
 };
 use bytes::Bytes;

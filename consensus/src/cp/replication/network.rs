@@ -9,13 +9,11 @@
 
 use super::pipeline::Pipeline;
 use crate::{
+    codec::DecodeError,
     cp::{
-        codec::{
-            DecodeError,
-            message::{
-                AppendExtras, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append,
-                encode_transfer, encode_vote_request,
-            },
+        codec::message::{
+            AppendExtras, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append,
+            encode_transfer, encode_vote_request,
         },
         snapshot::send::SnapshotSender,
         state::GroupState,
@@ -215,8 +213,7 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let route = self.route.clone();
-        let (delay_max, batcher) =
-            (route.core.context.timing.lazy_follower_delay_max, route.core.context.batcher.clone());
+        let (delay_max, batcher) = (route.core.context.timing.lazy_follower_delay_max, route.core.batcher.clone());
         let lazy_stream = (route.append_lane == Lane::Data)
             .then(|| route.core.lazy_followers.stream(route.target, delay_max, batcher));
         let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };

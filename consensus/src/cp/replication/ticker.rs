@@ -104,7 +104,7 @@ fn is_heartbeat_redundant(core: &GroupState, term: u64) -> bool {
     let all = |metrics: &Metrics| {
         metrics.membership_config.nodes().all(|(replica, _)| *replica == core.replica.0 || has_acked(*replica))
     };
-    is_affordable && core.context.batcher.generation().is_some() && core.with_metrics(all) == Some(true)
+    is_affordable && core.batcher.generation().is_some() && core.with_metrics(all) == Some(true)
 }
 
 /// How long a leader may be silent before its followers tick. This leaves one heartbeat interval to notice the silence

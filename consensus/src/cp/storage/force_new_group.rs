@@ -19,8 +19,8 @@ use crate::{
         types::{Entry, LogId, Member, Membership, Vote, position},
     },
     env::Env,
+    error::StartError,
     health::Health,
-    node::StartError,
 };
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
 use kvorum_storage::{CpShard, Journal, StorageError, journal::MetaRecord};

@@ -338,7 +338,7 @@ impl ReplicaStore {
 }
 
 /// Converts a decode error to a storage error.
-pub(crate) fn unknown_format(error: super::codec::DecodeError) -> StorageError {
+pub(crate) fn unknown_format(error: crate::codec::DecodeError) -> StorageError {
     StorageError::UnknownFormat { what: "a Raft metadata record", found: error.to_string() }
 }
 

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     batching::BatchDelay,
+    config::METADATA_SHARD,
     cp::{
         codec::raft::encode_proposal,
         metrics,
@@ -26,7 +27,6 @@ use crate::{
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
     },
-    metadata::METADATA_SHARD,
 };
 use bytes::Bytes;
 use futures::{
@@ -73,7 +73,7 @@ impl Proposer {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, usize>> = FuturesUnordered::new();
         let (mut commands_in_flight, mut batch_delay) = (0, BatchDelay::default());
         let (mut last_progress, time_limit) = (Instant::now(), self.core.context.timing.election_min);
-        let (limits, batcher) = (self.core.context.size_limits, &self.core.context.batcher);
+        let (limits, batcher) = (self.core.context.size_limits, &self.core.batcher);
         let (mut is_initialized, mut busy) = (false, None);
         let mut batch_wait: Option<BoxFuture<'_, BatchSlot>> = None;
         loop {
@@ -140,7 +140,7 @@ impl Proposer {
             return Ok(());
         }
         tracing::info!(shard = %self.core.shard_id(), "proposing the initial settings");
-        let initial_settings = Command::Configure(self.core.context.config.settings.clone());
+        let initial_settings = Command::Configure(self.core.config.settings.clone());
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }
 

@@ -10,12 +10,17 @@ use super::METADATA_SHARD;
 use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
-    WriteAck,
+    WriteAck, limits,
 };
-use kvorum_storage::{command::ChangeImages, cp_shard::FEATURE_VERSION};
+use kvorum_storage::{
+    command::{ChangeImages, Settings},
+    cp_shard::FEATURE_VERSION,
+};
 use operator::OperatorRow;
 use recovery::{RecoveryId, RecoveryRow};
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use crate::config::{ReplicaRow, ReplicaState};
 
 /// The cluster's metadata at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -178,54 +183,6 @@ pub enum NodeState {
     Draining,
     /// Like `Draining`; once empty, the node is removed and never admitted again.
     Forgetting,
-}
-
-/// One replica of a shard and its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaRow {
-    /// Its id, never reused.
-    pub replica: ReplicaId,
-    /// The node that holds it.
-    pub node: NodeId,
-    /// Member, joining or leaving.
-    pub state: ReplicaState,
-}
-
-/// A replica's state in the map. Raft's own membership decides which replicas vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaState {
-    /// A full member.
-    Member,
-    /// Being created and catching up.
-    Joining,
-    /// Still a member until the operator that removes it finishes.
-    Leaving,
-}
-
-impl ReplicaRow {
-    /// A full member.
-    #[must_use]
-    pub fn member((replica, node): (ReplicaId, NodeId)) -> Self {
-        ReplicaRow { replica, node, state: ReplicaState::Member }
-    }
-
-    /// The rows of a new shard's initial members.
-    #[must_use]
-    pub fn members(initial_members: &[(ReplicaId, NodeId)]) -> Vec<Self> {
-        initial_members.iter().copied().map(ReplicaRow::member).collect()
-    }
-
-    /// The replica's id and node.
-    #[must_use]
-    pub fn address(&self) -> (ReplicaId, NodeId) {
-        (self.replica, self.node)
-    }
-
-    /// Whether it is a current member, which includes leaving replicas but not joining ones.
-    #[must_use]
-    pub fn is_member(&self) -> bool {
-        self.state != ReplicaState::Joining
-    }
 }
 
 impl NodeRow {
@@ -428,5 +385,19 @@ impl ClusterMap {
     #[must_use]
     pub fn replica_on(&self, shard: ShardId, node: NodeId) -> Option<ReplicaId> {
         self.replicas_of(shard).iter().find(|replica| replica.node == node).map(|replica| replica.replica)
+    }
+}
+
+/// The desired settings of a shard.
+#[must_use]
+pub fn settings_of(keyspace: &KeyspaceRow, shard: &ShardRow, feature_version: ClusterVersion) -> Settings {
+    Settings {
+        feature_version: feature_version.0,
+        images: keyspace.images,
+        request_window_ms: limits::REQUEST_ID_AGE_MS_MAX,
+        request_outcomes_max: limits::REQUEST_OUTCOMES_MAX,
+        range: shard.range.clone(),
+        epoch: shard.epoch,
+        has_leases: keyspace.has_leases,
     }
 }

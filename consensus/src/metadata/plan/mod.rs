@@ -946,7 +946,7 @@ mod tests {
         apply_command(&mut map, &create("k", hash(1)));
         let settings = |map: &ClusterMap| {
             let (keyspace, shard) = (map.keyspaces.values().next().unwrap(), map.shards.values().next().unwrap());
-            crate::replicas::settings_of(keyspace, shard, map.feature_version)
+            crate::metadata::model::settings_of(keyspace, shard, map.feature_version)
         };
         assert_eq!(
             bootstrapped(3).feature_version.0,

@@ -28,6 +28,8 @@ use std::{
     time::Duration,
 };
 
+pub use crate::config::BalanceConfig;
+
 /// An operator whose target node is down for longer is cancelled, so that another node can be chosen.
 const TARGET_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,23 +43,6 @@ pub struct ClusterStats {
     pub lost: BTreeMap<NodeId, Duration>,
     /// Approximate size of each shard that has been reported.
     pub bytes: BTreeMap<ShardId, u64>,
-}
-
-/// Balancer settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BalanceConfig {
-    /// Whether it acts on its own. Nodes being drained or removed are always emptied.
-    pub is_enabled: bool,
-    /// A node that is down for longer has its replicas replaced.
-    pub replace_after: Duration,
-    /// Concurrent incoming replicas per node.
-    pub moves_max: usize,
-}
-
-impl Default for BalanceConfig {
-    fn default() -> Self {
-        BalanceConfig { is_enabled: false, replace_after: Duration::from_secs(600), moves_max: 2 }
-    }
 }
 
 /// The result of one balancer run.

@@ -7,28 +7,29 @@
 //! **Invariant.** The published map's revision never decreases. A command is sent to one node at a time, and only to
 //! one that confirmed that it leads. It is retried only if it provably had no effect or is idempotent.
 
+mod balancer;
 mod leader_discovery;
-mod shard_sizes;
 mod sync;
-mod tasks;
 
 use super::{
-    BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply,
+    BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult, OperatorRow,
     model::{ClusterMap, ClusterVersion, Counters, NodeRow, ReplicaRow, ReplicaState, Row, RowEdit, RowKey},
     plan::{Plan, plan, plan_bootstrap},
     wire::{CommandResult, MetadataRequest, MetadataResponse},
 };
 use crate::{
     config::{ApConfig, ShardConfig},
+    context::NodeContext,
     env::Env,
     net::{
+        liveness::Liveness,
         message::{Incoming, MessageKind},
         peers::Peers,
     },
-    replicas::Liveness,
     replicator::{Replicator, RequestContext, Role},
 };
 use arc_swap::ArcSwapOption;
+use balancer::ShardSizes;
 use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, NodeId, PlacementRange, ReadLevel, ReplicaId, Version, limits};
 use kvorum_storage::{
@@ -37,13 +38,9 @@ use kvorum_storage::{
 };
 use leader_discovery::FreshnessCheck;
 use parking_lot::Mutex;
-use shard_sizes::ShardSizes;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, AtomicUsize},
-    },
+    sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
 use sync::{EncodedMap, MapReader};
@@ -60,6 +57,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a caller waits for the local map to show its change.
 const LOCAL_MAP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for reporting an operator's result, after which the report is retried.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a command is planned again after losing to concurrent changes.
 const PLAN_ATTEMPTS_MAX: u32 = 16;
@@ -79,8 +79,6 @@ pub struct MetadataService {
     pub(super) map_reader: tokio::sync::Mutex<Option<MapReader>>,
     /// Selects the next peer to sync from.
     pub(super) sync_turn: AtomicUsize,
-    /// The revision that the local replicas have been reconciled with.
-    pub(super) reconciled: AtomicU64,
     /// When each unreachable node was first seen down. Kept only on the leader.
     pub(super) lost_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// The balancer's blocked moves. Meaningful only on the leader.
@@ -101,25 +99,18 @@ pub(super) struct LocalReplica {
 
 impl MetadataService {
     /// Starts from the persisted map, or else from the bootstrap configuration.
-    pub fn new(
-        me: NodeId,
-        (env, peers): (Env, Arc<Peers>),
-        liveness: Arc<Liveness>,
-        bootstrap: BootstrapConfig,
-        persisted: Option<ClusterMap>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(context: &NodeContext, bootstrap: BootstrapConfig, persisted: Option<ClusterMap>) -> Arc<Self> {
         let service = Arc::new(MetadataService {
-            me,
-            env,
-            peers,
-            liveness,
+            me: context.me(),
+            env: context.env.clone(),
+            peers: Arc::clone(&context.peers),
+            liveness: Arc::clone(&context.liveness),
             map: watch::Sender::new(Arc::new(initial_map(&bootstrap, persisted))),
             bootstrap,
             local_replica: ArcSwapOption::empty(),
             plan_lock: tokio::sync::Mutex::default(),
             map_reader: tokio::sync::Mutex::default(),
             sync_turn: AtomicUsize::new(0),
-            reconciled: AtomicU64::new(0),
             lost_since: Mutex::default(),
             blocked_moves: Mutex::default(),
             shard_sizes: Mutex::default(),
@@ -379,19 +370,6 @@ impl MetadataService {
         self.env.blocking.run(move || plan(&map, &command, now_ms, &lost)).await
     }
 
-    /// The unreachable nodes, and for how long this node has continuously seen them down.
-    pub(super) fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
-        let (now, lost) = (Instant::now(), self.lost());
-        let mut lost_since = self.lost_since.lock();
-        lost_since.retain(|node, _| lost.contains(node));
-        lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
-    }
-
-    /// The balancer's blocked moves with their reasons; empty unless this node is the leader.
-    pub fn balancer_blocked_moves(&self) -> Vec<String> {
-        if self.is_leader() { self.blocked_moves.lock().clone() } else { Vec::new() }
-    }
-
     pub(crate) fn lost(&self) -> BTreeSet<NodeId> {
         self.map().nodes.keys().copied().filter(|node| self.is_lost(*node)).collect()
     }
@@ -501,4 +479,20 @@ pub(crate) fn metadata_shard(
         },
         ap: ApConfig::default(),
     }
+}
+
+/// Reports an operator's result to the metadata service.
+///
+/// # Errors
+/// The reason the report failed. The caller retries.
+pub(crate) async fn report_operator_result(
+    metadata: &MetadataService,
+    operator: &OperatorRow,
+    ending: OperatorResult,
+) -> Result<(), String> {
+    let OperatorRow { id, shard, task, .. } = operator;
+    tracing::info!(%shard, operator = %id, %task, ?ending, "the operator has ended");
+    let result =
+        metadata.command(MetadataCommand::OperatorEnded { operator: *id, result: ending }, REPORT_TIMEOUT).await;
+    result.map(drop).map_err(|error| format!("could not report its result to the metadata service: {error}"))
 }

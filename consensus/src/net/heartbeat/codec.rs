@@ -19,7 +19,7 @@
 //!
 //! **Invariant.** A heartbeat carries no entries, so it is safe to repeat or drop.
 
-use crate::cp::codec::{DecodeError, Reader, begin, put_bytes};
+use crate::codec::{DecodeError, Reader, begin, put_bytes};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{GroupId, ReplicaId};

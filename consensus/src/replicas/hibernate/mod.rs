@@ -11,20 +11,18 @@
 pub(crate) mod gate;
 pub(crate) mod policy;
 pub(crate) mod reads;
-#[cfg(test)]
-mod tests;
 
 use super::cp_replica::CpReplica;
 use crate::{
     cp::{
         Group,
-        hibernate::{HibernateRequest, encode_hibernate_response},
+        hibernate::{HibernateInputs, HibernateRequest, Voter, encode_hibernate_response},
     },
     net::peers::{Incoming, MessageKind},
 };
 use bytes::Bytes;
 use kvorum_api::ReplicaId;
-use policy::{HibernateInputs, StayAwakeReason, VoteAction, Voter, WakeMode, Waker, may_hibernate, vote_action};
+use policy::{StayAwakeReason, VoteAction, WakeMode, Waker, may_hibernate, vote_action};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 

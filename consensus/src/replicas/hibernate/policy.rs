@@ -3,7 +3,10 @@
 //! **Invariant.** Nothing here reads a clock or waits. Safety depends only on Raft: a wrong guess costs an election,
 //! never a write.
 
-use crate::net::{handshake::majority, liveness::NodeLiveness};
+use crate::{
+    cp::hibernate::HibernateInputs,
+    net::{handshake::majority, liveness::NodeLiveness},
+};
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
 use std::fmt;
 
@@ -87,36 +90,6 @@ pub fn vote_action(
         Some((_, NodeLiveness::Lost)) => VoteAction::WakeAndVote,
         Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Reject,
     }
-}
-
-/// One voter, as the leader sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Voter {
-    /// The voter's id.
-    pub replica: ReplicaId,
-    /// The last index known to be in its log.
-    pub matched: Option<u64>,
-    /// Whether its node is lost.
-    pub is_lost: bool,
-}
-
-/// What a leader checks before hibernating its group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HibernateInputs {
-    /// The current term, if this replica leads and has committed an entry in it.
-    pub leader_term: Option<u64>,
-    /// Whether the initial settings are applied.
-    pub is_initialized: bool,
-    /// Whether anything is queued, in flight or being installed.
-    pub is_busy: bool,
-    /// The last index of its log.
-    pub last: Option<u64>,
-    /// The last index applied.
-    pub applied: Option<u64>,
-    /// The last index flushed by the engine.
-    pub flushed: u64,
-    /// All voters, including the leader.
-    pub voters: Vec<Voter>,
 }
 
 /// Why a group cannot hibernate now.

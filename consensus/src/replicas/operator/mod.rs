@@ -18,18 +18,17 @@ pub mod steps;
 pub(crate) mod transfer_leader;
 
 use super::{
+    ReplicaRegistry,
     cp_replica::CpReplica,
     hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{Group, membership::ChangePrecondition},
-    metadata::{ClusterMap, MetadataCommand, MetadataService, OperatorResult, OperatorRow},
-    node::Node,
-    worker::StepResult as ChoreStep,
+    cp::{Group, MembershipView, membership::ChangePrecondition},
+    metadata::{ClusterMap, MetadataService, OperatorRow, report_operator_result},
 };
 use kvorum_api::{GroupId, NodeId, ReplicaId};
 use std::{sync::Arc, time::Duration};
-use steps::{MembershipView, OperatorStep, cleanup_step, next_step};
+use steps::{OperatorStep, cleanup_step, next_step};
 
 /// How long one step may take to commit. A slower one is found half done and continued.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,51 +36,43 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for confirming the state on which a step is decided.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout for reporting to the metadata service, after which the report is retried.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-
-impl Node {
-    /// One round of the operator task.
-    pub(crate) async fn run_operators(self: Arc<Self>) -> ChoreStep {
-        let map = self.map();
-        // Only a poisoned or stopping node takes no steps. They need no trusted clock, and a full disk is a reason to
-        // move replicas.
-        let causes = self.health.causes();
-        let stopped = causes.poisoned.or_else(|| causes.draining.then(|| "it is stopping".to_owned()));
-        for row in map.operators.values().filter(|row| row.is_open()) {
-            if let (Some(replica), None) = (self.replicas.ap_replica(row.shard), &stopped) {
-                let (metadata, map) = (Arc::clone(&self.metadata), Arc::clone(&map));
-                self.replicas.context.tasks.spawn(async move { replica.drive_reconfig(&metadata, &map).await });
-            }
-            let Some(replica) = self.replicas.get(GroupId::from(row.shard)) else { continue };
-            match &stopped {
-                Some(why) => {
-                    replica.set_wait_reason(format!("node {} takes no steps: {why}", self.replicas.context.me()))
-                }
-                None => self.spawn_step(replica, &map),
-            }
+/// One round of the operator task.
+pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataService>) {
+    let map = metadata.map();
+    // Only a poisoned or stopping node takes no steps. They need no trusted clock, and a full disk is a reason to
+    // move replicas.
+    let causes = replicas.context.health.causes();
+    let stopped = causes.poisoned.or_else(|| causes.draining.then(|| "it is stopping".to_owned()));
+    for row in map.operators.values().filter(|row| row.is_open()) {
+        if let (Some(replica), None) = (replicas.ap_replica(row.shard), &stopped) {
+            let (metadata, map) = (Arc::clone(metadata), Arc::clone(&map));
+            replicas.context.tasks.spawn(async move { replica.drive_reconfig(&metadata, &map).await });
         }
-        if stopped.is_some() {
-            return Ok(());
+        let Some(replica) = replicas.get(GroupId::from(row.shard)) else { continue };
+        match &stopped {
+            Some(why) => replica.set_wait_reason(format!("node {} takes no steps: {why}", replicas.context.me())),
+            None => spawn_step(metadata, replica, &map),
         }
-        for replica in self.replicas.active() {
-            let has_abandoned_change = || replica.group().is_some_and(|group| group.is_leading_membership_change());
-            if map.operator_of(replica.shard_id()).is_none() && has_abandoned_change() {
-                self.spawn_step(replica, &map);
-            }
-        }
-        Ok(())
     }
-
-    /// Runs one step in the background, unless one is in progress.
-    fn spawn_step(&self, replica: Arc<CpReplica>, map: &Arc<ClusterMap>) {
-        let (metadata, map) = (Arc::clone(&self.metadata), Arc::clone(map));
-        self.replicas.context.tasks.spawn(async move {
-            let Ok(_guard) = replica.step_lock.try_lock() else { return };
-            let result = replica.take_step(&metadata, &map).await;
-            *replica.wait_reason.lock() = result.err();
-        });
+    if stopped.is_some() {
+        return;
     }
+    for replica in replicas.active() {
+        let has_abandoned_change = || replica.group().is_some_and(|group| group.is_leading_membership_change());
+        if map.operator_of(replica.shard_id()).is_none() && has_abandoned_change() {
+            spawn_step(metadata, replica, &map);
+        }
+    }
+}
+
+/// Runs one step in the background, unless one is in progress.
+fn spawn_step(metadata: &Arc<MetadataService>, replica: Arc<CpReplica>, map: &Arc<ClusterMap>) {
+    let (metadata, map) = (Arc::clone(metadata), Arc::clone(map));
+    replica.context.clone().tasks.spawn(async move {
+        let Ok(_guard) = replica.step_lock.try_lock() else { return };
+        let result = replica.take_step(&metadata, &map).await;
+        *replica.wait_reason.lock() = result.err();
+    });
 }
 
 impl CpReplica {
@@ -205,20 +196,4 @@ impl CpReplica {
 /// The replica that an operator adds.
 fn added_replica(operator: Option<&OperatorRow>) -> Option<(ReplicaId, NodeId)> {
     operator.and_then(|operator| operator.task.added())
-}
-
-/// Reports an operator's result to the metadata service.
-///
-/// # Errors
-/// The reason the report failed. The caller retries.
-pub(crate) async fn report_operator_result(
-    metadata: &MetadataService,
-    operator: &OperatorRow,
-    ending: OperatorResult,
-) -> Result<(), String> {
-    let OperatorRow { id, shard, task, .. } = operator;
-    tracing::info!(%shard, operator = %id, %task, ?ending, "the operator has ended");
-    let result =
-        metadata.command(MetadataCommand::OperatorEnded { operator: *id, result: ending }, REPORT_TIMEOUT).await;
-    result.map(drop).map_err(|error| format!("could not report its result to the metadata service: {error}"))
 }

@@ -10,6 +10,7 @@
 //! configuration is committed.
 
 use crate::{
+    cp::MembershipView,
     metadata::{OperatorResult, OperatorRow, OperatorState, Task},
     net::handshake::majority,
 };
@@ -19,31 +20,6 @@ use std::collections::BTreeSet;
 
 /// Maximum lag, in entries, of a learner that is promoted. It catches up while the change commits.
 pub const LAG_MAX: u64 = 1_024;
-
-/// A leader's view of its group's membership.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MembershipView {
-    /// The leader itself.
-    pub me: ReplicaId,
-    /// One voter set, or two in a joint configuration.
-    pub voters: Vec<BTreeSet<ReplicaId>>,
-    /// Non-voting replicas.
-    pub learners: BTreeSet<ReplicaId>,
-    /// Whether the newest membership is committed.
-    pub is_committed: bool,
-    /// The learner's lag in entries; `None` = it has not responded yet.
-    pub lag: Option<u64>,
-    /// Replicas that responded recently, including the leader.
-    pub responsive: BTreeSet<ReplicaId>,
-}
-
-impl MembershipView {
-    /// Whether there is a joint configuration or a learner.
-    #[must_use]
-    pub fn is_changing(&self) -> bool {
-        self.voters.len() != 1 || !self.learners.is_empty()
-    }
-}
 
 /// What to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -83,7 +83,7 @@ impl AdminService {
         let frontend = self.frontend();
         if is_dry_run {
             let timeouts = deadline::unary(metadata, &frontend.limits, 0)?;
-            let dry_run = frontend.node.dry_run(command, timeouts.shard).await?;
+            let dry_run = frontend.node.metadata().dry_run(command, timeouts.shard).await?;
             return Ok(operator::dry_run_reply(&frontend.router.table(), dry_run));
         }
         let (reply, table) = self.change(metadata, command).await?;

@@ -92,7 +92,7 @@ impl AdminContext {
 
 /// Builds the full status of this node.
 pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
-    let bytes = context.frontend.node.local_shard_sizes().await;
+    let bytes = context.frontend.node.metadata().local_shard_sizes().await;
     let status = context.frontend.node.status();
     let journal = context.journal.status();
     let table = context.frontend.router.table();
@@ -144,7 +144,7 @@ pub async fn node_status(context: &AdminContext) -> proto::NodeStatusReply {
             .map_or("", |row| describe::node_state_name(row.state))
             .to_owned(),
         short: describe::under_replicated(&table, &context.frontend.node),
-        held_up: context.frontend.node.blocked_moves(),
+        held_up: context.frontend.node.metadata().balancer_blocked_moves(),
     }
 }
 

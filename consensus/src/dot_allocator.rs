@@ -1,4 +1,4 @@
-//! Per-shard allocator of dots and stamps for this boot.
+//! Allocators of the dots and stamps of AP shards. They belong to the node, because they outlive a replica.
 //!
 //! **Invariant.** An actor (one boot of a node) issues each dot and version once. A shard that leaves the node and
 //! returns continues its counters.

@@ -1,4 +1,4 @@
-//! Collects approximate shard sizes on the metadata leader, and serves dry runs that use them.
+//! Runs the balancer on the metadata leader, collects the shard sizes that it needs, and serves its dry runs.
 //!
 //! Every 10 s the leader asks each live node for the sizes of its replicas. A shard's size is that of its largest
 //! replica. Sizes are estimates for the balancer and for display; no guarantee depends on them.
@@ -6,13 +6,16 @@
 //! **Invariant.** A dry run fails for the same reasons as the command itself.
 
 use super::MetadataService;
-use crate::metadata::{
-    MetadataCommand,
-    scheduler::{
-        ClusterStats,
-        dry_run::{DryRun, dry_run},
+use crate::{
+    metadata::{
+        MetadataCommand,
+        scheduler::{
+            BalanceConfig, ClusterStats, balance,
+            dry_run::{DryRun, dry_run},
+        },
+        wire::{CommandResult, MetadataRequest, MetadataResponse},
     },
-    wire::{CommandResult, MetadataRequest, MetadataResponse},
+    worker::StepResult,
 };
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ShardId};
@@ -25,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for one node's size report.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Timeout for one command from the balancer.
+const BALANCE_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Delay between attempts to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -36,6 +42,44 @@ pub(crate) struct ShardSizes {
 }
 
 impl MetadataService {
+    /// Runs the balancer and submits its commands, if this node is the metadata leader.
+    pub(crate) async fn balance(&self, config: BalanceConfig) -> StepResult {
+        let map = self.map();
+        if !self.is_leader() || !map.is_bootstrapped() {
+            self.lost_since.lock().clear();
+            *self.shard_sizes.lock() = ShardSizes::default();
+            return Ok(());
+        }
+        self.poll_shard_sizes().await;
+        let stats = self.stats();
+        let output = self.env.blocking.run(move || balance(&map, &stats, config)).await;
+        *self.blocked_moves.lock() = output.blocked;
+        for command in output.commands {
+            match self.command(command, BALANCE_COMMAND_TIMEOUT).await {
+                Ok(_) => {}
+                // The map changed in the meantime; the next round plans again.
+                Err(AdminError::Invalid { problem, .. }) => {
+                    tracing::debug!(problem, "balancer command is no longer valid")
+                }
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+        Ok(())
+    }
+
+    /// The balancer's blocked moves with their reasons; empty unless this node is the leader.
+    pub fn balancer_blocked_moves(&self) -> Vec<String> {
+        if self.is_leader() { self.blocked_moves.lock().clone() } else { Vec::new() }
+    }
+
+    /// The unreachable nodes, and for how long this node has continuously seen them down.
+    fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
+        let (now, lost) = (Instant::now(), self.lost());
+        let mut lost_since = self.lost_since.lock();
+        lost_since.retain(|node, _| lost.contains(node));
+        lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
+    }
+
     /// Approximate size in bytes of each local replica.
     pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
         let (map, me, engine) = (self.map(), self.me, Arc::clone(&self.env.engine));
@@ -49,7 +93,7 @@ impl MetadataService {
     }
 
     /// Polls the live nodes for their replica sizes, if due. Shards without a new report keep their last size.
-    pub(crate) async fn poll_shard_sizes(&self) {
+    async fn poll_shard_sizes(&self) {
         let now = Instant::now();
         let is_due =
             self.shard_sizes.lock().polled_at.is_none_or(|polled_at| now.duration_since(polled_at) >= POLL_INTERVAL);
@@ -71,13 +115,8 @@ impl MetadataService {
     }
 
     /// The balancer's inputs. A new leader starts without them.
-    pub(crate) fn stats(&self) -> ClusterStats {
+    fn stats(&self) -> ClusterStats {
         ClusterStats { lost: self.lost_for(), bytes: self.shard_sizes.lock().shards.clone() }
-    }
-
-    /// Only the leader needs the sizes.
-    pub(crate) fn clear_shard_sizes(&self) {
-        *self.shard_sizes.lock() = ShardSizes::default();
     }
 
     async fn fetch_shard_sizes(&self, node: NodeId) -> Option<BTreeMap<ShardId, u64>> {
