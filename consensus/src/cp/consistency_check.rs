@@ -18,9 +18,8 @@ use super::{
         AppliedHash, HashCheckResult, decode_hash_check_request, decode_hash_check_result, encode_hash_check_request,
         encode_hash_check_result,
     },
-    group::Group,
     metrics,
-    state::RaftRole,
+    state::{GroupState, RaftRole},
 };
 use crate::net::{
     message::{MessageKind, Outgoing},
@@ -116,79 +115,71 @@ impl HashHistory {
     }
 }
 
-impl Group {
-    /// Compares hashes with the followers, if this replica leads and a check is due.
-    pub async fn check_consistency(&self) {
-        if !matches!(self.core.role(), RaftRole::Leader { .. }) {
-            return;
-        }
-        let Some(request) = self.core.store.hash_history.next_request() else { return };
-        let me = self.core.replica.0;
-        let others = self.core.with_metrics(|metrics| {
-            let members = metrics.membership_config.nodes().map(|(replica, _)| *replica);
-            members.filter(|replica| *replica != me).collect::<Vec<_>>()
-        });
-        let payload = encode_hash_check_request(&request);
-        let peer = others.unwrap_or_default().into_iter().map(|other| {
-            let payload = payload.clone();
-            async move { (other, self.send_hash_check(other, payload).await) }
-        });
-        let results = join_all(peer).await;
-        let history = &self.core.store.hash_history;
-        if results.iter().all(|(_, result)| *result == HashCheckResult::Match) {
-            history.state.lock().matched_at = request.last().map(|(index, _)| *index);
-        }
-        history.clear_difference(|other| {
-            results.iter().all(|(peer, found)| *peer != other || *found == HashCheckResult::Match)
-        });
-        for (other, result) in results {
-            if let HashCheckResult::Differs(index) = result {
-                self.report_difference(
-                    other,
-                    format!("replica {other} differs from it, the leader, after entry {index}"),
-                );
-            }
+/// Compares hashes with the followers, if this replica leads and a check is due.
+pub(super) async fn check_consistency(core: &GroupState) {
+    if !matches!(core.role(), RaftRole::Leader { .. }) {
+        return;
+    }
+    let Some(request) = core.store.hash_history.next_request() else { return };
+    let me = core.replica.0;
+    let others = core.with_metrics(|metrics| {
+        let members = metrics.membership_config.nodes().map(|(replica, _)| *replica);
+        members.filter(|replica| *replica != me).collect::<Vec<_>>()
+    });
+    let payload = encode_hash_check_request(&request);
+    let peer = others.unwrap_or_default().into_iter().map(|other| {
+        let payload = payload.clone();
+        async move { (other, send_hash_check(core, other, payload).await) }
+    });
+    let results = join_all(peer).await;
+    let history = &core.store.hash_history;
+    if results.iter().all(|(_, result)| *result == HashCheckResult::Match) {
+        history.state.lock().matched_at = request.last().map(|(index, _)| *index);
+    }
+    history.clear_difference(|other| {
+        results.iter().all(|(peer, found)| *peer != other || *found == HashCheckResult::Match)
+    });
+    for (other, result) in results {
+        if let HashCheckResult::Differs(index) = result {
+            report_difference(core, other, format!("replica {other} differs from it, the leader, after entry {index}"));
         }
     }
+}
 
-    /// A failed call counts as `Unknown`.
-    async fn send_hash_check(&self, other: u64, payload: Bytes) -> HashCheckResult {
-        let Some(to) = self.core.node_of(other) else { return HashCheckResult::Unknown };
-        let call = self.core.context.peers.call(Outgoing {
-            to,
-            lane: Lane::Control,
-            group: self.core.group,
-            from_replica: self.core.replica,
-            to_replica: ReplicaId(other),
-            kind: MessageKind::HashCheck,
-            payload,
-            timeout: self.core.context.timing.election_min,
-        });
-        call.await.ok().and_then(|response| decode_hash_check_result(response).ok()).unwrap_or(HashCheckResult::Unknown)
-    }
+/// A failed call counts as `Unknown`.
+async fn send_hash_check(core: &GroupState, other: u64, payload: Bytes) -> HashCheckResult {
+    let Some(to) = core.node_of(other) else { return HashCheckResult::Unknown };
+    let call = core.context.peers.call(Outgoing {
+        to,
+        lane: Lane::Control,
+        group: core.group,
+        from_replica: core.replica,
+        to_replica: ReplicaId(other),
+        kind: MessageKind::HashCheck,
+        payload,
+        timeout: core.context.timing.election_min,
+    });
+    call.await.ok().and_then(|response| decode_hash_check_result(response).ok()).unwrap_or(HashCheckResult::Unknown)
+}
 
-    /// Handles a leader's hash check.
-    pub(crate) fn handle_hash_check(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
-        let request = decode_hash_check_request(payload).map_err(|error| error.to_string())?;
-        let result = self.core.store.hash_history.compare(&request);
-        match result {
-            HashCheckResult::Differs(index) => {
-                self.report_difference(
-                    from,
-                    format!("it differs from its leader, replica {from}, after entry {index}"),
-                );
-            }
-            HashCheckResult::Match => self.core.store.hash_history.clear_difference(|_| true),
-            HashCheckResult::Unknown => {}
+/// Handles a leader's hash check.
+pub(crate) fn handle_hash_check(core: &GroupState, from: u64, payload: Bytes) -> Result<Bytes, String> {
+    let request = decode_hash_check_request(payload).map_err(|error| error.to_string())?;
+    let result = core.store.hash_history.compare(&request);
+    match result {
+        HashCheckResult::Differs(index) => {
+            report_difference(core, from, format!("it differs from its leader, replica {from}, after entry {index}"));
         }
-        Ok(encode_hash_check_result(result))
+        HashCheckResult::Match => core.store.hash_history.clear_difference(|_| true),
+        HashCheckResult::Unknown => {}
     }
+    Ok(encode_hash_check_result(result))
+}
 
-    fn report_difference(&self, other: u64, why: String) {
-        if self.core.store.hash_history.record_difference(other, why.clone()) {
-            metrics::difference_found();
-            tracing::error!(shard = %self.core.shard_id(), replica = %self.core.replica, why, "replicas differ");
-        }
+fn report_difference(core: &GroupState, other: u64, why: String) {
+    if core.store.hash_history.record_difference(other, why.clone()) {
+        metrics::difference_found();
+        tracing::error!(shard = %core.shard_id(), replica = %core.replica, why, "replicas differ");
     }
 }
 

@@ -9,13 +9,11 @@
 //! crashed before its own flush could otherwise give one log id to two entries.
 
 use super::{
+    consistency_check::check_consistency,
     detached_call::{DetachedCall, DetachedTasks},
-    metrics,
-    read::{
-        lease::campaign_after_guard,
-        read_index::{ReadIndex, read_index},
-    },
-    replication::{network::Network, ticker::run_ticker},
+    leadership, maintenance, metrics,
+    read::{ReadPath, lease::campaign_after_guard, read_index::read_index},
+    replication::{handler, network::Network, ticker::run_ticker},
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
     state::{GroupState, MetricsReceiver, RaftRole},
     storage::{
@@ -25,9 +23,10 @@ use super::{
         state_machine::StateMachine,
     },
     types::{Member, Runtime, Types},
-    write::{cross_shard_batch::CrossShardBatcher, proposer::Proposer, queue::ProposalQueue},
+    write::{cross_shard_batch::CrossShardBatcher, path::WritePath, proposer::Proposer, queue::ProposalQueue},
 };
-use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError};
+use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError, net::message::Incoming};
+use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
 use kvorum_storage::{CpShard, cp_shard::ShardSpec};
 use openraft::{
@@ -83,11 +82,9 @@ pub struct GroupContext {
 pub struct Group {
     pub(crate) core: Arc<GroupState>,
     pub(crate) raft: Raft<Types, StateMachine>,
-    pub(crate) queue: Arc<ProposalQueue>,
-    pub(crate) read_index: ReadIndex,
+    pub(crate) writes: Arc<WritePath>,
+    pub(crate) reads: ReadPath,
     pub(crate) snapshot_receiver: SnapshotInbox,
-    /// One `expire` at a time.
-    pub(crate) expiring: tokio::sync::Mutex<()>,
     /// The proposer, ReadIndex rounds, timers and role watcher. They stop with the group.
     tasks: Mutex<JoinSet<()>>,
     detached: DetachedTasks,
@@ -151,13 +148,13 @@ impl Group {
         if !options.may_campaign {
             tasks.spawn(campaign_after_delay(core.clone(), raft.clone()));
         }
+        let writes = WritePath::new(core.clone(), queue);
         Ok(Arc::new(Group {
             snapshot_receiver: SnapshotInbox::new(core.clone()),
+            reads: ReadPath { core: core.clone(), read_index, writes: writes.clone() },
             core,
             raft,
-            queue,
-            read_index,
-            expiring: tokio::sync::Mutex::new(()),
+            writes,
             tasks: Mutex::new(tasks),
             detached: DetachedTasks::default(),
         }))
@@ -196,29 +193,75 @@ impl Group {
         initialized.map_err(|why| StartError::Group { shard: self.core.shard_id(), why })
     }
 
+    /// Handles one message from another replica of this group.
+    ///
+    /// # Errors
+    /// The reason for rejecting it, for the sender's log.
+    pub async fn handle(&self, message: Incoming) -> Result<Bytes, String> {
+        handler::handle(self, message).await
+    }
+
+    /// Transfers leadership to the best follower. Returns whether this replica no longer leads.
+    pub async fn transfer_leadership(&self, time_limit: Duration) -> bool {
+        leadership::transfer_leadership(self, time_limit).await
+    }
+
+    /// Checks the node's health, then runs one round of TTL expiry. Called every 250 ms.
+    pub async fn expire_due(&self) {
+        maintenance::check_health(self).await;
+        self.writes.expire_due().await;
+    }
+
+    /// Sets whether this replica may campaign (not with a suspect clock or a full disk). An ineligible leader transfers
+    /// leadership.
+    pub async fn set_electable(&self, is_electable: bool) {
+        let was_electable = self.core.is_electable.swap(is_electable, Ordering::Relaxed);
+        if was_electable != is_electable {
+            self.core.refresh_campaigning(&self.raft);
+        }
+        if !is_electable && self.core.is_leading() {
+            self.transfer_leadership(2 * self.core.context.timing.election_max).await;
+        }
+    }
+
+    /// One round of retention: trims the changelog, flushes, snapshots and purges the log if the journal is over its
+    /// limit, then runs the replica consistency check. Called every second.
+    pub async fn run_retention(&self) {
+        self.snapshot_receiver.sweep().await;
+        let retained = match maintenance::trim_changelog(&self.core).await {
+            Ok(()) => maintenance::compact_log(self).await,
+            failed => failed,
+        };
+        if let Err(error) = retained {
+            self.core.store.poison_if_fatal(&error);
+            tracing::warn!(shard = %self.core.shard_id(), %error, "retention failed");
+        }
+        check_consistency(&self.core).await;
+    }
+
+    /// Whether this replica started a leader transfer in `term`. If so, it must not resume leading in that term.
+    pub(crate) fn has_started_transfer(&self, term: u64) -> bool {
+        self.core.transfer_started_in(term).is_some()
+    }
+
+    /// When this replica last promised a leader not to vote for another candidate.
+    pub(crate) fn promised_at(&self) -> Option<Instant> {
+        self.core.lease.promised_at()
+    }
+
     /// The number of ReadIndex rounds so far. Many reads share one round.
     pub fn read_rounds(&self) -> u64 {
-        self.read_index.rounds()
+        self.reads.read_index.rounds()
     }
 
     /// The number of ReadIndex requests sent to the leader so far. Many reads share one request.
     pub fn follower_read_rounds(&self) -> u64 {
-        self.read_index.follower_rounds()
-    }
-
-    /// The current term, if this replica leads and holds a valid lease.
-    pub(crate) fn lease_term(&self) -> Option<u64> {
-        self.core.lease_term()
+        self.reads.read_index.follower_rounds()
     }
 
     /// Stops the Raft instance and waits for it.
     pub async fn stop(&self) {
         self.shut_down("stopped in order").await;
-    }
-
-    /// Stops the Raft instance and waits for it. Pending requests fail with `why`.
-    pub(crate) async fn stop_with_reason(&self, why: &str) {
-        self.shut_down(why).await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
@@ -228,13 +271,13 @@ impl Group {
     /// Stops this replica from campaigning until it is made eligible again.
     pub(crate) fn mark_ineligible(&self) {
         self.core.is_electable.store(false, Ordering::Relaxed);
-        self.refresh_campaigning();
+        self.core.refresh_campaigning(&self.raft);
     }
 
-    /// Stops the replica. If called more than once, the first reason is kept.
+    /// Stops the replica. Pending requests fail with `why`. If called more than once, the first reason is kept.
     pub(crate) async fn shut_down(&self, why: &str) {
         let _ = self.core.stopped.set(why.to_owned());
-        self.queue.close();
+        self.writes.queue.close();
         self.core.store.begin_shutdown();
         // Stop openraft first: a task that calls it during shutdown waits for the shutdown and must not be aborted
         // there.

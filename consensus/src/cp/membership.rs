@@ -61,143 +61,133 @@ impl ChangePrecondition {
     }
 }
 
-impl Group {
-    /// This leader's view of the membership and of `learner`'s lag, or `None` if it does not lead. It may have been
-    /// deposed without knowing.
-    pub(crate) fn membership_view(&self, learner: Option<ReplicaId>) -> Option<(MembershipView, ChangePrecondition)> {
-        let me = self.core.replica;
-        let response_age_max = self.core.context.timing.election_min;
-        let view = self.core.with_metrics(|metrics| {
-            if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
-                return None;
-            }
-            let stored = &metrics.membership_config;
-            let membership = stored.membership();
-            let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(ReplicaId).collect();
-            let last = metrics.last_log_index.unwrap_or(0);
-            let matched = |replica: ReplicaId| {
-                let matched = metrics.replication.as_ref()?.get(&replica.0).copied().flatten()?;
-                Some(last.saturating_sub(LogId::index(&matched)))
-            };
-            let responsive = metrics
-                .heartbeat
-                .iter()
-                .flatten()
-                .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() < response_age_max));
-            let facts = MembershipView {
-                me,
-                voters: membership.get_joint_config().iter().map(set).collect(),
-                learners: membership.learner_ids().map(ReplicaId).collect(),
-                is_committed: stored
-                    .log_id()
-                    .as_ref()
-                    .is_some_and(|changed| Some(*changed) <= metrics.cluster_committed),
-                lag: learner.and_then(matched),
-                responsive: responsive.map(|(replica, _)| ReplicaId(*replica)).chain([me]).collect(),
-            };
-            Some((facts, ChangePrecondition { term: metrics.current_term, membership: *stored.log_id() }))
-        });
-        view.flatten()
-    }
-
-    /// Like `membership_view`, after a majority has confirmed this leader and an entry of its term is committed. No
-    /// earlier leader can then change the membership, and no later one had changed it.
-    ///
-    /// # Errors
-    /// The reason why leadership could not be confirmed.
-    pub(crate) async fn confirmed_membership_view(
-        &self,
-        learner: Option<ReplicaId>,
-        time_limit: Duration,
-    ) -> Result<(MembershipView, ChangePrecondition), String> {
-        let confirmed = timeout(time_limit, self.read_index.confirm(&self.core)).await;
-        confirmed
-            .map_err(|_| "no majority has confirmed its leader in time".to_owned())?
-            .map_err(|error| format!("no majority has confirmed its leader: {error}"))?;
-        let has_committed_in_term = self.core.with_metrics(|metrics| {
-            metrics.cluster_committed.is_some_and(|committed| committed.leader_id.term == metrics.current_term)
-        });
-        if has_committed_in_term != Some(true) {
-            return Err("its leader has not committed anything of its term yet".to_owned());
+/// This leader's view of the membership and of `learner`'s lag, or `None` if it does not lead. It may have been
+/// deposed without knowing.
+pub(crate) fn membership_view(
+    group: &Group,
+    learner: Option<ReplicaId>,
+) -> Option<(MembershipView, ChangePrecondition)> {
+    let me = group.core.replica;
+    let response_age_max = group.core.context.timing.election_min;
+    let view = group.core.with_metrics(|metrics| {
+        if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
+            return None;
         }
-        self.membership_view(learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
-    }
+        let stored = &metrics.membership_config;
+        let membership = stored.membership();
+        let set = |ids: &BTreeSet<u64>| ids.iter().copied().map(ReplicaId).collect();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let matched = |replica: ReplicaId| {
+            let matched = metrics.replication.as_ref()?.get(&replica.0).copied().flatten()?;
+            Some(last.saturating_sub(LogId::index(&matched)))
+        };
+        let responsive = metrics
+            .heartbeat
+            .iter()
+            .flatten()
+            .filter(|(_, last_ack)| last_ack.is_some_and(|last_ack| last_ack.elapsed() < response_age_max));
+        let facts = MembershipView {
+            me,
+            voters: membership.get_joint_config().iter().map(set).collect(),
+            learners: membership.learner_ids().map(ReplicaId).collect(),
+            is_committed: stored.log_id().as_ref().is_some_and(|changed| Some(*changed) <= metrics.cluster_committed),
+            lag: learner.and_then(matched),
+            responsive: responsive.map(|(replica, _)| ReplicaId(*replica)).chain([me]).collect(),
+        };
+        Some((facts, ChangePrecondition { term: metrics.current_term, membership: *stored.log_id() }))
+    });
+    view.flatten()
+}
 
-    /// Whether Raft shows a membership change in progress. A replica that does not lead assumes so.
-    pub(crate) fn is_changing(&self) -> bool {
-        self.membership_view(None).is_none_or(|(facts, _)| facts.is_changing())
+/// Like `membership_view`, after a majority has confirmed this leader and an entry of its term is committed. No
+/// earlier leader can then change the membership, and no later one had changed it.
+///
+/// # Errors
+/// The reason why leadership could not be confirmed.
+pub(crate) async fn confirmed_membership_view(
+    group: &Group,
+    learner: Option<ReplicaId>,
+    time_limit: Duration,
+) -> Result<(MembershipView, ChangePrecondition), String> {
+    let confirmed = timeout(time_limit, group.reads.read_index.confirm(&group.core)).await;
+    confirmed
+        .map_err(|_| "no majority has confirmed its leader in time".to_owned())?
+        .map_err(|error| format!("no majority has confirmed its leader: {error}"))?;
+    let has_committed_in_term = group.core.with_metrics(|metrics| {
+        metrics.cluster_committed.is_some_and(|committed| committed.leader_id.term == metrics.current_term)
+    });
+    if has_committed_in_term != Some(true) {
+        return Err("its leader has not committed anything of its term yet".to_owned());
     }
+    membership_view(group, learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
+}
 
-    /// Whether this replica leads during a membership change, which an earlier leader may have started.
-    pub(crate) fn is_leading_membership_change(&self) -> bool {
-        self.membership_view(None).is_some_and(|(facts, _)| facts.is_changing())
-    }
+/// Whether Raft shows a membership change in progress. A replica that does not lead assumes so.
+pub(crate) fn is_changing(group: &Group) -> bool {
+    membership_view(group, None).is_none_or(|(facts, _)| facts.is_changing())
+}
 
-    /// Whether the latest Raft membership has this replica on this node.
-    pub(crate) fn has_member(&self, (replica, node): (ReplicaId, NodeId)) -> bool {
-        let is_member = self.core.with_metrics(|metrics| {
-            metrics.membership_config.membership().get_node(&replica.0).is_some_and(|member| member.node == node)
-        });
-        is_member == Some(true)
-    }
+/// Whether this replica leads during a membership change, which an earlier leader may have started.
+pub(crate) fn is_leading_membership_change(group: &Group) -> bool {
+    membership_view(group, None).is_some_and(|(facts, _)| facts.is_changing())
+}
 
-    /// Adds a non-voting replica.
-    ///
-    /// # Errors
-    /// The reason for the failure. The change may still take effect.
-    pub(crate) async fn add_learner(
-        &self,
-        (replica, node): (ReplicaId, NodeId),
-        precondition: ChangePrecondition,
-        time_limit: Duration,
-    ) -> Result<(), String> {
-        let add = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
-        self.change((add, true), precondition, time_limit).await
-    }
+/// Adds a non-voting replica.
+///
+/// # Errors
+/// The reason for the failure. The change may still take effect.
+pub(crate) async fn add_learner(
+    group: &Group,
+    (replica, node): (ReplicaId, NodeId),
+    precondition: ChangePrecondition,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let add = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
+    change(group, (add, true), precondition, time_limit).await
+}
 
-    /// Replaces the voters, through a joint configuration.
-    ///
-    /// # Errors
-    /// As [`Group::add_learner`].
-    pub(crate) async fn change_voters(
-        &self,
-        voters: &BTreeSet<ReplicaId>,
-        precondition: ChangePrecondition,
-        time_limit: Duration,
-    ) -> Result<(), String> {
-        let voters: BTreeSet<u64> = voters.iter().map(|voter| voter.0).collect();
-        self.change((ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
-    }
+/// Replaces the voters, through a joint configuration.
+///
+/// # Errors
+/// As [`add_learner`].
+pub(crate) async fn change_voters(
+    group: &Group,
+    voters: &BTreeSet<ReplicaId>,
+    precondition: ChangePrecondition,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let voters: BTreeSet<u64> = voters.iter().map(|voter| voter.0).collect();
+    change(group, (ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
+}
 
-    /// Removes a learner.
-    ///
-    /// # Errors
-    /// As [`Group::add_learner`].
-    pub(crate) async fn remove_learner(
-        &self,
-        learner: ReplicaId,
-        precondition: ChangePrecondition,
-        time_limit: Duration,
-    ) -> Result<(), String> {
-        let remove = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
-        self.change((remove, false), precondition, time_limit).await
-    }
+/// Removes a learner.
+///
+/// # Errors
+/// As [`add_learner`].
+pub(crate) async fn remove_learner(
+    group: &Group,
+    learner: ReplicaId,
+    precondition: ChangePrecondition,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let remove = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
+    change(group, (remove, false), precondition, time_limit).await
+}
 
-    async fn change(
-        &self,
-        (change, retain): (ChangeMembers<u64, Member>, bool),
-        precondition: ChangePrecondition,
-        time_limit: Duration,
-    ) -> Result<(), String> {
-        let changed = self.call_raft(move |raft| async move {
-            let changed = raft.change_membership_if(change, retain, precondition.preconditions()).await;
-            changed.map(drop).map_err(|error| error.to_string())
-        });
-        // The change may still commit after the timeout.
-        timeout(time_limit, changed)
-            .await
-            .unwrap_or_else(|_| Err("the membership change was not committed in time".to_owned()))
-    }
+async fn change(
+    group: &Group,
+    (change, retain): (ChangeMembers<u64, Member>, bool),
+    precondition: ChangePrecondition,
+    time_limit: Duration,
+) -> Result<(), String> {
+    let changed = group.call_raft(move |raft| async move {
+        let changed = raft.change_membership_if(change, retain, precondition.preconditions()).await;
+        changed.map(drop).map_err(|error| error.to_string())
+    });
+    // The change may still commit after the timeout.
+    timeout(time_limit, changed)
+        .await
+        .unwrap_or_else(|_| Err("the membership change was not committed in time".to_owned()))
 }
 
 /// Whether the applied membership has this replica on this node. Works while the group is hibernated.

@@ -9,8 +9,8 @@
 //!   read  ─▶ level ─▶ lease, read_index, staleness ─▶ shard
 //! ```
 //!
-//! [`group`] assembles the parts, [`service`] is the interface to the router, and [`maintenance`] is background maintenance.
-//! Only this module uses openraft.
+//! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `membership`,
+//! `hibernate` and `maintenance` act on a running group. Only this module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
 //! a majority after it arrived, or covered by the leader lease.
@@ -22,7 +22,8 @@ mod consistency_check;
 mod detached_call;
 pub mod group;
 pub(crate) mod hibernate;
-pub mod maintenance;
+pub(crate) mod leadership;
+pub(crate) mod maintenance;
 pub(crate) mod membership;
 mod metrics;
 mod read;

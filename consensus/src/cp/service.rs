@@ -7,10 +7,7 @@ use super::{
     group::Group,
     state::{GroupState, RaftRole},
     types::Metrics,
-    write::{
-        queue::{AppliedCommand, ProposalResult},
-        reply_handle::ProposalOutcome,
-    },
+    write::queue::AppliedCommand,
 };
 use crate::replicator::{
     ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult,
@@ -18,7 +15,7 @@ use crate::replicator::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{Effect, LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector, WriteError};
+use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector, WriteError};
 use kvorum_storage::{
     Outcome, StorageError, WriteCommand,
     command::{Command, RequestExpiry},
@@ -26,142 +23,93 @@ use kvorum_storage::{
 };
 use openraft::ServerState;
 use std::time::Duration;
-use tokio::time::timeout;
 use tracing::Instrument as _;
 
-/// The epoch until the initial settings are applied.
-const EPOCH_UNINITIALIZED: u64 = 0;
+async fn write_batch(
+    group: &Group,
+    commands: Vec<WriteCommand>,
+    context: RequestContext,
+) -> Vec<Result<WriteResult, WriteError>> {
+    // The frontend has validated the stamp. All later stamps will exceed it.
+    let _ = group.core.context.hlc.observe(context.stamp);
+    let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
+    let results = match group.core.reject_stale_epoch(&context) {
+        Some((epoch, why)) => {
+            let shard = group.core.shard_id();
+            vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
+        }
+        None => group.writes.propose_many(commands, context.timeout, &context.trace.into()).await,
+    };
+    results.into_iter().map(|result| result.and_then(|applied| to_write_result(group, applied))).collect()
+}
 
-impl Group {
-    async fn write_batch(
-        &self,
-        commands: Vec<WriteCommand>,
-        context: RequestContext,
-    ) -> Vec<Result<WriteResult, WriteError>> {
-        // The frontend has validated the stamp. All later stamps will exceed it.
-        let _ = self.core.context.hlc.observe(context.stamp);
-        let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
-        let results = match self.reject_stale_epoch(&context) {
-            Some((epoch, why)) => {
-                let shard = self.core.shard_id();
-                vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
-            }
-            None => self.propose_many(commands, context.timeout, &context.trace.into()).await,
-        };
-        results.into_iter().map(|result| result.and_then(|applied| self.to_write_result(applied))).collect()
-    }
-
-    fn to_write_result(&self, applied: AppliedCommand) -> Result<WriteResult, WriteError> {
-        let AppliedCommand { outcome, position } = applied;
-        match &outcome {
-            Outcome::RequestIdExpired { why } => {
-                let why = match why {
-                    RequestExpiry::TooOld => "it was first sent before the deduplication window",
-                    RequestExpiry::BelowWatermark => {
-                        "it is below the client's acknowledged watermark or the oldest request that the shard \
-                         remembers"
-                    }
-                };
-                Err(WriteError::RequestIdExpired { why: why.to_owned() })
-            }
-            Outcome::Written { results, .. } => {
-                let version = results.iter().filter_map(|result| result.version).max();
-                let receipt = Receipt {
-                    level: None,
-                    durable_replicas: self.core.majority(),
-                    at_risk: None,
-                    ..self.receipt(position, version, None)
-                };
-                Ok(WriteResult { outcome, receipt })
-            }
-            Outcome::OutOfRange { epoch } => {
-                let why = "a key of the write is outside this shard's range".to_owned();
-                Err(WriteError::StaleEpoch { shard: self.core.shard_id(), epoch: *epoch, why })
-            }
-            Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
-                unreachable!("a write command yields a write outcome")
-            }
+fn to_write_result(group: &Group, applied: AppliedCommand) -> Result<WriteResult, WriteError> {
+    let AppliedCommand { outcome, position } = applied;
+    match &outcome {
+        Outcome::RequestIdExpired { why } => {
+            let why = match why {
+                RequestExpiry::TooOld => "it was first sent before the deduplication window",
+                RequestExpiry::BelowWatermark => {
+                    "it is below the client's acknowledged watermark or the oldest request that the shard \
+                     remembers"
+                }
+            };
+            Err(WriteError::RequestIdExpired { why: why.to_owned() })
+        }
+        Outcome::Written { results, .. } => {
+            let version = results.iter().filter_map(|result| result.version).max();
+            let receipt = Receipt {
+                level: None,
+                durable_replicas: group.core.majority(),
+                at_risk: None,
+                ..receipt(group, position, version, None)
+            };
+            Ok(WriteResult { outcome, receipt })
+        }
+        Outcome::OutOfRange { epoch } => {
+            let why = "a key of the write is outside this shard's range".to_owned();
+            Err(WriteError::StaleEpoch { shard: group.core.shard_id(), epoch: *epoch, why })
+        }
+        Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
+            unreachable!("a write command yields a write outcome")
         }
     }
+}
 
-    /// Proposes one command and waits at most `time_limit` for its result.
-    pub(crate) async fn propose(
-        &self,
-        command: Command,
-        time_limit: Duration,
-        trace: Bytes,
-    ) -> Result<AppliedCommand, WriteError> {
-        let mut results = self.propose_many(vec![command], time_limit, &trace).await;
-        results.pop().expect("there is one result per command")
-    }
-
-    async fn propose_many(&self, commands: Vec<Command>, time_limit: Duration, trace: &Bytes) -> Vec<ProposalResult> {
-        let shard = self.core.shard_id();
-        if let RaftRole::Stopped { why } = self.core.role() {
-            return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
-        }
-        let handle = self.queue.submit(commands, trace);
-        let timed_out = timeout(time_limit, handle.wait()).await.is_err();
-        let no_result_error = |effect| match timed_out {
-            true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },
-            // The proposer stopped. Commands it had not taken have no effect.
-            false => self.stopped_error("the replica stopped".to_owned(), effect),
-        };
-        let outcomes = handle.close().into_iter().map(|outcome| match outcome {
-            ProposalOutcome::Completed(result) => result,
-            ProposalOutcome::Withdrawn => Err(no_result_error(Effect::None)),
-            ProposalOutcome::Unknown => Err(no_result_error(Effect::Unknown)),
-        });
-        outcomes.collect()
-    }
-
-    /// The applied epoch.
-    pub(crate) fn epoch(&self) -> u64 {
-        self.shard().state().settings.map_or(EPOCH_UNINITIALIZED, |settings| settings.epoch)
-    }
-
-    fn stopped_error(&self, why: String, effect: Effect) -> WriteError {
-        match self.core.context.health.causes().poisoned {
-            Some(why) => WriteError::Poisoned { why, effect },
-            None => WriteError::Stopped { shard: self.core.shard_id(), why, effect },
+/// Reads a key from the cache, or else on the blocking pool.
+async fn look_up_key(group: &Group, key: Bytes) -> Result<GetResult, StorageError> {
+    match group.shard().get_cached(&key)? {
+        Lookup::Known(result) => Ok(result),
+        Lookup::WouldBlock => {
+            let shard = group.shard().clone();
+            group.core.context.env.blocking.run(move || shard.get(&key)).await
         }
     }
+}
 
-    /// Reads a key from the cache, or else on the blocking pool.
-    async fn look_up(&self, key: Bytes) -> Result<GetResult, StorageError> {
-        match self.shard().get_cached(&key)? {
-            Lookup::Known(result) => Ok(result),
-            Lookup::WouldBlock => {
-                let shard = self.shard().clone();
-                self.core.context.env.blocking.run(move || shard.get(&key)).await
-            }
-        }
-    }
+/// The tracing span of a request. Never includes keys or values.
+fn span(group: &Group, operation: &'static str, context: &RequestContext) -> tracing::Span {
+    let (shard, replica) = (group.core.shard_id(), group.core.replica);
+    tracing::debug_span!("cp", %shard, %replica, operation, trace = %context.trace)
+}
 
-    /// The tracing span of a request. Never includes keys or values.
-    fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
-        let (shard, replica) = (self.core.shard_id(), self.core.replica);
-        tracing::debug_span!("cp", %shard, %replica, operation, trace = %context.trace)
-    }
-
-    fn receipt(&self, position: LogPosition, version: Option<Version>, staleness: Option<Duration>) -> Receipt {
-        let GroupState { context, config, .. } = &*self.core;
-        Receipt {
-            mode: Mode::Cp,
-            level: None,
-            shard: config.shard,
-            epoch: self.epoch(),
-            incarnation: config.incarnation,
-            node: context.actor.node,
-            version,
-            position,
-            staleness,
-            durable_replicas: 0,
-            at_risk: None,
-            stamp: context.hlc.now_advertised(),
-            ack: None,
-            seen: VersionVector::new(),
-        }
+fn receipt(group: &Group, position: LogPosition, version: Option<Version>, staleness: Option<Duration>) -> Receipt {
+    let GroupState { context, config, .. } = &*group.core;
+    Receipt {
+        mode: Mode::Cp,
+        level: None,
+        shard: config.shard,
+        epoch: group.core.epoch(),
+        incarnation: config.incarnation,
+        node: context.actor.node,
+        version,
+        position,
+        staleness,
+        durable_replicas: 0,
+        at_risk: None,
+        stamp: context.hlc.now_advertised(),
+        ack: None,
+        seen: VersionVector::new(),
     }
 }
 
@@ -171,8 +119,8 @@ impl Replicator for Group {
         commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
-        let span = self.span("write", &context);
-        Box::pin(self.write_batch(commands, context).instrument(span))
+        let span = span(self, "write", &context);
+        Box::pin(write_batch(self, commands, context).instrument(span))
     }
 
     fn get(
@@ -181,16 +129,16 @@ impl Replicator for Group {
         level: ReadLevel,
         context: RequestContext,
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
-        let span = self.span(level.as_str(), &context);
+        let span = span(self, level.as_str(), &context);
         let found = async move {
             let look_up = || async {
-                let result = self.look_up(key.clone()).await;
+                let result = look_up_key(self, key.clone()).await;
                 result.map_err(|error| to_read_error(self.core.shard_id(), error))
             };
-            let (GetResult { entry, position }, staleness) = self.read(level, &context, look_up).await?;
+            let (GetResult { entry, position }, staleness) = self.reads.read(level, &context, look_up).await?;
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =
-                Receipt { level: Some(level), ..self.receipt(position.unwrap_or_default(), version, staleness) };
+                Receipt { level: Some(level), ..receipt(self, position.unwrap_or_default(), version, staleness) };
             Ok(ReadResult { entry, receipt })
         };
         Box::pin(found.instrument(span))
@@ -202,17 +150,17 @@ impl Replicator for Group {
         level: ReadLevel,
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
-        let span = self.span(level.as_str(), &context);
+        let span = span(self, level.as_str(), &context);
         let rows = async move {
             let look_up = || async {
                 let (shard, range) = (self.shard().clone(), range.clone());
                 let scan = self.core.context.env.blocking.run(move || shard.scan(range)).await;
                 scan.map_err(|error| to_read_error(self.core.shard_id(), error))
             };
-            let (scan, staleness) = self.read(level, &context, look_up).await?;
+            let (scan, staleness) = self.reads.read(level, &context, look_up).await?;
             let blocking = self.core.context.env.blocking.clone();
             let position = scan.position().unwrap_or_default();
-            let receipt = Receipt { level: Some(level), ..self.receipt(position, None, staleness) };
+            let receipt = Receipt { level: Some(level), ..receipt(self, position, None, staleness) };
             Ok(Box::new(ShardRows::new(row_pages(scan), self.core.shard_id(), blocking, receipt)) as Box<dyn Rows>)
         };
         Box::pin(rows.instrument(span))
@@ -220,8 +168,8 @@ impl Replicator for Group {
 
     fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async move {
-            let staleness = self.barrier(level, &context).await?;
-            Ok(Receipt { level: Some(level), ..self.receipt(self.applied(), None, staleness) })
+            let staleness = self.reads.barrier(level, &context).await?;
+            Ok(Receipt { level: Some(level), ..receipt(self, self.core.applied(), None, staleness) })
         })
     }
 

@@ -15,8 +15,8 @@ use super::{
     storage::ReplicaStore,
     types::{Metrics, Types},
 };
-use crate::{config::ShardConfig, context::NodeContext};
-use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId, error::LeaderHint};
+use crate::{config::ShardConfig, context::NodeContext, replicator::RequestContext};
+use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId, ShardId, error::LeaderHint};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 use std::{
@@ -28,6 +28,9 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+
+/// The epoch until the initial settings are applied.
+const EPOCH_UNINITIALIZED: u64 = 0;
 
 /// Watch channel of openraft's metrics.
 pub(crate) type MetricsReceiver = openraft::alias::WatchReceiverOf<Types, Metrics>;
@@ -157,6 +160,41 @@ impl GroupState {
             },
         });
         role.unwrap_or(RaftRole::Follower { leader: None })
+    }
+
+    /// The applied position.
+    pub(crate) fn applied(&self) -> LogPosition {
+        self.store.shard.watch_applied().borrow().as_ref().copied().unwrap_or_default()
+    }
+
+    /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
+    /// epoch is checked against this replica's own range, since the change is not yet applied here.
+    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
+        let (request_epoch, epoch) = (context.epoch?, self.epoch());
+        (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))
+    }
+
+    /// The applied epoch.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.store.shard.state().settings.map_or(EPOCH_UNINITIALIZED, |settings| settings.epoch)
+    }
+
+    /// The current term and leader, as known to this replica.
+    pub(crate) fn known_leader(&self) -> (u64, Option<ReplicaId>) {
+        let known = self.with_metrics(|metrics| (metrics.current_term, metrics.current_leader.map(ReplicaId)));
+        known.unwrap_or_default()
+    }
+
+    pub(crate) fn is_leading(&self) -> bool {
+        matches!(self.role(), RaftRole::Leader { .. })
+    }
+
+    /// Whether the latest Raft membership has this replica on this node.
+    pub(crate) fn has_member(&self, (replica, node): (ReplicaId, NodeId)) -> bool {
+        let is_member = self.with_metrics(|metrics| {
+            metrics.membership_config.membership().get_node(&replica.0).is_some_and(|member| member.node == node)
+        });
+        is_member == Some(true)
     }
 
     /// Records that this leader is about to transfer leadership. For the rest of the term it serves no lease reads and

@@ -89,10 +89,10 @@ async fn hibernated_state_takes_leader_from_journal_vote() {
         let (node, journal) = started().await;
         let replica = node.replica(SHARD).unwrap();
         let group = replica.group().unwrap();
-        while !group.is_leading() || replica.shard().state().settings.is_none() {
+        while !group.core.is_leading() || replica.shard().state().settings.is_none() {
             sleep(Duration::from_millis(10)).await;
         }
-        let (term, _) = group.known_leader();
+        let (term, _) = group.core.known_leader();
         let vote = match is_committed {
             true => Vote::new_committed(term + 1, leader),
             false => Vote::new(term + 1, leader),
@@ -112,10 +112,10 @@ async fn agreed_hibernation_is_clean() {
     let (node, _) = started().await;
     let replica = node.replica(SHARD).unwrap();
     let group = replica.group().unwrap();
-    while !group.is_leading() {
+    while !group.core.is_leading() {
         sleep(Duration::from_millis(10)).await;
     }
-    let agreed = group.known_leader();
+    let agreed = group.core.known_leader();
     replica.hibernate(&group, Vec::new()).await;
     let state = replica.hibernated_state();
     assert_eq!((state.term, state.leader), agreed);

@@ -23,6 +23,7 @@ use crate::{
         CrossShardBatcher, Group, GroupContext,
         group::{OpenOptions, open_shard},
         hibernate::last_leader,
+        leadership::{self, campaign_until_elected},
         membership::is_applied_member,
         storage::{apply_fence::ApplyFence, destroy::erase, force_new_group::write_first_entry},
     },
@@ -59,9 +60,6 @@ const HIBERNATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A longer gap between redirects starts a new series.
 const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
-
-/// The interval between election attempts after the leader is lost.
-const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster map's assignment of a replica to this node.
 #[derive(Clone, Debug, PartialEq)]
@@ -240,7 +238,7 @@ impl CpReplica {
     /// The current term, if this replica leads and holds a valid lease. For invariant checks.
     #[must_use]
     pub fn lease_term(&self) -> Option<u64> {
-        self.group()?.lease_term()
+        self.group()?.core.lease_term()
     }
 
     pub(crate) fn hibernated_state(&self) -> HibernatedState {
@@ -303,7 +301,7 @@ impl CpReplica {
     pub(crate) fn is_group_member(&self, sender: (ReplicaId, NodeId)) -> bool {
         let is_placed = self.assignment.load().config.replicas.iter().any(|row| row.address() == sender);
         is_placed
-            || self.group().is_some_and(|group| group.has_member(sender))
+            || self.group().is_some_and(|group| group.core.has_member(sender))
             || is_applied_member(&self.shard, sender)
     }
 
@@ -400,7 +398,7 @@ impl CpReplica {
         }
         self.context.tasks.spawn(async move {
             let _gate_guard = me.gate.try_shut();
-            if let Some(group) = me.group().filter(|group| group.is_stuck_in_transfer()) {
+            if let Some(group) = me.group().filter(|group| leadership::is_stuck_in_transfer(&group)) {
                 let why = "a leader transfer failed";
                 tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
                 me.stop_instance(&group, why, Vec::new()).await;
@@ -471,8 +469,8 @@ impl CpReplica {
     /// Stops the Raft instance and saves the hibernated state.
     async fn stop_instance(&self, group: &Arc<Group>, why: &str, skipped: Vec<ReplicaId>) {
         let _guard = self.lifecycle_lock.lock().await;
-        let agreed = group.known_leader();
-        group.stop_with_reason(why).await;
+        let agreed = group.core.known_leader();
+        group.shut_down(why).await;
         if let Some(promised_at) = group.promised_at() {
             *self.promised_before.lock() = promised_at;
         }
@@ -505,7 +503,7 @@ impl CpReplica {
         let _ = self.stop_reason.set(why.to_owned());
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
-            group.stop_with_reason(why).await;
+            group.shut_down(why).await;
         }
         // Fence out all earlier instances.
         drop(self.fence.new_token());
@@ -520,19 +518,5 @@ impl CpReplica {
         if let Some(group) = self.group() {
             group.stop().await;
         }
-    }
-}
-
-/// Campaigns repeatedly until there is a leader, since the other replicas may notice the lost leader slightly later.
-pub(crate) async fn campaign_until_elected(group: &Group, time_limit: Duration) {
-    let deadline = Instant::now() + time_limit;
-    let (term, previous) = group.known_leader();
-    while Instant::now() < deadline {
-        let (now, leader) = group.known_leader();
-        if group.is_leading() || (leader.is_some() && (now, leader) != (term, previous)) || group.is_stopped() {
-            return;
-        }
-        group.campaign().await;
-        tokio::time::sleep(CAMPAIGN_INTERVAL).await;
     }
 }

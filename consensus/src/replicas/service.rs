@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::{
-    cp::Group,
+    cp::{Group, leadership},
     feed::{Subscription, check_majority},
     net::{
         liveness::NodeLiveness,
@@ -84,7 +84,7 @@ impl CpReplica {
                 let saved = self.hibernated_state.lock();
                 (saved.term, saved.leader)
             };
-            group.wait_for_leader(previous, time_limit.min(2 * self.context.timing.election_max)).await;
+            leadership::wait_for_leader(&group, previous, time_limit.min(2 * self.context.timing.election_max)).await;
             self.is_awaiting_leader.store(false, Ordering::Release);
         }
         Ok(ActiveGroup { group, _permit: permit })

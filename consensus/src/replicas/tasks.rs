@@ -12,11 +12,14 @@
 
 use super::{
     ReplicaRegistry,
-    cp_replica::{CpReplica, campaign_until_elected},
+    cp_replica::CpReplica,
     hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::Group,
+    cp::{
+        Group,
+        leadership::{self, campaign_until_elected},
+    },
     metadata::ShardStage,
     net::liveness::{LivenessChanges, NodeLiveness},
 };
@@ -58,7 +61,7 @@ impl ReplicaRegistry {
             self.wake_lagging(*node);
         }
         for replica in self.active() {
-            if replica.group().is_some_and(|group| group.is_stuck_in_transfer()) {
+            if replica.group().is_some_and(|group| leadership::is_stuck_in_transfer(&group)) {
                 replica.spawn_restart();
             }
         }
@@ -68,7 +71,7 @@ impl ReplicaRegistry {
     fn campaign_for_lost_leader(&self, lost: NodeId) {
         for replica in self.active() {
             let Some(group) = replica.group() else { continue };
-            let led_there = group.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
+            let led_there = group.core.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
             if !led_there {
                 continue;
             }
@@ -104,7 +107,7 @@ impl ReplicaRegistry {
         }
         let idle = self.active().into_iter().filter(|replica| {
             let assignment = replica.assignment();
-            let is_ours = replica.group().is_some_and(|group| group.is_leading());
+            let is_ours = replica.group().is_some_and(|group| group.core.is_leading());
             let is_idle = replica.idle_for() >= idle_after && replica.may_request_hibernate();
             let may_hibernate =
                 !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
@@ -172,7 +175,7 @@ impl ReplicaRegistry {
                 let assignment = replica.assignment();
                 assignment.stage == ShardStage::Creating && !assignment.is_pinned
             };
-            let is_led_here = replica.group().is_some_and(|group| group.is_leading());
+            let is_led_here = replica.group().is_some_and(|group| group.core.is_leading());
             is_creating && is_led_here && replica.shard().state().settings.is_some()
         });
         let ready: Vec<ShardId> = ready.map(|replica| replica.shard_id()).collect();
@@ -192,13 +195,13 @@ impl ReplicaRegistry {
                 NodeLiveness::Alive { since } => since.elapsed() >= UPTIME_MIN,
                 NodeLiveness::Lost | NodeLiveness::Unknown => false,
             };
-            if preferred == self.context.me() || !is_stable || !group.is_leading() || assignment.has_operator {
+            if preferred == self.context.me() || !is_stable || !group.core.is_leading() || assignment.has_operator {
                 continue;
             }
             let transferee = assignment.config.replica_on(preferred);
             let Some(_permit) = replica.gate.try_enter() else { continue };
             if let Some(transferee) = transferee
-                && group.transfer_leader_to(transferee).await
+                && leadership::transfer_leader_to(&group, transferee).await
             {
                 return;
             }
@@ -224,9 +227,9 @@ impl CpReplica {
     /// On the leader, proposes the map's settings if they differ from the applied ones.
     async fn apply_desired_settings(&self) {
         let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return };
-        if group.is_leading() && self.differs_from_spec() {
+        if group.core.is_leading() && self.differs_from_spec() {
             let desired = self.assignment().config.settings.clone();
-            if let Err(error) = group.configure(desired).await {
+            if let Err(error) = group.writes.configure(desired).await {
                 tracing::debug!(shard = %self.shard_id(), %error, "could not propose the desired settings");
             }
         }

@@ -20,15 +20,15 @@ pub(crate) mod staleness;
 
 use super::{
     codec::read_index::{decode_read_index_request, encode_read_index_reply},
-    group::Group,
-    state::RaftRole,
+    state::{GroupState, RaftRole},
+    write::path::WritePath,
 };
 use crate::replicator::RequestContext;
 use bytes::Bytes;
-use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Refused, error::LeaderHint};
+use kvorum_api::{Mode, ReadError, ReadLevel, Refused, error::LeaderHint};
 use kvorum_storage::{command::Command, planted};
-use read_index::ReadIndexResult;
-use std::time::Duration;
+use read_index::{ReadIndex, ReadIndexResult};
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// If the logged time is older than this and a key is due, the leader advances it before a read.
@@ -60,7 +60,15 @@ enum Recheck {
     Within(Duration),
 }
 
-impl Group {
+/// Proves the consistency level of reads.
+pub(crate) struct ReadPath {
+    pub(crate) core: Arc<GroupState>,
+    pub(crate) read_index: ReadIndex,
+    /// Expires due keys before a linearizable read.
+    pub(crate) writes: Arc<WritePath>,
+}
+
+impl ReadPath {
     /// Proves the level, runs the lookup and checks that the proof still holds. Returns the result and its staleness
     /// bound (`None` = unknown).
     pub(crate) async fn read<T, F: Future<Output = Result<T, ReadError>> + Send>(
@@ -70,7 +78,7 @@ impl Group {
         look_up: impl Fn() -> F,
     ) -> Result<(T, Option<Duration>), ReadError> {
         let _ = self.core.context.hlc.observe(context.stamp);
-        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
+        if let Some((epoch, why)) = self.core.reject_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard: self.core.shard_id(), epoch, why });
         }
         let deadline = Instant::now() + context.timeout;
@@ -90,7 +98,7 @@ impl Group {
         }
     }
 
-    /// Like [`Group::read`] without a lookup, except that a follower can also prove `Linearizable`, by ReadIndex.
+    /// Like [`ReadPath::read`] without a lookup, except that a follower can also prove `Linearizable`, by ReadIndex.
     pub(crate) async fn barrier(
         &self,
         level: ReadLevel,
@@ -100,7 +108,7 @@ impl Group {
             return Ok(self.read(level, context, || async { Ok(()) }).await?.1);
         }
         let shard = self.core.shard_id();
-        if let Some((epoch, why)) = self.reject_stale_epoch(context) {
+        if let Some((epoch, why)) = self.core.reject_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard, epoch, why });
         }
         let caught_up = async {
@@ -146,7 +154,7 @@ impl Group {
 
     /// A new replica that has not applied the initial settings would report existing keys as missing.
     fn reject_if_uninitialized(&self) -> Result<(), ReadError> {
-        match self.shard().state().settings {
+        match self.core.store.shard.state().settings {
             Some(_) => Ok(()),
             None => Err(ReadError::NotLeader { shard: self.core.shard_id(), leader: self.leader_hint() }),
         }
@@ -192,7 +200,7 @@ impl Group {
             Ok(applied) => applied,
             Err(_) => Err(ReadError::SessionNotMet {
                 shard: config.shard,
-                at: self.applied(),
+                at: self.core.applied(),
                 wanted: seen.position,
                 leader: self.leader_hint(),
             }),
@@ -295,7 +303,7 @@ impl Group {
     }
 
     async fn wait_for_applied(&self, index: u64) -> Result<(), ReadError> {
-        let mut applied = self.shard().watch_applied();
+        let mut applied = self.core.store.shard.watch_applied();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index)).await;
         let closed = |_| ReadError::Stopped { shard: self.core.shard_id(), why: "the shard was closed".to_owned() };
         reached.map(|_| ()).map_err(closed)
@@ -307,14 +315,14 @@ impl Group {
         if !self.is_time_overdue() {
             return Ok(());
         }
-        let _guard = self.expiring.lock().await;
+        let _guard = self.writes.expiring.lock().await;
         if !self.is_time_overdue() {
             return Ok(());
         }
         let up_to_ms = self.core.context.hlc.physical_ms();
         let shard = self.core.shard_id();
         let wait_limit = deadline.saturating_duration_since(Instant::now());
-        match self.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
+        match self.writes.propose(Command::Expire { up_to_ms }, wait_limit, Bytes::new()).await {
             Ok(_) => Ok(()),
             Err(WriteError::NotLeader { leader, .. }) => Err(ReadError::NotLeader { shard, leader }),
             Err(error) => {
@@ -324,7 +332,7 @@ impl Group {
     }
 
     fn is_time_overdue(&self) -> bool {
-        let state = self.shard().state();
+        let state = self.core.store.shard.state();
         let now_ms = self.core.context.hlc.physical_ms();
         state.next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms)
             && now_ms.saturating_sub(state.logged_time_ms) > LOGGED_TIME_AGE_MS_MAX
@@ -338,7 +346,7 @@ impl Group {
         let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
         let proof =
             proven.map_err(|_| "no majority answered in time".to_owned())?.map_err(|error| error.to_string())?;
-        let index = self.applied().index;
+        let index = self.core.applied().index;
         // The lease may have expired during a pause. The follower retries.
         if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease expired".to_owned()) }
     }
@@ -353,17 +361,5 @@ impl Group {
             RaftRole::Follower { leader } => self.core.leader_hint(leader),
             RaftRole::Stopped { .. } => None,
         }
-    }
-
-    /// The applied position.
-    pub(crate) fn applied(&self) -> LogPosition {
-        self.shard().watch_applied().borrow().as_ref().copied().unwrap_or_default()
-    }
-
-    /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
-    /// epoch is checked against this replica's own range, since the change is not yet applied here.
-    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
-        let (request_epoch, epoch) = (context.epoch?, self.epoch());
-        (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))
     }
 }

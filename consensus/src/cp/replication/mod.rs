@@ -1,7 +1,7 @@
 //! Raft RPCs in both directions: append pipelining, lazy followers, heartbeat and election ticks.
 
 pub(crate) mod ack_times;
-mod handler;
+pub(crate) mod handler;
 pub(crate) mod lazy_follower;
 pub(crate) mod network;
 mod pipeline;

@@ -16,7 +16,8 @@ use super::cp_replica::CpReplica;
 use crate::{
     cp::{
         Group,
-        hibernate::{HibernateInputs, HibernateRequest, Voter, encode_hibernate_response},
+        hibernate::{self, HibernateInputs, HibernateRequest, Voter, encode_hibernate_response},
+        membership,
     },
     net::peers::{Incoming, MessageKind},
 };
@@ -43,7 +44,7 @@ impl CpReplica {
     pub(crate) async fn try_hibernate(&self) -> Result<(), String> {
         let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy.to_string()) };
         let Some(group) = self.group() else { return Ok(()) };
-        if group.is_changing() || self.assignment().has_operator {
+        if membership::is_changing(&group) || self.assignment().has_operator {
             return Err(StayAwakeReason::Busy.to_string());
         }
         let inputs = self.hibernate_inputs(&group).await;
@@ -59,11 +60,11 @@ impl CpReplica {
         let (skipped, live): (Vec<Voter>, Vec<Voter>) = inputs.voters.iter().partition(|voter| voter.is_lost);
         let live: Vec<ReplicaId> = live.into_iter().map(|voter| voter.replica).collect();
         let skipped = skipped.into_iter().map(|voter| voter.replica).collect();
-        group.pause_raft();
+        hibernate::pause_raft(&group);
         let rpc_timeout = self.context.timing.election_min;
         let agreed = tokio::select! {
             biased;
-            agreed = group.request_hibernate(HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
+            agreed = hibernate::request_hibernate(&group, HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
             // Do not make a new request wait for unresponsive followers.
             () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived.to_string()),
         };
@@ -75,19 +76,19 @@ impl CpReplica {
             }
             Err(why) => {
                 self.record_hibernate_rejection();
-                group.resume_raft().await;
+                hibernate::resume_raft(&group).await;
                 Err(why)
             }
         }
     }
 
     async fn hibernate_inputs(&self, group: &Group) -> HibernateInputs {
-        let collect = || group.hibernate_inputs(|node| self.context.liveness.is_lost(node));
+        let collect = || hibernate::hibernate_inputs(&group, |node| self.context.liveness.is_lost(node));
         let inputs = collect();
         if may_hibernate(&inputs) != Err(StayAwakeReason::NotFlushed) {
             return inputs;
         }
-        group.refresh_flushed().await;
+        hibernate::refresh_flushed(&group).await;
         collect()
     }
 
@@ -96,7 +97,7 @@ impl CpReplica {
         if self.gate.has_waiters() {
             return Err(StayAwakeReason::RequestArrived.to_string());
         }
-        let now = group.hibernate_inputs(|node| self.context.liveness.is_lost(node));
+        let now = hibernate::hibernate_inputs(&group, |node| self.context.liveness.is_lost(node));
         if now.leader_term != before.leader_term {
             return Err(StayAwakeReason::NotLeading.to_string());
         }
@@ -192,9 +193,9 @@ impl CpReplica {
                 let _ = result_tx.send(me.check_hibernated_at(from, request));
                 return;
             };
-            group.refresh_flushed().await;
-            let result = group.check_hibernate_request(from, request);
-            if group.lacks_flush(request.index) {
+            hibernate::refresh_flushed(&group).await;
+            let result = hibernate::check_hibernate_request(&group, from, request);
+            if hibernate::lacks_flush(&group, request.index) {
                 me.context.flush_requests.request();
             }
             let is_agreed = result.is_ok();

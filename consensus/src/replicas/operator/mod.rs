@@ -23,7 +23,10 @@ use super::{
     hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{Group, MembershipView, membership::ChangePrecondition},
+    cp::{
+        Group, MembershipView, leadership, maintenance,
+        membership::{self, ChangePrecondition},
+    },
     metadata::{ClusterMap, MetadataService, OperatorRow, report_operator_result},
 };
 use kvorum_api::{GroupId, NodeId, ReplicaId};
@@ -58,7 +61,8 @@ pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataS
         return;
     }
     for replica in replicas.active() {
-        let has_abandoned_change = || replica.group().is_some_and(|group| group.is_leading_membership_change());
+        let has_abandoned_change =
+            || replica.group().is_some_and(|group| membership::is_leading_membership_change(&group));
         if map.operator_of(replica.shard_id()).is_none() && has_abandoned_change() {
             spawn_step(metadata, replica, &map);
         }
@@ -94,7 +98,7 @@ impl CpReplica {
         let Some((_permit, group)) = self.gate.try_enter().zip(self.group()) else { return Ok(()) };
         let shard = self.shard_id();
         let Some((view, precondition)) =
-            group.membership_view(added_replica(map.operator_of(shard)).map(|(replica, _)| replica))
+            membership::membership_view(&group, added_replica(map.operator_of(shard)).map(|(replica, _)| replica))
         else {
             return Ok(());
         };
@@ -107,9 +111,12 @@ impl CpReplica {
         let fresh = if view.voters.len() == 1 { Some(metadata.fresh_map(CONFIRM_TIMEOUT).await?) } else { None };
         let map = fresh.as_deref().unwrap_or(map);
         let operator = map.operator_of(shard);
-        let (view, confirmed) = group
-            .confirmed_membership_view(added_replica(operator).map(|(replica, _)| replica), CONFIRM_TIMEOUT)
-            .await?;
+        let (view, confirmed) = membership::confirmed_membership_view(
+            &group,
+            added_replica(operator).map(|(replica, _)| replica),
+            CONFIRM_TIMEOUT,
+        )
+        .await?;
         if confirmed.term != precondition.term {
             return Err("a new leader election took place meanwhile".to_owned());
         }
@@ -148,16 +155,17 @@ impl CpReplica {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
                 let is_lost = |node| self.context.liveness.is_lost(node);
-                group
-                    .purge_log_for_new_replica(is_lost)
+                maintenance::purge_log_for_new_replica(&group, is_lost)
                     .await
                     .map_err(|error| format!("its log cannot be shortened: {error}"))?;
-                group.add_learner(member, precondition, STEP_TIMEOUT).await
+                membership::add_learner(&group, member, precondition, STEP_TIMEOUT).await
             }
             (OperatorStep::RemoveLearner(learner), _) => {
-                group.remove_learner(learner, precondition, STEP_TIMEOUT).await
+                membership::remove_learner(&group, learner, precondition, STEP_TIMEOUT).await
             }
-            (OperatorStep::ChangeVoters(voters), _) => group.change_voters(&voters, precondition, STEP_TIMEOUT).await,
+            (OperatorStep::ChangeVoters(voters), _) => {
+                membership::change_voters(&group, &voters, precondition, STEP_TIMEOUT).await
+            }
             (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
                 true => Ok(()),
                 false => Err("its leader is being removed, and no other voter is ready to lead".to_owned()),
@@ -165,7 +173,7 @@ impl CpReplica {
             (OperatorStep::TransferLeader(node), _) => {
                 let transferee = self.assignment().config.replica_on(node);
                 let transferee = transferee.ok_or_else(|| format!("node {node} holds no replica"))?;
-                match group.transfer_leader_to(transferee).await {
+                match leadership::transfer_leader_to(&group, transferee).await {
                     true => Ok(()),
                     false => Err(format!("the replica on node {node} is not ready to lead")),
                 }

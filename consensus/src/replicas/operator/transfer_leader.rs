@@ -4,6 +4,7 @@
 //! names the new leader. After a failed attempt the leader stays, or an ordinary election follows.
 
 use crate::{
+    cp::leadership,
     replicas::{cp_replica::CpReplica, service::RequiredRole},
     replicator::Replicator as _,
 };
@@ -35,7 +36,7 @@ impl CpReplica {
         let transferee = to.map(|node| self.replica_on(node)).transpose()?;
         let active = self.acquire_group(RequiredRole::Leader, time_limit).await;
         let active = active.map_err(|error| TransferError::NotLeader(self.write_error(error, time_limit)))?;
-        if !active.group.is_leading() {
+        if !active.group.core.is_leading() {
             let leader = self.status().leader.and_then(|node| self.context.leader_hint(node));
             return Err(TransferError::NotLeader(WriteError::NotLeader { shard: self.shard_id(), leader }));
         }
@@ -44,7 +45,7 @@ impl CpReplica {
             return Ok(me);
         }
         let has_started = match transferee {
-            Some(transferee) => active.group.transfer_leader_to(transferee).await,
+            Some(transferee) => leadership::transfer_leader_to(&active.group, transferee).await,
             None => active.group.transfer_leadership(deadline.duration_since(Instant::now())).await,
         };
         if !has_started {

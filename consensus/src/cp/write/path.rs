@@ -1,0 +1,121 @@
+//! A group's write path: queues commands and waits for their results. Also proposes TTL expiry and settings.
+//!
+//! **Invariant.** A command that the proposer never took fails with `Effect::None`; any other without a result fails
+//! with `Effect::Unknown`.
+
+use super::{
+    queue::{AppliedCommand, ProposalQueue, ProposalResult},
+    reply_handle::ProposalOutcome,
+};
+use crate::cp::state::{GroupState, RaftRole};
+use bytes::Bytes;
+use kvorum_api::{Effect, WriteError};
+use kvorum_storage::{
+    Outcome,
+    command::{Command, Settings},
+};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::time::timeout;
+
+/// Maximum `expire` commands per round. The rest wait for the next round.
+const EXPIRES_MAX: u32 = 16;
+
+/// Timeout of one `expire` or `configure` command.
+const EXPIRE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Submits commands to the proposer.
+pub(crate) struct WritePath {
+    core: Arc<GroupState>,
+    pub(crate) queue: Arc<ProposalQueue>,
+    /// One `expire` at a time.
+    pub(crate) expiring: tokio::sync::Mutex<()>,
+}
+
+impl WritePath {
+    pub(crate) fn new(core: Arc<GroupState>, queue: Arc<ProposalQueue>) -> Arc<Self> {
+        Arc::new(WritePath { core, queue, expiring: tokio::sync::Mutex::new(()) })
+    }
+
+    /// Proposes one command and waits at most `time_limit` for its result.
+    pub(crate) async fn propose(
+        &self,
+        command: Command,
+        time_limit: Duration,
+        trace: Bytes,
+    ) -> Result<AppliedCommand, WriteError> {
+        let mut results = self.propose_many(vec![command], time_limit, &trace).await;
+        results.pop().expect("there is one result per command")
+    }
+
+    pub(crate) async fn propose_many(
+        &self,
+        commands: Vec<Command>,
+        time_limit: Duration,
+        trace: &Bytes,
+    ) -> Vec<ProposalResult> {
+        let shard = self.core.shard_id();
+        if let RaftRole::Stopped { why } = self.core.role() {
+            return vec![Err(self.stopped_error(why, Effect::None)); commands.len()];
+        }
+        let handle = self.queue.submit(commands, trace);
+        let timed_out = timeout(time_limit, handle.wait()).await.is_err();
+        let no_result_error = |effect| match timed_out {
+            true => WriteError::DeadlineExceeded { shard, deadline: time_limit, effect },
+            // The proposer stopped. Commands it had not taken have no effect.
+            false => self.stopped_error("the replica stopped".to_owned(), effect),
+        };
+        let outcomes = handle.close().into_iter().map(|outcome| match outcome {
+            ProposalOutcome::Completed(result) => result,
+            ProposalOutcome::Withdrawn => Err(no_result_error(Effect::None)),
+            ProposalOutcome::Unknown => Err(no_result_error(Effect::Unknown)),
+        });
+        outcomes.collect()
+    }
+
+    fn stopped_error(&self, why: String, effect: Effect) -> WriteError {
+        match self.core.context.health.causes().poisoned {
+            Some(why) => WriteError::Poisoned { why, effect },
+            None => WriteError::Stopped { shard: self.core.shard_id(), why, effect },
+        }
+    }
+
+    /// One round of TTL expiry: the leader proposes `expire` if a key is due.
+    pub(crate) async fn expire_due(&self) {
+        if !self.core.is_leading() || !self.core.is_electable.load(Ordering::Relaxed) {
+            return;
+        }
+        if self.core.store.shard.state().settings.is_none() {
+            self.queue.wake();
+            return;
+        }
+        let Ok(_guard) = self.expiring.try_lock() else { return };
+        for _ in 0..EXPIRES_MAX {
+            let now_ms = self.core.context.hlc.physical_ms();
+            if self.core.store.shard.state().next_expiry_ms.is_none_or(|due_ms| due_ms > now_ms) {
+                return;
+            }
+            match self.propose(Command::Expire { up_to_ms: now_ms }, EXPIRE_TIMEOUT, Bytes::new()).await {
+                Ok(decided) if matches!(decided.outcome, Outcome::Expired { more: true, .. }) => {}
+                Ok(_) => return,
+                Err(error) => {
+                    tracing::debug!(shard = %self.core.shard_id(), %error, "could not propose expiry of due keys");
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Proposes new settings. Does nothing until the initial settings are applied.
+    ///
+    /// # Errors
+    /// The same as for a write.
+    pub(crate) async fn configure(&self, settings: Settings) -> Result<(), WriteError> {
+        if self.core.store.shard.state().settings.is_none() {
+            return Ok(());
+        }
+        self.propose(Command::Configure(settings), EXPIRE_TIMEOUT, Bytes::new()).await.map(|_| ())
+    }
+}
