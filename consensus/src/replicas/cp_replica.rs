@@ -1,9 +1,11 @@
 //! A CP replica on this node, active or hibernated.
 //!
 //! ```text
-//!                 a request arrives                    idle, and all agree
-//!   hibernated ───────────────▶ waking ──▶ active ─────────────────────────▶ stopping ──▶ hibernated
-//!   the shard and saved state              a Raft instance                   gate shut: requests wait
+//!   Hibernated ── a request arrives ──────────▶ Active
+//!       │      ◀── idle, and all agree ────────   │
+//!       │   dropped from the map, or shutdown     │
+//!       ▼                                         ▼
+//!    Stopped ◀── the instance is released ─── Stopping
 //! ```
 //!
 //! The shard always stays open: it is cheap, and serves reads that need no leader. The expensive part is the Raft
@@ -31,14 +33,14 @@ use crate::{
     metadata::ShardStage,
     net::liveness::NodeLiveness,
 };
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use kvorum_api::{GroupId, NodeId, ReplicaId, ShardId};
 use kvorum_storage::{CpShard, StorageError, planted};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -76,6 +78,43 @@ pub(crate) struct Assignment {
     pub(crate) has_operator: bool,
 }
 
+/// Whether a replica runs a Raft instance, and whether it may start one.
+enum Lifecycle {
+    /// No instance runs. A wake starts one.
+    Hibernated,
+    Active(Arc<Group>),
+    /// Permanently stopped for this reason, but still holding its last instance.
+    Stopping(Arc<Group>, String),
+    /// Permanently stopped for this reason.
+    Stopped(String),
+}
+
+impl Lifecycle {
+    /// The state with this instance and stop reason. An instance may finish starting after the replica was stopped.
+    fn new(instance: Option<Arc<Group>>, stop_reason: Option<String>) -> Self {
+        match (instance, stop_reason) {
+            (None, None) => Lifecycle::Hibernated,
+            (Some(instance), None) => Lifecycle::Active(instance),
+            (Some(instance), Some(why)) => Lifecycle::Stopping(instance, why),
+            (None, Some(why)) => Lifecycle::Stopped(why),
+        }
+    }
+
+    fn instance(&self) -> Option<Arc<Group>> {
+        match self {
+            Lifecycle::Active(instance) | Lifecycle::Stopping(instance, _) => Some(instance.clone()),
+            Lifecycle::Hibernated | Lifecycle::Stopped(_) => None,
+        }
+    }
+
+    fn stop_reason(&self) -> Option<String> {
+        match self {
+            Lifecycle::Stopping(_, why) | Lifecycle::Stopped(why) => Some(why.clone()),
+            Lifecycle::Hibernated | Lifecycle::Active(_) => None,
+        }
+    }
+}
+
 /// What the Raft instances of a node share.
 pub(crate) struct RaftInstances {
     /// Replicas with a running instance. Tasks that run more than once a second visit only these.
@@ -109,12 +148,12 @@ pub struct CpReplica {
     pub(crate) hibernated_state: Mutex<HibernatedState>,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
+    lifecycle: ArcSwap<Lifecycle>,
     /// Held while the Raft instance is started or stopped.
     lifecycle_lock: tokio::sync::Mutex<()>,
     assignment: ArcSwap<Assignment>,
     /// Whether the applied settings may differ from the desired ones. Set when the assignment changes.
     may_differ: AtomicBool,
-    active: ArcSwapOption<Group>,
     /// When a client last needed it.
     last_used: Mutex<Instant>,
     /// Whether it was woken to lead, and no leader is known yet.
@@ -125,12 +164,10 @@ pub struct CpReplica {
     hibernate_rejected_at: Mutex<Option<Instant>>,
     /// An upper bound on the time of any lease promise made by an earlier Raft instance or process run.
     promised_before: Mutex<Instant>,
-    /// Whether a background wake is in progress.
-    is_waking: AtomicBool,
+    /// Whether a background wake or restart is in progress.
+    is_in_transition: AtomicBool,
     /// Whether it may participate for the rest of this process run, because it is no longer pristine.
     is_admitted: AtomicBool,
-    /// Why it stopped permanently.
-    stop_reason: OnceLock<String>,
     /// Serializes operator steps. The next field holds what the last step was waiting for.
     pub(crate) step_lock: tokio::sync::Mutex<()>,
     pub(crate) wait_reason: Mutex<Option<String>>,
@@ -169,15 +206,14 @@ impl CpReplica {
             lifecycle_lock: tokio::sync::Mutex::new(()),
             assignment: ArcSwap::from_pointee(assignment),
             may_differ: AtomicBool::new(true),
-            active: ArcSwapOption::empty(),
+            lifecycle: ArcSwap::from_pointee(Lifecycle::Hibernated),
             last_used: Mutex::new(Instant::now()),
             is_awaiting_leader: AtomicBool::new(false),
             redirects: Mutex::default(),
             hibernate_rejected_at: Mutex::default(),
             promised_before: Mutex::new(Instant::now()),
-            is_waking: AtomicBool::new(false),
+            is_in_transition: AtomicBool::new(false),
             is_admitted: AtomicBool::new(false),
-            stop_reason: OnceLock::new(),
             step_lock: tokio::sync::Mutex::new(()),
             wait_reason: Mutex::default(),
         }))
@@ -200,7 +236,7 @@ impl CpReplica {
 
     /// The Raft group, unless hibernated.
     pub fn group(&self) -> Option<Arc<Group>> {
-        self.active.load_full()
+        self.lifecycle.load().instance()
     }
 
     pub(crate) fn group_id(&self) -> GroupId {
@@ -260,11 +296,10 @@ impl CpReplica {
     /// Initializes the group although this replica has voted: the candidate was lost before it sent the first entry.
     /// openraft refuses that, so the entry is written while its instance is stopped.
     pub(crate) fn initialize_after_vote(&self) {
-        let Some(me) = self.me.upgrade().filter(|me| me.context.health.causes().disk_full.is_none()) else { return };
-        if me.is_waking.swap(true, Ordering::AcqRel) {
+        if self.context.health.causes().disk_full.is_some() {
             return;
         }
-        self.context.tasks.spawn(async move {
+        self.spawn_transition(|me| async move {
             let _gate_guard = me.gate.try_shut();
             if let Some(group) = me.group() {
                 me.stop_instance(&group, "restarting to write its first entry", Vec::new()).await;
@@ -272,7 +307,6 @@ impl CpReplica {
             if let Err(why) = me.clone().start_instance(WakeMode::Initialize).await {
                 tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
             }
-            me.is_waking.store(false, Ordering::Release);
         });
     }
 
@@ -342,7 +376,37 @@ impl CpReplica {
 
     /// Why the replica stopped permanently, if it did.
     pub(crate) fn stop_reason(&self) -> Option<String> {
-        self.stop_reason.get().cloned()
+        self.lifecycle.load().stop_reason()
+    }
+
+    /// Whether no Raft instance runs, and one may be started.
+    pub(crate) fn is_hibernated(&self) -> bool {
+        matches!(**self.lifecycle.load(), Lifecycle::Hibernated)
+    }
+
+    /// Publishes or withdraws the Raft instance. The lifecycle lock must be held.
+    fn set_instance(&self, group: Option<&Arc<Group>>) {
+        self.lifecycle.rcu(|state| Lifecycle::new(group.cloned(), state.stop_reason()));
+        match group.and(self.me.upgrade()) {
+            Some(me) => self.instances.active.lock().insert(self.group_id(), me),
+            None => self.instances.active.lock().remove(&self.group_id()),
+        };
+    }
+
+    /// Rejects requests and wakes from now on, without waiting for the lifecycle lock. The first reason is kept.
+    fn mark_stopped(&self, why: &str) {
+        self.lifecycle.rcu(|state| Lifecycle::new(state.instance(), state.stop_reason().or_else(|| Some(why.into()))));
+    }
+
+    /// Starts or restarts the instance in the background, unless that is already in progress. Attempts must not pile up
+    /// on a stalled disk.
+    fn spawn_transition<F: Future<Output = ()> + Send + 'static>(&self, transition: impl FnOnce(Arc<Self>) -> F) {
+        let Some(me) = self.me.upgrade().filter(|me| !me.is_in_transition.swap(true, Ordering::AcqRel)) else { return };
+        let transition = transition(me.clone());
+        self.context.tasks.spawn(async move {
+            transition.await;
+            me.is_in_transition.store(false, Ordering::Release);
+        });
     }
 
     /// Returns the Raft group, waking it in mode `mode` if it is hibernated.
@@ -363,18 +427,15 @@ impl CpReplica {
         result_rx.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
     }
 
-    /// Wakes the group in the background, unless that is already in progress. Attempts must not pile up on a stalled
-    /// disk.
+    /// Wakes the group in the background.
     pub(crate) fn spawn_wake(&self, mode: WakeMode) {
-        let Some(me) = self.me.upgrade().filter(|me| me.group().is_none()) else { return };
-        if me.is_waking.swap(true, Ordering::AcqRel) {
+        if self.group().is_some() {
             return;
         }
-        self.context.tasks.spawn(async move {
+        self.spawn_transition(|me| async move {
             if let Err(why) = me.clone().start_instance(mode).await {
                 tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
             }
-            me.is_waking.store(false, Ordering::Release);
         });
     }
 
@@ -392,11 +453,7 @@ impl CpReplica {
     /// Replaces a Raft instance that is stuck after a failed leader transfer, and campaigns. Pending requests fail; new
     /// ones wait.
     pub(crate) fn spawn_restart(&self) {
-        let Some(me) = self.me.upgrade() else { return };
-        if me.is_waking.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        self.context.tasks.spawn(async move {
+        self.spawn_transition(|me| async move {
             let _gate_guard = me.gate.try_shut();
             if let Some(group) = me.group().filter(|group| leadership::is_stuck_in_transfer(&group)) {
                 let why = "a leader transfer failed";
@@ -406,7 +463,6 @@ impl CpReplica {
                     tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
                 }
             }
-            me.is_waking.store(false, Ordering::Release);
         });
     }
 
@@ -447,8 +503,7 @@ impl CpReplica {
         self.touch();
         *self.redirects.lock() = None;
         self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
-        self.active.store(Some(group.clone()));
-        self.instances.active.lock().insert(self.group_id(), self.clone());
+        self.set_instance(Some(&group));
         if !self.instances.is_electable.load(Ordering::Acquire) {
             group.mark_ineligible();
         }
@@ -486,8 +541,7 @@ impl CpReplica {
             is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
             skipped,
         };
-        self.active.store(None);
-        self.instances.active.lock().remove(&self.group_id());
+        self.set_instance(None);
         tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
     }
 
@@ -500,20 +554,19 @@ impl CpReplica {
 
     /// Permanently stops the replica and keeps its data.
     pub(crate) async fn retire(&self, why: &str) {
-        let _ = self.stop_reason.set(why.to_owned());
+        self.mark_stopped(why);
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             group.shut_down(why).await;
         }
         // Fence out all earlier instances.
         drop(self.fence.new_token());
-        self.active.store(None);
-        self.instances.active.lock().remove(&self.group_id());
+        self.set_instance(None);
     }
 
     /// Stops the Raft instance at node shutdown.
     pub(crate) async fn stop(&self) {
-        let _ = self.stop_reason.set("the node is stopping".to_owned());
+        self.mark_stopped("the node is stopping");
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             group.stop().await;

@@ -155,8 +155,7 @@ impl CpReplica {
             // The group rejects these levels with its own error.
             ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
         };
-        let is_hibernated = self.group().is_none() && self.stop_reason().is_none();
-        if is_hibernated
+        if self.is_hibernated()
             && reads::can_serve_hibernated(&self.shard, self.assignment().config.incarnation, level, context)
         {
             return Ok(None);

@@ -128,8 +128,7 @@ impl ReplicaRegistry {
     /// Wakes hibernated groups that have keys due or outdated settings, updates settings, and reports ready shards.
     pub(crate) async fn maintenance_round(&self) -> Result<(), String> {
         let now_ms = self.context.hlc.physical_ms();
-        let hibernated =
-            self.all().into_iter().filter(|replica| replica.group().is_none() && replica.stop_reason().is_none());
+        let hibernated = self.all().into_iter().filter(|replica| replica.is_hibernated());
         let mut woken = 0;
         for replica in hibernated {
             if woken == WAKES_PER_ROUND_MAX {
