@@ -11,7 +11,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use kvorum_api::{Actor, NodeId, error::LeaderHint};
-use kvorum_storage::changelog::RingBudget;
+use kvorum_storage::{StorageError, changelog::RingBudget};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -88,17 +88,14 @@ impl NodeContext {
     }
 
     /// Flushes the engine if a group needs it to hibernate and the flush interval has passed.
-    pub(crate) async fn flush_if_requested(&self) -> Result<(), String> {
+    pub(crate) async fn flush_if_requested(&self) -> Result<(), StorageError> {
         if !self.flush_requests.is_due() {
             return Ok(());
         }
         let engine = self.env.engine.clone();
         let flushed = self.env.blocking.maintenance().run(move || engine.flush()).await;
         self.flush_requests.done();
-        flushed.map_err(|error| {
-            self.health.poison(format!("engine: {error}"));
-            error.to_string()
-        })
+        flushed.inspect_err(|error| self.health.poison(format!("engine: {error}")))
     }
 }
 

@@ -18,12 +18,12 @@ use tokio::{
 /// Minimum time between log lines of one worker, since the error text for a dead peer varies between attempts.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
-/// The result of one step.
-pub type StepResult = Result<(), String>;
+/// The result of one step. A failure is only logged and shown, so it may be of any type.
+pub type StepResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// The result of a step that continued after these failures.
 pub(crate) fn join_failures(failures: Vec<String>) -> StepResult {
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ").into()) }
 }
 
 /// The background tasks of one node.
@@ -116,7 +116,7 @@ impl WorkerState {
         self.is_running = false;
         self.is_failing = outcome.is_err();
         let is_recent = |(_, at): &(String, Instant)| at.elapsed() < LOG_INTERVAL_MIN;
-        let Err(why) = outcome else {
+        let Err(why) = outcome.map_err(|error| error.to_string()) else {
             self.logged.take_if(|logged| !is_recent(logged));
             return None;
         };
@@ -150,7 +150,7 @@ mod tests {
         let mut runs = 0;
         workers.start("expiry", Duration::from_secs(1), Arc::default(), move || {
             runs += 1;
-            let outcome = if runs == 2 { Err("shard 1: no leader".to_owned()) } else { Ok(()) };
+            let outcome = if runs == 2 { Err("shard 1: no leader".into()) } else { Ok(()) };
             Some(Box::pin(async move { outcome }))
         });
         sleep(Duration::from_millis(500)).await;
@@ -167,7 +167,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failure_is_logged_on_change_and_rate_limited() {
         let mut worker = WorkerState::new("hello");
-        let mut is_logged = |outcome: Result<(), &str>| worker.record(outcome.map_err(str::to_owned)).is_some();
+        let mut is_logged = |outcome: Result<(), &str>| worker.record(outcome.map_err(Into::into)).is_some();
         assert_eq!(
             [Ok(()), Err("a"), Err("b"), Ok(()), Err("a")].map(&mut is_logged),
             [false, true, false, false, false]
@@ -184,7 +184,7 @@ mod tests {
         let mut runs = 0;
         workers.start("reconcile", Duration::ZERO, Arc::default(), move || {
             runs += 1;
-            let outcome = if runs < 4 { Err("engine".to_owned()) } else { Ok(()) };
+            let outcome = if runs < 4 { Err("engine".into()) } else { Ok(()) };
             Some(Box::pin(async move {
                 sleep(Duration::from_secs(1)).await;
                 outcome

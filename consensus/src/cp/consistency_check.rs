@@ -21,9 +21,12 @@ use super::{
     metrics,
     state::{GroupState, RaftRole},
 };
-use crate::net::{
-    message::{MessageKind, Outgoing},
-    transport::Lane,
+use crate::{
+    cp::error::RpcError,
+    net::{
+        message::{MessageKind, Outgoing},
+        transport::Lane,
+    },
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -163,8 +166,8 @@ async fn send_hash_check(core: &GroupState, other: u64, payload: Bytes) -> HashC
 }
 
 /// Handles a leader's hash check.
-pub(crate) fn handle_hash_check(core: &GroupState, from: u64, payload: Bytes) -> Result<Bytes, String> {
-    let request = decode_hash_check_request(payload).map_err(|error| error.to_string())?;
+pub(crate) fn handle_hash_check(core: &GroupState, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
+    let request = decode_hash_check_request(payload)?;
     let result = core.store.hash_history.compare(&request);
     match result {
         HashCheckResult::Differs(index) => {

@@ -11,6 +11,7 @@
 use super::{
     consistency_check::check_consistency,
     detached_call::{DetachedCall, DetachedTasks},
+    error::RpcError,
     leadership, maintenance, metrics,
     read::{ReadPath, lease::campaign_after_guard, read_index::read_index},
     replication::{handler, network::Network, ticker::run_ticker},
@@ -197,7 +198,7 @@ impl Group {
     ///
     /// # Errors
     /// The reason for rejecting it, for the sender's log.
-    pub async fn handle(&self, message: Incoming) -> Result<Bytes, String> {
+    pub async fn handle(&self, message: Incoming) -> Result<Bytes, RpcError> {
         handler::handle(self, message).await
     }
 

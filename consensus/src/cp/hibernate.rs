@@ -20,9 +20,10 @@ use crate::{
 };
 use bytes::{BufMut, Bytes};
 use futures::future::join_all;
-use kvorum_api::{GroupId, NodeId, ReplicaId};
+use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
 use kvorum_storage::Journal;
 use std::time::Duration;
+use thiserror::Error;
 use tokio::time::sleep;
 
 /// One voter, as the leader sees it.
@@ -55,6 +56,52 @@ pub struct HibernateInputs {
     pub voters: Vec<Voter>,
 }
 
+/// Why a leader cannot hibernate its group now.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(crate) enum StayAwakeReason {
+    #[error("this replica is not the leader")]
+    NotLeading,
+    #[error("it is not initialized")]
+    NotInitialized,
+    #[error("work is in progress")]
+    Busy,
+    #[error("a request arrived")]
+    RequestArrived,
+    #[error("not everything is applied")]
+    NotApplied,
+    #[error("not everything is flushed")]
+    NotFlushed,
+    #[error("replica {0} lags")]
+    Lags(ReplicaId),
+    #[error("no majority is alive")]
+    NoMajority,
+    #[error("replica {0} has no known node")]
+    UnknownNode(ReplicaId),
+    #[error("replica {0}: {1}")]
+    NotAgreed(ReplicaId, String),
+}
+
+/// Why a follower does not hibernate. The leader gets the text, as `Remote`.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub(crate) enum HibernateRefusal {
+    #[error("it is still starting")]
+    Starting,
+    #[error("it follows replica {leader} in term {term}")]
+    OtherLeader { leader: u64, term: u64 },
+    #[error("its log ends at {last:?}, applied up to {applied:?}")]
+    OtherLog { last: Option<u64>, applied: Option<u64> },
+    #[error("it is busy")]
+    Busy,
+    #[error("requests are in flight")]
+    RequestsInFlight,
+    #[error("it is flushed up to {0} only")]
+    NotFlushed(u64),
+    #[error("it is hibernated at {position:?} in term {term}")]
+    HibernatedAt { position: Option<LogPosition>, term: u64 },
+    #[error("{0}")]
+    Remote(String),
+}
+
 /// A leader's request to hibernate: its term and last log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HibernateRequest {
@@ -79,20 +126,20 @@ impl HibernateRequest {
 }
 
 /// Encodes a follower's response: `Ok` if it agrees, otherwise the reason.
-pub(crate) fn encode_hibernate_response(response: &Result<(), String>) -> Bytes {
-    let why = response.as_ref().err().map_or("", String::as_str);
+pub(crate) fn encode_hibernate_response(response: &Result<(), HibernateRefusal>) -> Bytes {
+    let why = response.as_ref().err().map_or_else(String::new, ToString::to_string);
     let mut out = begin(5 + why.len());
     out.put_u8(u8::from(response.is_ok()));
     put_bytes(&mut out, why.as_bytes());
     out.freeze()
 }
 
-pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Result<Result<(), String>, DecodeError> {
+pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Result<Result<(), HibernateRefusal>, DecodeError> {
     let mut reader = Reader::open(bytes, "hibernate response")?;
     let is_agreed = reader.bool()?;
     let why = reader.bytes()?;
     reader.end()?;
-    Ok(if is_agreed { Ok(()) } else { Err(String::from_utf8_lossy(&why).into_owned()) })
+    Ok(if is_agreed { Ok(()) } else { Err(HibernateRefusal::Remote(String::from_utf8_lossy(&why).into_owned())) })
 }
 
 /// The term of the last vote in the journal, and the leader if that vote was committed by a majority.
@@ -174,12 +221,12 @@ pub(crate) async fn request_hibernate(
     request: HibernateRequest,
     voters: &[ReplicaId],
     wait_timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), StayAwakeReason> {
     // A follower that is still processing a heartbeat is busy and would reject the request.
     sleep(group.core.heartbeats.processing_time_left(group.core.context.timing.heartbeat)).await;
     let others = voters.iter().filter(|voter| **voter != group.core.replica);
     let calls = others.map(|voter| async move {
-        let Some(to) = group.core.node_of(voter.0) else { return Err(format!("replica {voter} has no known node")) };
+        let Some(to) = group.core.node_of(voter.0) else { return Err(StayAwakeReason::UnknownNode(*voter)) };
         let call = group.core.context.peers.call(Outgoing {
             to,
             lane: Lane::Control,
@@ -190,31 +237,36 @@ pub(crate) async fn request_hibernate(
             payload: request.encode(),
             timeout: wait_timeout,
         });
-        let reply = call.await.map_err(|error| format!("replica {voter}: {error}"))?;
-        let response = decode_hibernate_response(reply).map_err(|error| format!("replica {voter}: {error}"))?;
-        response.map_err(|why| format!("replica {voter}: {why}"))
+        let reply = call.await.map_err(|error| StayAwakeReason::NotAgreed(*voter, error.to_string()))?;
+        let response =
+            decode_hibernate_response(reply).map_err(|error| StayAwakeReason::NotAgreed(*voter, error.to_string()))?;
+        response.map_err(|why| StayAwakeReason::NotAgreed(*voter, why.to_string()))
     });
     join_all(calls).await.into_iter().collect()
 }
 
 /// Checks whether this follower can hibernate as its leader `from` requests.
-pub(crate) fn check_hibernate_request(group: &Group, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
+pub(crate) fn check_hibernate_request(
+    group: &Group,
+    from: ReplicaId,
+    request: HibernateRequest,
+) -> Result<(), HibernateRefusal> {
     let known = group.core.with_metrics(|metrics| {
         (metrics.vote.committed, metrics.vote.leader_id.voted_for, metrics.current_term, metrics.last_log_index)
     });
-    let Some((is_committed, leader, term, last)) = known else { return Err("it is still starting".to_owned()) };
+    let Some((is_committed, leader, term, last)) = known else { return Err(HibernateRefusal::Starting) };
     if !is_committed || leader != from.0 || term != request.term {
-        return Err(format!("it follows replica {leader} in term {term}"));
+        return Err(HibernateRefusal::OtherLeader { leader, term });
     }
     let applied = group.shard().state().applied.position.map(|position| position.index);
     if last != Some(request.index) || applied != last {
-        return Err(format!("its log ends at {last:?}, applied up to {applied:?}"));
+        return Err(HibernateRefusal::OtherLog { last, applied });
     }
     if group.snapshot_receiver.is_busy() || !group.writes.queue.is_idle() {
-        return Err("it is busy".to_owned());
+        return Err(HibernateRefusal::Busy);
     }
     if group.core.store.cached_flushed_index() < request.index {
-        return Err(format!("it is flushed up to {} only", group.core.store.cached_flushed_index()));
+        return Err(HibernateRefusal::NotFlushed(group.core.store.cached_flushed_index()));
     }
     Ok(())
 }
@@ -237,7 +289,10 @@ mod tests {
         assert_eq!(request.encode(), bytes.as_slice());
         assert_eq!(HibernateRequest::decode(Bytes::copy_from_slice(&bytes)), Ok(request));
         assert_eq!(encode_hibernate_response(&Ok(())), [1_u8, 1, 0, 0, 0, 0].as_slice());
-        assert_eq!(encode_hibernate_response(&Err("no".to_owned())), [1_u8, 0, 0, 0, 0, 2, b'n', b'o'].as_slice());
+        assert_eq!(
+            encode_hibernate_response(&Err(HibernateRefusal::Remote("no".to_owned()))),
+            [1_u8, 0, 0, 0, 0, 2, b'n', b'o'].as_slice()
+        );
     }
 
     proptest! {
@@ -245,14 +300,17 @@ mod tests {
         fn request_and_response_round_trip(term: u64, index: u64, why: Option<String>) {
             let request = HibernateRequest { term, index };
             prop_assert_eq!(HibernateRequest::decode(request.encode()), Ok(request));
-            let response = why.map_or(Ok(()), Err);
+            let response = why.map(HibernateRefusal::Remote).map_or(Ok(()), Err);
             prop_assert_eq!(decode_hibernate_response(encode_hibernate_response(&response)), Ok(response));
         }
     }
 
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
-        let valid = [HibernateRequest { term: 3, index: 9 }.encode(), encode_hibernate_response(&Err("no".to_owned()))];
+        let valid = [
+            HibernateRequest { term: 3, index: 9 }.encode(),
+            encode_hibernate_response(&Err(HibernateRefusal::Remote("no".to_owned()))),
+        ];
         bolero::check!().with_iterations(1_000).with_max_len(40).for_each(|input: &[u8]| {
             for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
                 if let Ok(request) = HibernateRequest::decode(bytes.clone()) {

@@ -9,13 +9,14 @@ use super::{
     group::Group,
     types::{LogId, Member, Types},
 };
-use kvorum_api::{NodeId, ReplicaId};
+use kvorum_api::{NodeId, ReadError, ReplicaId};
 use kvorum_storage::{CpShard, cp_shard::ShardState};
 use openraft::{ChangeMembers, ServerState, async_runtime::Instant as _, raft::Precondition};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use thiserror::Error;
 use tokio::time::timeout;
 
 /// A leader's view of its group's membership.
@@ -41,6 +42,23 @@ impl MembershipView {
     pub fn is_changing(&self) -> bool {
         self.voters.len() != 1 || !self.learners.is_empty()
     }
+}
+
+/// Why a membership change was not made. It may still take effect.
+#[derive(Debug, Error)]
+pub(crate) enum MembershipError {
+    #[error("no majority has confirmed its leader in time")]
+    ConfirmTimeout,
+    #[error("no majority has confirmed its leader: {0}")]
+    NotConfirmed(#[from] ReadError),
+    #[error("its leader has not committed anything of its term yet")]
+    NothingCommitted,
+    #[error("its leader was deposed meanwhile")]
+    Deposed,
+    #[error("the membership change was not committed in time")]
+    CommitTimeout,
+    #[error("{0}")]
+    Raft(String),
 }
 
 /// The term and membership on which a membership change was decided.
@@ -108,18 +126,16 @@ pub(crate) async fn confirmed_membership_view(
     group: &Group,
     learner: Option<ReplicaId>,
     time_limit: Duration,
-) -> Result<(MembershipView, ChangePrecondition), String> {
+) -> Result<(MembershipView, ChangePrecondition), MembershipError> {
     let confirmed = timeout(time_limit, group.reads.read_index.confirm(&group.core)).await;
-    confirmed
-        .map_err(|_| "no majority has confirmed its leader in time".to_owned())?
-        .map_err(|error| format!("no majority has confirmed its leader: {error}"))?;
+    confirmed.map_err(|_| MembershipError::ConfirmTimeout)??;
     let has_committed_in_term = group.core.with_metrics(|metrics| {
         metrics.cluster_committed.is_some_and(|committed| committed.leader_id.term == metrics.current_term)
     });
     if has_committed_in_term != Some(true) {
-        return Err("its leader has not committed anything of its term yet".to_owned());
+        return Err(MembershipError::NothingCommitted);
     }
-    membership_view(group, learner).ok_or_else(|| "its leader was deposed meanwhile".to_owned())
+    membership_view(group, learner).ok_or(MembershipError::Deposed)
 }
 
 /// Whether Raft shows a membership change in progress. A replica that does not lead assumes so.
@@ -141,7 +157,7 @@ pub(crate) async fn add_learner(
     (replica, node): (ReplicaId, NodeId),
     precondition: ChangePrecondition,
     time_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let add = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
     change(group, (add, true), precondition, time_limit).await
 }
@@ -155,7 +171,7 @@ pub(crate) async fn change_voters(
     voters: &BTreeSet<ReplicaId>,
     precondition: ChangePrecondition,
     time_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let voters: BTreeSet<u64> = voters.iter().map(|voter| voter.0).collect();
     change(group, (ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
 }
@@ -169,7 +185,7 @@ pub(crate) async fn remove_learner(
     learner: ReplicaId,
     precondition: ChangePrecondition,
     time_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let remove = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
     change(group, (remove, false), precondition, time_limit).await
 }
@@ -179,15 +195,13 @@ async fn change(
     (change, retain): (ChangeMembers<u64, Member>, bool),
     precondition: ChangePrecondition,
     time_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), MembershipError> {
     let changed = group.call_raft(move |raft| async move {
         let changed = raft.change_membership_if(change, retain, precondition.preconditions()).await;
-        changed.map(drop).map_err(|error| error.to_string())
+        changed.map(drop).map_err(|error| MembershipError::Raft(error.to_string()))
     });
     // The change may still commit after the timeout.
-    timeout(time_limit, changed)
-        .await
-        .unwrap_or_else(|_| Err("the membership change was not committed in time".to_owned()))
+    timeout(time_limit, changed).await.unwrap_or_else(|_| Err(MembershipError::CommitTimeout))
 }
 
 /// Whether the applied membership has this replica on this node. Works while the group is hibernated.

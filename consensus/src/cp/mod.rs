@@ -20,6 +20,7 @@
 pub mod codec;
 mod consistency_check;
 mod detached_call;
+pub mod error;
 pub mod group;
 pub(crate) mod hibernate;
 pub(crate) mod leadership;

@@ -27,8 +27,8 @@ pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
 pub use plan::recovery::Recovery;
 pub use scheduler::dry_run::{DryRun, PlannedMove};
-pub use service::MetadataService;
 pub(crate) use service::report_operator_result;
+pub use service::{MetadataError, MetadataService};
 
 use kvorum_api::{GroupId, KeyspaceId, NodeId, OperatorId, ShardId};
 

@@ -20,6 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
 use kvorum_storage::journal::BatchNumber;
 use std::collections::BTreeMap;
+use thiserror::Error;
 
 /// The format this build writes.
 const FORMAT: u8 = 2;
@@ -52,6 +53,19 @@ pub struct HeldReplica {
     pub is_pristine: bool,
 }
 
+/// A malformed handshake, or one that is still missing.
+#[derive(Debug, PartialEq, Eq, Error)]
+pub enum HandshakeError {
+    #[error("a handshake of {0} bytes is too short")]
+    Short(usize),
+    #[error("handshake of format {0}: this build knows format {FORMAT}")]
+    Format(u8),
+    #[error("a handshake of {groups} groups has {bytes} bytes of groups and boots")]
+    Length { groups: usize, bytes: usize },
+    #[error("replica is empty but its group is bootstrapped; waiting for node {0} to confirm that it was not wiped")]
+    MayBeWiped(NodeId),
+}
+
 impl Handshake {
     /// Encodes the handshake.
     #[must_use]
@@ -79,18 +93,18 @@ impl Handshake {
     ///
     /// # Errors
     /// A description of what is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
         let [format, flags, high, low, rows @ ..] = bytes else {
-            return Err(format!("a handshake of {} bytes is too short", bytes.len()));
+            return Err(HandshakeError::Short(bytes.len()));
         };
         if *format != FORMAT {
-            return Err(format!("handshake of format {format}: this build knows format {FORMAT}"));
+            return Err(HandshakeError::Format(*format));
         }
         let count = usize::from(u16::from_be_bytes([*high, *low]));
         let split =
             rows.split_at_checked(count * GROUP_BYTES).filter(|(_, boots)| boots.len().is_multiple_of(BOOT_BYTES));
         let Some((rows, boots)) = split else {
-            return Err(format!("a handshake of {count} groups has {} bytes of groups and boots", rows.len()));
+            return Err(HandshakeError::Length { groups: count, bytes: rows.len() });
         };
         let word = |row: &[u8], at: usize| u64::from_be_bytes(row[at..at + 8].try_into().expect("eight bytes"));
         let groups = rows.chunks_exact(GROUP_BYTES).map(|row| {
@@ -132,7 +146,7 @@ pub fn check_may_participate(
     initial_members: &[(ReplicaId, NodeId)],
     me: NodeId,
     handshakes: &BTreeMap<NodeId, Handshake>,
-) -> Result<(), String> {
+) -> Result<(), HandshakeError> {
     let is_bootstrapped_elsewhere =
         handshakes.values().filter_map(|handshake| handshake.groups.get(&group)).any(|held| !held.is_pristine);
     if !is_pristine || !is_bootstrapped_elsewhere {
@@ -141,9 +155,7 @@ pub fn check_may_participate(
     let missing = initial_members.iter().find(|(_, node)| *node != me && !handshakes.contains_key(node));
     match missing {
         None => Ok(()),
-        Some((_, node)) => Err(format!(
-            "replica is empty but its group is bootstrapped; waiting for node {node} to confirm that it was not wiped"
-        )),
+        Some((_, node)) => Err(HandshakeError::MayBeWiped(*node)),
     }
 }
 

@@ -191,7 +191,7 @@ impl Peers {
                 timeout,
             })
             .await?;
-        let hello = Handshake::decode(&response.payload).map_err(CallError::Refused)?;
+        let hello = Handshake::decode(&response.payload).map_err(|error| CallError::Refused(error.to_string()))?;
         let round_trip = sent.0.elapsed();
         let middle_ms = sent.1 + (round_trip.as_millis() / 2) as u64;
         let mut table = self.table.lock();

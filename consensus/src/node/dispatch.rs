@@ -55,6 +55,10 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
     }
 }
 
+fn not_now(why: impl ToString) -> (Refusal, String) {
+    (Refusal::NotNow, why.to_string())
+}
+
 fn refused(why: impl ToString) -> (Refusal, String) {
     (Refusal::Replica, why.to_string())
 }
@@ -93,7 +97,7 @@ async fn dispatch_to_ap_replica(node: &Node, request: &VerifiedRequest) -> Resul
         return Err((Refusal::UnknownReplica, why));
     };
     if node.context.health.is_poisoned() {
-        return Err((Refusal::NotNow, "this node is poisoned".to_owned()));
+        return Err(not_now("this node is poisoned"));
     }
     replica.handle(Incoming::from_request(request)).await.map_err(refused)
 }
@@ -118,19 +122,19 @@ async fn dispatch_to_cp_replica(node: &Node, request: &VerifiedRequest) -> Resul
         );
         return Err((Refusal::UnknownReplica, why));
     }
-    check_may_respond(node, &replica, request).map_err(|why| (Refusal::NotNow, why))?;
+    check_may_respond(node, &replica, request)?;
     replica.handle(Incoming::from_request(request)).await.map_err(|unanswered| match unanswered {
         HandleError::Unavailable(why) => (Refusal::NotNow, why),
         HandleError::Refused(why) => (Refusal::Replica, why),
     })
 }
 
-fn check_may_respond(node: &Node, replica: &CpReplica, request: &VerifiedRequest) -> Result<(), String> {
+fn check_may_respond(node: &Node, replica: &CpReplica, request: &VerifiedRequest) -> Result<(), (Refusal, String)> {
     if node.context.health.is_poisoned() {
-        return Err("this node is poisoned".to_owned());
+        return Err(not_now("this node is poisoned"));
     }
     if request.kind == MessageKind::TransferLeader && !node.eligibility.is_eligible() {
-        return Err("this node is currently not eligible for leadership".to_owned());
+        return Err(not_now("this node is currently not eligible for leadership"));
     }
     let assignment = replica.assignment();
     // After bootstrap, node fencing guarantees that no replica rejoins with a wiped directory.
@@ -139,13 +143,8 @@ fn check_may_respond(node: &Node, replica: &CpReplica, request: &VerifiedRequest
     }
     let is_pristine = replica.is_pristine();
     let (group, me) = (request.envelope.group, node.context.me());
-    check_may_participate(
-        group,
-        is_pristine,
-        &assignment.config.initial_members,
-        me,
-        &node.context.peers.handshakes(),
-    )?;
+    check_may_participate(group, is_pristine, &assignment.config.initial_members, me, &node.context.peers.handshakes())
+        .map_err(not_now)?;
     if !is_pristine {
         replica.admit();
     }

@@ -33,7 +33,9 @@ use crate::{
     context::NodeContext,
     env::Env,
     hard_state::HardStateWriter,
-    metadata::{BootstrapConfig, ClusterMap, MetadataCommand, MetadataReply, MetadataService, RecoveryId},
+    metadata::{
+        BootstrapConfig, ClusterMap, MetadataCommand, MetadataError, MetadataReply, MetadataService, RecoveryId,
+    },
     net::{
         fencing::Identity,
         handshake::majority,
@@ -236,7 +238,7 @@ impl Node {
     ///
     /// # Errors
     /// Why that could not be confirmed.
-    pub async fn catch_up_with_map(&self, time_limit: Duration) -> Result<(), String> {
+    pub async fn catch_up_with_map(&self, time_limit: Duration) -> Result<(), MetadataError> {
         self.metadata.catch_up(time_limit).await
     }
 

@@ -48,7 +48,7 @@ const READY_SHARDS_MAX: usize = 1_024;
 pub(super) fn start_all(node: &Arc<Node>) {
     start_woken(node, "note", 250, node.hard_state.wake(), |node| async move {
         let persisted = node.hard_state.persist_if_due(&node.context.hlc, &node.context.peers).await;
-        persisted.map_err(|error| error.to_string())
+        Ok(persisted?)
     });
     start(node, "watch", 100, |node| async move {
         node.eligibility.check();
@@ -81,12 +81,12 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "map", 0, |node| {
         // The step long-polls, so it must not keep the node alive.
         let metadata = Arc::clone(&node.metadata);
-        async move { metadata.sync_step().await }
+        async move { Ok(metadata.sync_step().await?) }
     });
     start(node, "reconcile", 0, |node| async move { node.reconciler.reconcile_next().await });
     start(node, "metadata", 250, |node| async move {
         node.metadata.bootstrap_if_needed().await?;
-        node.metadata.announce().await
+        Ok(node.metadata.announce().await?)
     });
     start(node, "operators", 250, |node| async move {
         run_operators(&node.replicas, &node.metadata);
@@ -124,7 +124,7 @@ fn ready_report(metadata: Weak<MetadataService>) -> ReadyReport {
             let Some(metadata) = metadata else { return Ok(()) };
             let shards = shards.into_iter().take(READY_SHARDS_MAX).collect();
             let result = metadata.command(MetadataCommand::ShardsReady { shards }, READY_REPORT_TIMEOUT).await;
-            result.map(drop).map_err(|error| error.to_string())
+            result.map(drop)
         })
     })
 }

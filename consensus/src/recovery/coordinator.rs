@@ -9,7 +9,8 @@
 
 use super::{
     NodeReport, Participant, ReplicaReport, ShardAssessment, ShardRecoverability, assess_shards,
-    participant::heard_recently_error, wire::RecoveryRequest,
+    participant::{ParticipantError, heard_recently_error},
+    wire::RecoveryRequest,
 };
 use crate::{
     context::NodeContext,
@@ -264,7 +265,7 @@ impl<'a> Coordinator<'a> {
         }
     }
 
-    async fn call_survivor(&self, node: NodeId, request: RecoveryRequest) -> Result<NodeReport, String> {
+    async fn call_survivor(&self, node: NodeId, request: RecoveryRequest) -> Result<NodeReport, ParticipantError> {
         if node == self.context.me() {
             return self.local.serve(request).await;
         }
@@ -280,10 +281,10 @@ impl<'a> Coordinator<'a> {
             timeout: RPC_TIMEOUT,
         };
         let response = self.context.peers.call(message).await.map_err(|error| match error {
-            CallError::Refused(why) => why,
-            CallError::Unreachable(_) | CallError::Timeout(_) => error.to_string(),
+            CallError::Refused(why) => ParticipantError::Refused(why),
+            CallError::Unreachable(_) | CallError::Timeout(_) => ParticipantError::Call(error),
         })?;
-        NodeReport::decode(response).map_err(|error| error.to_string())
+        NodeReport::decode(response).map_err(Into::into)
     }
 }
 

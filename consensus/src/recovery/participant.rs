@@ -11,18 +11,20 @@ use super::{NodeReport, ReplicaReport, wire::RecoveryRequest};
 use crate::{
     context::NodeContext,
     cp::storage::force_new_group::log_end,
+    error::StartError,
     hard_state::{FencedNodes, HardStateWriter},
     metadata::{METADATA_SHARD, MetadataService, RecoveredShard, RecoveryId},
-    net::peers::VerifiedRequest,
+    net::{message::CallError, peers::VerifiedRequest},
     replicas::{Reconciler, ReplicaRegistry},
 };
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId};
-use kvorum_storage::journal::NODE_GROUP;
+use kvorum_storage::{StorageError, journal::NODE_GROUP};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use thiserror::Error;
 
 /// The error for declaring `node` lost although `listener` has not missed it for long enough.
 pub(super) fn heard_recently_error(
@@ -37,6 +39,33 @@ pub(super) fn heard_recently_error(
         silence.as_secs(),
         required_silence.as_secs()
     )
+}
+
+/// Why a surviving node did not carry out a request.
+#[derive(Debug, Error)]
+pub(crate) enum ParticipantError {
+    #[error("it is starting")]
+    Starting,
+    #[error("a later recovery, {0}, was begun through node {node}", node = .0.node)]
+    Superseded(RecoveryId),
+    #[error("it was declared lost but is running")]
+    DeclaredLost,
+    #[error("it takes part in recovery {current}, not in {requested}")]
+    OtherRecovery { current: RecoveryId, requested: RecoveryId },
+    #[error("it does not hold that replica of the metadata any more")]
+    ReplicaGone,
+    #[error("it could not persist the fenced nodes: {0}")]
+    PersistFence(StorageError),
+    #[error("it could not persist the new metadata group: {0}")]
+    PersistGroup(StorageError),
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Call(CallError),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Start(#[from] StartError),
 }
 
 /// Serves the coordinator's requests.
@@ -55,16 +84,15 @@ impl<'a> Participant<'a> {
     }
 
     /// Handles a recovery RPC from a peer.
-    pub(crate) async fn handle(&self, request: &VerifiedRequest) -> Result<Bytes, String> {
-        let recovery_request =
-            RecoveryRequest::decode(request.envelope.payload.clone()).map_err(|error| error.to_string())?;
+    pub(crate) async fn handle(&self, request: &VerifiedRequest) -> Result<Bytes, ParticipantError> {
+        let recovery_request = RecoveryRequest::decode(request.envelope.payload.clone())?;
         self.serve(recovery_request).await.map(|recovery_report| recovery_report.encode())
     }
 
     /// Carries out a request and returns this node's report.
-    pub(super) async fn serve(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, String> {
+    pub(super) async fn serve(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, ParticipantError> {
         if !self.reconciler.is_open() {
-            return Err("it is starting".to_owned());
+            return Err(ParticipantError::Starting);
         }
         match recovery_request {
             RecoveryRequest::Report(lost) => self.recovery_report(&lost).await,
@@ -76,7 +104,7 @@ impl<'a> Participant<'a> {
         }
     }
 
-    async fn recovery_report(&self, lost: &BTreeSet<NodeId>) -> Result<NodeReport, String> {
+    async fn recovery_report(&self, lost: &BTreeSet<NodeId>) -> Result<NodeReport, ParticipantError> {
         let map = self.metadata.map();
         let replicas = self.replicas.all();
         let journal = self.context.env.journal.clone();
@@ -92,9 +120,9 @@ impl<'a> Participant<'a> {
                     voters: end.voters,
                 })
             });
-            held.collect::<Result<Vec<_>, kvorum_storage::StorageError>>()
+            held.collect::<Result<Vec<_>, StorageError>>()
         });
-        let mut reports = reports.await.map_err(|error| error.to_string())?;
+        let mut reports = reports.await?;
         // A replica that is in the journal but not opened yet may still be a voter, and must not be counted as lost.
         let unopened =
             self.context.env.journal.groups().into_iter().filter(|group| {
@@ -130,24 +158,29 @@ impl<'a> Participant<'a> {
     }
 
     /// Permanently fences off the lost nodes.
-    async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, String> {
+    async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, ParticipantError> {
         let _one_at_a_time = self.reconciler.takeover_lock.lock().await;
         let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.context.size_limits.recover_after);
         if fenced.id > id {
-            return Err(format!("a later recovery, {}, was begun through node {}", fenced.id, fenced.id.node));
+            return Err(ParticipantError::Superseded(fenced.id));
         }
         if lost.contains(&self.context.me()) {
-            return Err("it was declared lost but is running".to_owned());
+            return Err(ParticipantError::DeclaredLost);
         }
         if let Some((node, silence)) =
             self.silence_of(&lost).into_iter().find(|(_, silence)| *silence < required_silence)
         {
-            return Err(heard_recently_error(self.context.me(), node, silence, required_silence));
+            return Err(ParticipantError::Refused(heard_recently_error(
+                self.context.me(),
+                node,
+                silence,
+                required_silence,
+            )));
         }
         self.context.peers.fence(&lost);
         let new_fenced = FencedNodes { id, lost: &fenced.lost | &lost, metadata: fenced.metadata };
         let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.context.hlc, &self.context.peers).await;
-        persisted.map_err(|error| format!("it could not persist the fenced nodes: {error}"))?;
+        persisted.map_err(ParticipantError::PersistFence)?;
         tracing::warn!(recovery = %id, ?lost, "permanently fenced off the lost nodes");
         // The fenced nodes no longer count towards the handshake majority.
         self.context.peers.admit_if_known();
@@ -155,27 +188,31 @@ impl<'a> Participant<'a> {
     }
 
     /// Forces a new group on the local metadata replica.
-    async fn force_new_metadata_group(&self, id: RecoveryId, recovered: RecoveredShard) -> Result<(), String> {
+    async fn force_new_metadata_group(
+        &self,
+        id: RecoveryId,
+        recovered: RecoveredShard,
+    ) -> Result<(), ParticipantError> {
         let _one_at_a_time = self.reconciler.takeover_lock.lock().await;
         let fenced = self.hard_state.fenced_nodes();
         if fenced.id != id {
-            return Err(format!("it takes part in recovery {}, not in {id}", fenced.id));
+            return Err(ParticipantError::OtherRecovery { current: fenced.id, requested: id });
         }
         let group = GroupId::from(METADATA_SHARD);
         let replica =
             self.replicas.get(group).filter(|replica| Some((replica.id(), self.context.me())) == recovered.source);
         let Some(replica) = replica else {
-            return Err("it does not hold that replica of the metadata any more".to_owned());
+            return Err(ParticipantError::ReplicaGone);
         };
         let new_fenced = FencedNodes { metadata: Some(recovered), ..fenced };
         let persisted = self.hard_state.persist_fenced_nodes(new_fenced, &self.context.hlc, &self.context.peers).await;
-        persisted.map_err(|error| format!("it could not persist the new metadata group: {error}"))?;
+        persisted.map_err(ParticipantError::PersistGroup)?;
         let config = replica.assignment().config.clone();
         let transferred = self.replicas.transfer_to_successor(&config, replica.id(), recovered.successor).await;
         // Reopen the replica that the journal now records: the successor or, after a failure, the old one.
         let map = self.metadata.map();
         self.metadata.set_local_replica(None).await;
         let held = self.reconciler.reconcile_metadata_locked(&map).await;
-        transferred.and(held).map_err(|error| error.to_string())
+        transferred.and(held).map_err(Into::into)
     }
 }

@@ -45,6 +45,7 @@ use std::{
     },
     time::Duration,
 };
+use thiserror::Error;
 use tokio::{
     sync::{Semaphore, oneshot},
     time::Instant,
@@ -76,6 +77,21 @@ pub(crate) struct Assignment {
     pub(crate) is_pinned: bool,
     /// An operator is changing its replicas or leader, which prevents hibernation.
     pub(crate) has_operator: bool,
+}
+
+/// Why a Raft instance could not be started.
+#[derive(Debug, Error)]
+pub(crate) enum WakeError {
+    #[error("the replica is gone")]
+    Gone,
+    #[error("the node is stopping")]
+    NodeStopping,
+    #[error("{0}")]
+    Stopped(String),
+    #[error(transparent)]
+    FirstEntry(#[from] std::io::Error),
+    #[error(transparent)]
+    Start(#[from] StartError),
 }
 
 /// Whether a replica runs a Raft instance, and whether it may start one.
@@ -305,7 +321,7 @@ impl CpReplica {
                 me.stop_instance(&group, "restarting to write its first entry", Vec::new()).await;
             }
             if let Err(why) = me.clone().start_instance(WakeMode::Initialize).await {
-                tracing::warn!(shard = %me.shard_id(), why, "could not initialize the group");
+                tracing::warn!(shard = %me.shard_id(), %why, "could not initialize the group");
             }
         });
     }
@@ -413,18 +429,18 @@ impl CpReplica {
     ///
     /// # Errors
     /// The reason it cannot be woken.
-    pub(crate) async fn wake(&self, mode: WakeMode) -> Result<Arc<Group>, String> {
+    pub(crate) async fn wake(&self, mode: WakeMode) -> Result<Arc<Group>, WakeError> {
         if let Some(group) = self.group() {
             return Ok(group);
         }
-        let Some(me) = self.me.upgrade() else { return Err("the replica is gone".to_owned()) };
+        let Some(me) = self.me.upgrade() else { return Err(WakeError::Gone) };
         let (result_tx, result_rx) = oneshot::channel();
         // Spawned, so that a cancelled caller does not leak a half-started Raft instance.
         self.context.tasks.spawn(async move {
             let result = me.clone().start_instance(mode).await;
             let _ = result_tx.send(result);
         });
-        result_rx.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()))
+        result_rx.await.unwrap_or_else(|_| Err(WakeError::NodeStopping))
     }
 
     /// Wakes the group in the background.
@@ -434,7 +450,7 @@ impl CpReplica {
         }
         self.spawn_transition(|me| async move {
             if let Err(why) = me.clone().start_instance(mode).await {
-                tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
+                tracing::warn!(shard = %me.shard_id(), %why, "could not wake the group");
             }
         });
     }
@@ -460,28 +476,28 @@ impl CpReplica {
                 tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
                 me.stop_instance(&group, why, Vec::new()).await;
                 if let Err(why) = me.clone().start_instance(WakeMode::Campaign).await {
-                    tracing::warn!(shard = %me.shard_id(), why, "could not wake the group");
+                    tracing::warn!(shard = %me.shard_id(), %why, "could not wake the group");
                 }
             }
         });
     }
 
-    async fn start_instance(self: Arc<Self>, mode: WakeMode) -> Result<Arc<Group>, String> {
+    async fn start_instance(self: Arc<Self>, mode: WakeMode) -> Result<Arc<Group>, WakeError> {
         let _guard = self.lifecycle_lock.lock().await;
         if let Some(group) = self.group() {
             return Ok(group);
         }
         if let Some(why) = self.stop_reason() {
-            return Err(why);
+            return Err(WakeError::Stopped(why));
         }
         let context = &self.context;
-        let _permit = self.instances.wake_permits.acquire().await.map_err(|error| error.to_string())?;
+        let _permit = self.instances.wake_permits.acquire().await.map_err(|_| WakeError::NodeStopping)?;
         let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
         let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
         if mode == WakeMode::Initialize && !self.has_log() {
             let initial_members = (self.id(), &self.assignment().config.initial_members[..]);
             let written = write_first_entry(&context.env, &context.health, self.shard.clone(), initial_members).await;
-            written.map_err(|error| error.to_string())?;
+            written?;
         }
         let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
         let may_restore = mode == WakeMode::ResumeLeading || planted!("bug-open-restores-always");
@@ -497,8 +513,7 @@ impl CpReplica {
             config: self.assignment().config.clone(),
             batcher: self.instances.batcher.clone(),
         };
-        let group =
-            Group::open_on(group_context, self.shard.clone(), options).await.map_err(|error| error.to_string())?;
+        let group = Group::open_on(group_context, self.shard.clone(), options).await?;
         tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
         self.touch();
         *self.redirects.lock() = None;

@@ -242,7 +242,7 @@ impl ReplicaRegistry {
         self.track_creating(&replica);
         if starts_active {
             let opened = replica.wake(WakeMode::Start).await;
-            opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why })?;
+            opened.map_err(|why| StartError::Group { shard: replica.shard_id(), why: why.to_string() })?;
         }
         Ok(())
     }

@@ -165,6 +165,6 @@ impl Reconciler {
         if result.is_err() {
             sleep(RETRY_DELAY).await;
         }
-        result.map_err(|error| error.to_string())
+        Ok(result?)
     }
 }

@@ -104,7 +104,7 @@ impl CpReplica {
                 WakeMode::Follow
             }
         };
-        self.wake(mode).await.map_err(AcquireError::Stopped)
+        self.wake(mode).await.map_err(|error| AcquireError::Stopped(error.to_string()))
     }
 
     /// Asks the leader's node to wake the group first, since a follower alone could only wait.

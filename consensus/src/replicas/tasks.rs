@@ -22,14 +22,15 @@ use crate::{
     },
     metadata::ShardStage,
     net::liveness::{LivenessChanges, NodeLiveness},
+    worker::StepResult,
 };
 use futures::future::{BoxFuture, join_all};
-use kvorum_api::{NodeId, ShardId};
+use kvorum_api::{AdminError, NodeId, ShardId};
 use kvorum_storage::command::Settings;
 use std::{sync::Arc, time::Duration};
 
 /// Reports initialized shards to the metadata service.
-pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+pub type ReadyReport = Arc<dyn Fn(Vec<ShardId>) -> BoxFuture<'static, Result<(), AdminError>> + Send + Sync>;
 
 /// Maximum hibernations started per round.
 const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
@@ -100,8 +101,8 @@ impl ReplicaRegistry {
     }
 
     /// Starts hibernating idle groups.
-    pub(crate) async fn hibernation_round(&self, idle_after: Duration) -> Result<(), String> {
-        let flushed = self.context.flush_if_requested().await;
+    pub(crate) async fn hibernation_round(&self, idle_after: Duration) -> StepResult {
+        let flushed = self.context.flush_if_requested().await.map_err(Into::into);
         if idle_after.is_zero() || self.context.health.is_poisoned() {
             return flushed;
         }
@@ -118,7 +119,7 @@ impl ReplicaRegistry {
             self.context.tasks.spawn(async move {
                 let Ok(_permit) = instances.hibernate_permits.acquire().await else { return };
                 if let Err(why) = replica.try_hibernate().await {
-                    tracing::debug!(shard = %replica.shard_id(), why, "the group cannot hibernate yet");
+                    tracing::debug!(shard = %replica.shard_id(), %why, "the group cannot hibernate yet");
                 }
             });
         }
@@ -126,7 +127,7 @@ impl ReplicaRegistry {
     }
 
     /// Wakes hibernated groups that have keys due or outdated settings, updates settings, and reports ready shards.
-    pub(crate) async fn maintenance_round(&self) -> Result<(), String> {
+    pub(crate) async fn maintenance_round(&self) -> StepResult {
         let now_ms = self.context.hlc.physical_ms();
         let hibernated = self.all().into_iter().filter(|replica| replica.is_hibernated());
         let mut woken = 0;
@@ -168,7 +169,7 @@ impl ReplicaRegistry {
         }
     }
 
-    async fn report_ready(&self, active: &[Arc<CpReplica>]) -> Result<(), String> {
+    async fn report_ready(&self, active: &[Arc<CpReplica>]) -> StepResult {
         let ready = active.iter().filter(|replica| {
             let is_creating = {
                 let assignment = replica.assignment();
@@ -180,7 +181,7 @@ impl ReplicaRegistry {
         let ready: Vec<ShardId> = ready.map(|replica| replica.shard_id()).collect();
         let report = self.report.lock().clone();
         match report {
-            Some(report) if !ready.is_empty() => report(ready).await,
+            Some(report) if !ready.is_empty() => Ok(report(ready).await?),
             Some(_) | None => Ok(()),
         }
     }

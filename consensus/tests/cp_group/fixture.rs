@@ -168,7 +168,7 @@ impl Endpoint {
         }
         Some(match group.handle(incoming).await {
             Ok(payload) => peers.reply(&received, payload),
-            Err(why) => peers.refuse(&received, kvorum_consensus::net::envelope::Refusal::Replica, why),
+            Err(why) => peers.refuse(&received, kvorum_consensus::net::envelope::Refusal::Replica, why.to_string()),
         })
     }
 }
@@ -182,7 +182,9 @@ fn start_and_cancel(net: &FaultyNetwork, group: &Group, incoming: Incoming) {
         // The last byte of the session id, which follows the format byte.
         newer[8] ^= 1;
         let begin = Incoming { from, from_replica, kind: MessageKind::SnapshotBegin, payload: newer.into() };
-        net.competing_begins.lock().extend(group.handle(begin).now_or_never());
+        net.competing_begins
+            .lock()
+            .extend(group.handle(begin).now_or_never().map(|result| result.map_err(|error| error.to_string())));
     }
 }
 

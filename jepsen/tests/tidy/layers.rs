@@ -25,7 +25,8 @@ pub fn check_imports(source: &Source) -> Vec<String> {
                 let to = if NODE_EXPORTS.contains(&name) { "node" } else { name };
                 if !may_import(from, to) {
                     let line = code[..at].matches('\n').count() + 1;
-                    violations.push(format!("{}:{line}: `{from}` imports `{to}`: move what they share down", source.path));
+                    violations
+                        .push(format!("{}:{line}: `{from}` imports `{to}`: move what they share down", source.path));
                 }
             }
         }

@@ -360,7 +360,11 @@ mod tests {
                 Some(text) => format!("`{text}`"),
             };
             let row = format!("| `{}` | {default} | {} |", field.name, field.description);
-            assert!(reference.contains(&row), "docs/reference/configuration.md lacks this row of [{}]:\n{row}", field.section);
+            assert!(
+                reference.contains(&row),
+                "docs/reference/configuration.md lacks this row of [{}]:\n{row}",
+                field.section
+            );
         }
     }
 }

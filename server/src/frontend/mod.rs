@@ -143,7 +143,7 @@ impl Frontend {
         let _permit = self.admit(bytes)?;
         // Boxed so that this rare path does not enlarge every request's future.
         if let Err(why) = Box::pin(self.node.catch_up_with_map(timeout)).await {
-            tracing::debug!(keyspace, why, "cannot refresh the cluster map; the keyspace lookup may be stale");
+            tracing::debug!(keyspace, %why, "cannot refresh the cluster map; the keyspace lookup may be stale");
         }
         self.router.update(&self.node.map());
         Ok(self.router.table())

@@ -197,9 +197,11 @@ impl ApReplica {
             ReconfigRole::Finish(result) => result,
         };
         // Check a fresh map, so that a stale one cannot complete a cancelled operator.
-        let fresh = metadata.fresh_map(RPC_TIMEOUT).await?;
+        let fresh = metadata.fresh_map(RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
         match fresh.operator_of(self.shard_id()) {
-            Some(newest) if newest == operator => report_operator_result(metadata, operator, result).await,
+            Some(newest) if newest == operator => {
+                report_operator_result(metadata, operator, result).await.map_err(|error| error.to_string())
+            }
             _ => Ok(()),
         }
     }

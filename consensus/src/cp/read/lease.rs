@@ -34,6 +34,7 @@ use crate::{
     config::Timing,
     cp::{
         codec::raft::{decode_entry, decode_proposal},
+        error::RpcError,
         replication::ack_times::AckTimes,
         state::{GroupState, RaftRole, to_tokio_instant},
         storage::{ReplicaStore, state_machine::StateMachine},
@@ -128,13 +129,13 @@ impl Lease {
 
     /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
     /// itself requested the election.
-    pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), String> {
+    pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), RpcError> {
         if self.guarded_until().is_some() {
-            return Err("this replica restarted and a leader lease may still be in force".to_owned());
+            return Err(RpcError::LeaseGuard);
         }
         let is_promised = self.promised_at().is_some_and(|at| at.elapsed() < self.promise_duration);
         if is_promised && !is_leader_transfer {
-            return Err("this replica received a message from its leader recently".to_owned());
+            return Err(RpcError::LeasePromised);
         }
         Ok(())
     }

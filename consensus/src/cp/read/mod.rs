@@ -23,7 +23,7 @@ use super::{
     state::{GroupState, RaftRole},
     write::path::WritePath,
 };
-use crate::replicator::RequestContext;
+use crate::{cp::error::RpcError, replicator::RequestContext};
 use bytes::Bytes;
 use kvorum_api::{Mode, ReadError, ReadLevel, Refused, error::LeaderHint};
 use kvorum_storage::{command::Command, planted};
@@ -339,16 +339,15 @@ impl ReadPath {
     }
 
     /// Handles a follower's ReadIndex request: confirms leadership, then returns the applied index.
-    pub(crate) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, String> {
-        decode_read_index_request(payload).map_err(|error| error.to_string())?;
+    pub(crate) async fn handle_read_index(&self, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
+        decode_read_index_request(payload)?;
         self.core.lazy_followers.on_catch_up_request(from);
         let deadline = Instant::now() + self.core.context.timing.election_min;
         let proven = timeout_at(deadline, self.prove_linearizable(deadline, 0)).await;
-        let proof =
-            proven.map_err(|_| "no majority answered in time".to_owned())?.map_err(|error| error.to_string())?;
+        let proof = proven.map_err(|_| RpcError::NoMajority)??;
         let index = self.core.applied().index;
         // The lease may have expired during a pause. The follower retries.
-        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err("the lease expired".to_owned()) }
+        if self.still_holds(&proof) { Ok(encode_read_index_reply(index)) } else { Err(RpcError::LeaseExpired) }
     }
 
     fn too_stale(&self, bound: Duration, why: String) -> ReadError {

@@ -4,7 +4,6 @@
 //! that sent it.
 
 use crate::{
-    codec::DecodeError,
     config::METADATA_SHARD,
     cp::{
         codec::{
@@ -15,6 +14,7 @@ use crate::{
             snapshot::{SnapshotBegin, SnapshotChunk, SnapshotFinish},
         },
         consistency_check::handle_hash_check,
+        error::RpcError,
         group::Group,
         state::RaftRole,
     },
@@ -25,23 +25,23 @@ use openraft::raft::AppendEntriesResponse;
 use std::sync::atomic::Ordering;
 
 /// Checks one message and passes it to openraft or the snapshot receiver.
-pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, String> {
+pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, RpcError> {
     refuse_if_poisoned(group)?;
     if let RaftRole::Stopped { why } = group.core.role() {
-        return Err(format!("this replica has stopped: {why}"));
+        return Err(RpcError::Stopped(why));
     }
     let from = message.from_replica.0;
     let response = match message.kind {
         MessageKind::Append => handle_append(group, from, message.payload).await?,
         MessageKind::Vote => {
-            let request = decode_vote_request(message.payload).map_err(decode_error)?;
+            let request = decode_vote_request(message.payload)?;
             check_sender(from, request.vote.leader_id.voted_for)?;
             group.core.lease.check_vote_allowed(request.leadership_transfer)?;
             let reply = group.call_raft(|raft| async move { raft.vote(request).await }).await.map_err(fatal)?;
             encode_vote_reply(&reply)
         }
         MessageKind::PreVote => {
-            let request = decode_vote_request(message.payload).map_err(decode_error)?;
+            let request = decode_vote_request(message.payload)?;
             check_sender(from, request.vote.leader_id.voted_for)?;
             group.core.lease.check_vote_allowed(false)?;
             let reply = group.call_raft(|raft| async move { raft.pre_vote(request).await }).await.map_err(fatal)?;
@@ -51,18 +51,18 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, St
         MessageKind::HashCheck => handle_hash_check(&group.core, from, message.payload)?,
         MessageKind::TransferLeader => handle_transfer_leader(group, from, message.payload).await?,
         MessageKind::SnapshotBegin => {
-            let begin = SnapshotBegin::decode(message.payload).map_err(decode_error)?;
+            let begin = SnapshotBegin::decode(message.payload)?;
             check_sender(from, begin.vote.leader_id.voted_for)?;
             refuse_if_full(group)?;
             group.snapshot_receiver.begin(from, begin).await?.encode()
         }
         MessageKind::SnapshotChunk => {
-            let chunk = SnapshotChunk::decode(message.payload).map_err(decode_error)?;
+            let chunk = SnapshotChunk::decode(message.payload)?;
             refuse_if_full(group)?;
             group.snapshot_receiver.chunk(from, chunk).await?.encode()
         }
         MessageKind::SnapshotFinish => {
-            let finish = SnapshotFinish::decode(message.payload).map_err(decode_error)?;
+            let finish = SnapshotFinish::decode(message.payload)?;
             group.snapshot_receiver.finish(from, finish, &group.raft).await?.encode()
         }
         MessageKind::Handshake
@@ -81,15 +81,15 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, St
         | MessageKind::EnterJoint
         | MessageKind::GcFence
         | MessageKind::Heartbeats
-        | MessageKind::Recover => return Err(format!("{:?} is not for a replica", message.kind)),
+        | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.
     refuse_if_poisoned(group)?;
     Ok(response)
 }
 
-async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, String> {
-    let (request, notes) = decode_append(payload).map_err(decode_error)?;
+async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
+    let (request, notes) = decode_append(payload)?;
     check_sender(from, request.vote.leader_id.voted_for)?;
     if !request.entries.is_empty()
         && let Err(full) = refuse_if_full(group)
@@ -120,21 +120,21 @@ fn withhold_votes(group: &Group, term: u64) {
     }
 }
 
-async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, String> {
-    let request = decode_transfer(payload).map_err(decode_error)?;
+async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
+    let request = decode_transfer(payload)?;
     check_sender(from, request.from_leader().leader_id.voted_for)?;
     let is_for_us = *request.to_node_id() == group.core.replica.0;
     if is_for_us && !group.core.is_electable.load(Ordering::Relaxed) {
-        return Err("this replica is not eligible for election".to_owned());
+        return Err(RpcError::NotElectable);
     }
     let reply =
         group.call_raft(|raft| async move { raft.handle_transfer_leader(request).await }).await.map_err(fatal)?;
     Ok(encode_transfer_reply(&reply))
 }
 
-fn refuse_if_poisoned(group: &Group) -> Result<(), String> {
+fn refuse_if_poisoned(group: &Group) -> Result<(), RpcError> {
     let health = &group.core.context.health;
-    if health.is_poisoned() { Err("this node is poisoned".to_owned()) } else { Ok(()) }
+    if health.is_poisoned() { Err(RpcError::Poisoned) } else { Ok(()) }
 }
 
 /// Whether a follower with a full disk accepts entries anyway, so that deletes and drops can commit. A leader
@@ -144,12 +144,12 @@ fn must_accept_when_full(group: &Group) -> bool {
 }
 
 /// A full disk rejects data but does not poison the node.
-fn refuse_if_full(group: &Group) -> Result<(), String> {
+fn refuse_if_full(group: &Group) -> Result<(), RpcError> {
     if group.core.context.health.is_clear() {
         return Ok(());
     }
     match group.core.context.health.causes().disk_full {
-        Some(why) => Err(format!("disk_full: {why}")),
+        Some(why) => Err(RpcError::DiskFull(why)),
         None => Ok(()),
     }
 }
@@ -161,14 +161,10 @@ fn on_leader_contact(group: &Group) {
     }
 }
 
-fn check_sender(from: u64, voted_for: u64) -> Result<(), String> {
-    if from == voted_for { Ok(()) } else { Err(format!("replica {from} sent a vote of replica {voted_for}")) }
+fn check_sender(from: u64, voted_for: u64) -> Result<(), RpcError> {
+    if from == voted_for { Ok(()) } else { Err(RpcError::ForeignVote { from, voted_for }) }
 }
 
-fn fatal(error: impl std::fmt::Display) -> String {
-    error.to_string()
-}
-
-fn decode_error(error: DecodeError) -> String {
-    error.to_string()
+fn fatal(error: impl std::fmt::Display) -> RpcError {
+    RpcError::Raft(error.to_string())
 }

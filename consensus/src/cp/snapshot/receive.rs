@@ -15,6 +15,7 @@ use crate::cp::{
         raft::decode_stored_membership,
         snapshot::{SnapshotBegin, SnapshotChunk, SnapshotFinish, SnapshotProgress},
     },
+    error::SnapshotError,
     state::GroupState,
     storage::state_machine::{SnapshotBytes, StateMachine},
     types::{LogId, SnapshotMeta, Types, Vote, log_id},
@@ -32,7 +33,7 @@ use tokio::{sync::watch, task::JoinSet, time::Instant};
 /// How long an unfinished snapshot is kept without a message from its sender.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(120);
 
-type StepResult = Result<SnapshotProgress, String>;
+type StepResult = Result<SnapshotProgress, SnapshotError>;
 
 /// A snapshot being received.
 struct IncomingSnapshot {
@@ -132,18 +133,18 @@ impl SnapshotInbox {
             let is_same_session =
                 |current: &&mut IncomingSnapshot| current.begin.session == chunk.session && current.from == from;
             let Some(current) = state.incoming.as_mut().filter(is_same_session) else {
-                return Plan::Reply(Err("this snapshot is not being received: begin again".to_owned()));
+                return Plan::Reply(Err(SnapshotError::UnknownSession));
             };
             if chunk.number.checked_add(1) == Some(current.next) {
                 return Plan::Reply(Ok(SnapshotProgress { vote: self.stager.vote(), next: current.next }));
             }
             if chunk.number != current.next {
-                let why = format!("chunk {} arrived instead of chunk {}", chunk.number, current.next);
+                let why = SnapshotError::OutOfOrder { found: chunk.number, expected: current.next };
                 return Plan::Reply(Err(why));
             }
             match current.receiver.take() {
                 Some(receiver) => Plan::Run(Box::pin(self.stager.clone().put(receiver, chunk))),
-                None => Plan::Reply(Err("an earlier chunk of this snapshot failed: begin again".to_owned())),
+                None => Plan::Reply(Err(SnapshotError::ChunkFailed)),
             }
         };
         self.step(key, plan).await
@@ -166,7 +167,7 @@ impl SnapshotInbox {
             };
             match state.incoming.take_if(is_this) {
                 Some(incoming) => Plan::Run(Box::pin(self.stager.clone().finish(incoming, raft.clone()))),
-                None => Plan::Reply(Err("this snapshot is not complete here: begin again".to_owned())),
+                None => Plan::Reply(Err(SnapshotError::Incomplete)),
             }
         };
         self.step(key, plan).await
@@ -190,7 +191,7 @@ impl SnapshotInbox {
                 match &state.work {
                     Some(work) if work.key == key => break work.result_rx.clone(),
                     Some(work) if work.is_running() && work.key.kind == StepKind::Finish => {
-                        return Err("a snapshot is being installed: retry later".to_owned());
+                        return Err(SnapshotError::Installing);
                     }
                     Some(work) if work.is_running() => work.result_rx.clone(),
                     Some(_) | None => match plan(&mut state) {
@@ -207,7 +208,7 @@ impl SnapshotInbox {
             let _ = other.wait_for(Option::is_some).await;
         };
         let result = result_rx.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
-        result.unwrap_or_else(|| Err("receiving the snapshot was interrupted: begin again".to_owned()))
+        result.unwrap_or(Err(SnapshotError::Interrupted))
     }
 
     fn spawn(&self, work: BoxFuture<'static, StepResult>) -> watch::Receiver<Option<StepResult>> {
@@ -294,7 +295,7 @@ impl Stager {
     async fn finish(self: Arc<Self>, incoming: IncomingSnapshot, raft: Raft<Types, StateMachine>) -> StepResult {
         let IncomingSnapshot { begin, from, next, stage, receiver, .. } = incoming;
         let Some(receiver) = receiver else {
-            return Err("an earlier chunk of this snapshot failed: begin again".to_owned());
+            return Err(SnapshotError::ChunkFailed);
         };
         let staged = self.core.store.blocking.background().run(move || receiver.finish()).await;
         let committed = self.core.with_metrics(|metrics| metrics.local_committed).flatten();
@@ -308,7 +309,10 @@ impl Stager {
         };
         let last = begin.meta.last_log_id.map(|last| last.index);
         let snapshot = Snapshot { meta: begin.meta, snapshot: SnapshotBytes::Staged(staged) };
-        let reply = raft.install_full_snapshot(begin.vote, snapshot).await.map_err(|fatal| fatal.to_string())?;
+        let reply = raft
+            .install_full_snapshot(begin.vote, snapshot)
+            .await
+            .map_err(|fatal| SnapshotError::Raft(fatal.to_string()))?;
         // If this replica has already committed that far, openraft skips the snapshot and returns at once, even if the
         // log is not durable yet. The leader takes the reply as an acknowledgement.
         if let Some(last) = last {
@@ -332,28 +336,30 @@ impl Stager {
         }
     }
 
-    /// Formats an error. Disk errors poison the node; bad input from the peer does not.
-    fn failed(&self, error: &StorageError) -> String {
+    /// Wraps an error. Disk errors poison the node; bad input from the peer does not.
+    fn failed(&self, error: &StorageError) -> SnapshotError {
         self.core.store.poison_if_fatal(error);
-        format!("snapshot rejected: {error}")
+        SnapshotError::Storage(error.clone())
     }
 }
 
 /// Rejects a snapshot that would make openraft panic.
-fn check(begin: &SnapshotBegin, staged: &StagedSnapshot, committed: Option<LogId>) -> Result<(), String> {
-    let membership = decode_stored_membership(staged.applied.membership.clone()).map_err(|error| error.to_string())?;
+fn check(begin: &SnapshotBegin, staged: &StagedSnapshot, committed: Option<LogId>) -> Result<(), SnapshotError> {
+    let membership = decode_stored_membership(staged.applied.membership.clone())?;
     let found = SnapshotMeta { last_log_id: staged.applied.position.map(log_id), last_membership: membership };
     if found != begin.meta {
-        return Err(format!("snapshot of {found} was announced as {}", begin.meta));
+        return Err(SnapshotError::Invalid(format!("snapshot of {found} was announced as {}", begin.meta)));
     }
-    let Some(last) = begin.meta.last_log_id else { return Err("the snapshot has no last log id".to_owned()) };
+    let Some(last) = begin.meta.last_log_id else {
+        return Err(SnapshotError::Invalid("the snapshot has no last log id".to_owned()));
+    };
     if last.leader_id.term > begin.vote.leader_id.term || !begin.vote.committed {
-        return Err(format!("snapshot up to {last} cannot come from {}", begin.vote));
+        return Err(SnapshotError::Invalid(format!("snapshot up to {last} cannot come from {}", begin.vote)));
     }
     match committed {
-        Some(committed) if last > committed && last.index <= committed.index => {
-            Err(format!("snapshot up to {last} contradicts {committed}, which is committed here"))
-        }
+        Some(committed) if last > committed && last.index <= committed.index => Err(SnapshotError::Invalid(format!(
+            "snapshot up to {last} contradicts {committed}, which is committed here"
+        ))),
         Some(_) | None => Ok(()),
     }
 }

@@ -27,6 +27,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use thiserror::Error;
 
 pub use crate::config::BalanceConfig;
 
@@ -52,6 +53,15 @@ pub struct BalancePlan {
     pub commands: Vec<MetadataCommand>,
     /// Moves that are needed but blocked, with the reason.
     pub blocked: Vec<String>,
+}
+
+/// Why a replica cannot be placed now.
+#[derive(Debug, Error)]
+enum NoTarget {
+    #[error("no other node is up that could take it")]
+    NoNode,
+    #[error("waits its turn: node {nodes} takes in {moves_max} at a time")]
+    Busy { nodes: String, moves_max: usize },
 }
 
 /// Plans the next changes.
@@ -303,21 +313,21 @@ impl<'a> BalanceState<'a> {
     }
 
     /// The best node for the replica that leaves `from`.
-    fn best_target(&self, replicas: &[ReplicaRow], from: NodeId) -> Result<NodeId, String> {
+    fn best_target(&self, replicas: &[ReplicaRow], from: NodeId) -> Result<NodeId, NoTarget> {
         let free = self.map.nodes.values().filter(|row| {
             let is_available = row.state == NodeState::Active && !self.lost.contains(&row.node);
             is_available && replicas.iter().all(|replica| replica.node != row.node)
         });
         let free: Vec<NodeId> = free.map(|row| row.node).collect();
         if free.is_empty() {
-            return Err("no other node is up that could take it".to_owned());
+            return Err(NoTarget::NoNode);
         }
         let ready =
             free.iter().copied().filter(|node| self.incoming.get(node).copied().unwrap_or(0) < self.config.moves_max);
         let best = ready.min_by_key(|node| (self.is_zone_used(replicas, from, *node), self.loads[node], *node));
         best.ok_or_else(|| {
             let names: Vec<String> = free.iter().map(ToString::to_string).collect();
-            format!("waits its turn: node {} takes in {} at a time", names.join(", "), self.config.moves_max)
+            NoTarget::Busy { nodes: names.join(", "), moves_max: self.config.moves_max }
         })
     }
 

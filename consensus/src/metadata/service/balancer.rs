@@ -61,7 +61,7 @@ impl MetadataService {
                 Err(AdminError::Invalid { problem, .. }) => {
                     tracing::debug!(problem, "balancer command is no longer valid")
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())
@@ -150,7 +150,7 @@ impl MetadataService {
                     | MetadataResponse::CommandResult(CommandResult::Unknown(why)),
                 ) => why,
                 Ok(other) => format!("the metadata's leader answered {other:?}"),
-                Err(why) => why,
+                Err(why) => why.to_string(),
             };
             if Instant::now() + RETRY_DELAY >= deadline {
                 return Err(AdminError::Unavailable { why, effect: Effect::None });

@@ -3,7 +3,7 @@
 //! **Invariant.** Discovery has no side effects: a command is sent only to a node that has itself confirmed that it
 //! leads.
 
-use super::MetadataService;
+use super::{MetadataError, MetadataService};
 use crate::{
     metadata::{
         MetadataCommand,
@@ -51,13 +51,13 @@ impl MetadataService {
     ///
     /// # Errors
     /// Why that could not be confirmed.
-    pub(crate) async fn fresh_map(&self, time_limit: Duration) -> Result<Arc<ClusterMap>, String> {
+    pub(crate) async fn fresh_map(&self, time_limit: Duration) -> Result<Arc<ClusterMap>, MetadataError> {
         // A no-op command makes the leader read the counters linearizably and return the revision.
         let no_op = MetadataCommand::ShardsReady { shards: Vec::new() };
-        let reply = self.command(no_op, time_limit).await.map_err(|error| error.to_string())?;
+        let reply = self.command(no_op, time_limit).await?;
         let map = self.map();
         if map.revision < reply.revision {
-            return Err(format!("this node's map is at revision {}, the newest is {}", map.revision, reply.revision));
+            return Err(MetadataError::Behind { local: map.revision, newest: reply.revision });
         }
         Ok(map)
     }
@@ -66,14 +66,14 @@ impl MetadataService {
     ///
     /// # Errors
     /// Why that could not be confirmed.
-    pub(crate) async fn catch_up(&self, time_limit: Duration) -> Result<(), String> {
+    pub(crate) async fn catch_up(&self, time_limit: Duration) -> Result<(), MetadataError> {
         let called_at = Instant::now();
         let catching_up = async {
             let mut last_check = self.freshness.lock().await;
             match *last_check {
                 FreshnessCheck::ConfirmedAt(begun) if begun >= called_at => return Ok(()),
                 FreshnessCheck::FailedAt(ended) if ended.elapsed() < CONFIRM_BACKOFF => {
-                    return Err("the metadata did not answer a moment ago".to_owned());
+                    return Err(MetadataError::FailedRecently);
                 }
                 FreshnessCheck::Never | FreshnessCheck::ConfirmedAt(_) | FreshnessCheck::FailedAt(_) => {}
             }
@@ -87,9 +87,7 @@ impl MetadataService {
             };
             fresh.map(drop)
         };
-        timeout(time_limit, catching_up)
-            .await
-            .unwrap_or_else(|_elapsed| Err(format!("no answer within {time_limit:?}")))
+        timeout(time_limit, catching_up).await.unwrap_or_else(|_elapsed| Err(MetadataError::Timeout(time_limit)))
     }
 
     /// Another live node with a metadata replica, as a hint for a caller that knows none.
@@ -100,7 +98,7 @@ impl MetadataService {
 
     /// Probes the known leader, the metadata holders and then a few other nodes, following their hints until a node
     /// confirms that it leads.
-    pub(crate) async fn find_leader(&self, deadline: Instant) -> Result<NodeId, String> {
+    pub(crate) async fn find_leader(&self, deadline: Instant) -> Result<NodeId, MetadataError> {
         let map = self.map();
         let holds = |node: &NodeId| map.metadata.iter().any(|row| row.node == *node);
         let others = map.nodes.keys().copied().filter(|node| !holds(node) && self.liveness.is_alive(*node));
@@ -128,7 +126,7 @@ impl MetadataService {
             failures.push("this node knows no node that holds the metadata".to_owned());
         }
         failures.push(format!("node {} does not lead it", self.me));
-        Err(failures.join("; "))
+        Err(MetadataError::NoLeader(failures))
     }
 
     pub(crate) async fn forward(&self, node: NodeId, command: &MetadataCommand, deadline: Instant) -> CommandResult {
@@ -147,9 +145,9 @@ impl MetadataService {
         node: NodeId,
         request: &MetadataRequest,
         time_limit: Duration,
-    ) -> Result<MetadataResponse, String> {
+    ) -> Result<MetadataResponse, MetadataError> {
         let response = self.call(node, MessageKind::MetadataCommand, request.encode(), time_limit).await?;
-        MetadataResponse::decode(response).map_err(|error| error.to_string())
+        MetadataResponse::decode(response).map_err(Into::into)
     }
 
     /// A node-to-node RPC that is not addressed to a replica.
@@ -159,10 +157,10 @@ impl MetadataService {
         kind: MessageKind,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, MetadataError> {
         let (from_replica, to_replica) = (ReplicaId(0), ReplicaId(0));
         let message =
             Outgoing { to, lane: Lane::Data, group: NODE_GROUP, from_replica, to_replica, kind, payload, timeout };
-        self.peers.call(message).await.map_err(|error| error.to_string())
+        self.peers.call(message).await.map_err(Into::into)
     }
 }

@@ -23,7 +23,7 @@ use crate::{
     env::Env,
     net::{
         liveness::Liveness,
-        message::{Incoming, MessageKind},
+        message::{CallError, Incoming, MessageKind},
         peers::Peers,
     },
     replicator::{Replicator, RequestContext, Role},
@@ -31,9 +31,9 @@ use crate::{
 use arc_swap::ArcSwapOption;
 use balancer::ShardSizes;
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, NodeId, PlacementRange, ReadLevel, ReplicaId, Version, limits};
+use kvorum_api::{AdminError, Effect, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, Version, limits};
 use kvorum_storage::{
-    Condition, CpShard, Operation, Outcome, WriteCommand,
+    Condition, CpShard, Operation, Outcome, StorageError, WriteCommand,
     command::{ChangeImages, Settings},
 };
 use leader_discovery::FreshnessCheck;
@@ -44,6 +44,7 @@ use std::{
     time::Duration,
 };
 use sync::{EncodedMap, MapReader};
+use thiserror::Error;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -63,6 +64,45 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often a command is planned again after losing to concurrent changes.
 const PLAN_ATTEMPTS_MAX: u32 = 16;
+
+/// Why the metadata could not be read, changed or synced.
+#[derive(Debug, Error)]
+pub enum MetadataError {
+    #[error("this node holds no metadata")]
+    NoLocalReplica,
+    #[error("{0:?} is not a metadata request")]
+    WrongKind(MessageKind),
+    #[error("the metadata is not bootstrapped yet: {0}")]
+    NotBootstrapped(String),
+    #[error("the counters are {0:?}")]
+    BadCounters(Box<Row>),
+    #[error("{}", .0.join("; "))]
+    NoLeader(Vec<String>),
+    #[error("this node's map is at revision {local}, the newest is {newest}")]
+    Behind { local: u64, newest: u64 },
+    #[error("the metadata did not answer a moment ago")]
+    FailedRecently,
+    #[error("no answer within {0:?}")]
+    Timeout(Duration),
+    #[error("node {0} has no newer map and no current metadata replica")]
+    NoNewerMap(NodeId),
+    #[error("its map of revision {0} was replaced during the transfer")]
+    MapReplaced(u64),
+    #[error("its update did not advance the map: revision {before} before, {after} after")]
+    NoProgress { before: u64, after: u64 },
+    #[error("node {0}: {1}")]
+    Peer(NodeId, Box<MetadataError>),
+    #[error("could not report its result to the metadata service: {0}")]
+    Report(AdminError),
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
 
 /// One node's access to the cluster metadata.
 pub struct MetadataService {
@@ -194,11 +234,11 @@ impl MetadataService {
     ///
     /// # Errors
     /// Why the request was rejected.
-    pub async fn handle(&self, incoming: Incoming) -> Result<Bytes, String> {
+    pub async fn handle(&self, incoming: Incoming) -> Result<Bytes, MetadataError> {
         match incoming.kind {
             MessageKind::MetadataSync => self.handle_sync(incoming.payload).await,
             MessageKind::MetadataCommand => {
-                let response = match MetadataRequest::decode(incoming.payload).map_err(|error| error.to_string())? {
+                let response = match MetadataRequest::decode(incoming.payload)? {
                     MetadataRequest::GetLeader if self.is_leader() => MetadataResponse::IsLeader,
                     MetadataRequest::GetLeader => {
                         MetadataResponse::NotLeader(self.leader().or_else(|| self.live_holder()))
@@ -211,7 +251,7 @@ impl MetadataService {
                 };
                 Ok(response.encode())
             }
-            other => Err(format!("{other:?} is not a metadata request")),
+            other => Err(MetadataError::WrongKind(other)),
         }
     }
 
@@ -219,7 +259,7 @@ impl MetadataService {
     ///
     /// # Errors
     /// Why the write failed.
-    pub async fn bootstrap_if_needed(&self) -> Result<(), String> {
+    pub async fn bootstrap_if_needed(&self) -> Result<(), MetadataError> {
         if self.map().is_bootstrapped() || !self.is_leader() || self.bootstrap.nodes.is_empty() {
             return Ok(());
         }
@@ -228,7 +268,7 @@ impl MetadataService {
         if self.counters(deadline).await?.is_some() {
             return Ok(());
         }
-        let plan = plan_bootstrap(&self.bootstrap, self.env.clock.now_ms()).map_err(|error| error.to_string())?;
+        let plan = plan_bootstrap(&self.bootstrap, self.env.clock.now_ms())?;
         match self.write(plan, None, deadline).await {
             // Another leader bootstrapped it first.
             Ok(false) => Ok(()),
@@ -236,7 +276,7 @@ impl MetadataService {
                 tracing::info!(nodes = self.bootstrap.nodes.len(), "bootstrapped the cluster metadata");
                 Ok(())
             }
-            Err(outcome) => Err(format!("the metadata is not bootstrapped yet: {outcome:?}")),
+            Err(outcome) => Err(MetadataError::NotBootstrapped(format!("{outcome:?}"))),
         }
     }
 
@@ -244,7 +284,7 @@ impl MetadataService {
     ///
     /// # Errors
     /// Why the update failed.
-    pub async fn announce(&self) -> Result<(), String> {
+    pub async fn announce(&self) -> Result<(), MetadataError> {
         let map = self.map();
         let (Some(configured), true) =
             (self.bootstrap.nodes.iter().find(|row| row.node == self.me), map.is_bootstrapped())
@@ -260,7 +300,7 @@ impl MetadataService {
         }
         let NodeRow { client, peer, zone, feature_version, build, .. } = configured.clone();
         let command = MetadataCommand::Announce { node: self.me, client, peer, zone, feature_version, build };
-        self.command(command, READ_TIMEOUT).await.map(drop).map_err(|error| error.to_string())
+        self.command(command, READ_TIMEOUT).await.map(drop).map_err(Into::into)
     }
 
     /// Publishes `map` if it is bootstrapped and newer than the current one.
@@ -310,7 +350,7 @@ impl MetadataService {
         }
         match self.find_leader(deadline).await {
             Ok(node) => self.forward(node, command, deadline).await,
-            Err(why) => CommandResult::NotDone(why),
+            Err(why) => CommandResult::NotDone(why.to_string()),
         }
     }
 
@@ -323,7 +363,7 @@ impl MetadataService {
             let (version, counters) = match self.counters(deadline).await {
                 Ok(Some(result)) => result,
                 Ok(None) => return CommandResult::NotDone("the metadata is not bootstrapped yet".to_owned()),
-                Err(why) => return CommandResult::NotDone(why),
+                Err(why) => return CommandResult::NotDone(why.to_string()),
             };
             let map = match command {
                 // The synced copy may belong to the history that ended with the lost nodes.
@@ -379,19 +419,19 @@ impl MetadataService {
     }
 
     /// Reads the counters and their version linearizably; `None` before bootstrap.
-    async fn counters(&self, deadline: Instant) -> Result<Option<(Version, Counters)>, String> {
-        let local_replica = self.local_replica.load_full().ok_or("this node holds no metadata")?;
+    async fn counters(&self, deadline: Instant) -> Result<Option<(Version, Counters)>, MetadataError> {
+        let local_replica = self.local_replica.load_full().ok_or(MetadataError::NoLocalReplica)?;
         let timeout = READ_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let context = RequestContext { timeout, ..RequestContext::default() };
         let key = RowKey::Counters.encode();
         let result = local_replica.replicator.get(key, ReadLevel::Linearizable, context).await;
-        let entry = result.map_err(|error| error.to_string())?.entry;
+        let entry = result?.entry;
         let Some((version, value)) = entry.and_then(|entry| Some((entry.version, entry.value?))) else {
             return Ok(None);
         };
-        match Row::decode(RowKey::Counters, value).map_err(|error| error.to_string())? {
+        match Row::decode(RowKey::Counters, value)? {
             Row::Counters(counters) => Ok(Some((version, counters))),
-            other => Err(format!("the counters are {other:?}")),
+            other => Err(MetadataError::BadCounters(Box::new(other))),
         }
     }
 
@@ -400,7 +440,7 @@ impl MetadataService {
         let local_replica = self
             .local_replica
             .load_full()
-            .ok_or_else(|| CommandResult::NotDone("this node holds no metadata".to_owned()))?;
+            .ok_or_else(|| CommandResult::NotDone(MetadataError::NoLocalReplica.to_string()))?;
         let condition = before.map_or(Condition::Absent, Condition::Version);
         let operations = plan.edits.into_iter().map(|edit| operation(edit, &condition)).collect();
         let timeout = deadline.saturating_duration_since(Instant::now());
@@ -489,10 +529,10 @@ pub(crate) async fn report_operator_result(
     metadata: &MetadataService,
     operator: &OperatorRow,
     ending: OperatorResult,
-) -> Result<(), String> {
+) -> Result<(), MetadataError> {
     let OperatorRow { id, shard, task, .. } = operator;
     tracing::info!(%shard, operator = %id, %task, ?ending, "the operator has ended");
     let result =
         metadata.command(MetadataCommand::OperatorEnded { operator: *id, result: ending }, REPORT_TIMEOUT).await;
-    result.map(drop).map_err(|error| format!("could not report its result to the metadata service: {error}"))
+    result.map(drop).map_err(MetadataError::Report)
 }

@@ -10,14 +10,13 @@
 //! **Invariant.** A map is published only at the end of a change, never in the middle. Edits are sent only to a node
 //! with the same history: the change before its revision must have its serial.
 
-use super::{LocalReplica, MetadataService};
+use super::{LocalReplica, MetadataError, MetadataService};
 use crate::{
     metadata::{
         model::{ClusterMap, Row, RowEdit},
         wire::{MapUpdate, SyncRequest},
     },
     net::message::MessageKind,
-    worker::StepResult,
 };
 use bytes::{Bytes, BytesMut};
 use futures::future::{Either, select};
@@ -74,7 +73,7 @@ pub(crate) struct EncodedMap {
 
 impl MetadataService {
     /// One step of the sync task: applies new changes, or waits briefly for some.
-    pub(crate) async fn sync_step(&self) -> StepResult {
+    pub(crate) async fn sync_step(&self) -> Result<(), MetadataError> {
         let result = match self.local_replica.load_full() {
             Some(local) if local.is_current() => self.sync_from_local(&local).await,
             // The replica may have been removed from the group without learning of it.
@@ -89,7 +88,7 @@ impl MetadataService {
 
     /// Syncs from a peer and the local changelog at once: after a loss of quorum, the local replica may resume before
     /// any peer has news. A local step without changes does not cancel the peer request, which runs to its own timeout.
-    async fn sync_from_both(&self, local: &LocalReplica) -> StepResult {
+    async fn sync_from_both(&self, local: &LocalReplica) -> Result<(), MetadataError> {
         let mut remote = pin!(self.sync_from_peer());
         loop {
             let known = self.map().revision;
@@ -102,7 +101,7 @@ impl MetadataService {
         }
     }
 
-    async fn sync_from_local(&self, local: &LocalReplica) -> StepResult {
+    async fn sync_from_local(&self, local: &LocalReplica) -> Result<(), MetadataError> {
         let mut slot = self.map_reader.lock().await;
         if let Some(map_reader) = slot.as_mut() {
             // A timeout is not a failure; the step ends so that the worker shows progress.
@@ -126,7 +125,7 @@ impl MetadataService {
                 sleep(RETRY_DELAY).await;
                 Ok(())
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -138,11 +137,11 @@ impl MetadataService {
     }
 
     /// Adopts the map of `node` if it is newer.
-    pub(crate) async fn sync_once_from(&self, node: NodeId) -> Result<(), String> {
+    pub(crate) async fn sync_once_from(&self, node: NodeId) -> Result<(), MetadataError> {
         self.fetch_map(node, &self.map(), LONG_POLL + NETWORK_ALLOWANCE).await
     }
 
-    async fn sync_from_peer(&self) -> StepResult {
+    async fn sync_from_peer(&self) -> Result<(), MetadataError> {
         let map = self.map();
         let turn = self.sync_turn.load(Ordering::Relaxed);
         let Some((node, is_holder)) = sync_source(&map, self.me, turn) else {
@@ -158,7 +157,7 @@ impl MetadataService {
             self.sync_turn.fetch_sub(1, Ordering::Relaxed);
         }
         match result {
-            Err(why) if is_holder => Err(format!("node {node}: {why}")),
+            Err(why) if is_holder => Err(MetadataError::Peer(node, Box::new(why))),
             // A node without a metadata replica is not expected to have a newer map.
             Err(_) => {
                 sleep(RETRY_DELAY).await;
@@ -168,7 +167,7 @@ impl MetadataService {
         }
     }
 
-    async fn fetch_map(&self, node: NodeId, map: &Arc<ClusterMap>, rpc_timeout: Duration) -> StepResult {
+    async fn fetch_map(&self, node: NodeId, map: &Arc<ClusterMap>, rpc_timeout: Duration) -> Result<(), MetadataError> {
         let request = SyncRequest { revision: map.revision, serial: map.counters.serial, page: None };
         let update = self.request_update(node, request, rpc_timeout).await?;
         let has_update = !matches!(update, MapUpdate::Nothing);
@@ -188,19 +187,16 @@ impl MetadataService {
                         MapUpdate::Page { revision: same, bytes, .. } if same == revision && !bytes.is_empty() => {
                             encoded.extend_from_slice(&bytes);
                         }
-                        _ => return Err(format!("its map of revision {revision} was replaced during the transfer")),
+                        _ => return Err(MetadataError::MapReplaced(revision)),
                     }
                 }
-                self.publish(ClusterMap::decode(encoded.freeze()).map_err(|error| error.to_string())?);
+                self.publish(ClusterMap::decode(encoded.freeze())?);
             }
         }
         // `Nothing` comes only after a wait. An update that makes no progress is an error, so that the loop pauses.
         let known = self.map().revision;
         if has_update && known <= request.revision {
-            return Err(format!(
-                "its update did not advance the map: revision {} before, {known} after",
-                request.revision
-            ));
+            return Err(MetadataError::NoProgress { before: request.revision, after: known });
         }
         Ok(())
     }
@@ -210,13 +206,13 @@ impl MetadataService {
         node: NodeId,
         request: SyncRequest,
         rpc_timeout: Duration,
-    ) -> Result<MapUpdate, String> {
+    ) -> Result<MapUpdate, MetadataError> {
         let response = self.call(node, MessageKind::MetadataSync, request.encode(), rpc_timeout).await?;
-        MapUpdate::decode(response).map_err(|error| error.to_string())
+        MapUpdate::decode(response).map_err(Into::into)
     }
 
-    pub(crate) async fn handle_sync(&self, request: Bytes) -> Result<Bytes, String> {
-        let request = SyncRequest::decode(request).map_err(|error| error.to_string())?;
+    pub(crate) async fn handle_sync(&self, request: Bytes) -> Result<Bytes, MetadataError> {
+        let request = SyncRequest::decode(request)?;
         if let Some((revision, from)) = request.page {
             let encoded = self.encoded_map.lock().clone().filter(|encoded| encoded.revision == revision);
             return Ok(encoded.map_or(MapUpdate::Nothing, |encoded| encoded.page(from)).encode());
@@ -227,7 +223,7 @@ impl MetadataService {
             if map.is_bootstrapped() && map.revision > request.revision {
                 return Ok(self.encoded_map(&map, request.revision).page(0).encode());
             }
-            return Err(format!("node {} has no newer map and no current metadata replica", self.me));
+            return Err(MetadataError::NoNewerMap(self.me));
         };
         let mut map = self.watch();
         let newer = timeout(LONG_POLL, map.wait_for(|map| map.revision > request.revision)).await;
@@ -239,7 +235,7 @@ impl MetadataService {
         if is_same_history && newer.revision - request.revision <= EDITS_MAX {
             let (shard, upto) = (Arc::clone(&local.shard), newer.revision);
             let edits = self.env.blocking.run(move || edits_since(&shard, request, upto)).await;
-            if let Some(edits) = edits.map_err(|error| error.to_string())? {
+            if let Some(edits) = edits? {
                 return Ok(MapUpdate::Edits(newer.revision, edits).encode());
             }
         }

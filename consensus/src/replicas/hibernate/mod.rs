@@ -16,14 +16,17 @@ use super::cp_replica::CpReplica;
 use crate::{
     cp::{
         Group,
-        hibernate::{self, HibernateInputs, HibernateRequest, Voter, encode_hibernate_response},
+        hibernate::{
+            self, HibernateInputs, HibernateRefusal, HibernateRequest, StayAwakeReason, Voter,
+            encode_hibernate_response,
+        },
         membership,
     },
     net::peers::{Incoming, MessageKind},
 };
 use bytes::Bytes;
 use kvorum_api::ReplicaId;
-use policy::{StayAwakeReason, VoteAction, WakeMode, Waker, may_hibernate, vote_action};
+use policy::{VoteAction, WakeMode, Waker, may_hibernate, vote_action};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -41,21 +44,21 @@ impl CpReplica {
     ///
     /// # Errors
     /// The reason it stays active.
-    pub(crate) async fn try_hibernate(&self) -> Result<(), String> {
-        let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy.to_string()) };
+    pub(crate) async fn try_hibernate(&self) -> Result<(), StayAwakeReason> {
+        let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy) };
         let Some(group) = self.group() else { return Ok(()) };
         if membership::is_changing(&group) || self.assignment().has_operator {
-            return Err(StayAwakeReason::Busy.to_string());
+            return Err(StayAwakeReason::Busy);
         }
         let inputs = self.hibernate_inputs(&group).await;
         if let Err(why) = may_hibernate(&inputs) {
             if why == StayAwakeReason::NotFlushed {
                 self.context.flush_requests.request();
             }
-            return Err(why.to_string());
+            return Err(why);
         }
         let (Some(term), Some(index)) = (inputs.leader_term, inputs.last) else {
-            return Err(StayAwakeReason::NotLeading.to_string());
+            return Err(StayAwakeReason::NotLeading);
         };
         let (skipped, live): (Vec<Voter>, Vec<Voter>) = inputs.voters.iter().partition(|voter| voter.is_lost);
         let live: Vec<ReplicaId> = live.into_iter().map(|voter| voter.replica).collect();
@@ -66,7 +69,7 @@ impl CpReplica {
             biased;
             agreed = hibernate::request_hibernate(&group, HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
             // Do not make a new request wait for unresponsive followers.
-            () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived.to_string()),
+            () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived),
         };
         match agreed.and_then(|()| self.recheck(&group, &inputs)) {
             Ok(()) => {
@@ -93,15 +96,15 @@ impl CpReplica {
     }
 
     /// Checks that nothing changed while the followers were agreeing.
-    fn recheck(&self, group: &Group, before: &HibernateInputs) -> Result<(), String> {
+    fn recheck(&self, group: &Group, before: &HibernateInputs) -> Result<(), StayAwakeReason> {
         if self.gate.has_waiters() {
-            return Err(StayAwakeReason::RequestArrived.to_string());
+            return Err(StayAwakeReason::RequestArrived);
         }
         let now = hibernate::hibernate_inputs(&group, |node| self.context.liveness.is_lost(node));
         if now.leader_term != before.leader_term {
-            return Err(StayAwakeReason::NotLeading.to_string());
+            return Err(StayAwakeReason::NotLeading);
         }
-        if now.last != before.last || now.is_busy { Err(StayAwakeReason::Busy.to_string()) } else { Ok(()) }
+        if now.last != before.last || now.is_busy { Err(StayAwakeReason::Busy) } else { Ok(()) }
     }
 
     /// Handles a message from another replica of this group, waking the group if necessary.
@@ -120,7 +123,7 @@ impl CpReplica {
         if message.kind == MessageKind::Wake {
             return Ok(Bytes::new());
         }
-        group.handle(message).await.map_err(HandleError::Refused)
+        group.handle(message).await.map_err(|error| HandleError::Refused(error.to_string()))
     }
 
     async fn wake_for_message(&self, message: &Incoming) -> Result<Arc<Group>, HandleError> {
@@ -157,7 +160,7 @@ impl CpReplica {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }
         };
-        self.wake(mode).await.map_err(HandleError::Refused)
+        self.wake(mode).await.map_err(|error| HandleError::Refused(error.to_string()))
     }
 
     fn wake_mode_for_vote(&self, candidate: ReplicaId) -> Result<WakeMode, HandleError> {
@@ -186,7 +189,7 @@ impl CpReplica {
         // Spawned, so that a replica that agreed hibernates even if the call is cancelled.
         self.context.tasks.spawn(async move {
             let Some(_guard) = me.gate.try_shut() else {
-                let _ = result_tx.send(Err("requests are in flight".to_owned()));
+                let _ = result_tx.send(Err(HibernateRefusal::RequestsInFlight));
                 return;
             };
             let Some(group) = me.group() else {
@@ -209,12 +212,16 @@ impl CpReplica {
     }
 
     /// Handles a retried request when this replica is already hibernated, as after a lost response.
-    fn check_hibernated_at(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), String> {
+    fn check_hibernated_at(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), HibernateRefusal> {
         let state = self.hibernated_state();
         let is_same = state.is_clean
             && state.leader == Some(from)
             && state.term == request.term
             && state.position.map(|position| position.index) == Some(request.index);
-        if is_same { Ok(()) } else { Err(format!("it is hibernated at {:?} in term {}", state.position, state.term)) }
+        if is_same {
+            Ok(())
+        } else {
+            Err(HibernateRefusal::HibernatedAt { position: state.position, term: state.term })
+        }
     }
 }

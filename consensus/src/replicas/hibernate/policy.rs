@@ -4,11 +4,10 @@
 //! never a write.
 
 use crate::{
-    cp::hibernate::HibernateInputs,
+    cp::hibernate::{HibernateInputs, StayAwakeReason},
     net::{handshake::majority, liveness::NodeLiveness},
 };
 use kvorum_api::{LogPosition, NodeId, ReplicaId};
-use std::fmt;
 
 /// What a replica remembers of its group while hibernated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,42 +88,6 @@ pub fn vote_action(
         Some((node, _)) if node == me => VoteAction::RejectAndWake,
         Some((_, NodeLiveness::Lost)) => VoteAction::WakeAndVote,
         Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Reject,
-    }
-}
-
-/// Why a group cannot hibernate now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StayAwakeReason {
-    /// This replica does not lead it.
-    NotLeading,
-    /// Its initial settings are not applied.
-    NotInitialized,
-    /// Work is in progress.
-    Busy,
-    /// A request arrived.
-    RequestArrived,
-    /// Entries are not applied yet.
-    NotApplied,
-    /// Entries are applied and not flushed.
-    NotFlushed,
-    /// This voter is alive but lacks entries.
-    Lags(ReplicaId),
-    /// Fewer than a majority of voters are alive.
-    NoMajority,
-}
-
-impl fmt::Display for StayAwakeReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StayAwakeReason::NotLeading => write!(f, "this replica is not the leader"),
-            StayAwakeReason::NotInitialized => write!(f, "it is not initialized"),
-            StayAwakeReason::Busy => write!(f, "work is in progress"),
-            StayAwakeReason::RequestArrived => write!(f, "a request arrived"),
-            StayAwakeReason::NotApplied => write!(f, "not everything is applied"),
-            StayAwakeReason::NotFlushed => write!(f, "not everything is flushed"),
-            StayAwakeReason::Lags(replica) => write!(f, "replica {replica} lags"),
-            StayAwakeReason::NoMajority => write!(f, "no majority is alive"),
-        }
     }
 }
 

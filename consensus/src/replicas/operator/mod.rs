@@ -25,19 +25,46 @@ use super::{
 use crate::{
     cp::{
         Group, MembershipView, leadership, maintenance,
-        membership::{self, ChangePrecondition},
+        membership::{self, ChangePrecondition, MembershipError},
     },
-    metadata::{ClusterMap, MetadataService, OperatorRow, report_operator_result},
+    metadata::{ClusterMap, MetadataError, MetadataService, OperatorRow, report_operator_result},
 };
 use kvorum_api::{GroupId, NodeId, ReplicaId};
+use kvorum_storage::StorageError;
 use std::{sync::Arc, time::Duration};
 use steps::{OperatorStep, cleanup_step, next_step};
+use thiserror::Error;
 
 /// How long one step may take to commit. A slower one is found half done and continued.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for confirming the state on which a step is decided.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What a shard's operator is waiting for.
+#[derive(Debug, Error)]
+enum StepBlocked {
+    #[error("{0}")]
+    Wait(String),
+    #[error("its group is hibernated, and its last leader's node has not woken it yet")]
+    Hibernated,
+    #[error("a new leader election took place meanwhile")]
+    NewTerm,
+    #[error("the change of its voters was finished meanwhile")]
+    JointFinished,
+    #[error("its log cannot be shortened: {0}")]
+    Purge(#[from] StorageError),
+    #[error("its leader is being removed, and no other voter is ready to lead")]
+    NoSuccessor,
+    #[error("node {0} holds no replica")]
+    NoReplica(NodeId),
+    #[error("the replica on node {0} is not ready to lead")]
+    NotReady(NodeId),
+    #[error(transparent)]
+    Membership(#[from] MembershipError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
 
 /// One round of the operator task.
 pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataService>) {
@@ -75,7 +102,7 @@ fn spawn_step(metadata: &Arc<MetadataService>, replica: Arc<CpReplica>, map: &Ar
     replica.context.clone().tasks.spawn(async move {
         let Ok(_guard) = replica.step_lock.try_lock() else { return };
         let result = replica.take_step(&metadata, &map).await;
-        *replica.wait_reason.lock() = result.err();
+        *replica.wait_reason.lock() = result.err().map(|why| why.to_string());
     });
 }
 
@@ -91,7 +118,7 @@ impl CpReplica {
     }
 
     /// Takes the next step, if this replica leads.
-    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), String> {
+    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), StepBlocked> {
         if self.group().is_none() {
             return self.wake_for_operator(map);
         }
@@ -104,7 +131,7 @@ impl CpReplica {
         };
         match self.next_step(map, &view) {
             None => return Ok(()),
-            Some(OperatorStep::Wait(why)) => return Err(why),
+            Some(OperatorStep::Wait(why)) => return Err(StepBlocked::Wait(why)),
             Some(_) => {}
         }
         // A joint configuration is completed whatever the map says, even if the metadata group is unavailable.
@@ -118,16 +145,16 @@ impl CpReplica {
         )
         .await?;
         if confirmed.term != precondition.term {
-            return Err("a new leader election took place meanwhile".to_owned());
+            return Err(StepBlocked::NewTerm);
         }
         if fresh.is_none() && view.voters.len() == 1 {
-            return Err("the change of its voters was finished meanwhile".to_owned());
+            return Err(StepBlocked::JointFinished);
         }
         match self.next_step(map, &view) {
             None => Ok(()),
-            Some(OperatorStep::Wait(why)) => Err(why),
+            Some(OperatorStep::Wait(why)) => Err(StepBlocked::Wait(why)),
             Some(OperatorStep::End(ending)) => match operator {
-                Some(operator) => report_operator_result(metadata, operator, ending).await,
+                Some(operator) => Ok(report_operator_result(metadata, operator, ending).await?),
                 None => Ok(()),
             },
             Some(step) => {
@@ -151,31 +178,29 @@ impl CpReplica {
         step: OperatorStep,
         added: Option<(ReplicaId, NodeId)>,
         precondition: ChangePrecondition,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepBlocked> {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
                 let is_lost = |node| self.context.liveness.is_lost(node);
-                maintenance::purge_log_for_new_replica(&group, is_lost)
-                    .await
-                    .map_err(|error| format!("its log cannot be shortened: {error}"))?;
-                membership::add_learner(&group, member, precondition, STEP_TIMEOUT).await
+                maintenance::purge_log_for_new_replica(&group, is_lost).await?;
+                Ok(membership::add_learner(&group, member, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::RemoveLearner(learner), _) => {
-                membership::remove_learner(&group, learner, precondition, STEP_TIMEOUT).await
+                Ok(membership::remove_learner(&group, learner, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::ChangeVoters(voters), _) => {
-                membership::change_voters(&group, &voters, precondition, STEP_TIMEOUT).await
+                Ok(membership::change_voters(&group, &voters, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
                 true => Ok(()),
-                false => Err("its leader is being removed, and no other voter is ready to lead".to_owned()),
+                false => Err(StepBlocked::NoSuccessor),
             },
             (OperatorStep::TransferLeader(node), _) => {
                 let transferee = self.assignment().config.replica_on(node);
-                let transferee = transferee.ok_or_else(|| format!("node {node} holds no replica"))?;
+                let transferee = transferee.ok_or(StepBlocked::NoReplica(node))?;
                 match leadership::transfer_leader_to(&group, transferee).await {
                     true => Ok(()),
-                    false => Err(format!("the replica on node {node} is not ready to lead")),
+                    false => Err(StepBlocked::NotReady(node)),
                 }
             }
             (OperatorStep::AddLearner(_) | OperatorStep::Wait(_) | OperatorStep::End(_), _) => Ok(()),
@@ -183,7 +208,7 @@ impl CpReplica {
     }
 
     /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
-    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), String> {
+    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), StepBlocked> {
         let members: Vec<_> =
             self.assignment().config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
         let is_mine = wakes_for_expiry(self.last_known_leader(), &members, self.context.me());
@@ -197,7 +222,7 @@ impl CpReplica {
             self.spawn_wake(WakeMode::Campaign);
             return Ok(());
         }
-        Err("its group is hibernated, and its last leader's node has not woken it yet".to_owned())
+        Err(StepBlocked::Hibernated)
     }
 }
 

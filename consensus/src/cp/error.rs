@@ -1,0 +1,64 @@
+//! The errors of inbound Raft RPCs.
+
+use crate::{codec::DecodeError, net::message::MessageKind};
+use kvorum_api::ReadError;
+use kvorum_storage::StorageError;
+use thiserror::Error;
+
+/// Why a replica rejects a message from another replica. The sender gets the text.
+#[derive(Debug, PartialEq, Error)]
+pub enum RpcError {
+    #[error("this node is poisoned")]
+    Poisoned,
+    #[error("disk_full: {0}")]
+    DiskFull(String),
+    #[error("this replica has stopped: {0}")]
+    Stopped(String),
+    #[error("{0:?} is not for a replica")]
+    WrongKind(MessageKind),
+    #[error("replica {from} sent a vote of replica {voted_for}")]
+    ForeignVote { from: u64, voted_for: u64 },
+    #[error("this replica is not eligible for election")]
+    NotElectable,
+    #[error("this replica restarted and a leader lease may still be in force")]
+    LeaseGuard,
+    #[error("this replica received a message from its leader recently")]
+    LeasePromised,
+    #[error("the lease expired")]
+    LeaseExpired,
+    #[error("no majority answered in time")]
+    NoMajority,
+    #[error("{0}")]
+    Raft(String),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+}
+
+/// Why a step of receiving a snapshot failed.
+#[derive(Clone, Debug, PartialEq, Error)]
+pub enum SnapshotError {
+    #[error("this snapshot is not being received: begin again")]
+    UnknownSession,
+    #[error("chunk {found} arrived instead of chunk {expected}")]
+    OutOfOrder { found: u64, expected: u64 },
+    #[error("an earlier chunk of this snapshot failed: begin again")]
+    ChunkFailed,
+    #[error("this snapshot is not complete here: begin again")]
+    Incomplete,
+    #[error("a snapshot is being installed: retry later")]
+    Installing,
+    #[error("receiving the snapshot was interrupted: begin again")]
+    Interrupted,
+    #[error("snapshot rejected: {0}")]
+    Storage(StorageError),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Raft(String),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+}
