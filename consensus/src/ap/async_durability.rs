@@ -13,18 +13,22 @@
 //!
 //! None of this applies to keyspaces that fsync before acknowledging.
 
-use super::replica::ApReplica;
-use crate::net::{message::MessageKind, transport::Lane};
-use bytes::{BufMut, Bytes};
-use kvorum_api::{NodeId, ReplicaId};
-use kvorum_storage::{
-    StorageError,
-    ap_shard::{ApRecord, DurableMarks},
+use super::{
+    codec::encode_boot,
+    error::ApError,
+    replica_core::{INFLIGHT_ROUNDS_MAX, Peer, ReplicaCore},
+    write::queue::WriteQueue,
 };
+use crate::net::{message::MessageKind, transport::Lane};
+use kvorum_api::ReplicaId;
+use kvorum_storage::{StorageError, ap_shard::DurableMarks};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, timeout};
@@ -37,11 +41,9 @@ const RENOTIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time allowed for persisting the clean-shutdown marker.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// State of the repair that follows an unclean shutdown.
-#[derive(Debug, Default)]
-pub(super) struct UncleanRestart {
-    /// Whether the replica may still lack writes that the previous boot acknowledged.
-    needs_repair: AtomicBool,
+/// Detects an unclean restart and tracks the repair that follows it.
+pub(crate) struct RestartRecovery {
+    core: Arc<ReplicaCore>,
     /// Whether the replica is shutting down and acknowledges nothing more.
     is_shut_down: AtomicBool,
     /// When each peer was last notified of the restart.
@@ -54,7 +56,12 @@ pub(super) struct UncleanRestart {
     abandoned: Mutex<Option<ReplicaId>>,
 }
 
-impl UncleanRestart {
+impl RestartRecovery {
+    pub(super) fn new(core: Arc<ReplicaCore>) -> Self {
+        let (is_shut_down, notified, repaired_by, was_unclean, abandoned) = Default::default();
+        RestartRecovery { core, is_shut_down, notified, repaired_by, was_unclean, abandoned }
+    }
+
     pub(super) fn abandoned(&self) -> Option<ReplicaId> {
         *self.abandoned.lock()
     }
@@ -62,125 +69,93 @@ impl UncleanRestart {
     fn was_unclean(&self) -> bool {
         self.was_unclean.load(Ordering::Acquire)
     }
-}
-
-impl ApReplica {
-    /// Whether writes are acknowledged before they are durable.
-    pub(super) fn is_async_durable(&self) -> bool {
-        !self.config().ap.interval.is_zero()
-    }
-
-    /// Whether this replica still has every write it acknowledged.
-    pub(super) fn is_quorum_eligible(&self) -> bool {
-        !self.unclean_restart.needs_repair.load(Ordering::Acquire)
-    }
 
     /// Whether the replica has stopped accepting writes.
     pub(super) fn is_shut_down(&self) -> bool {
-        self.unclean_restart.is_shut_down.load(Ordering::Acquire)
+        self.is_shut_down.load(Ordering::Acquire)
     }
 
     fn boot(&self) -> u64 {
-        self.shared.actor.start.0
+        self.core.node.actor.start.0
     }
 
     /// Persists the start marker, and detects whether the previous boot shut down uncleanly.
     pub(super) async fn mark_started(&self) -> Result<(), StorageError> {
-        if !self.is_async_durable() {
+        if !self.core.is_async_durable() {
             return Ok(());
         }
-        let before = self.shard.marks();
-        let has_others = !self.others().is_empty();
+        let before = self.core.shard.marks();
+        let has_others = !self.core.others().is_empty();
         let was_unclean = before.last_start != before.last_clean_shutdown && has_others;
-        self.unclean_restart.was_unclean.store(was_unclean, Ordering::Release);
-        self.unclean_restart.needs_repair.store(was_unclean, Ordering::Release);
-        self.log_durably(DurableMarks { last_start: self.boot(), ..DurableMarks::default() }).await
+        self.was_unclean.store(was_unclean, Ordering::Release);
+        self.core.needs_repair.store(was_unclean, Ordering::Release);
+        self.core.log_marks(DurableMarks { last_start: self.boot(), ..DurableMarks::default() }).await
     }
 
     /// Stops accepting writes and persists the clean-shutdown marker, unless the replica still needs repair.
-    pub(crate) async fn mark_clean_shutdown(&self) {
-        if !self.is_async_durable() || self.stop_reason().is_some() {
+    pub(super) async fn mark_clean_shutdown(&self, queue: &WriteQueue) {
+        if !self.core.is_async_durable() || self.core.stop_reason().is_some() {
             return;
         }
-        self.unclean_restart.is_shut_down.store(true, Ordering::Release);
-        self.queue.close();
-        if !self.is_quorum_eligible() {
+        self.is_shut_down.store(true, Ordering::Release);
+        queue.close();
+        if !self.core.is_quorum_eligible() {
             return;
         }
         let persist_marker = async {
             // Wait until no write round is in flight to the local log.
-            let _no_writes = self.rounds.acquire_many(super::replica::INFLIGHT_ROUNDS_MAX as u32).await;
-            self.log_durably(DurableMarks { last_clean_shutdown: self.boot(), ..DurableMarks::default() }).await
+            let _no_writes = self.core.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await;
+            self.core.log_marks(DurableMarks { last_clean_shutdown: self.boot(), ..DurableMarks::default() }).await
         };
         if !matches!(timeout(SHUTDOWN_TIMEOUT, persist_marker).await, Ok(Ok(()))) {
-            tracing::warn!(shard = %self.shard_id(), "could not persist the clean-shutdown marker; the next start will run a full repair");
+            let shard = self.core.shard_id();
+            tracing::warn!(
+                %shard,
+                "could not persist the clean-shutdown marker; the next start will run a full repair"
+            );
         }
-    }
-
-    async fn log_durably(&self, marks: DurableMarks) -> Result<(), StorageError> {
-        let record = ApRecord { marks, ..ApRecord::default() };
-        let bytes = record.encode();
-        self.persist_record(record, bytes).await?;
-        self.log.sync().await
     }
 
     /// Asks each live peer for a full repair, repeatedly until it has completed one.
-    pub(super) fn announce_unclean_restart(&self) {
-        let abandoned = self.unclean_restart.abandoned();
-        let mut others = self.others().into_iter();
-        if others.any(|(replica, node)| Some(replica) == abandoned && !self.shared.liveness.is_lost(node)) {
+    pub(super) fn request_repairs(self: &Arc<Self>) {
+        let abandoned = self.abandoned();
+        let mut others = self.core.others().into_iter();
+        if others.any(|(replica, node)| Some(replica) == abandoned && !self.core.node.liveness.is_lost(node)) {
             self.set_abandoned(None);
         }
         self.update_eligibility();
-        let Some(me) = self.me.upgrade().filter(|me| !me.is_quorum_eligible() && !me.is_shut_down()) else { return };
-        let (repaired_by, now) = (self.unclean_restart.repaired_by.lock().clone(), Instant::now());
-        let missing = self.others().into_iter().filter(|(replica, _)| !repaired_by.contains(replica));
-        for peer in missing.filter(|(_, node)| !self.shared.liveness.is_lost(*node)) {
-            let mut notified = self.unclean_restart.notified.lock();
+        if self.core.is_quorum_eligible() || self.is_shut_down() {
+            return;
+        }
+        let (repaired_by, now) = (self.repaired_by.lock().clone(), Instant::now());
+        let missing = self.core.others().into_iter().filter(|(replica, _)| !repaired_by.contains(replica));
+        for peer in missing.filter(|(_, node)| !self.core.node.liveness.is_lost(*node)) {
+            let mut notified = self.notified.lock();
             if notified.get(&peer.0).is_none_or(|at| now.duration_since(*at) >= RENOTIFY_INTERVAL) {
                 notified.insert(peer.0, now);
-                let me = me.clone();
-                self.shared.tasks.spawn(async move { me.notify_unclean_restart(peer).await });
+                let me = self.clone();
+                self.core.node.tasks.spawn(async move { me.notify_unclean_restart(peer).await });
             }
         }
     }
 
-    async fn notify_unclean_restart(&self, peer: (ReplicaId, NodeId)) {
-        let mut request = crate::cp::codec::begin(8);
-        request.put_u64(self.boot());
-        if let Err(error) =
-            self.send(MessageKind::UncleanRestart, Lane::Control, peer, request.freeze(), RPC_TIMEOUT).await
+    async fn notify_unclean_restart(&self, peer: Peer) {
+        let request = encode_boot(self.boot());
+        if let Err(error) = self.core.send(MessageKind::UncleanRestart, Lane::Control, peer, request, RPC_TIMEOUT).await
         {
-            tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "could not notify peer of the unclean restart");
-            self.unclean_restart.notified.lock().remove(&peer.0);
+            let (shard, node) = (self.core.shard_id(), peer.1);
+            tracing::debug!(%shard, %node, %error, "could not notify peer of the unclean restart");
+            self.notified.lock().remove(&peer.0);
         }
-    }
-
-    /// Schedules a full repair of a peer that may have lost acknowledged writes.
-    pub(super) async fn handle_unclean_restart(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
-        let mut reader =
-            crate::cp::codec::Reader::open(payload, "an unclean restart notice").map_err(|error| error.to_string())?;
-        let boot = reader.u64().map_err(|error| error.to_string())?;
-        reader.end().map_err(|error| error.to_string())?;
-        if self.unclean_boot_of(from) != boot {
-            let shard = self.shard.clone();
-            let requested = self.shared.env.blocking.run(move || shard.request_full_repair(from)).await;
-            requested.map_err(|error| error.to_string())?;
-            // Record the boot only now, so that any round addressed to it sees the repair request. Records logged but
-            // not yet applied may have gone to the previous boot, so the repair waits for them.
-            self.record_unclean_boot(from, boot, self.log.last());
-        }
-        Ok(Bytes::new())
     }
 
     /// Checks that `from` may hand over its dots, given the boot of this replica that it repaired.
-    pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), String> {
-        let is_trusted = self.is_quorum_eligible()
-            && !(self.unclean_restart.was_unclean() && self.unclean_restart.abandoned() == Some(from));
+    pub(super) fn check_vector_handover(&self, from: ReplicaId, boot: u64) -> Result<(), ApError> {
+        let is_trusted = self.core.is_quorum_eligible() && !(self.was_unclean() && self.abandoned() == Some(from));
         if is_trusted || boot == self.boot() {
             return Ok(());
         }
-        Err(format!("replica {} restarted uncleanly and may lack what its boot {boot} had: run a full repair", self.id))
+        Err(ApError::HandoverForOtherBoot { replica: self.core.id, boot })
     }
 
     /// Records that `from` completed a full repair, if it was against this boot.
@@ -188,7 +163,7 @@ impl ApReplica {
         if boot != self.boot() {
             return;
         }
-        self.unclean_restart.repaired_by.lock().insert(from);
+        self.repaired_by.lock().insert(from);
         self.update_eligibility();
     }
 
@@ -198,26 +173,26 @@ impl ApReplica {
             // Update eligibility first: that replica must not hand over dots before it has run a full repair.
             self.update_eligibility_ignoring(None);
         }
-        *self.unclean_restart.abandoned.lock() = replica;
+        *self.abandoned.lock() = replica;
         self.update_eligibility();
     }
 
     fn update_eligibility(&self) {
-        self.update_eligibility_ignoring(self.unclean_restart.abandoned());
+        self.update_eligibility_ignoring(self.abandoned());
     }
 
     /// After an unclean restart, the replica is eligible once every current peer has repaired it. Joining replicas hold
     /// no writes of their own; removed and abandoned ones are not waited for.
     fn update_eligibility_ignoring(&self, abandoned: Option<ReplicaId>) {
-        if !self.unclean_restart.was_unclean() {
+        if !self.was_unclean() {
             return;
         }
-        let (config, repaired_by) = (self.config(), self.unclean_restart.repaired_by.lock());
-        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.id);
+        let (config, repaired_by) = (self.core.config(), self.repaired_by.lock());
+        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
         let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && Some(row.replica) != abandoned);
         let needs_repair = missing.next().is_some();
-        if self.unclean_restart.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
-            let (shard, replica) = (self.shard_id(), self.id);
+        if self.core.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
+            let (shard, replica) = (self.core.shard_id(), self.core.id);
             tracing::info!(%shard, %replica, needs_repair, "quorum eligibility changed after an unclean restart");
         }
     }

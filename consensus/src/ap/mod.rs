@@ -7,9 +7,8 @@
 //! - `async_durability`: acknowledging before fsync, for keyspaces that ask for it.
 //! - `handler`, `codec`: inbound RPCs and their wire format.
 //!
-//! [`ApReplica`] ties the parts together, and `startup` replays the log. The design is in `docs/adr/004-leaderless.md`
-//! (protocol and model checker) and `docs/adr/006-leaderless-replica.md` (layout of log and rows). The replica registry
-//! decides which replicas a node holds.
+//! [`ApReplica`] owns these parts, which share a `ReplicaCore`; `startup` replays the log. The design is in
+//! `docs/internals/leaderless.md`. The replica registry decides which replicas a node holds.
 //!
 //! **Invariant.** An acknowledged write is durable on as many replicas as its receipt states. A version vector never
 //! covers a write that its replica lacks. Only membership changes need the metadata service.
@@ -17,13 +16,14 @@
 mod async_durability;
 mod changelog;
 mod codec;
+mod error;
 mod handler;
 mod log;
 mod membership;
 mod read;
 mod repair;
 mod replica;
-mod service;
+mod replica_core;
 mod startup;
 mod write;
 

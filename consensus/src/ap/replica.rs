@@ -1,76 +1,48 @@
-//! One replica of an AP shard on this node.
-//!
-//! **Invariant.** All dots and versions of this boot are issued here, in order, and only for records the log accepted,
-//! even if the shard left the node and returned.
+//! One replica of an AP shard on this node: assembles its parts, and is their interface to the rest of the node.
 
 use super::{
-    async_durability::UncleanRestart,
-    log::ApLog,
-    membership::bootstrap::ReconfigState,
-    read::replicated_dots::ReplicatedDots,
-    repair::{ack_watermark::AckWatermark, anti_entropy::PeerRepair, tombstone_gc::GcState},
+    async_durability::RestartRecovery,
+    changelog::{self, Changelog},
+    error::ApError,
+    handler,
+    membership::bootstrap::Reconfiguration,
+    read::{ReadCoordinator, barrier, multi_get, scan},
+    repair::{anti_entropy::Repairer, tombstone_gc::TombstoneGc},
+    replica_core::{ReplicaCore, others},
     startup::recover,
-    write::{crdt::PendingEntries, dot_allocator::DotAllocator, lost_updates::LostUpdates, queue::WriteQueue},
+    write::coordinator::WriteCoordinator,
 };
 use crate::{
     config::ShardConfig,
     durability::poison_if_fatal,
-    metadata::ReplicaState,
+    feed::{Subscription, check_majority},
+    metadata::{ClusterMap, MetadataService},
+    net::message::Incoming,
     node::StartError,
     replicas::NodeContext,
-    replicator::{ReplicaStatus, Role},
+    replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
 };
-use arc_swap::ArcSwap;
 use bytes::Bytes;
-use kvorum_api::{
-    GroupId, LogPosition, Mode, NodeId, ReadLevel, Receipt, ReplicaId, ShardId, Stamp, Version, VersionVector, WriteAck,
-};
+use futures::future::BoxFuture;
+use kvorum_api::{GroupId, LogPosition, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, WriteError};
 use kvorum_storage::{
-    StorageError,
-    ap_shard::{ApShard, ApShardSpec, PeerHints},
-    command::ChangeImages,
-    cp_shard::{Applied, ShardState},
+    StorageError, WriteCommand,
+    ap_shard::{ApShard, ApShardSpec},
+    cp_shard::{Applied, ScanRange, ShardState},
 };
-use parking_lot::Mutex;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock, Weak},
-    time::Duration,
-};
-use tokio::{
-    sync::{Semaphore, watch},
-    time::timeout,
-};
-
-/// Write rounds in flight to the local disk. A few large rounds are faster than many small ones.
-pub(super) const INFLIGHT_ROUNDS_MAX: usize = 2;
+use std::{collections::BTreeSet, sync::Arc};
+use tracing::Instrument as _;
 
 /// One replica of an AP (leaderless) shard on this node.
 pub struct ApReplica {
-    pub(super) shared: Arc<NodeContext>,
-    pub(super) id: ReplicaId,
-    pub(super) shard: Arc<ApShard>,
-    pub(super) log: Arc<ApLog>,
-    pub(super) me: Weak<ApReplica>,
-    pub(super) allocator: Arc<DotAllocator>,
-    pub(super) queue: WriteQueue,
-    pub(super) rounds: Arc<Semaphore>,
-    pub(super) pending_entries: PendingEntries,
-    pub(super) lost_updates: LostUpdates,
-    pub(super) watermark: Mutex<BTreeMap<ReplicaId, AckWatermark>>,
-    pub(super) peer_repairs: Mutex<BTreeMap<ReplicaId, PeerRepair>>,
-    pub(super) reconfig: ReconfigState,
-    pub(super) unclean_restart: UncleanRestart,
-    pub(super) gc: GcState,
-    pub(super) replicated_dots: ReplicatedDots,
-    /// A stamp above everything this node wrote to the shard in earlier boots.
-    pub(super) boot_stamp: Stamp,
-    /// The images that the changelog was last set to store.
-    pub(super) changelog_images: tokio::sync::Mutex<Option<ChangeImages>>,
-    config: ArcSwap<ShardConfig>,
-    /// Epoch of the newest applied map.
-    epoch: watch::Sender<u64>,
-    stop_reason: OnceLock<String>,
+    pub(super) core: Arc<ReplicaCore>,
+    writes: Arc<WriteCoordinator>,
+    reads: ReadCoordinator,
+    pub(super) repairer: Arc<Repairer>,
+    pub(super) gc: Arc<TombstoneGc>,
+    pub(super) reconfig: Reconfiguration,
+    pub(super) restart: Arc<RestartRecovery>,
+    changelog: Arc<Changelog>,
 }
 
 impl ApReplica {
@@ -83,7 +55,7 @@ impl ApReplica {
         let spec =
             ApShardSpec { shard: shard_id, keyspace: config.keyspace, range: config.settings.range.clone(), node: me };
         let engine = shared.env.engine.clone();
-        let images = super::changelog::images_at_start(&config, me);
+        let images = changelog::images_at_start(&config, me);
         let open = move || {
             let shard = ApShard::open(engine, spec)?;
             shard.set_changelog(images).map(|()| shard)
@@ -91,258 +63,222 @@ impl ApReplica {
         let shard = shared.env.blocking.run(open).await?;
         let others: Vec<ReplicaId> = others(&config, me).map(|(replica, _)| replica).collect();
         let initial_members = config.initial_members.iter().map(|(replica, _)| *replica).collect();
-        let last = recover(&shared, shard.clone(), others.clone(), initial_members).await?;
-        let allocator = shared.issued.of(shard_id);
-        allocator.observe(shard.highest());
-        let boot_stamp = allocator.highest().max(shared.hlc.now());
-        let replica = Arc::new_cyclic(|me| ApReplica {
-            log: ApLog::new(shared.clone(), shard.clone(), last, config.ap.interval),
-            queue: WriteQueue::new(shared.size_limits.queue_bytes_max),
-            shared,
-            id,
-            shard,
-            me: me.clone(),
-            allocator,
-            rounds: Arc::new(Semaphore::new(INFLIGHT_ROUNDS_MAX)),
-            pending_entries: PendingEntries::default(),
-            lost_updates: LostUpdates::default(),
-            watermark: Mutex::new(others.into_iter().map(|replica| (replica, AckWatermark::from(last))).collect()),
-            peer_repairs: Mutex::default(),
-            reconfig: ReconfigState::default(),
-            unclean_restart: UncleanRestart::default(),
-            gc: GcState::default(),
-            replicated_dots: ReplicatedDots::default(),
-            boot_stamp,
-            changelog_images: images.into(),
-            epoch: watch::Sender::new(config.settings.epoch),
-            config: ArcSwap::from_pointee(config),
-            stop_reason: OnceLock::new(),
+        let last = recover(&shared, shard.clone(), others, initial_members).await?;
+        let core = Arc::new(ReplicaCore::new(shared, config, id, shard, last));
+        let restart = Arc::new(RestartRecovery::new(core.clone()));
+        let replica = Arc::new(ApReplica {
+            writes: Arc::new(WriteCoordinator::new(core.clone())),
+            reads: ReadCoordinator::new(core.clone()),
+            repairer: Arc::new(Repairer::new(core.clone())),
+            gc: Arc::new(TombstoneGc::new(core.clone())),
+            reconfig: Reconfiguration::new(core.clone(), restart.clone()),
+            changelog: Arc::new(Changelog::new(core.clone(), images)),
+            restart,
+            core,
         });
-        replica.mark_started().await?;
+        replica.restart.mark_started().await?;
         Ok(replica)
     }
 
     /// The shard's id.
     pub fn shard_id(&self) -> ShardId {
-        self.shard.spec().shard
+        self.core.shard_id()
     }
 
     /// This replica's id.
     pub fn id(&self) -> ReplicaId {
-        self.id
+        self.core.id
     }
 
     /// The replica's storage.
     pub fn shard(&self) -> &Arc<ApShard> {
-        &self.shard
+        &self.core.shard
     }
 
     pub(crate) fn group_id(&self) -> GroupId {
-        GroupId::from(self.shard_id())
+        GroupId::from(self.core.shard_id())
     }
 
     /// The shard's configuration from the cluster map.
     pub fn config(&self) -> Arc<ShardConfig> {
-        self.config.load_full()
+        self.core.config()
     }
 
     /// Applies a new configuration from the cluster map.
     pub(crate) fn set_config(&self, config: ShardConfig) {
-        if **self.config.load() == config {
+        let core = &self.core;
+        if **core.config.load() == config {
             return;
         }
-        let others: BTreeSet<ReplicaId> = others(&config, self.shared.me()).map(|(replica, _)| replica).collect();
-        let removed = self.update_peers(&others);
+        let others: BTreeSet<ReplicaId> = others(&config, core.node.me()).map(|(replica, _)| replica).collect();
+        let removed = self.repairer.update_peers(&others);
         let epoch = config.settings.epoch;
-        let are_changes_altered = self.config.load().ap.changes != config.ap.changes;
-        self.config.store(Arc::new(config));
-        if let Some(me) = self.me.upgrade().filter(|_| are_changes_altered) {
+        let are_changes_altered = core.config.load().ap.changes != config.ap.changes;
+        core.config.store(Arc::new(config));
+        if are_changes_altered {
+            let changelog = self.changelog.clone();
             // A failure is retried and reported by the retention task.
-            self.shared.tasks.spawn(async move { drop(super::changelog::configure(&me).await) });
+            core.node.tasks.spawn(async move { drop(changelog.configure().await) });
         }
         // Published after the configuration is stored, so that waiters find it.
-        self.epoch.send_replace(epoch);
+        core.epoch.send_replace(epoch);
         // An abandoned replica may have sent some writes only here, so all remaining peers get a full repair.
-        let was_abandoned = self.unclean_restart.abandoned().is_some_and(|replica| removed.contains(&replica));
-        if let (Some(me), false) = (self.me.upgrade(), removed.is_empty()) {
-            self.shared.tasks.spawn(async move {
-                let shard = me.shard.clone();
-                let dropped = me.shared.env.blocking.run(move || {
+        let was_abandoned = self.restart.abandoned().is_some_and(|replica| removed.contains(&replica));
+        if !removed.is_empty() {
+            let core = core.clone();
+            self.core.node.tasks.spawn(async move {
+                let dropped = core.blocking(move |shard| {
                     let to_repair = others.into_iter().filter(|_| was_abandoned);
                     to_repair.into_iter().try_for_each(|one| shard.request_full_repair(one))?;
                     removed.into_iter().try_for_each(|one| shard.drop_peer(one))
                 });
                 // If this fails, the next start drops the hints.
-                dropped.await.unwrap_or_else(|error| poison_if_fatal(&me.shared.health, &error));
+                dropped.await.unwrap_or_else(|error| poison_if_fatal(&core.node.health, &error));
             });
         }
     }
 
-    /// Sets the peers. Each new one gets a full repair, which starts once everything logged so far is applied. Returns
-    /// the peers that were removed.
-    fn update_peers(&self, others: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
-        // Locked while reading the log's end, so that every later record is tracked for the new peer.
-        let mut ack_watermarks = self.watermark.lock();
-        let mut peer_repairs = self.peer_repairs.lock();
-        let last = self.log.last();
-        for added in others.iter().filter(|replica| !ack_watermarks.contains_key(replica)).copied().collect::<Vec<_>>()
-        {
-            self.shard.add_peers(&[(added, PeerHints { acked_index: last, keys: 0, needs_full_repair: true })]);
-            ack_watermarks.insert(added, AckWatermark::from(last));
-            peer_repairs.insert(added, PeerRepair::starting_after(last));
-        }
-        let removed: Vec<ReplicaId> =
-            ack_watermarks.keys().filter(|replica| !others.contains(replica)).copied().collect();
-        for replica in &removed {
-            ack_watermarks.remove(replica);
-            peer_repairs.remove(replica);
-        }
-        removed
-    }
-
-    /// Waits until the applied map has at least this epoch. Returns false on timeout.
-    pub(super) async fn wait_for_epoch(&self, epoch: u64, wait_timeout: Duration) -> bool {
-        let mut epochs = self.epoch.subscribe();
-        matches!(timeout(wait_timeout, epochs.wait_for(|known| *known >= epoch)).await, Ok(Ok(_)))
-    }
-
-    /// Whether this replica is a member, joining or leaving, according to the map.
-    pub(super) fn replica_state(&self) -> ReplicaState {
-        let config = self.config.load();
-        config.replicas.iter().find(|row| row.replica == self.id).map_or(ReplicaState::Member, |row| row.state)
-    }
-
-    /// Whether this replica has entered the joint quorum of the current epoch.
-    pub(super) fn is_joint(&self) -> bool {
-        self.shard.marks().joint_epoch >= self.config.load().settings.epoch
-    }
-
     /// Whether that replica, on that node, belongs to the shard.
     pub(crate) fn has_member(&self, sender: (ReplicaId, NodeId)) -> bool {
-        self.config.load().replicas.iter().any(|row| row.address() == sender)
-    }
-
-    /// The shard's other replicas, including joining and leaving ones.
-    pub(super) fn others(&self) -> Vec<(ReplicaId, NodeId)> {
-        others(&self.config.load(), self.shared.me()).collect()
-    }
-
-    /// Why the replica was stopped, if it was.
-    pub(super) fn stop_reason(&self) -> Option<&str> {
-        self.stop_reason.get().map(String::as_str)
+        self.core.config.load().replicas.iter().any(|row| row.address() == sender)
     }
 
     /// Stops the replica.
     pub(crate) fn stop(&self, why: &str) {
-        let _ = self.stop_reason.set(why.to_owned());
-        self.log.end();
-        self.queue.close();
+        let _ = self.core.stop_reason.set(why.to_owned());
+        self.core.log.end();
+        self.writes.queue.close();
     }
 
-    /// Makes later stamps exceed `stamp`, so that a write wins over those it follows.
-    pub(super) fn observe(&self, stamp: Stamp) {
-        self.allocator.observe(stamp);
-        // Propagates the stamp to other shards and nodes too. The HLC ignores one that is beyond the allowed skew.
-        let _ = self.shared.hlc.observe(stamp);
+    /// Stops accepting writes and, under interval durability, records that none was lost.
+    pub(crate) async fn mark_clean_shutdown(&self) {
+        self.restart.mark_clean_shutdown(&self.writes.queue).await;
     }
 
-    /// A stamp above everything seen in this shard, and above the GC fence.
-    pub(super) fn next_stamp(&self) -> Stamp {
-        self.shared.hlc.now().max(self.allocator.highest().max(self.shard.marks().gc_fence).next())
+    /// Whether this replica may serve reads. A joining replica may once it has caught up.
+    pub fn is_ready(&self) -> bool {
+        self.core.is_ready()
     }
 
-    /// Marks a record that no peer needs from this replica as acknowledged by all.
-    pub(super) fn ack_for_all_peers(&self, index: u64) {
-        for (replica, watermark) in self.watermark.lock().iter_mut() {
-            if watermark.ack(index) {
-                self.shard.ack_up_to(*replica, watermark.up_to());
-            }
-        }
+    /// What this replica's membership change is waiting for, if anything.
+    #[must_use]
+    pub fn blocked_reason(&self) -> Option<String> {
+        self.reconfig.blocked_reason.lock().clone()
     }
 
-    /// Records that `replica` has the record at `index`.
-    pub(super) fn ack_for_peer(&self, replica: ReplicaId, index: u64) {
-        let mut watermark = self.watermark.lock();
-        let Some(watermark) = watermark.get_mut(&replica) else { return };
-        if watermark.ack(index) {
-            self.shard.ack_up_to(replica, watermark.up_to());
-        }
+    /// Handles one message from another replica of this shard.
+    pub(crate) async fn handle(&self, message: Incoming) -> Result<Bytes, ApError> {
+        handler::handle(self, message).await
     }
 
-    /// Records hints for the keys of a record that `replica` missed. Its ack watermark passes the record only after
-    /// that.
-    pub(super) async fn add_hints(&self, replica: ReplicaId, index: u64, writes: Arc<Vec<(Bytes, Version)>>) {
-        let Some(up_to) = self.watermark.lock().get(&replica).map(AckWatermark::up_to) else { return };
-        let shard = self.shard.clone();
-        match self.shared.env.blocking.run(move || shard.add_hints(replica, &writes, up_to)).await {
-            Ok(()) => self.ack_for_peer(replica, index),
-            // The log keeps the record, and the next boot records the hints.
-            Err(error) => poison_if_fatal(&self.shared.health, &error),
-        }
+    pub(crate) async fn drive_reconfig(&self, metadata: &MetadataService, map: &ClusterMap) {
+        self.reconfig.drive(metadata, map).await;
+    }
+
+    /// Asks for the repairs that this replica needs, and starts those that its peers need.
+    pub(crate) fn run_repair_round(&self) {
+        self.restart.request_repairs();
+        self.repairer.start_rounds();
+    }
+
+    pub(crate) fn repair_errors(&self) -> Vec<String> {
+        self.repairer.errors()
+    }
+
+    /// Forces a full repair of every peer. After an engine error, some peers may not be marked.
+    pub(crate) async fn request_full_repair(&self) -> Result<(), StorageError> {
+        let mut others = self.core.others().into_iter();
+        self.core.blocking(move |shard| others.try_for_each(|(replica, _)| shard.request_full_repair(replica))).await
+    }
+
+    pub(crate) fn advance_gc_watermark(&self) {
+        self.gc.start_step();
     }
 
     /// Purges log records that crash recovery does not need, and trims the changelog. Called every second.
-    ///
-    /// # Errors
-    /// A human-readable description of the failure.
-    pub(crate) async fn run_retention(&self) -> Result<(), String> {
-        let is_over = self.shared.env.journal.status().bytes > self.shared.size_limits.journal_bytes_max;
-        let retained = self.log.purge_flushed(is_over).await.and(match super::changelog::maintain(self).await {
+    pub(crate) async fn run_retention(&self) -> Result<(), ApError> {
+        let node = &self.core.node;
+        let is_over = node.env.journal.status().bytes > node.size_limits.journal_bytes_max;
+        let retained = self.core.log.purge_flushed(is_over).await.and(match self.changelog.maintain().await {
             Err(StorageError::Installing) => Ok(()),
             maintained => maintained,
         });
         retained.map_err(|error| {
-            poison_if_fatal(&self.shared.health, &error);
-            format!("shard {}: {error}", self.shard_id())
+            poison_if_fatal(&node.health, &error);
+            ApError::Retention(self.shard_id(), error)
         })
     }
 
-    /// The receipt fields common to reads and writes.
-    pub(super) fn receipt(&self, version: Option<Version>, seen: VersionVector) -> Receipt {
-        let config = self.config.load();
-        Receipt {
-            mode: Mode::Ap,
-            level: None,
-            ack: None,
-            shard: config.shard,
-            epoch: config.settings.epoch,
-            incarnation: config.incarnation,
-            node: self.shared.me(),
-            version,
-            position: LogPosition::default(),
-            seen,
-            staleness: None,
-            durable_replicas: 0,
-            at_risk: None,
-            stamp: self.shared.hlc.now_advertised(),
-        }
+    /// The span carries ids and the operation name, never keys or values.
+    fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
+        let (shard, replica) = (self.shard_id(), self.id());
+        tracing::debug_span!("ap", %shard, %replica, operation, trace = %context.trace)
     }
+}
 
-    pub(super) fn read_receipt(&self, level: ReadLevel, version: Option<Version>, seen: VersionVector) -> Receipt {
-        Receipt { level: Some(level), ..self.receipt(version, seen) }
-    }
-
-    /// The receipt of a write held by `durable` replicas.
-    pub(super) fn write_receipt(
+impl Replicator for ApReplica {
+    fn write_many(
         &self,
-        ack: WriteAck,
-        version: Version,
-        seen: VersionVector,
-        durable: usize,
-    ) -> Receipt {
-        let at_risk = Some(self.config().ap.interval).filter(|interval| !interval.is_zero());
-        let durable_replicas = if at_risk.is_some() { 0 } else { durable as u32 };
-        Receipt { ack: Some(ack), durable_replicas, at_risk, ..self.receipt(Some(version), seen) }
+        commands: Vec<WriteCommand>,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
+        let span = self.span("write", &context);
+        Box::pin(self.writes.coordinate(commands, context).instrument(span))
     }
 
-    /// The replica's status. An AP replica has no term or leader, and its log indexes are local.
-    pub(super) fn describe(&self) -> ReplicaStatus {
-        let (last, applied) = (self.log.last(), self.shard.merged());
+    fn get(
+        &self,
+        key: Bytes,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
+        let span = self.span(level.as_str(), &context);
+        Box::pin(self.reads.read(key, level, context).instrument(span))
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
+        let span = self.span(level.as_str(), &context);
+        Box::pin(multi_get::read_many(&self.reads, keys, level, context).instrument(span))
+    }
+
+    fn scan(
+        &self,
+        range: ScanRange,
+        level: ReadLevel,
+        context: RequestContext,
+    ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
+        let span = self.span("scan", &context);
+        Box::pin(scan::scan_range(&self.reads, range, level, context).instrument(span))
+    }
+
+    fn read_barrier(&self, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
+        Box::pin(async move { barrier::read_barrier(&self.reads, level, &context).await })
+    }
+
+    fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
+        Box::pin(async {
+            self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
+            self.changelog.configure().await.map_err(|error| self.reads.read_error(error))?;
+            Subscription::open(self.core.shard.clone(), self.core.node.clone(), self.shard_id(), Mode::Ap).await
+        })
+    }
+
+    fn check_feed(&self) -> Result<(), ReadError> {
+        self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
+        if let Some(why) = self.core.node.health.causes().poisoned {
+            return Err(ReadError::Stopped { shard: self.shard_id(), why });
+        }
+        check_majority(&self.core.node, &self.core.config())
+    }
+
+    /// An AP replica has no term or leader, and its log indexes are local.
+    fn status(&self) -> ReplicaStatus {
+        let (last, applied) = (self.core.log.last(), self.core.shard.merged());
         let position = Some(LogPosition { term: 0, index: applied }).filter(|position| position.index > 0);
         ReplicaStatus {
             shard: self.shard_id(),
-            replica: self.id,
-            role: if self.stop_reason().is_some() { Role::Stopped } else { Role::Replica },
+            replica: self.core.id,
+            role: if self.core.stop_reason().is_some() { Role::Stopped } else { Role::Replica },
             term: 0,
             leader: None,
             blocked_reason: None,
@@ -350,14 +286,10 @@ impl ApReplica {
             last_log_index: last,
             committed_index: applied,
             flushed_index: applied,
-            purged_index: self.shared.env.journal.group(self.group_id()).purged.map_or(0, |(index, _)| index),
+            purged_index: self.core.node.env.journal.group(self.group_id()).purged.map_or(0, |(index, _)| index),
             staleness: None,
             state: ShardState { applied: Applied { position, ..Applied::default() }, ..ShardState::default() },
-            repair: Some(self.repair_status()),
+            repair: Some(self.repairer.status()),
         }
     }
-}
-
-fn others(config: &ShardConfig, me: NodeId) -> impl Iterator<Item = (ReplicaId, NodeId)> + '_ {
-    config.replicas.iter().filter(move |row| row.node != me).map(|row| row.address())
 }

@@ -110,7 +110,7 @@ impl Node {
         if self.health.is_poisoned() {
             return Err((Refusal::NotNow, "this node is poisoned".to_owned()));
         }
-        replica.handle(Incoming::from_request(request)).await.map_err(|why| (Refusal::Replica, why))
+        replica.handle(Incoming::from_request(request)).await.map_err(|why| (Refusal::Replica, why.to_string()))
     }
 
     async fn dispatch_to_cp_replica(&self, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {

@@ -252,7 +252,7 @@ impl Node {
         join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
         let mut failures = Vec::new();
         for replica in self.replicas.ap_replicas() {
-            failures.extend(replica.run_retention().await.err());
+            failures.extend(replica.run_retention().await.err().map(|error| error.to_string()));
         }
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }

@@ -10,10 +10,7 @@
 //! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
 use super::{ReplyHeader, decode_indexes, decode_versions, encode_indexes, encode_versions};
-use crate::{
-    ap::replica::ApReplica,
-    cp::codec::{DecodeError, Reader, begin},
-};
+use crate::cp::codec::{DecodeError, Reader, begin};
 use bytes::{BufMut, Bytes};
 use kvorum_api::Version;
 use kvorum_storage::{Entry, EntryDigest};
@@ -68,22 +65,6 @@ impl DigestReadResponse {
         let mut reader = Reader::open(bytes, "a digest read response")?;
         let header = ReplyHeader::read(&mut reader)?;
         Ok(DigestReadResponse { header, indexes: decode_indexes(reader.rest(), key_count)? })
-    }
-}
-
-impl ApReplica {
-    pub(crate) async fn handle_digest_read(&self, payload: Bytes) -> Result<Bytes, String> {
-        let DigestReadRequest { epoch, digests } =
-            DigestReadRequest::decode(payload).map_err(|error| error.to_string())?;
-        if !self.is_ready() {
-            return Err(format!("replica {} is still bootstrapping", self.id()));
-        }
-        let (keys, theirs): (Vec<Bytes>, Vec<EntryDigest>) = digests.into_iter().unzip();
-        let entries = self.look_up_all(keys).await.map_err(|error| error.to_string())?;
-        let pairs = entries.iter().zip(theirs).enumerate();
-        let differing = pairs.filter(|(_, (entry, theirs))| digest_of(entry.as_ref()) != *theirs);
-        let indexes = differing.map(|(index, _)| index).collect();
-        Ok(DigestReadResponse { header: self.reply_header(epoch).await, indexes }.encode())
     }
 }
 

@@ -5,6 +5,7 @@
 //! - get vector: `1, vector`; response: the same
 //! - enter joint: `1, epoch 8, commit?`; response: as for get vector
 //! - GC fence: `1, epoch 8, stamp 8`; response `1, boot 8, vector`
+//! - unclean restart: `1, boot 8`; response: empty
 //! - digest: `1, count, (start, end?, rows 4, digest 8)…`; response `1, count, index 4…`
 //! - versions: `1, count, (key, version 24)…, marks (8 each)?`; response `1, count, index 4…`
 //!
@@ -176,6 +177,19 @@ pub(super) fn encode_vector(vector: &VersionVector) -> Bytes {
 pub(super) fn decode_vector(bytes: Bytes) -> Result<VersionVector, DecodeError> {
     const WHAT: &str = "a version vector";
     vector(Reader::open(bytes, WHAT)?, WHAT)
+}
+
+pub(super) fn encode_boot(boot: u64) -> Bytes {
+    let mut out = begin(8);
+    out.put_u64(boot);
+    out.freeze()
+}
+
+pub(super) fn decode_boot(bytes: Bytes) -> Result<u64, DecodeError> {
+    let mut reader = Reader::open(bytes, "an unclean restart notice")?;
+    let boot = reader.u64()?;
+    reader.end()?;
+    Ok(boot)
 }
 
 pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
@@ -384,7 +398,8 @@ mod tests {
             indexes in proptest::collection::vec(0usize..9, 0..4),
         ) {
             let header = ReplyHeader { epoch: last, is_joint: is_same };
-            let request = ReadRequest { epoch: last, known_digest: known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark }), key };
+            let known_digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark });
+            let request = ReadRequest { epoch: last, known_digest, key };
             prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
             let (expires_ms, number, rule) = (None, 0, MergeRule::Lww);
             let newer = known_digest.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
@@ -404,7 +419,8 @@ mod tests {
             });
             let versions: Vec<(Bytes, EntryDigest)> = versions.collect();
             prop_assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
-            let superseded = |index: &usize| Superseded { position: *index as u32, by: Stamp(last), is_concurrent: is_same };
+            let superseded =
+                |index: &usize| Superseded { position: *index as u32, by: Stamp(last), is_concurrent: is_same };
             let superseded: Vec<Superseded> = indexes.iter().map(superseded).collect();
             let replicated = ReplicateResponse { header, superseded };
             prop_assert_eq!(ReplicateResponse::decode(replicated.encode()), Ok(replicated));

@@ -11,16 +11,10 @@
 //! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
 use super::{RangeDigest, ReplyHeader, decode_range_digests, decode_versions, encode_range_digests, encode_versions};
-use crate::{
-    ap::replica::ApReplica,
-    cp::codec::{DecodeError, Reader, begin, put_bytes, put_option},
-};
+use crate::cp::codec::{DecodeError, Reader, begin, put_bytes, put_option};
 use bytes::{BufMut, Bytes};
 use kvorum_api::PlacementRange;
-use kvorum_storage::{EntryDigest, StorageError};
-
-/// Limit on the rows listed in one response.
-const LISTED_ROWS_MAX: usize = 4_096;
+use kvorum_storage::EntryDigest;
 
 /// Asks whether a replica has the same rows in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,30 +77,6 @@ impl ScanDigestResponse {
         })?;
         reader.end()?;
         Ok(ScanDigestResponse { header, differs })
-    }
-}
-
-impl ApReplica {
-    pub(crate) async fn handle_scan_digest(&self, payload: Bytes) -> Result<Bytes, String> {
-        let ScanDigestRequest { epoch, reverse, range_digest } =
-            ScanDigestRequest::decode(payload).map_err(|error| error.to_string())?;
-        if !self.is_ready() {
-            return Err(format!("replica {} is still bootstrapping", self.id));
-        }
-        let shard = self.shard.clone();
-        let differs = self.shared.env.blocking.run(move || {
-            // One extra row is enough to detect a difference.
-            if shard.digest(&range_digest.range, range_digest.rows.saturating_add(1))?
-                == (range_digest.rows, range_digest.digest)
-            {
-                return Ok::<_, StorageError>(None);
-            }
-            let page = shard.scan_page(&range_digest.range, reverse, LISTED_ROWS_MAX)?;
-            let versions = page.rows.into_iter().map(|(key, entry)| (key, entry.digest()));
-            Ok(Some((page.range, versions.collect())))
-        });
-        let differs = differs.await.map_err(|error| error.to_string())?;
-        Ok(ScanDigestResponse { header: self.reply_header(epoch).await, differs }.encode())
     }
 }
 

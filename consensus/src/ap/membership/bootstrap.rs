@@ -19,8 +19,10 @@
 use super::joint_quorum::JointQuorum;
 use crate::{
     ap::{
+        async_durability::RestartRecovery,
         codec::{EnterJoint, decode_vector, encode_vector},
-        replica::ApReplica,
+        error::ApError,
+        replica_core::ReplicaCore,
     },
     metadata::{
         ClusterMap, MetadataService, NodeState, OperatorResult, OperatorRow, OperatorState, Origin, ReplicaState, Task,
@@ -31,14 +33,11 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReplicaId, VersionVector};
-use kvorum_storage::{
-    ap_shard::{ApRecord, DurableMarks},
-    planted,
-};
+use kvorum_storage::{ap_shard::DurableMarks, planted};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -57,26 +56,18 @@ const PENDING_HINTS_MAX: u64 = 1_000;
 /// How long a joining replica waits for an idle bootstrap source before it accepts another.
 const SOURCE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Progress of the membership change that this replica takes part in.
+/// The replica streaming its data to this joining one, and its last activity. Only one streams at a time, to avoid
+/// duplicate transfers.
 #[derive(Default)]
-pub(crate) struct ReconfigState {
-    /// Whether a joining replica has caught up and may serve reads.
-    is_ready: AtomicBool,
-    /// Held while a step runs.
-    step_lock: tokio::sync::Mutex<()>,
-    blocked_reason: Mutex<Option<String>>,
-    /// The replica streaming its data to this joining one, and its last activity. Only one streams at a time, to avoid
-    /// duplicate transfers.
-    source: Mutex<Option<(ReplicaId, Instant)>>,
-}
+pub(crate) struct BootstrapSource(Mutex<Option<(ReplicaId, Instant)>>);
 
-impl ReconfigState {
+impl BootstrapSource {
     /// Accepts `replica` as the bootstrap source unless another one is active.
-    pub(crate) fn accept_source(&self, replica: ReplicaId) -> Result<(), String> {
-        let (mut source, now) = (self.source.lock(), Instant::now());
+    pub(crate) fn accept(&self, replica: ReplicaId) -> Result<(), ApError> {
+        let (mut source, now) = (self.0.lock(), Instant::now());
         match *source {
             Some((other, last_seen)) if other != replica && now.duration_since(last_seen) < SOURCE_IDLE_TIMEOUT => {
-                Err(format!("replica {other} is already streaming to this replica: retry later"))
+                Err(ApError::OtherSource(other))
             }
             _ => {
                 *source = Some((replica, now));
@@ -86,8 +77,8 @@ impl ReconfigState {
     }
 
     /// Records a message from `replica`. If it is the current source, extends its turn or, if `is_done`, ends it.
-    pub(crate) fn record_source_activity(&self, replica: ReplicaId, is_done: bool) {
-        let mut source = self.source.lock();
+    pub(crate) fn record_activity(&self, replica: ReplicaId, is_done: bool) {
+        let mut source = self.0.lock();
         if source.is_some_and(|(current, _)| current == replica) {
             *source = (!is_done).then(|| (replica, Instant::now()));
         }
@@ -144,47 +135,43 @@ impl Change<'_> {
     }
 }
 
-impl ApReplica {
-    /// What this replica's membership change is waiting for, if anything.
-    #[must_use]
-    pub fn blocked_reason(&self) -> Option<String> {
-        self.reconfig.blocked_reason.lock().clone()
-    }
+/// One replica's part in the membership changes of its shard.
+pub(crate) struct Reconfiguration {
+    core: Arc<ReplicaCore>,
+    restart: Arc<RestartRecovery>,
+    /// Held while a step runs.
+    step_lock: tokio::sync::Mutex<()>,
+    /// Why the last step failed.
+    pub(crate) blocked_reason: Mutex<Option<String>>,
+    pub(crate) source: BootstrapSource,
+}
 
-    /// Whether this replica may serve reads. A joining replica may once it has caught up.
-    pub fn is_ready(&self) -> bool {
-        self.replica_state() != ReplicaState::Joining || self.reconfig.is_ready.load(Ordering::Acquire)
-    }
-
-    /// Whether this replica is leaving and has stopped coordinating.
-    pub(crate) fn has_left(&self) -> bool {
-        self.replica_state() == ReplicaState::Leaving && self.is_joint()
+impl Reconfiguration {
+    pub(crate) fn new(core: Arc<ReplicaCore>, restart: Arc<RestartRecovery>) -> Self {
+        let (step_lock, blocked_reason, source) = Default::default();
+        Reconfiguration { core, restart, step_lock, blocked_reason, source }
     }
 
     /// Runs the next step of this shard's operator, if this replica drives it.
-    pub(crate) async fn drive_reconfig(&self, metadata: &MetadataService, map: &ClusterMap) {
-        self.set_abandoned(map.operator_of(self.shard_id()).and_then(|operator| self.abandoned_replica(map, operator)));
-        let Ok(_one_at_a_time) = self.reconfig.step_lock.try_lock() else { return };
-        let step_result = match map.operator_of(self.shard_id()) {
-            Some(operator) => self.reconfig_step(metadata, map, operator).await,
+    pub(crate) async fn drive(&self, metadata: &MetadataService, map: &ClusterMap) {
+        let operator = map.operator_of(self.core.shard_id());
+        self.restart.set_abandoned(operator.and_then(|operator| self.abandoned_replica(map, operator)));
+        let Ok(_one_at_a_time) = self.step_lock.try_lock() else { return };
+        let step_result = match operator {
+            Some(operator) => self.step(metadata, map, operator).await,
             None => Ok(()),
         };
-        *self.reconfig.blocked_reason.lock() = step_result.err();
+        *self.blocked_reason.lock() = step_result.err().map(|error| error.to_string());
     }
 
-    async fn reconfig_step(
-        &self,
-        metadata: &MetadataService,
-        map: &ClusterMap,
-        operator: &OperatorRow,
-    ) -> Result<(), String> {
-        let is_lost = |node: NodeId| self.shared.liveness.is_lost(node);
-        let rows = map.replicas_of(self.shard_id());
+    async fn step(&self, metadata: &MetadataService, map: &ClusterMap, operator: &OperatorRow) -> Result<(), ApError> {
+        let is_lost = |node: NodeId| self.core.node.liveness.is_lost(node);
+        let rows = map.replicas_of(self.core.shard_id());
         let live_member = rows.iter().find(|row| row.state == ReplicaState::Member && !is_lost(row.node));
         let leaving = operator.task.removed();
         let is_abandoned = self.abandoned_replica(map, operator).is_some();
         let reporter = live_member.or_else(|| rows.iter().find(|row| row.is_member())).map(|row| row.replica);
-        let result = match (Change { operator, reporter, is_abandoned }).role_of(self.id) {
+        let result = match (Change { operator, reporter, is_abandoned }).role_of(self.core.id) {
             ReconfigRole::None => return Ok(()),
             ReconfigRole::Join => {
                 self.join_shard(leaving.map(|(replica, _)| replica).filter(|_| !is_abandoned)).await?;
@@ -197,9 +184,11 @@ impl ApReplica {
             ReconfigRole::Finish(result) => result,
         };
         // Check a fresh map, so that a stale one cannot complete a cancelled operator.
-        let fresh = metadata.fresh_map(RPC_TIMEOUT).await?;
-        match fresh.operator_of(self.shard_id()) {
-            Some(newest) if newest == operator => report_operator_result(metadata, operator, result).await,
+        let fresh = metadata.fresh_map(RPC_TIMEOUT).await.map_err(|error| ApError::Metadata(error.into()))?;
+        match fresh.operator_of(self.core.shard_id()) {
+            Some(newest) if newest == operator => report_operator_result(metadata, operator, result)
+                .await
+                .map_err(|error| ApError::Metadata(error.into())),
             _ => Ok(()),
         }
     }
@@ -209,33 +198,36 @@ impl ApReplica {
         let (replica, node) = operator.task.removed()?;
         let is_being_removed = map.nodes.get(&node).is_none_or(|row| row.state == NodeState::Forgetting);
         let is_abandoned =
-            self.shared.liveness.is_lost(node) && (is_being_removed || operator.origin == Origin::Repair);
+            self.core.node.liveness.is_lost(node) && (is_being_removed || operator.origin == Origin::Repair);
         is_abandoned.then_some(replica)
     }
 
     /// Moves enough members into the joint quorum, then waits until this replica covers their version vectors as of
     /// that point.
-    async fn join_shard(&self, leaving: Option<ReplicaId>) -> Result<(), String> {
-        let quorum = JointQuorum::of(&self.config(), self.id);
+    async fn join_shard(&self, leaving: Option<ReplicaId>) -> Result<(), ApError> {
+        let quorum = JointQuorum::of(&self.core.config(), self.core.id);
         let prepared = self.request_enter_joint(&quorum, false).await;
         let ready = check_ready_quorum(&quorum, leaving, &prepared)?;
         let committed = self.request_enter_joint(&quorum, true).await;
         check_ready_quorum(&quorum, leaving, &committed)?;
         let mut wanted = VersionVector::new();
         committed.values().flatten().for_each(|covered| wanted.join(covered));
-        let (shard, replica) = (self.shard_id(), self.id);
-        tracing::info!(%shard, %replica, committed = ready.len(), "joint quorum entered; the joining replica now receives quorum requests");
+        let (shard, replica) = (self.core.shard_id(), self.core.id);
+        tracing::info!(
+            %shard, %replica, committed = ready.len(),
+            "joint quorum entered; the joining replica now receives quorum requests"
+        );
         self.wait_until_covered(&wanted).await?;
-        self.reconfig.is_ready.store(true, Ordering::Release);
+        self.core.has_caught_up.store(true, Ordering::Release);
         Ok(())
     }
 
     /// Waits until repair has brought the local version vector up to `wanted`.
-    async fn wait_until_covered(&self, wanted: &VersionVector) -> Result<(), String> {
+    async fn wait_until_covered(&self, wanted: &VersionVector) -> Result<(), ApError> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while !self.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
+        while !self.core.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
             if Instant::now() >= deadline {
-                return Err(format!("catching up: the replica has {} and needs {wanted}", self.shard.vector()));
+                return Err(ApError::CatchingUp { has: self.core.shard.vector(), needs: wanted.clone() });
             }
             sleep(CATCH_UP_POLL_INTERVAL).await;
         }
@@ -248,78 +240,58 @@ impl ApReplica {
         &self,
         quorum: &JointQuorum,
         commit: bool,
-    ) -> BTreeMap<ReplicaId, Result<VersionVector, String>> {
+    ) -> BTreeMap<ReplicaId, Result<VersionVector, ApError>> {
         let request = EnterJoint { epoch: quorum.epoch, commit }.encode();
-        let config = self.config();
-        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.id);
-        let responses = others.map(|row| {
-            let response =
-                self.send(MessageKind::EnterJoint, Lane::Control, row.address(), request.clone(), RPC_TIMEOUT);
-            async move {
-                let response = response.await.map_err(|error| error.to_string());
-                (row.replica, response.and_then(|response| decode_vector(response).map_err(|error| error.to_string())))
-            }
-        });
+        let config = self.core.config();
+        let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
+        let responses =
+            others.map(|row| {
+                let response =
+                    self.core.send(MessageKind::EnterJoint, Lane::Control, row.address(), request.clone(), RPC_TIMEOUT);
+                async move {
+                    (row.replica, response.await.map_err(ApError::from).and_then(|bytes| Ok(decode_vector(bytes)?)))
+                }
+            });
         join_all(responses).await.into_iter().collect()
     }
 
     /// Stops coordinating and checks that all other replicas cover the local version vector.
-    async fn leave_shard(&self) -> Result<(), String> {
-        self.enter_joint(self.config().settings.epoch).await?;
-        let (own, others) = (self.shard.vector(), self.others());
+    async fn leave_shard(&self) -> Result<(), ApError> {
+        self.enter_joint(self.core.config().settings.epoch).await?;
+        let (own, others) = (self.core.shard.vector(), self.core.others());
         for (replica, node) in others {
-            let theirs = self.fetch_vector((replica, node), &own).await;
-            if !theirs.map_err(|why| format!("node {node} must catch up first: {why}"))?.covers(&own) {
-                return Err(format!("replica {replica} on node {node} is still catching up"));
+            let theirs = self.core.fetch_vector((replica, node), &own).await;
+            if !theirs.map_err(|error| ApError::PeerUnchecked(node, Box::new(error)))?.covers(&own) {
+                return Err(ApError::PeerCatchingUp(replica, node));
             }
         }
         Ok(())
     }
 
     /// Handles a joining replica's request to enter the joint quorum.
-    pub(crate) async fn handle_enter_joint(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, String> {
-        let EnterJoint { epoch, commit } = EnterJoint::decode(payload).map_err(|error| error.to_string())?;
-        self.wait_for_epoch(epoch, RPC_TIMEOUT / 2).await;
-        let known = self.config().settings.epoch;
+    pub(crate) async fn handle_enter_joint(&self, from: ReplicaId, payload: Bytes) -> Result<Bytes, ApError> {
+        let EnterJoint { epoch, commit } = EnterJoint::decode(payload)?;
+        self.core.wait_for_epoch(epoch, RPC_TIMEOUT / 2).await;
+        let known = self.core.config().settings.epoch;
         if known != epoch {
-            return Err(format!("replica {} is in epoch {known}, but the request is for epoch {epoch}", self.id));
+            return Err(ApError::EpochMismatch { replica: self.core.id, known, requested: epoch });
         }
-        let hints = self.shard.state().hints.get(&from).copied().unwrap_or_default();
+        let hints = self.core.shard.state().hints.get(&from).copied().unwrap_or_default();
         if hints.needs_full_repair || hints.keys > PENDING_HINTS_MAX {
-            return Err(format!("replica {} on node {} is still streaming its data", self.id, self.shared.me()));
+            return Err(ApError::StillStreaming(self.core.id, self.core.node.me()));
         }
-        if !self.is_quorum_eligible() {
-            return Err(format!("replica {} is being repaired after an unclean restart", self.id));
+        if !self.core.is_quorum_eligible() {
+            return Err(ApError::BeingRepaired(self.core.id));
         }
         if commit {
             self.enter_joint(epoch).await?;
         }
-        Ok(encode_vector(&self.shard.vector()))
+        Ok(encode_vector(&self.core.shard.vector()))
     }
 
     /// Durably enters the joint state. From now on every response states that a quorum of the new set is required too.
-    async fn enter_joint(&self, epoch: u64) -> Result<(), String> {
-        self.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
-    }
-
-    /// Persists `marks` while no write round is in flight to the local log. Later rounds see the marks, and earlier
-    /// ones are in the version vector when this returns.
-    pub(crate) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), String> {
-        let mut merged = self.shard.marks();
-        merged.join(marks);
-        if merged == self.shard.marks() {
-            // The marks may have been applied before they were synced.
-            return self.log.sync().await.map_err(|error| error.to_string());
-        }
-        let _no_writes = self
-            .rounds
-            .acquire_many(crate::ap::replica::INFLIGHT_ROUNDS_MAX as u32)
-            .await
-            .map_err(|error| error.to_string())?;
-        let record = ApRecord { marks, ..ApRecord::default() };
-        let bytes = record.encode();
-        self.persist_record(record, bytes).await.map_err(|error| error.to_string())?;
-        self.log.sync().await.map_err(|error| error.to_string())
+    async fn enter_joint(&self, epoch: u64) -> Result<(), ApError> {
+        self.core.persist_marks(DurableMarks { joint_epoch: epoch, ..DurableMarks::default() }).await
     }
 }
 
@@ -327,19 +299,18 @@ impl ApReplica {
 fn check_ready_quorum(
     quorum: &JointQuorum,
     leaving: Option<ReplicaId>,
-    responses: &BTreeMap<ReplicaId, Result<VersionVector, String>>,
-) -> Result<BTreeSet<ReplicaId>, String> {
+    responses: &BTreeMap<ReplicaId, Result<VersionVector, ApError>>,
+) -> Result<BTreeSet<ReplicaId>, ApError> {
     let ready: BTreeSet<ReplicaId> =
         responses.iter().filter(|(_, response)| response.is_ok()).map(|(replica, _)| *replica).collect();
     let why_not = |replica: &ReplicaId| responses.get(replica).and_then(|response| response.as_ref().err());
     if let Some(leaving) = leaving.filter(|leaving| !ready.contains(leaving)) {
-        let why = why_not(&leaving).map_or("no answer", String::as_str);
-        return Err(format!("leaving replica {leaving} has not handed over all its data: {why}"));
+        let why = why_not(&leaving).map_or("no answer".to_owned(), ApError::to_string);
+        return Err(ApError::NotHandedOver(leaving, why));
     }
     if !quorum.is_old_majority(&ready) {
-        let why: Vec<&str> =
-            responses.values().filter_map(|response| response.as_ref().err()).map(String::as_str).collect();
-        return Err(format!("a majority has not finished streaming to the new replica: {}", why.join("; ")));
+        let errors = responses.values().filter_map(|response| response.as_ref().err());
+        return Err(ApError::NoReadyMajority(errors.map(ApError::to_string).collect()));
     }
     Ok(ready)
 }
@@ -397,7 +368,7 @@ mod tests {
         let moving = quorum_of(2, &[1, 2, 3], &[2, 3, 4]);
         let responses = |ready: &[u64]| {
             let response =
-                |replica| if ready.contains(&replica) { Ok(VersionVector::new()) } else { Err("silent".to_owned()) };
+                |replica| if ready.contains(&replica) { Ok(VersionVector::new()) } else { Err(ApError::ShuttingDown) };
             (1..=3).map(|replica| (ReplicaId(replica), response(replica))).collect::<BTreeMap<_, _>>()
         };
         let can = |leaving: Option<u64>, ready: &[u64]| {
@@ -410,18 +381,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn joining_replica_accepts_one_source_at_a_time() {
-        let arrival = ReconfigState::default();
-        assert!(arrival.accept_source(ReplicaId(1)).is_ok() && arrival.accept_source(ReplicaId(1)).is_ok());
-        assert!(arrival.accept_source(ReplicaId(2)).is_err());
-        arrival.record_source_activity(ReplicaId(2), true);
-        assert!(arrival.accept_source(ReplicaId(2)).is_err());
-        arrival.record_source_activity(ReplicaId(1), true);
-        assert!(arrival.accept_source(ReplicaId(2)).is_ok());
+        let source = BootstrapSource::default();
+        assert!(source.accept(ReplicaId(1)).is_ok() && source.accept(ReplicaId(1)).is_ok());
+        assert!(source.accept(ReplicaId(2)).is_err());
+        source.record_activity(ReplicaId(2), true);
+        assert!(source.accept(ReplicaId(2)).is_err());
+        source.record_activity(ReplicaId(1), true);
+        assert!(source.accept(ReplicaId(2)).is_ok());
         tokio::time::advance(SOURCE_IDLE_TIMEOUT / 2).await;
-        arrival.record_source_activity(ReplicaId(2), false);
+        source.record_activity(ReplicaId(2), false);
         tokio::time::advance(SOURCE_IDLE_TIMEOUT / 2).await;
-        assert!(arrival.accept_source(ReplicaId(1)).is_err());
+        assert!(source.accept(ReplicaId(1)).is_err());
         tokio::time::advance(SOURCE_IDLE_TIMEOUT).await;
-        assert!(arrival.accept_source(ReplicaId(1)).is_ok(), "an idle source must not block others");
+        assert!(source.accept(ReplicaId(1)).is_ok(), "an idle source must not block others");
     }
 }

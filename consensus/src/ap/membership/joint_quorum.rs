@@ -125,8 +125,10 @@ pub(crate) mod tests {
                 1 => (&all[..count as usize], &all[..]),
                 _ => (&all[..], &all[1..]),
             };
-            let (old, moving, new) = (quorum_of(1, before, before), quorum_of(2, before, after), quorum_of(3, after, after));
-            let is_enough = |quorum: &JointQuorum, responders, is_joint| quorum.is_quorum(responders, majority, is_joint);
+            let (old, moving, new) =
+                (quorum_of(1, before, before), quorum_of(2, before, after), quorum_of(3, after, after));
+            let is_enough =
+                |quorum: &JointQuorum, responders, is_joint| quorum.is_quorum(responders, majority, is_joint);
             let is_shared = !one.is_disjoint(&other);
             // Before the joint state, only the old set is required.
             prop_assert!(!(is_enough(&old, &one, false) && is_enough(&moving, &other, false)) || is_shared);

@@ -15,47 +15,67 @@
 //! level sees it or a newer entry. A level that cannot be met fails; it is never weakened.
 
 pub(crate) mod barrier;
-mod multi_get;
+pub(crate) mod multi_get;
 pub(crate) mod replicated_dots;
 mod resolver;
-mod scan;
+pub(crate) mod scan;
 
 use super::{
     codec::{ReadRequest, ReadResponse},
+    error::ApError,
     membership::joint_quorum::JointQuorum,
-    replica::ApReplica,
+    replica_core::ReplicaCore,
 };
 use crate::{
+    cp::codec::DecodeError,
     net::{handshake::majority, message::MessageKind, transport::Lane},
     replicator::{ReadResult, RequestContext, scan::to_read_error},
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, VersionVector};
+use kvorum_api::{Mode, ReadError, ReadLevel, Receipt, Refused, ReplicaId, SessionToken, Version, VersionVector};
 use kvorum_storage::{
     Entry, StorageError,
-    ap_shard::{ApLookup, ApRecord, ApWrite},
+    ap_shard::{ApRecord, ApWrite},
     planted,
 };
+use replicated_dots::session_vector;
 use resolver::ReadResolver;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 
 /// How many replicas must respond and hold the result.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum ReadRequirement {
+enum ReadRequirement {
     /// Maps the replica count to the number required, including the coordinator.
     Replicas(fn(usize) -> usize),
     /// As many as it takes to cover the session's writes.
     Coverage,
 }
 
-/// Why a read attempt failed.
-enum AttemptError {
+/// Why an attempt to read a key or a page failed.
+struct AttemptError {
+    error: ReadError,
     /// A retry may succeed once the map of this epoch has arrived.
-    EpochChanged(u64, ReadError),
-    /// A retry would not help.
-    Failed(ReadError),
+    newer_epoch: Option<u64>,
+}
+
+impl From<ReadError> for AttemptError {
+    fn from(error: ReadError) -> Self {
+        AttemptError { error, newer_epoch: None }
+    }
+}
+
+impl AttemptError {
+    /// Waits until a retry may succeed, or returns the error.
+    async fn wait_for_retry(self, core: &ReplicaCore, deadline: Instant) -> Result<(), ReadError> {
+        match self.newer_epoch {
+            Some(epoch) if core.wait_for_epoch(epoch, deadline.saturating_duration_since(Instant::now())).await => {
+                Ok(())
+            }
+            Some(_) | None => Err(self.error),
+        }
+    }
 }
 
 /// The responses of one attempt.
@@ -69,7 +89,40 @@ struct ResponseState {
     failures: Vec<String>,
 }
 
-impl ApReplica {
+impl ResponseState {
+    /// Adds a response if it is from this epoch. For a session read, any epoch counts.
+    fn count(
+        &mut self,
+        resolver: &mut ReadResolver,
+        from: ReplicaId,
+        response: ReadResponse,
+        requirement: ReadRequirement,
+    ) {
+        let header = response.header;
+        let counts = header.epoch == self.quorum.epoch
+            || matches!(requirement, ReadRequirement::Coverage)
+            || planted!("bug-epochs-mixed");
+        self.newest_epoch = self.newest_epoch.max(header.epoch);
+        if counts {
+            self.is_joint |= header.is_joint;
+            resolver.add_response(from, response);
+        } else {
+            self.failures.push(format!("replica {from} is in epoch {}", header.epoch));
+        }
+    }
+}
+
+/// Coordinates the client reads that arrive at one replica. Multi-gets, scans and barriers build on it.
+#[derive(Clone)]
+pub(crate) struct ReadCoordinator {
+    core: Arc<ReplicaCore>,
+}
+
+impl ReadCoordinator {
+    pub(super) fn new(core: Arc<ReplicaCore>) -> Self {
+        ReadCoordinator { core }
+    }
+
     pub(super) async fn read(
         &self,
         key: Bytes,
@@ -82,7 +135,7 @@ impl ApReplica {
             ReadLevel::One => return self.read_local(key, level).await,
             ReadLevel::Session => {
                 let seen = self.session_writes(context.session.as_ref())?;
-                if self.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
+                if self.core.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
                     return self.read_local(key, level).await;
                 }
                 return self.read_from_replicas(key, level, ReadRequirement::Coverage, &seen, deadline).await;
@@ -96,20 +149,20 @@ impl ApReplica {
     }
 
     pub(super) fn check_may_read(&self, level: ReadLevel, context: &RequestContext) -> Result<(), ReadError> {
-        let shard = self.shard_id();
-        if let Some(why) = self.stop_reason() {
+        let shard = self.core.shard_id();
+        if let Some(why) = self.core.stop_reason() {
             return Err(ReadError::Stopped { shard, why: why.to_owned() });
         }
-        if !self.is_ready() {
+        if !self.core.is_ready() {
             let why = "its replica on this node is still bootstrapping: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
-        if !self.is_quorum_eligible() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
+        if !self.core.is_quorum_eligible() && !matches!(level, ReadLevel::One | ReadLevel::Session) {
             let why =
                 "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
             return Err(ReadError::Stopped { shard, why });
         }
-        let epoch = self.config().settings.epoch;
+        let epoch = self.core.config().settings.epoch;
         match context.epoch.filter(|known| *known < epoch) {
             Some(known) => Err(ReadError::StaleEpoch { shard, epoch, why: format!("the request has epoch {known}") }),
             None => Ok(()),
@@ -117,8 +170,8 @@ impl ApReplica {
     }
 
     /// The writes of this shard that the session has seen.
-    pub(super) fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
-        let (shard, incarnation) = (self.shard_id(), self.config().incarnation);
+    fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
+        let (shard, incarnation) = (self.core.shard_id(), self.core.config().incarnation);
         match session.and_then(|token| token.vectors.get(&shard)) {
             None => Ok(VersionVector::new()),
             Some(seen) if seen.incarnation == incarnation => Ok(seen.writes.clone()),
@@ -132,36 +185,45 @@ impl ApReplica {
         }
     }
 
-    pub(super) async fn read_local(&self, key: Bytes, level: ReadLevel) -> Result<ReadResult, ReadError> {
-        let entry = self.get_entry(key).await.map_err(|error| self.read_error(error))?;
+    async fn read_local(&self, key: Bytes, level: ReadLevel) -> Result<ReadResult, ReadError> {
+        let entry = self.core.get_entry(key).await.map_err(|error| self.read_error(error))?;
         // Read after the entry, so it covers the entry and possibly more.
-        let seen = self.session_vector(&self.shard.seen(), entry.as_ref());
+        let seen = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());
         Ok(self.result(entry, level, seen))
     }
 
-    pub(super) fn result(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> ReadResult {
+    fn result(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> ReadResult {
         let version = entry.as_ref().map(|entry| entry.version);
-        let now_ms = self.shared.hlc.physical_ms();
+        let now_ms = self.core.node.hlc.physical_ms();
         let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_expired_at(now_ms));
-        ReadResult { receipt: self.read_receipt(level, version.filter(|_| entry.is_some()), seen), entry }
+        ReadResult { receipt: self.receipt(level, version.filter(|_| entry.is_some()), seen), entry }
     }
 
-    /// The local entry, including a tombstone or an expired one.
-    pub(super) async fn get_entry(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
-        match self.shard.entry_cached(&key)? {
-            ApLookup::Known(entry) => Ok(entry),
-            ApLookup::WouldBlock => {
-                let shard = self.shard.clone();
-                self.shared.env.blocking.run(move || shard.entry(&key)).await
-            }
-        }
+    fn receipt(&self, level: ReadLevel, version: Option<Version>, seen: VersionVector) -> Receipt {
+        Receipt { level: Some(level), ..self.core.receipt(version, seen) }
+    }
+
+    /// Sends `request` to every peer, and yields the decoded responses as they arrive.
+    fn broadcast<'a, T>(
+        &'a self,
+        kind: MessageKind,
+        request: Bytes,
+        deadline: Instant,
+        decode: impl Fn(Bytes) -> Result<T, DecodeError> + Copy + Send + 'a,
+    ) -> FuturesUnordered<BoxFuture<'a, (ReplicaId, Result<T, ApError>)>> {
+        let rpc_timeout = deadline.saturating_duration_since(Instant::now());
+        let calls = self.core.others().into_iter().map(|peer| {
+            let response = self.core.send(kind, Lane::Data, peer, request.clone(), rpc_timeout);
+            async move { (peer.0, response.await.map_err(ApError::from).and_then(|bytes| Ok(decode(bytes)?))) }.boxed()
+        });
+        calls.collect()
     }
 
     pub(super) fn read_error(&self, error: StorageError) -> ReadError {
-        to_read_error(self.shard_id(), error)
+        to_read_error(self.core.shard_id(), error)
     }
 
-    pub(super) async fn read_from_replicas(
+    async fn read_from_replicas(
         &self,
         key: Bytes,
         level: ReadLevel,
@@ -172,12 +234,7 @@ impl ApReplica {
         loop {
             match self.read_once(&key, level, requirement, seen, deadline).await {
                 Ok(result) => return Ok(result),
-                Err(AttemptError::Failed(error)) => return Err(error),
-                Err(AttemptError::EpochChanged(epoch, error)) => {
-                    if !self.wait_for_epoch(epoch, deadline.saturating_duration_since(Instant::now())).await {
-                        return Err(error);
-                    }
-                }
+                Err(failed) => failed.wait_for_retry(&self.core, deadline).await?,
             }
         }
     }
@@ -190,41 +247,31 @@ impl ApReplica {
         seen: &VersionVector,
         deadline: Instant,
     ) -> Result<ReadResult, AttemptError> {
-        let (began, quorum) = (Instant::now(), JointQuorum::of(&self.config(), self.id));
+        let (began, quorum) = (Instant::now(), JointQuorum::of(&self.core.config(), self.core.id));
         let mut state =
-            ResponseState { is_joint: self.is_joint(), newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
-        let covers = self.shard.vector();
-        let entry = self.get_entry(key.clone()).await.map_err(|error| AttemptError::Failed(self.read_error(error)))?;
-        let shows = self.session_vector(&self.shard.seen(), entry.as_ref());
+            ResponseState { is_joint: self.core.is_joint(), newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
+        let covers = self.core.shard.vector();
+        let entry = self.core.get_entry(key.clone()).await.map_err(|error| self.read_error(error))?;
+        let shows = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());
         let mut resolver = ReadResolver::from_local(entry, VersionVector::clone(&covers), shows);
         let known_digest = resolver.entry.as_ref().map(Entry::digest);
         let request = ReadRequest { epoch: state.quorum.epoch, known_digest, key: key.clone() }.encode();
-        let rpc_timeout = deadline.saturating_duration_since(Instant::now());
-        let mut responses: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
-        for (replica, node) in self.others() {
-            let response = self.send(MessageKind::Read, Lane::Data, (replica, node), request.clone(), rpc_timeout);
-            responses.push(response.map(move |response| (replica, response)).boxed());
-        }
+        let mut responses = self.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
         let is_enough = |resolver: &ReadResolver, state: &ResponseState| match requirement {
             ReadRequirement::Replicas(needed) => {
-                state.quorum.is_quorum(&resolver.responders(self.id), needed, state.is_joint)
+                state.quorum.is_quorum(&resolver.responders(self.core.id), needed, state.is_joint)
             }
             ReadRequirement::Coverage => resolver.covers.covers(seen),
         };
         while !is_enough(&resolver, &state) {
             let Ok(Some((replica, response))) = timeout_at(deadline, responses.next()).await else {
                 let error = self.quorum_error(level, &resolver, &state.failures.join("; "));
-                let is_changing = state.newest_epoch > state.quorum.epoch;
-                return Err(if is_changing {
-                    AttemptError::EpochChanged(state.newest_epoch, error)
-                } else {
-                    AttemptError::Failed(error)
-                });
+                let newer_epoch = Some(state.newest_epoch).filter(|newest| *newest > state.quorum.epoch);
+                return Err(AttemptError { error, newer_epoch });
             };
-            let response = response.map_err(|error| error.to_string());
-            match response.and_then(|response| ReadResponse::decode(response).map_err(|error| error.to_string())) {
-                Ok(response) => self.count_response(&mut state, &mut resolver, replica, response, requirement),
-                Err(why) => state.failures.push(why),
+            match response {
+                Ok(response) => state.count(&mut resolver, replica, response, requirement),
+                Err(error) => state.failures.push(error.to_string()),
             }
         }
         drop(responses);
@@ -232,8 +279,7 @@ impl ApReplica {
             && !planted!("bug-read-leaves-behind")
         {
             let are_enough = |held: &BTreeSet<ReplicaId>| state.quorum.is_quorum(held, needed, state.is_joint);
-            let repairs = self.read_repair(key, &mut resolver, are_enough, deadline).await;
-            repairs.map_err(|why| AttemptError::Failed(self.quorum_error(level, &resolver, &why)))?;
+            self.read_repair(key, level, &mut resolver, are_enough, deadline).await?;
         }
         let result = self.result(resolver.entry, level, resolver.shows);
         // Every replica responded after this read began.
@@ -242,38 +288,16 @@ impl ApReplica {
         Ok(ReadResult { receipt: Receipt { staleness, ..result.receipt }, ..result })
     }
 
-    /// Adds a response if it is from this epoch. For a session read, any epoch counts.
-    fn count_response(
-        &self,
-        state: &mut ResponseState,
-        resolver: &mut ReadResolver,
-        from: ReplicaId,
-        response: ReadResponse,
-        requirement: ReadRequirement,
-    ) {
-        let header = response.header;
-        let counts = header.epoch == state.quorum.epoch
-            || matches!(requirement, ReadRequirement::Coverage)
-            || planted!("bug-epochs-mixed");
-        state.newest_epoch = state.newest_epoch.max(header.epoch);
-        if counts {
-            state.is_joint |= header.is_joint;
-            resolver.add_response(from, response);
-        } else {
-            state.failures.push(format!("replica {from} is in epoch {}", header.epoch));
-        }
-    }
-
     fn quorum_error(&self, level: ReadLevel, resolver: &ReadResolver, failures: &str) -> ReadError {
-        let replicas = JointQuorum::of(&self.config(), self.id).len();
+        let replicas = JointQuorum::of(&self.core.config(), self.core.id).len();
         let failures = if failures.is_empty() { "no answer in time" } else { failures };
         let why = format!("{} of {replicas} replicas answered: {failures}", resolver.responder_count());
         self.level_error(level, why)
     }
 
     /// The error for a read level that cannot be met.
-    pub(super) fn level_error(&self, level: ReadLevel, why: String) -> ReadError {
-        let shard = self.shard_id();
+    fn level_error(&self, level: ReadLevel, why: String) -> ReadError {
+        let shard = self.core.shard_id();
         match level {
             ReadLevel::Bounded(bound) => ReadError::TooStale { shard, bound, why, leader: None },
             ReadLevel::Session => {
@@ -290,24 +314,26 @@ impl ApReplica {
     async fn read_repair(
         &self,
         key: &Bytes,
+        level: ReadLevel,
         resolver: &mut ReadResolver,
         are_enough: impl Fn(&BTreeSet<ReplicaId>) -> bool,
         deadline: Instant,
-    ) -> Result<(), String> {
-        let is_held = |resolver: &ReadResolver| are_enough(&resolver.held_by(self.id));
+    ) -> Result<(), ReadError> {
+        let is_held = |resolver: &ReadResolver| are_enough(&resolver.held_by(self.core.id));
         let Some(entry) = resolver.entry.clone().filter(|_| !is_held(resolver)) else { return Ok(()) };
         let record = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
         let bytes = record.encode();
         let rpc_timeout = deadline.saturating_duration_since(Instant::now());
-        let mut repairs: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, String>>> = FuturesUnordered::new();
+        let mut repairs: FuturesUnordered<BoxFuture<'_, Result<Option<ReplicaId>, ApError>>> = FuturesUnordered::new();
         if !resolver.is_held_locally {
-            let kept = self.persist_record(record, bytes.clone());
-            repairs.push(async move { kept.await.map(|_| None).map_err(|error| error.to_string()) }.boxed());
+            let kept = self.core.persist_record(record, bytes.clone());
+            repairs.push(async move { kept.await.map(|_| None).map_err(ApError::from) }.boxed());
         }
-        for (replica, node) in self.others() {
+        for (replica, node) in self.core.others() {
             if resolver.stale.contains(&replica) {
-                let stored = self.send(MessageKind::Replicate, Lane::Data, (replica, node), bytes.clone(), rpc_timeout);
-                let stored = stored.map(move |stored| stored.map(|_| Some(replica)).map_err(|error| error.to_string()));
+                let stored =
+                    self.core.send(MessageKind::Replicate, Lane::Data, (replica, node), bytes.clone(), rpc_timeout);
+                let stored = stored.map(move |stored| stored.map(|_| Some(replica)).map_err(ApError::from));
                 repairs.push(stored.boxed());
             }
         }
@@ -316,14 +342,20 @@ impl ApReplica {
             match timeout_at(deadline, repairs.next()).await {
                 Ok(Some(Ok(Some(replica)))) => resolver.holders.push(replica),
                 Ok(Some(Ok(None))) => resolver.is_held_locally = true,
-                Ok(Some(Err(failed))) => why = failed,
-                Ok(None) | Err(_) => return Err(format!("read repair of stale replicas failed: {why}")),
+                Ok(Some(Err(failed))) => why = failed.to_string(),
+                Ok(None) | Err(_) => {
+                    return Err(self.quorum_error(
+                        level,
+                        resolver,
+                        &format!("read repair of stale replicas failed: {why}"),
+                    ));
+                }
             }
         }
         Ok(())
     }
 }
 
-pub(super) fn unsupported_level(level: ReadLevel) -> ReadError {
+fn unsupported_level(level: ReadLevel) -> ReadError {
     Refused::LevelNotOffered { level, mode: Mode::Ap, offered: Mode::Ap.levels() }.into()
 }

@@ -10,7 +10,7 @@
 //!
 //! **Invariant.** A dot is omitted only if it exists solely on this replica and was not returned to the reader.
 
-use crate::ap::replica::ApReplica;
+use crate::ap::replica_core::ReplicaCore;
 use kvorum_api::{Actor, VersionVector};
 use kvorum_storage::Entry;
 use parking_lot::Mutex;
@@ -44,22 +44,20 @@ impl ReplicatedDots {
     }
 }
 
-impl ApReplica {
-    /// The version vector to report to a session that read `entries` when this replica had `local`.
-    pub(crate) fn session_vector<'a>(
-        &self,
-        local: &VersionVector,
-        entries: impl IntoIterator<Item = &'a Entry>,
-    ) -> VersionVector {
-        let (mut seen, own) = (local.clone(), self.shared.actor);
-        let contiguous_max = self.replicated_dots.contiguous_max.load(Ordering::Acquire);
-        let unreplicated = local.last_of(own).saturating_sub(contiguous_max);
-        if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !self.others().is_empty() {
-            seen.cut(own, contiguous_max);
-        }
-        entries.into_iter().for_each(|entry| entry.add_dots_to(&mut seen));
-        seen
+/// The version vector to report to a session that read `entries` when the replica had `local`.
+pub(crate) fn session_vector<'a>(
+    core: &ReplicaCore,
+    local: &VersionVector,
+    entries: impl IntoIterator<Item = &'a Entry>,
+) -> VersionVector {
+    let (mut seen, own) = (local.clone(), core.node.actor);
+    let contiguous_max = core.replicated_dots.contiguous_max.load(Ordering::Acquire);
+    let unreplicated = local.last_of(own).saturating_sub(contiguous_max);
+    if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !core.others().is_empty() {
+        seen.cut(own, contiguous_max);
     }
+    entries.into_iter().for_each(|entry| entry.add_dots_to(&mut seen));
+    seen
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Anti-entropy and hinted handoff: brings each peer of an AP replica up to date, one round at a time.
+//! Anti-entropy and hint replay: brings each peer of an AP replica up to date, one round at a time.
 //!
 //! A round with one peer:
 //! - replays the current entries of the keys that have hints;
@@ -10,25 +10,29 @@
 //! **Invariant.** Dots are handed over only after their writes have arrived: this node's dots when no hints up to that
 //! point are pending, and all dots after a full repair.
 
+use super::hinted_handoff::AckWatermark;
 use crate::{
     ap::{
-        codec::{
-            RangeDigest, ReplicateResponse, decode_indexes, decode_vector, encode_range_digests, encode_vector,
-            encode_versions,
-        },
-        replica::ApReplica,
+        codec::{RangeDigest, ReplicateResponse, decode_indexes, encode_range_digests, encode_versions},
+        error::ApError,
+        replica_core::{Peer, ReplicaCore},
     },
     net::{message::MessageKind, transport::Lane},
     replicator::{PeerRepairStatus, RepairStatus},
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, PlacementRange, ReplicaId, VersionVector};
+use kvorum_api::{PlacementRange, ReplicaId, VersionVector};
 use kvorum_storage::{
-    EntryDigest, StorageError,
+    StorageError,
     ap_shard::{ApRecord, ApShardState, ApWrite, DurableMarks, PeerHints},
     planted,
 };
-use std::time::Duration;
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,7 +58,7 @@ const RANGES_PER_MESSAGE: usize = 64;
 
 /// Repair state for one peer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PeerRepair {
+struct PeerRepair {
     /// The local applied index when the peer last covered the whole local version vector.
     in_sync_at: Option<u64>,
     /// When the peer was first seen lagging, and the local version vector at that time.
@@ -87,11 +91,6 @@ enum SyncState {
 }
 
 impl PeerRepair {
-    /// The state for a peer that was added when the log ended at `last`.
-    pub(crate) fn starting_after(last: u64) -> Self {
-        PeerRepair { start_after_index: last, ..PeerRepair::default() }
-    }
-
     /// Whether a round is needed and may start now.
     fn is_due(&self, hints: &PeerHints, applied: u64, now: Instant) -> bool {
         let is_out_of_sync = hints.needs_full_repair || hints.keys > 0 || self.in_sync_at != Some(applied);
@@ -117,28 +116,62 @@ impl PeerRepair {
         }
     }
 
-    fn finish_round(&mut self, outcome: Result<(), String>, now: Instant) {
+    fn finish_round(&mut self, outcome: Result<(), ApError>, now: Instant) {
         (self.is_running, self.compared_bytes) = (false, None);
         let failures = self.failed.as_ref().map_or(0, |(failures, _, _)| *failures);
         self.failed = outcome.err().map(|why| {
             let pause = BACKOFF_MIN * 2_u32.pow(failures.min(BACKOFF_DOUBLINGS_MAX));
-            (failures + 1, why, now + pause)
+            (failures + 1, why.to_string(), now + pause)
         });
     }
 }
 
-impl ApReplica {
+/// Brings the peers of one replica up to date.
+pub(crate) struct Repairer {
+    core: Arc<ReplicaCore>,
+    peers: Mutex<BTreeMap<ReplicaId, PeerRepair>>,
+}
+
+impl Repairer {
+    pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
+        Repairer { core, peers: Mutex::default() }
+    }
+
+    /// Sets the peers. Each new one gets a full repair, which starts once everything logged so far is applied. Returns
+    /// the peers that were removed.
+    pub(crate) fn update_peers(&self, others: &BTreeSet<ReplicaId>) -> Vec<ReplicaId> {
+        // Locked while reading the log's end, so that every later record is tracked for the new peer.
+        let mut ack_watermarks = self.core.hints.watermarks.lock();
+        let mut peer_repairs = self.peers.lock();
+        let last = self.core.log.last();
+        for added in others.iter().filter(|replica| !ack_watermarks.contains_key(replica)).copied().collect::<Vec<_>>()
+        {
+            self.core.shard.add_peers(&[(added, PeerHints { acked_index: last, keys: 0, needs_full_repair: true })]);
+            ack_watermarks.insert(added, AckWatermark::from(last));
+            peer_repairs.insert(added, PeerRepair { start_after_index: last, ..PeerRepair::default() });
+        }
+        let removed: Vec<ReplicaId> =
+            ack_watermarks.keys().filter(|replica| !others.contains(replica)).copied().collect();
+        for replica in &removed {
+            ack_watermarks.remove(replica);
+            peer_repairs.remove(replica);
+        }
+        removed
+    }
+
     /// The error of the last round, for each peer where it failed.
-    pub(crate) fn repair_errors(&self) -> Vec<String> {
-        let repairs = self.peer_repairs.lock();
+    pub(crate) fn errors(&self) -> Vec<String> {
+        let repairs = self.peers.lock();
         let failed = repairs.iter().filter_map(|(replica, repair)| Some((replica, repair.failed.as_ref()?)));
-        failed.map(|(replica, (_, why, _))| format!("shard {}, replica {replica}: {why}", self.shard_id())).collect()
+        failed
+            .map(|(replica, (_, why, _))| format!("shard {}, replica {replica}: {why}", self.core.shard_id()))
+            .collect()
     }
 
     /// The repair status towards each peer.
-    pub(crate) fn repair_status(&self) -> RepairStatus {
-        let (state, others) = (self.shard.state(), self.others());
-        let repairs = self.peer_repairs.lock();
+    pub(crate) fn status(&self) -> RepairStatus {
+        let (state, others) = (self.core.shard.state(), self.core.others());
+        let repairs = self.peers.lock();
         let others = others.into_iter().map(|(replica, node)| {
             let hints = state.hints.get(&replica).copied().unwrap_or_default();
             let repair = repairs.get(&replica).cloned().unwrap_or_default();
@@ -149,7 +182,7 @@ impl ApReplica {
                 is_in_sync: has_no_hints && repair.in_sync_at == Some(state.merged),
                 hinted_keys: hints.keys,
                 // After an unclean restart every peer must run a full repair, even if it has not been notified yet.
-                needs_full_repair: hints.needs_full_repair || !self.is_quorum_eligible(),
+                needs_full_repair: hints.needs_full_repair || !self.core.is_quorum_eligible(),
                 compared_bytes: repair.compared_bytes,
                 sent_bytes: repair.sent_bytes,
                 failure: repair.failed.map(|(_, why, _)| why),
@@ -159,159 +192,131 @@ impl ApReplica {
     }
 
     /// The boot in which `replica` last announced an unclean restart; 0 if it never did.
-    pub(crate) fn unclean_boot_of(&self, replica: ReplicaId) -> u64 {
-        self.peer_repairs.lock().get(&replica).map_or(0, |repair| repair.unclean_boot)
+    fn unclean_boot_of(&self, replica: ReplicaId) -> u64 {
+        self.peers.lock().get(&replica).map_or(0, |repair| repair.unclean_boot)
     }
 
-    /// Records that `replica` announced an unclean restart when the local log ended at `last`.
-    pub(crate) fn record_unclean_boot(&self, replica: ReplicaId, boot: u64, last: u64) {
-        let mut repairs = self.peer_repairs.lock();
-        let repair = repairs.entry(replica).or_default();
-        (repair.unclean_boot, repair.start_after_index) = (boot, repair.start_after_index.max(last));
-    }
-
-    /// Forces a full repair of every peer.
-    ///
-    /// # Errors
-    /// An engine error, in which case some peers may not be marked.
-    pub(crate) async fn request_full_repair(&self) -> Result<(), StorageError> {
-        let (shard, others) = (self.shard.clone(), self.others());
-        let request = move || others.into_iter().try_for_each(|(replica, _)| shard.request_full_repair(replica));
-        self.shared.env.blocking.run(request).await
+    /// Schedules a full repair of a peer that may have lost acknowledged writes in the boot before `boot`.
+    pub(crate) async fn handle_unclean_restart(&self, from: ReplicaId, boot: u64) -> Result<(), StorageError> {
+        if self.unclean_boot_of(from) != boot {
+            self.core.blocking(move |shard| shard.request_full_repair(from)).await?;
+            // Record the boot only now, so that any round addressed to it sees the repair request. Records logged but
+            // not yet applied may have gone to the previous boot, so the repair waits for them.
+            let last = self.core.log.last();
+            let mut repairs = self.peers.lock();
+            let repair = repairs.entry(from).or_default();
+            (repair.unclean_boot, repair.start_after_index) = (boot, repair.start_after_index.max(last));
+        }
+        Ok(())
     }
 
     /// Starts a round with every live peer that may be out of sync. Each runs in its own task, so that a long full
     /// repair does not delay the others.
-    pub(crate) fn run_repair_round(&self) {
-        self.announce_unclean_restart();
-        let (Some(me), state, now) = (self.me.upgrade(), self.shard.state(), Instant::now()) else { return };
-        let live = self.others().into_iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node));
+    pub(crate) fn start_rounds(self: &Arc<Self>) {
+        let (state, now) = (self.core.shard.state(), Instant::now());
+        let live = self.core.others().into_iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node));
         for peer in live {
             let hints = state.hints.get(&peer.0).copied().unwrap_or_default();
-            let mut repairs = self.peer_repairs.lock();
+            let mut repairs = self.peers.lock();
             let repair = repairs.entry(peer.0).or_default();
             if repair.is_due(&hints, state.merged, now) {
                 repair.is_running = true;
-                let me = me.clone();
-                self.shared.tasks.spawn(async move {
+                let me = self.clone();
+                self.core.node.tasks.spawn(async move {
                     let outcome = me.repair_peer(peer).await;
-                    me.peer_repairs.lock().entry(peer.0).or_default().finish_round(outcome, Instant::now());
+                    me.peers.lock().entry(peer.0).or_default().finish_round(outcome, Instant::now());
                 });
             }
         }
     }
 
-    async fn repair_peer(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
+    async fn repair_peer(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
         // Read before the hints, so that a handover never names a boot whose full repair is still to be requested.
         let boot = self.unclean_boot_of(replica);
         // Read before the replay, so that the replayed hints cover everything in this state.
-        let local = self.shard.state();
+        let local = self.core.shard.state();
         let hints = local.hints.get(&replica).copied().unwrap_or_default();
-        let replaced = self.shard.take_overwritten(peer.1);
+        let replaced = self.core.shard.take_overwritten(peer.1);
         if !replaced.is_empty() {
             // Before sending anything: a write that the peer lacks now was unseen when it overwrote it.
-            let theirs = self.fetch_vector(peer, &local.vector).await?;
-            self.count_lost_updates(replaced.iter().filter(|lost| !theirs.has(lost.dot)).map(|lost| lost.version));
+            let theirs = self.core.fetch_vector(peer, &local.vector).await?;
+            self.core.lost_updates.record(
+                &self.core.shard,
+                replaced.iter().filter(|lost| !theirs.has(lost.dot)).map(|lost| lost.version),
+            );
         }
         if hints.keys > 0 {
             self.replay_hints(peer).await?;
         }
         if hints.needs_full_repair {
-            let since = self.peer_repairs.lock().get(&replica).map_or(0, |repair| repair.start_after_index);
+            let since = self.peers.lock().get(&replica).map_or(0, |repair| repair.start_after_index);
             return if local.merged < since { Ok(()) } else { self.full_repair(peer, boot).await };
         }
-        let mut theirs = self.fetch_vector(peer, &local.vector).await?;
+        let mut theirs = self.core.fetch_vector(peer, &local.vector).await?;
         // Hand over only dots from the local log. Dots received through a full repair have no hints here.
         let own = if planted!("bug-all-handed-over") { &local.vector } else { &local.logged };
-        if !theirs.covers(own) && self.has_delivered_up_to(replica, local.merged) {
+        if !theirs.covers(own) && self.core.hints.has_delivered_up_to(replica, local.merged) {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
                 .await?;
             theirs.join(own);
         }
-        let sync_state = self.peer_repairs.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
+        let sync_state = self.peers.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
         if sync_state == SyncState::Stuck {
-            let (shard, node) = (self.shard_id(), peer.1);
+            let (shard, node) = (self.core.shard_id(), peer.1);
             tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair");
             self.full_repair(peer, boot).await?;
-            let mut repairs = self.peer_repairs.lock();
+            let mut repairs = self.peers.lock();
             let repair = repairs.entry(replica).or_default();
             (repair.lagging_since, repair.full_repairs) = (None, repair.full_repairs + 1);
         }
         Ok(())
     }
 
-    /// Whether `replica` has received everything coordinated here up to record `applied`.
-    fn has_delivered_up_to(&self, replica: ReplicaId, applied: u64) -> bool {
-        let acked = self.watermark.lock().get(&replica).map_or(0, |acked| acked.up_to());
-        let hints = self.shard.state().hints.get(&replica).copied().unwrap_or_default();
-        acked >= applied && hints.keys == 0 && !hints.needs_full_repair
-    }
-
-    pub(crate) async fn fetch_vector(
-        &self,
-        peer: (ReplicaId, NodeId),
-        own: &VersionVector,
-    ) -> Result<VersionVector, String> {
-        let theirs = self.send(MessageKind::GetVector, Lane::Control, peer, encode_vector(own), RPC_TIMEOUT).await;
-        let theirs = decode_vector(theirs.map_err(|error| error.to_string())?).map_err(|error| error.to_string())?;
-        self.replicated_dots.merge_peer_vector(self.shared.actor, &theirs);
-        Ok(theirs)
-    }
-
-    async fn send_record(&self, peer: (ReplicaId, NodeId), record: ApRecord) -> Result<(), String> {
+    async fn send_record(&self, peer: Peer, record: ApRecord) -> Result<(), ApError> {
         let bytes = record.encode();
-        self.shared.rate_limiter.take(bytes.len()).await;
+        self.core.node.rate_limiter.take(bytes.len()).await;
         let stored = self.send_counted(MessageKind::Replicate, peer, bytes).await?;
-        let ReplicateResponse { superseded, .. } =
-            ReplicateResponse::decode(stored).map_err(|error| error.to_string())?;
+        let ReplicateResponse { superseded, .. } = ReplicateResponse::decode(stored)?;
         let unseen = superseded.into_iter().filter(|newer| newer.is_concurrent);
-        self.count_lost_updates(
+        self.core.lost_updates.record(
+            &self.core.shard,
             unseen.filter_map(|newer| Some(record.writes.get(newer.position as usize)?.entry.version)),
         );
         Ok(())
     }
 
     /// Sends a repair RPC on the bulk lane and counts its bytes.
-    async fn send_counted(
-        &self,
-        kind: MessageKind,
-        peer: (ReplicaId, NodeId),
-        payload: Bytes,
-    ) -> Result<Bytes, String> {
+    async fn send_counted(&self, kind: MessageKind, peer: Peer, payload: Bytes) -> Result<Bytes, ApError> {
         let request_bytes = payload.len();
-        let response =
-            self.send(kind, Lane::Bulk, peer, payload, RPC_TIMEOUT).await.map_err(|error| error.to_string())?;
-        self.peer_repairs.lock().entry(peer.0).or_default().sent_bytes += (request_bytes + response.len()) as u64;
+        let response = self.core.send(kind, Lane::Bulk, peer, payload, RPC_TIMEOUT).await?;
+        self.peers.lock().entry(peer.0).or_default().sent_bytes += (request_bytes + response.len()) as u64;
         Ok(response)
     }
 
     /// Hinted handoff: sends the current entry of every key that has a hint for the peer.
-    async fn replay_hints(&self, peer: (ReplicaId, NodeId)) -> Result<(), String> {
+    async fn replay_hints(&self, peer: Peer) -> Result<(), ApError> {
         let replica = peer.0;
         let mut after: Option<Bytes> = None;
         loop {
-            let (shard, from) = (self.shard.clone(), after.clone());
+            let from = after.clone();
             let hinted =
-                self.shared.env.blocking.run(move || shard.pending_hints(replica, from.as_deref(), REPLAY_KEYS_MAX));
-            let hinted = hinted.await.map_err(|error| error.to_string())?;
+                self.core.blocking(move |shard| shard.pending_hints(replica, from.as_deref(), REPLAY_KEYS_MAX)).await?;
             let Some((last, _)) = hinted.last() else { return Ok(()) };
             after = Some(last.clone());
             let keys = hinted.iter().map(|(key, _)| key.clone()).collect();
             self.send_entries(peer, keys).await?;
-            let shard = self.shard.clone();
-            let acked_hints = self.shared.env.blocking.run(move || shard.ack_hints(replica, &hinted)).await;
-            acked_hints.map_err(|error| error.to_string())?;
+            self.core.blocking(move |shard| shard.ack_hints(replica, &hinted)).await?;
         }
     }
 
     /// Sends the current entries of `keys`, split into messages.
-    async fn send_entries(&self, peer: (ReplicaId, NodeId), keys: Vec<Bytes>) -> Result<(), String> {
+    async fn send_entries(&self, peer: Peer, keys: Vec<Bytes>) -> Result<(), ApError> {
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
             let (mut writes, mut bytes) = (Vec::new(), 0);
             while let Some(key) = keys.next_if(|_| bytes < REPLAY_BYTES_MAX) {
-                let entry = self.get_entry(key.clone()).await.map_err(|error| error.to_string())?;
+                let entry = self.core.get_entry(key.clone()).await?;
                 if let Some(entry) = entry {
                     bytes += key.len() + entry.value.as_ref().map_or(0, Bytes::len);
                     writes.push(ApWrite { key, entry });
@@ -324,36 +329,31 @@ impl ApReplica {
 
     /// Compares all rows by range digests, sends those the peer lacks, and hands over the version vector as of the
     /// start.
-    async fn full_repair(&self, peer: (ReplicaId, NodeId), boot: u64) -> Result<(), String> {
+    async fn full_repair(&self, peer: Peer, boot: u64) -> Result<(), ApError> {
         // One at a time per node, or every shard would start one after an outage.
-        let Ok(_permit) = self.shared.full_repair_permits.acquire().await else { return Ok(()) };
-        let (shard, replica) = (self.shard.clone(), peer.0);
-        let full_repair = self.shared.env.blocking.run(move || shard.begin_full_repair(replica)).await;
-        let covered = self.shard.vector();
-        let mut next = Some(self.shard.spec().range.start.clone());
+        let Ok(_permit) = self.core.node.full_repair_permits.acquire().await else { return Ok(()) };
+        let replica = peer.0;
+        let full_repair = self.core.blocking(move |shard| shard.begin_full_repair(replica)).await;
+        let covered = self.core.shard.vector();
+        let mut next = Some(self.core.shard.spec().range.start.clone());
         let mut compared = 0;
         while let Some(start) = next.take() {
-            self.peer_repairs.lock().entry(replica).or_default().compared_bytes = Some(compared);
-            let (ranges, bytes, after) = self.next_range_digests(start).await.map_err(|error| error.to_string())?;
+            self.peers.lock().entry(replica).or_default().compared_bytes = Some(compared);
+            let (ranges, bytes, after) = self.next_range_digests(start).await?;
             next = after;
             let differing = self.send_counted(MessageKind::Digest, peer, encode_range_digests(&ranges)).await?;
-            let differing = decode_indexes(differing, ranges.len()).map_err(|error| error.to_string())?;
+            let differing = decode_indexes(differing, ranges.len())?;
             for index in differing {
                 self.repair_range(peer, &ranges[index].range).await?;
             }
             compared += bytes;
         }
         // The peer now has everything below the GC watermark, so it can adopt the watermark.
-        let watermark = self.shard.marks().gc_watermark;
+        let watermark = self.core.shard.marks().gc_watermark;
         let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
-        self.send_record(
-            peer,
-            ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() },
-        )
-        .await?;
-        let shard = self.shard.clone();
-        let finished = self.shared.env.blocking.run(move || shard.finish_full_repair(full_repair)).await;
-        finished.map_err(|error| error.to_string())
+        let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
+        self.send_record(peer, handover).await?;
+        Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)
     }
 
     /// The next range digests from `start`, the bytes they cover, and where the following range begins.
@@ -361,8 +361,7 @@ impl ApReplica {
         &self,
         mut start: Bytes,
     ) -> Result<(Vec<RangeDigest>, u64, Option<Bytes>), StorageError> {
-        let shard = self.shard.clone();
-        let ranges = self.shared.env.blocking.run(move || {
+        let ranges = self.core.blocking(move |shard| {
             let (mut ranges, mut bytes) = (Vec::new(), 0);
             while ranges.len() < RANGES_PER_MESSAGE {
                 let range_digest = shard.next_range_digest(&start, RANGE_ROWS)?;
@@ -383,13 +382,12 @@ impl ApReplica {
         ranges.await
     }
 
-    async fn repair_range(&self, peer: (ReplicaId, NodeId), range: &PlacementRange) -> Result<(), String> {
-        let (shard, range) = (self.shard.clone(), range.clone());
+    async fn repair_range(&self, peer: Peer, range: &PlacementRange) -> Result<(), ApError> {
+        let range = range.clone();
         // No row limit: the range has grown only by the rows written since its digest.
-        let versions = self.shared.env.blocking.run(move || shard.versions(&range, usize::MAX)).await;
-        let versions: Vec<(Bytes, EntryDigest)> = versions.map_err(|error| error.to_string())?;
+        let versions = self.core.blocking(move |shard| shard.versions(&range, usize::MAX)).await?;
         let lacking = self.send_counted(MessageKind::Versions, peer, encode_versions(&versions)).await?;
-        let lacking = decode_indexes(lacking, versions.len()).map_err(|error| error.to_string())?;
+        let lacking = decode_indexes(lacking, versions.len())?;
         if lacking.is_empty() {
             return Ok(());
         }
@@ -400,8 +398,7 @@ impl ApReplica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::{Actor, StartCount};
-    use std::sync::Arc;
+    use kvorum_api::{Actor, NodeId, StartCount};
 
     fn vector(last: u64) -> VersionVector {
         let mut vector = VersionVector::new();
@@ -454,7 +451,7 @@ mod tests {
     async fn failed_round_is_retried_with_exponential_backoff() {
         let (mut repair, now) = (PeerRepair::default(), Instant::now());
         let pauses = [1, 2, 4, 8].map(|times| {
-            repair.finish_round(Err("refused".to_owned()), now);
+            repair.finish_round(Err(ApError::ShuttingDown), now);
             let is_due = |after: Duration| repair.is_due(&PeerHints::default(), 1, now + after);
             !is_due(BACKOFF_MIN * times - Duration::from_millis(1)) && is_due(BACKOFF_MIN * times)
         });

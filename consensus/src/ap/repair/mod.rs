@@ -1,5 +1,5 @@
 //! Convergence of AP replicas: hinted handoff, anti-entropy and tombstone garbage collection.
 
-pub(crate) mod ack_watermark;
 pub(crate) mod anti_entropy;
+pub(crate) mod hinted_handoff;
 pub(crate) mod tombstone_gc;

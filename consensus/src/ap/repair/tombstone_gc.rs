@@ -21,20 +21,21 @@
 use crate::{
     ap::{
         codec::{GcFenceRequest, GcFenceResponse, ReplyHeader},
-        replica::ApReplica,
+        error::ApError,
+        replica_core::{Peer, ReplicaCore},
     },
     durability::poison_if_fatal,
     metadata::ReplicaState,
     net::{message::MessageKind, transport::Lane},
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId, Stamp, StartCount, VersionVector};
+use kvorum_api::{NodeId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
     planted,
 };
 use parking_lot::Mutex;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,9 +62,11 @@ struct GcRound {
     retired: VersionVector,
 }
 
-/// This replica's garbage collection state.
-#[derive(Default)]
-pub(crate) struct GcState {
+/// Raises the GC watermark of one replica and sweeps its rows.
+pub(crate) struct TombstoneGc {
+    core: Arc<ReplicaCore>,
+    /// A stamp above everything this node wrote to the shard in earlier boots.
+    boot_stamp: Stamp,
     /// Held during a round or a sweep.
     run_lock: tokio::sync::Mutex<()>,
     round: Mutex<Option<GcRound>>,
@@ -73,14 +76,28 @@ pub(crate) struct GcState {
     next_retirement: Mutex<Option<Instant>>,
 }
 
-impl ApReplica {
+impl TombstoneGc {
+    pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
+        TombstoneGc {
+            boot_stamp: core.allocator.highest().max(core.node.hlc.now()),
+            core,
+            run_lock: tokio::sync::Mutex::default(),
+            round: Mutex::default(),
+            next: Mutex::default(),
+            next_retirement: Mutex::default(),
+        }
+    }
+
     /// Spawns one GC step: sweeps if the watermark has passed a collectable entry, and otherwise tries to raise it if
     /// this replica has the lowest id.
-    pub(crate) fn advance_gc_watermark(&self) {
-        let Some(me) = self.me.upgrade().filter(|me| me.is_gc_due()) else { return };
-        self.shared.tasks.spawn(async move {
-            let Ok(_one_at_a_time) = me.gc.run_lock.try_lock() else { return };
-            let outcome = if me.shard.gc_due() <= me.shard.marks().gc_watermark {
+    pub(crate) fn start_step(self: &Arc<Self>) {
+        if !self.is_due() {
+            return;
+        }
+        let me = self.clone();
+        self.core.node.tasks.spawn(async move {
+            let Ok(_one_at_a_time) = me.run_lock.try_lock() else { return };
+            let outcome = if me.core.shard.gc_due() <= me.core.shard.marks().gc_watermark {
                 me.sweep().await
             } else {
                 me.raise_watermark().await
@@ -88,153 +105,147 @@ impl ApReplica {
             let pause = match outcome {
                 Ok(()) => Duration::ZERO,
                 Err(why) => {
-                    tracing::debug!(shard = %me.shard_id(), why, "GC watermark not advanced");
+                    tracing::debug!(shard = %me.core.shard_id(), why = why.to_string(), "GC watermark not advanced");
                     RETRY_DELAY
                 }
             };
-            *me.gc.next.lock() = Some(Instant::now() + pause);
+            *me.next.lock() = Some(Instant::now() + pause);
         });
     }
 
     /// Whether a sweep or a round is due on this replica.
-    fn is_gc_due(&self) -> bool {
-        let (due, watermark, now) = (self.shard.gc_due(), self.shard.marks().gc_watermark, Instant::now());
+    fn is_due(&self) -> bool {
+        let (due, watermark, now) = (self.core.shard.gc_due(), self.core.shard.marks().gc_watermark, Instant::now());
         let is_time = |next: &Mutex<Option<Instant>>| next.lock().is_none_or(|next| next <= now);
-        let is_first =
-            || self.is_quorum_eligible() && self.config().replicas.iter().map(|row| row.replica).min() == Some(self.id);
-        let stale_actors_max = if self.is_async_durable() { 0 } else { STALE_ACTORS_MAX };
+        let is_first = || {
+            self.core.is_quorum_eligible()
+                && self.core.config().replicas.iter().map(|row| row.replica).min() == Some(self.core.id)
+        };
+        let stale_actors_max = if self.core.is_async_durable() { 0 } else { STALE_ACTORS_MAX };
         let has_stale_actors =
-            || is_time(&self.gc.next_retirement) && self.shard.vector().stale_actor_count() > stale_actors_max;
+            || is_time(&self.next_retirement) && self.core.shard.vector().stale_actor_count() > stale_actors_max;
         let may_rise = || (due <= self.next_watermark() || has_stale_actors()) && is_first();
-        is_time(&self.gc.next) && (due <= watermark || may_rise())
+        is_time(&self.next) && (due <= watermark || may_rise())
     }
 
     /// The highest watermark allowed now: far enough back that every node's clock has passed it.
     fn next_watermark(&self) -> Stamp {
-        let trail_ms = self.shared.timing.gc_grace.as_millis() as u64;
-        Stamp::from_ms(self.shared.hlc.physical_ms().saturating_sub(trail_ms))
+        let trail_ms = self.core.node.timing.gc_grace.as_millis() as u64;
+        Stamp::from_ms(self.core.node.hlc.physical_ms().saturating_sub(trail_ms))
     }
 
-    async fn raise_watermark(&self) -> Result<(), String> {
-        let config = self.config();
+    async fn raise_watermark(&self) -> Result<(), ApError> {
+        let config = self.core.config();
         if let Some(row) = config.replicas.iter().find(|row| row.state != ReplicaState::Member) {
-            return Err(format!("replica {} is joining or leaving", row.replica));
+            return Err(ApError::Reconfiguring(row.replica));
         }
         let epoch = config.settings.epoch;
-        let current = self.gc.round.lock().clone().filter(|round| round.epoch == epoch);
+        let current = self.round.lock().clone().filter(|round| round.epoch == epoch);
         let round = match current {
             Some(round) => round,
-            None => self.begin_gc_round(epoch, self.next_watermark()).await?,
+            None => self.begin_round(epoch, self.next_watermark()).await?,
         };
         // Ask every replica again, in the same epoch. A replica that joins later receives only the current rows,
         // nothing older.
-        let peers = self.others();
+        let peers = self.core.others();
         for peer in peers.iter().copied() {
             let GcFenceResponse { covers, .. } = self.request_gc_fence(peer, epoch, round.stamp).await?;
             if !covers.covers(&round.required) && !planted!("bug-floor-not-agreed") {
-                return Err(format!("replica {} on node {} has not caught up yet", peer.0, peer.1));
+                return Err(ApError::PeerBehindFence(peer.0, peer.1));
             }
         }
-        if !self.shard.vector().covers(&round.required) {
-            return Err("this replica has not caught up yet".to_owned());
+        if !self.core.shard.vector().covers(&round.required) {
+            return Err(ApError::BehindFence);
         }
-        *self.gc.round.lock() = None;
-        *self.gc.next_retirement.lock() = Some(Instant::now() + self.shared.timing.gc_grace);
+        *self.round.lock() = None;
+        *self.next_retirement.lock() = Some(Instant::now() + self.core.node.timing.gc_grace);
         // A replica that joins now is empty, and would drop entries below the watermark.
-        if self.config().settings.epoch != epoch {
-            return Err("the replica set changed".to_owned());
+        if self.core.config().settings.epoch != epoch {
+            return Err(ApError::ReplicasChanged);
         }
         self.announce_watermark(round, peers).await
     }
 
     /// Sets the GC fence on every replica and collects their version vectors.
-    async fn begin_gc_round(&self, epoch: u64, stamp: Stamp) -> Result<GcRound, String> {
+    async fn begin_round(&self, epoch: u64, stamp: Stamp) -> Result<GcRound, ApError> {
         let mut round = GcRound { epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
             round.required.join(&covers);
             round.retired.retire_actors_before(node, boot);
         };
-        add_response(self.shared.me(), self.set_gc_fence(stamp).await?);
-        for peer in self.others() {
+        add_response(self.core.node.me(), self.set_gc_fence(stamp).await?);
+        for peer in self.core.others() {
             add_response(peer.1, self.request_gc_fence(peer, epoch, stamp).await?);
         }
-        *self.gc.round.lock() = Some(round.clone());
+        *self.round.lock() = Some(round.clone());
         Ok(round)
     }
 
     /// Sets the GC fence on one peer (idempotent) and returns its version vector.
-    async fn request_gc_fence(
-        &self,
-        peer: (ReplicaId, NodeId),
-        epoch: u64,
-        stamp: Stamp,
-    ) -> Result<GcFenceResponse, String> {
+    async fn request_gc_fence(&self, peer: Peer, epoch: u64, stamp: Stamp) -> Result<GcFenceResponse, ApError> {
         let request = GcFenceRequest { epoch, stamp }.encode();
-        let response = self.send(MessageKind::GcFence, Lane::Control, peer, request, RPC_TIMEOUT).await;
-        let response = response.map_err(|error| format!("no response from node {}: {error}", peer.1))?;
-        GcFenceResponse::decode(response).map_err(|error| error.to_string())
+        let response = self.core.send(MessageKind::GcFence, Lane::Control, peer, request, RPC_TIMEOUT).await;
+        let response = response.map_err(|error| ApError::NoResponse(peer.1, error))?;
+        Ok(GcFenceResponse::decode(response)?)
     }
 
     /// Raises the watermark on all replicas. One that misses this gets the next watermark.
     async fn announce_watermark(
         &self,
         GcRound { stamp: watermark, retired, .. }: GcRound,
-        peers: Vec<(ReplicaId, NodeId)>,
-    ) -> Result<(), String> {
+        peers: Vec<Peer>,
+    ) -> Result<(), ApError> {
         let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
         let record = ApRecord { marks, covered: retired, ..ApRecord::default() };
         let bytes = record.encode();
-        self.persist_record(record, bytes.clone()).await.map_err(|error| error.to_string())?;
+        self.core.persist_record(record, bytes.clone()).await?;
         for peer in peers {
-            if let Err(error) = self.send(MessageKind::Replicate, Lane::Control, peer, bytes.clone(), RPC_TIMEOUT).await
+            if let Err(error) =
+                self.core.send(MessageKind::Replicate, Lane::Control, peer, bytes.clone(), RPC_TIMEOUT).await
             {
-                tracing::debug!(shard = %self.shard_id(), node = %peer.1, %error, "could not send the GC watermark");
+                let (shard, node) = (self.core.shard_id(), peer.1);
+                tracing::debug!(%shard, %node, %error, "could not send the GC watermark");
             }
         }
         Ok(())
     }
 
-    pub(crate) async fn handle_gc_fence(&self, payload: Bytes) -> Result<Bytes, String> {
-        let GcFenceRequest { epoch, stamp } = GcFenceRequest::decode(payload).map_err(|error| error.to_string())?;
-        let ReplyHeader { epoch: known, .. } = self.reply_header(epoch).await;
-        if known != epoch || self.replica_state() != ReplicaState::Member || !self.is_quorum_eligible() {
-            return Err(format!("replica {} is in epoch {known}, but the request is for epoch {epoch}", self.id));
+    pub(crate) async fn handle_gc_fence(&self, payload: Bytes) -> Result<Bytes, ApError> {
+        let GcFenceRequest { epoch, stamp } = GcFenceRequest::decode(payload)?;
+        let ReplyHeader { epoch: known, .. } = self.core.reply_header(epoch).await;
+        if known != epoch || self.core.replica_state() != ReplicaState::Member || !self.core.is_quorum_eligible() {
+            return Err(ApError::EpochMismatch { replica: self.core.id, known, requested: epoch });
         }
         Ok(self.set_gc_fence(stamp).await?.encode())
     }
 
     /// Stops accepting newly coordinated writes at or below `stamp`.
-    async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, String> {
-        self.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
-        let covers = self.shard.vector();
-        if !self.shard.is_exact() {
-            return Err(format!("replica {} has more than its vector covers, {covers}: it has too many gaps", self.id));
+    async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, ApError> {
+        self.core.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
+        let covers = self.core.shard.vector();
+        if !self.core.shard.is_exact() {
+            return Err(ApError::InexactVector(self.core.id, covers));
         }
         let is_below = self.boot_stamp <= stamp;
-        Ok(GcFenceResponse { covers, boot: if is_below { self.shared.actor.start } else { StartCount(0) } })
+        Ok(GcFenceResponse { covers, boot: if is_below { self.core.node.actor.start } else { StartCount(0) } })
     }
 
     /// Scans all rows once and removes the deleted and expired entries below the watermark.
-    async fn sweep(&self) -> Result<(), String> {
-        let (mut next, mut removed, mut due) = (Some(self.shard.spec().range.start.clone()), 0, NEVER);
-        let watermark = self.shard.marks().gc_watermark;
-        let shard = self.shard.clone();
-        self.shared.env.blocking.run(move || shard.begin_sweep()).await;
+    async fn sweep(&self) -> Result<(), ApError> {
+        let (mut next, mut removed, mut due) = (Some(self.core.shard.spec().range.start.clone()), 0, NEVER);
+        let watermark = self.core.shard.marks().gc_watermark;
+        self.core.blocking(move |shard| shard.begin_sweep()).await;
         while let Some(start) = next.take() {
-            let shard = self.shard.clone();
-            let progress = self.shared.env.blocking.run(move || shard.sweep(&start, SWEEP_ROWS)).await;
-            let progress = progress.map_err(|error| {
-                poison_if_fatal(&self.shared.health, &error);
-                error.to_string()
-            })?;
+            let progress = self.core.blocking(move |shard| shard.sweep(&start, SWEEP_ROWS)).await;
+            let progress = progress.inspect_err(|error| poison_if_fatal(&self.core.node.health, error))?;
             (removed, due, next) = (removed + progress.removed, due.min(progress.gc_due), progress.next);
             if next.is_some() {
                 sleep(SWEEP_STEP_DELAY).await;
             }
         }
-        let shard = self.shard.clone();
-        self.shared.env.blocking.run(move || shard.end_sweep(due)).await;
-        tracing::debug!(shard = %self.shard_id(), %watermark, removed, "removed deleted and expired entries below the GC watermark");
+        self.core.blocking(move |shard| shard.end_sweep(due)).await;
+        let shard = self.core.shard_id();
+        tracing::debug!(%shard, %watermark, removed, "removed deleted and expired entries below the GC watermark");
         Ok(())
     }
 }

@@ -15,27 +15,25 @@
 
 use super::{
     ack_tracker::{AckStatus, AckTracker},
-    queue::{QueueHandle, QueuedWrite, WriteRequest, WriteResults},
-    waiter::{PlannedWrite, Waiter},
+    crdt::{CrdtPlanner, PendingEntries},
+    queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
+    waiter::{PlannedWrite, Waiter, write_result},
 };
 use crate::{
     ap::{
         codec::{ReplicateResponse, ReplyHeader},
+        error::ApError,
         log::{AppendedRecord, ApplyResult},
         membership::joint_quorum::JointQuorum,
-        replica::ApReplica,
+        replica_core::{Peer, ReplicaCore},
     },
     batching::BatchDelay,
-    net::{
-        message::{CallError, MessageKind, Outgoing},
-        peers::TRACE,
-        transport::Lane,
-    },
+    net::{message::MessageKind, peers::TRACE, transport::Lane},
     replicator::RequestContext,
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Actor, Dot, Effect, MergeRule, NodeId, Refused, ReplicaId, StartCount, Version, WriteError};
+use kvorum_api::{Actor, Dot, Effect, MergeRule, Refused, ReplicaId, StartCount, Version, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
@@ -50,7 +48,7 @@ const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The result of writing a round to one replica.
 enum RoundEvent {
     Local(ApplyResult),
-    Remote(ReplicaId, Result<ReplicateResponse, String>),
+    Remote(ReplicaId, Result<ReplicateResponse, ApError>),
 }
 
 /// How often a round is counted at most while the membership changes.
@@ -68,37 +66,53 @@ struct Round {
     waiters: Vec<Waiter>,
 }
 
-impl ApReplica {
+/// Coordinates the client writes that arrive at one replica.
+pub(crate) struct WriteCoordinator {
+    core: Arc<ReplicaCore>,
+    pub(crate) queue: WriteQueue,
+    pending_entries: PendingEntries,
+}
+
+impl WriteCoordinator {
+    pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
+        let queue = WriteQueue::new(core.node.size_limits.queue_bytes_max);
+        WriteCoordinator { core, queue, pending_entries: PendingEntries::default() }
+    }
+
     /// Coordinates the writes of one request.
-    pub(crate) async fn coordinate(&self, commands: Vec<WriteCommand>, context: RequestContext) -> WriteResults {
+    pub(crate) async fn coordinate(
+        self: &Arc<Self>,
+        commands: Vec<WriteCommand>,
+        context: RequestContext,
+    ) -> WriteResults {
         if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
         }
         // New stamps must exceed the client's. If the clock cannot advance that far, reject: the write would lose to
         // data the client has already seen.
-        if let Err(ahead_ms) = self.shared.hlc.observe(context.stamp) {
-            let max_ms = self.shared.timing.clock_offset_max.as_millis() as u64;
+        if let Err(ahead_ms) = self.core.node.hlc.observe(context.stamp) {
+            let max_ms = self.core.node.timing.clock_offset_max.as_millis() as u64;
             return vec![Err(Refused::StampAhead { ahead_ms, max_ms }.into()); commands.len()];
         }
         // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
-        self.allocator.observe(context.stamp);
+        self.core.allocator.observe(context.stamp);
         let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
         self.enqueue_and_wait(request, context.timeout).await
     }
 
-    async fn enqueue_and_wait(&self, request: WriteRequest, deadline: Duration) -> WriteResults {
-        let (command_count, shard) = (request.commands.len(), self.shard_id());
+    async fn enqueue_and_wait(self: &Arc<Self>, request: WriteRequest, deadline: Duration) -> WriteResults {
+        let (command_count, shard) = (request.commands.len(), self.core.shard_id());
         let refuse = |error: WriteError| vec![Err(error); command_count];
         let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
             Ok(joined) => joined,
             Err(refused) => return refuse(refused.into()),
         };
-        if is_first && let Some(me) = self.me.upgrade() {
-            self.shared.tasks.spawn(me.run_rounds());
+        if is_first {
+            self.core.node.tasks.spawn(self.clone().run_rounds());
         }
         match timeout(deadline, response_rx).await {
             Ok(Ok(results)) => results,
-            Ok(Err(_)) => refuse(self.stopped_error(Effect::Unknown)),
+            Ok(Err(_)) => refuse(stopped_error(&self.core, Effect::Unknown)),
             Err(_) => {
                 let effect = if self.queue.withdraw(ticket) { Effect::None } else { Effect::Unknown };
                 refuse(WriteError::DeadlineExceeded { shard, deadline, effect })
@@ -106,29 +120,19 @@ impl ApReplica {
         }
     }
 
-    fn stopped_error(&self, effect: Effect) -> WriteError {
-        match self.shared.health.causes().poisoned {
-            Some(why) => WriteError::Poisoned { why, effect },
-            None => {
-                let why = self.stop_reason().unwrap_or("the node is stopping").to_owned();
-                WriteError::Stopped { shard: self.shard_id(), why, effect }
-            }
-        }
-    }
-
     /// The error for a joining or leaving replica, which does not coordinate.
     fn moving_error(&self) -> WriteError {
         let why = "its replica on this node is being moved: ask another node".to_owned();
-        WriteError::Stopped { shard: self.shard_id(), why, effect: Effect::None }
+        WriteError::Stopped { shard: self.core.shard_id(), why, effect: Effect::None }
     }
 
     /// Checks that can reject a request before anything is written.
     fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
-        if self.stop_reason().is_some() {
-            return Err(self.stopped_error(Effect::None));
+        if self.core.stop_reason().is_some() {
+            return Err(stopped_error(&self.core, Effect::None));
         }
-        if !self.shared.health.is_clear() {
-            let causes = self.shared.health.causes();
+        if !self.core.node.health.is_clear() {
+            let causes = self.core.node.health.causes();
             if let Some(why) = causes.poisoned {
                 return Err(WriteError::Poisoned { why, effect: Effect::None });
             }
@@ -137,8 +141,8 @@ impl ApReplica {
                 return Err(WriteError::ClockSuspect { why });
             }
         }
-        let (shard, config) = (self.shard_id(), self.config());
-        if let Some(why) = self.shared.peers.identity_doubt() {
+        let (shard, config) = (self.core.shard_id(), self.core.config());
+        if let Some(why) = self.core.node.peers.identity_doubt() {
             let why = format!("a peer disputes this node's identity, ask another node: {why}");
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
@@ -146,18 +150,19 @@ impl ApReplica {
             let why = format!("the request has epoch {known}");
             return Err(WriteError::StaleEpoch { shard, epoch: config.settings.epoch, why });
         }
-        if self.has_left() || self.replica_state() == crate::metadata::ReplicaState::Joining {
+        if self.core.has_left() || self.core.replica_state() == crate::metadata::ReplicaState::Joining {
             return Err(self.moving_error());
         }
-        if !self.is_quorum_eligible() {
+        if !self.core.is_quorum_eligible() {
             let why =
                 "its replica on this node is being repaired after an unclean restart: ask another node".to_owned();
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
         }
-        let others = self.others();
-        let live = others.iter().filter(|(_, node)| !self.shared.liveness.is_lost(*node)).map(|(replica, _)| *replica);
-        let live: BTreeSet<ReplicaId> = live.chain([self.id]).collect();
-        let (ack, quorum) = (context.ack, JointQuorum::of(&config, self.id));
+        let others = self.core.others();
+        let live =
+            others.iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node)).map(|(replica, _)| *replica);
+        let live: BTreeSet<ReplicaId> = live.chain([self.core.id]).collect();
+        let (ack, quorum) = (context.ack, JointQuorum::of(&config, self.core.id));
         let quorum = quorum.for_ack(ack);
         if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
             let live = quorum.count(&live);
@@ -173,8 +178,8 @@ impl ApReplica {
             while batch_delay.should_yield(self.queue.length()) {
                 tokio::task::yield_now().await;
             }
-            let Ok(permit) = self.rounds.clone().acquire_owned().await else { return };
-            let budget = self.shared.size_limits;
+            let Ok(permit) = self.core.rounds.clone().acquire_owned().await else { return };
+            let budget = self.core.node.size_limits;
             let queued = self.queue.take(budget.proposal_commands_max, budget.proposal_bytes_max);
             if queued.is_empty() {
                 return;
@@ -186,7 +191,7 @@ impl ApReplica {
 
     /// Assigns versions and dots and appends the record to the local log. From then on the writes cannot be undone.
     async fn begin_round(self: &Arc<Self>, queued: Vec<QueuedWrite>, permit: OwnedSemaphorePermit) {
-        if self.has_left() {
+        if self.core.has_left() {
             let refused = |queued: QueuedWrite| {
                 drop(queued.responder.send(vec![Err(self.moving_error()); queued.request.commands.len()]))
             };
@@ -194,10 +199,10 @@ impl ApReplica {
         }
         let traces = queued.iter().map(|queued| queued.request.trace.clone());
         let trace = traces.into_iter().find(|trace| !trace.is_empty()).unwrap_or_default();
-        let (rule, epoch) = (self.config().ap.rule, self.config().settings.epoch);
+        let (rule, epoch) = (self.core.config().ap.rule, self.core.config().settings.epoch);
         let (ap_record, waiters) = match rule {
             MergeRule::Lww => self.plan(queued),
-            rule => self.plan_crdt(rule, queued).await,
+            rule => CrdtPlanner::new(&self.core, &self.pending_entries, rule).plan(queued, &self.queue).await,
         };
         let ap_record = ApRecord { epoch, ..ap_record };
         let Some(last) = ap_record.writes.last().map(|write| write.entry.version.stamp) else {
@@ -208,42 +213,27 @@ impl ApReplica {
         let first = ap_record.first.map_or(0, |first| first.number);
         let is_crdt = ap_record.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
         let pending = is_crdt.then(|| ap_record.writes.clone());
-        match self.log.append(ap_record, bytes.clone()).await {
+        match self.core.log.append(ap_record, bytes.clone()).await {
             Ok(appended) => {
-                self.observe(last);
+                self.core.observe(last);
                 pending.into_iter().for_each(|writes| self.pending_entries.add(appended.index, writes));
-                self.allocator.advance(writes.len());
+                self.core.allocator.advance(writes.len());
                 let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters };
-                self.shared.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
+                self.core.node.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
             }
             // The versions and dots never left this node, so the next round reuses them.
             Err(error) => {
-                let error = self.append_error(error);
+                let error = append_error(&self.core, error);
                 waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
             }
         }
     }
 
-    pub(crate) fn append_error(&self, error: StorageError) -> WriteError {
-        match error {
-            StorageError::DiskFull(why) => WriteError::DiskFull { why },
-            StorageError::Stopped => self.stopped_error(Effect::None),
-            error => WriteError::Poisoned { why: error.to_string(), effect: Effect::None },
-        }
-    }
-
-    /// The dot of the next write coordinated here.
-    pub(crate) fn next_dot(&self) -> Dot {
-        let own = self.shared.actor;
-        let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
-        Dot { actor: Actor { start, ..own }, number: self.allocator.next_dot() }
-    }
-
     /// Builds the record of an LWW round, and a waiter for each request.
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
-        let (first, now_ms) = (self.next_dot(), self.shared.hlc.physical_ms());
-        let (actor, is_full) = (first.actor, self.shared.health.causes().disk_full);
-        let (mut stamp, mut writes) = (self.next_stamp(), Vec::<ApWrite>::new());
+        let (first, now_ms) = (next_dot(&self.core), self.core.node.hlc.physical_ms());
+        let (actor, is_full) = (first.actor, self.core.node.health.causes().disk_full);
+        let (mut stamp, mut writes) = (self.core.next_stamp(), Vec::<ApWrite>::new());
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
             let planned = request.commands.into_iter().map(|command| {
                 let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
@@ -279,17 +269,9 @@ impl ApReplica {
         if let Some(why) = full.filter(|_| value.is_some()) {
             return Err(WriteError::DiskFull { why: why.clone() });
         }
-        self.check_key(&key)?;
+        check_key(&self.core, &key)?;
         let (version, rule) = (Version::default(), MergeRule::Lww);
         Ok(ApWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
-    }
-
-    pub(crate) fn check_key(&self, key: &[u8]) -> Result<(), WriteError> {
-        if self.shard.spec().range.contains(key) {
-            return Ok(());
-        }
-        let (shard, epoch) = (self.shard_id(), self.config().settings.epoch);
-        Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
     }
 
     /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for
@@ -299,19 +281,19 @@ impl ApReplica {
         for attempt in 1.. {
             let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
             let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
-            if round.waiters.is_empty() || !may_change || !self.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
-                round.waiters.drain(..).for_each(|waiter| self.respond(waiter, &acks));
+            if round.waiters.is_empty() || !may_change || !self.core.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
+                round.waiters.drain(..).for_each(|waiter| waiter.respond(&self.core, &acks));
                 break;
             }
             // Resend with the newer epoch, so that replicas with an older map wait for it.
             if let Ok(ap_record) = ApRecord::decode(round.bytes.clone()) {
-                round.bytes = ApRecord { epoch: self.config().settings.epoch, ..ap_record }.encode();
+                round.bytes = ApRecord { epoch: self.core.config().settings.epoch, ..ap_record }.encode();
             }
         }
         // A replica added in the meantime was not sent the round, and its full repair may already be past these keys.
-        for (replica, _) in self.others() {
+        for (replica, _) in self.core.others() {
             if !resolved.contains(&replica) {
-                self.add_hints(replica, round.index, round.writes.clone()).await;
+                self.core.hints.add_hints(replica, round.index, round.writes.clone()).await;
             }
         }
     }
@@ -325,8 +307,8 @@ impl ApReplica {
         own: Option<(AppendedRecord, OwnedSemaphorePermit)>,
         resolved: &mut BTreeSet<ReplicaId>,
     ) -> (AckTracker, u64) {
-        let (config, others) = (self.config(), self.others());
-        let mut acks = AckTracker::new(JointQuorum::of(&config, self.id), self.id);
+        let (config, others) = (self.core.config(), self.core.others());
+        let mut acks = AckTracker::new(JointQuorum::of(&config, self.core.id), self.core.id);
         let (index, epoch) = (round.index, acks.epoch());
         let mut newest = epoch;
         // Hints are recorded only after the local apply, because a full repair covers only applied rows.
@@ -337,7 +319,7 @@ impl ApReplica {
             Some(appended) if !planted!("bug-own-copy-not-awaited") => {
                 events.push(appended.applied().map(RoundEvent::Local).boxed());
             }
-            Some(_) | None => acks.ack_local(self.is_joint()),
+            Some(_) | None => acks.ack_local(self.core.is_joint()),
         }
         events.extend(others.into_iter().map(|peer| self.replicate_to(peer, round.bytes.clone()).boxed()));
         while let Some(event) = events.next().await {
@@ -345,7 +327,7 @@ impl ApReplica {
                 RoundEvent::Local(Ok(_)) => {
                     self.pending_entries.remove_applied(index);
                     drop(permit.take());
-                    acks.ack_local(self.is_joint());
+                    acks.ack_local(self.core.is_joint());
                 }
                 RoundEvent::Local(Err(error)) => {
                     // The write may survive on other replicas, so its effect is unknown.
@@ -355,17 +337,17 @@ impl ApReplica {
                     drop(permit.take());
                 }
                 RoundEvent::Remote(replica, Ok(ReplicateResponse { header, superseded: newer })) => {
-                    newer.iter().for_each(|newer| self.observe(newer.by));
+                    newer.iter().for_each(|newer| self.core.observe(newer.by));
                     unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
-                    self.replicated_dots.add(self.shared.actor, round.first, round.writes.len());
+                    self.core.replicated_dots.add(self.core.node.actor, round.first, round.writes.len());
                     superseded.extend(newer.into_iter().map(|newer| newer.position));
-                    self.ack_for_peer(replica, index);
+                    self.core.hints.ack_for_peer(replica, index);
                     resolved.insert(replica);
                     newest = newest.max(header.epoch);
-                    self.count_ack(&mut acks, replica, header);
+                    count_ack(&mut acks, replica, header);
                 }
-                RoundEvent::Remote(replica, Err(why)) => {
-                    acks.fail(replica, why);
+                RoundEvent::Remote(replica, Err(error)) => {
+                    acks.fail(replica, error.to_string());
                     missed.push(replica);
                 }
             }
@@ -381,9 +363,9 @@ impl ApReplica {
                     unseen.retain(|write_index| !own.contains(write_index));
                     let again =
                         self.clone().rewrite_superseded(waiter, acks.clone(), superseded.clone(), round.bytes.clone());
-                    self.shared.tasks.spawn(again);
+                    self.core.node.tasks.spawn(again);
                 } else {
-                    self.respond(waiter, &acks);
+                    waiter.respond(&self.core, &acks);
                 }
             }
             // Waiters are not delayed by recording hints: until then the log retains the round.
@@ -394,9 +376,8 @@ impl ApReplica {
         if acks.has_local_ack() {
             self.add_hints_for_missed(&mut missed, round, resolved).await;
         }
-        self.count_lost_updates(
-            unseen.into_iter().filter_map(|write_index| Some(round.writes.get(write_index as usize)?.1)),
-        );
+        let lost = unseen.into_iter().filter_map(|write_index| Some(round.writes.get(write_index as usize)?.1));
+        self.core.lost_updates.record(&self.core.shard, lost);
         (acks, newest)
     }
 
@@ -409,29 +390,18 @@ impl ApReplica {
     ) {
         for replica in missed.drain(..) {
             if resolved.insert(replica) {
-                self.add_hints(replica, round.index, round.writes.clone()).await;
+                self.core.hints.add_hints(replica, round.index, round.writes.clone()).await;
             }
         }
     }
 
     /// Sends a record to another replica.
-    async fn replicate_to(&self, peer: (ReplicaId, NodeId), record: Bytes) -> RoundEvent {
-        let response = self.send(MessageKind::Replicate, Lane::Data, peer, record, REPLICATE_TIMEOUT).await;
-        let stored = response.map_err(|error| error.to_string());
+    async fn replicate_to(&self, peer: Peer, record: Bytes) -> RoundEvent {
+        let response = self.core.send(MessageKind::Replicate, Lane::Data, peer, record, REPLICATE_TIMEOUT).await;
         RoundEvent::Remote(
             peer.0,
-            stored.and_then(|response| ReplicateResponse::decode(response).map_err(|error| error.to_string())),
+            response.map_err(ApError::from).and_then(|bytes| Ok(ReplicateResponse::decode(bytes)?)),
         )
-    }
-
-    /// Counts an acknowledgement only if it is from the round's epoch.
-    fn count_ack(&self, acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
-        if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
-            acks.ack_from(replica, header.is_joint);
-        } else {
-            let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
-            acks.fail(replica, why);
-        }
     }
 
     /// Repeats a waiter's superseded writes with higher stamps, then responds. Boxed because it recursively starts a
@@ -444,8 +414,8 @@ impl ApReplica {
         record: Bytes,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let Ok(record) = ApRecord::decode(record) else { return self.respond(waiter, &acks) };
-            let now_ms = self.shared.hlc.physical_ms();
+            let Ok(record) = ApRecord::decode(record) else { return waiter.respond(&self.core, &acks) };
+            let now_ms = self.core.node.hlc.physical_ms();
             let own = waiter.writes.iter().flatten().map(|planned| planned.index);
             let again = own
                 .filter(|write_index| superseded.contains(write_index))
@@ -453,34 +423,60 @@ impl ApReplica {
             let commands = again.map(|write| command_of(write, now_ms)).collect();
             let request = WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true };
             let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
-            let seen = self.seen_by_writer(&waiter.writes);
+            let seen = waiter.session_vector(&self.core);
             let results = waiter.writes.into_iter().map(|write| match write {
                 Ok(planned) if superseded.contains(&planned.index) => {
                     again.next().expect("every rewritten command has a result")
                 }
-                Ok(planned) => Ok(self.write_result(waiter.ack, planned, &seen, &acks)),
+                Ok(planned) => Ok(write_result(&self.core, waiter.ack, planned, &seen, &acks)),
                 Err(refused) => Err(refused),
             });
             let _ = waiter.responder.send(results.collect());
         })
     }
+}
 
-    /// Sends one RPC to another replica. Fails at once if its node is considered down.
-    pub(crate) async fn send(
-        &self,
-        kind: MessageKind,
-        lane: Lane,
-        (to_replica, to): (ReplicaId, NodeId),
-        payload: Bytes,
-        rpc_timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        if self.shared.liveness.is_lost(to) {
-            return Err(CallError::Unreachable(format!("node {to} is lost")));
-        }
-        let (group, from_replica) = (self.group_id(), self.id);
-        let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: rpc_timeout };
-        self.shared.peers.call(message).await
+/// Counts an acknowledgement only if it is from the round's epoch.
+fn count_ack(acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
+    if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
+        acks.ack_from(replica, header.is_joint);
+    } else {
+        let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
+        acks.fail(replica, why);
     }
+}
+
+fn stopped_error(core: &ReplicaCore, effect: Effect) -> WriteError {
+    match core.node.health.causes().poisoned {
+        Some(why) => WriteError::Poisoned { why, effect },
+        None => {
+            let why = core.stop_reason().unwrap_or("the node is stopping").to_owned();
+            WriteError::Stopped { shard: core.shard_id(), why, effect }
+        }
+    }
+}
+
+pub(super) fn append_error(core: &ReplicaCore, error: StorageError) -> WriteError {
+    match error {
+        StorageError::DiskFull(why) => WriteError::DiskFull { why },
+        StorageError::Stopped => stopped_error(core, Effect::None),
+        error => WriteError::Poisoned { why: error.to_string(), effect: Effect::None },
+    }
+}
+
+/// The dot of the next write coordinated here.
+pub(super) fn next_dot(core: &ReplicaCore) -> Dot {
+    let own = core.node.actor;
+    let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
+    Dot { actor: Actor { start, ..own }, number: core.allocator.next_dot() }
+}
+
+pub(super) fn check_key(core: &ReplicaCore, key: &[u8]) -> Result<(), WriteError> {
+    if core.shard.spec().range.contains(key) {
+        return Ok(());
+    }
+    let (shard, epoch) = (core.shard_id(), core.config().settings.epoch);
+    Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
 }
 
 /// Converts a write back into the command that would produce it.

@@ -7,10 +7,11 @@
 //! regresses (`kvorum_storage::crdt`).
 
 use super::{
-    queue::QueuedWrite,
+    coordinator::{append_error, check_key, next_dot},
+    queue::{QueuedWrite, WriteQueue},
     waiter::{PlannedWrite, Waiter},
 };
-use crate::ap::replica::ApReplica;
+use crate::ap::replica_core::ReplicaCore;
 use bytes::Bytes;
 use kvorum_api::{Dot, MergeRule, Refused, Version, WriteError, limits::SIBLINGS_MAX};
 use kvorum_storage::{
@@ -51,8 +52,10 @@ struct KeyDraft {
     state: CrdtState,
 }
 
-/// A record being built.
-struct RecordDraft {
+/// Builds the record of one CRDT round.
+pub(crate) struct CrdtPlanner<'a> {
+    core: &'a ReplicaCore,
+    pending_entries: &'a PendingEntries,
     rule: MergeRule,
     first: Dot,
     drafts: Vec<KeyDraft>,
@@ -60,63 +63,65 @@ struct RecordDraft {
     bytes: usize,
 }
 
-impl ApReplica {
-    /// Builds the record of a CRDT round, and a waiter for each request. Requests that do not fit return to the head of
-    /// the queue.
-    pub(crate) async fn plan_crdt(&self, rule: MergeRule, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
-        let first = self.next_dot();
-        let mut drafts = RecordDraft { rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 };
+impl<'a> CrdtPlanner<'a> {
+    pub(crate) fn new(core: &'a ReplicaCore, pending_entries: &'a PendingEntries, rule: MergeRule) -> Self {
+        let first = next_dot(core);
+        CrdtPlanner { core, pending_entries, rule, first, drafts: Vec::new(), positions: BTreeMap::new(), bytes: 0 }
+    }
+
+    /// Returns the record, and a waiter for each request. Requests that do not fit return to the head of `queue`.
+    pub(crate) async fn plan(mut self, queued: Vec<QueuedWrite>, queue: &WriteQueue) -> (ApRecord, Vec<Waiter>) {
         let (mut waiters, mut queued) = (Vec::new(), queued.into_iter());
-        while drafts.bytes < self.shared.size_limits.proposal_bytes_max
+        while self.bytes < self.core.node.size_limits.proposal_bytes_max
             && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
         {
             let mut writes = Vec::with_capacity(request.commands.len());
             for command in request.commands {
-                writes.push(self.plan_one(&mut drafts, command).await);
+                writes.push(self.plan_one(command).await);
             }
             waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
         }
-        self.queue.put_back(queued);
-        (drafts.into_record(), waiters)
+        queue.put_back(queued);
+        (self.into_record(), waiters)
     }
 
-    async fn plan_one(&self, drafts: &mut RecordDraft, command: WriteCommand) -> Result<PlannedWrite, WriteError> {
-        let (key, change) = change_of(drafts.rule, command)?;
-        self.check_key(&key)?;
+    async fn plan_one(&mut self, command: WriteCommand) -> Result<PlannedWrite, WriteError> {
+        let (key, change) = change_of(self.rule, command)?;
+        check_key(self.core, &key)?;
         let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
-        if let Some(why) = self.shared.health.causes().disk_full.filter(|_| adds) {
+        if let Some(why) = self.core.node.health.causes().disk_full.filter(|_| adds) {
             return Err(WriteError::DiskFull { why });
         }
-        let known = drafts.positions.get(&key).copied();
-        let position = known.unwrap_or(drafts.drafts.len());
-        if known.is_none() && drafts.bytes > RECORD_BYTES_MAX {
+        let known = self.positions.get(&key).copied();
+        let position = known.unwrap_or(self.drafts.len());
+        if known.is_none() && self.bytes > RECORD_BYTES_MAX {
             return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
         }
         let held = match known {
-            Some(position) => drafts.drafts[position].state.clone(),
+            Some(position) => self.drafts[position].state.clone(),
             None => self.current_crdt_state(&key).await?,
         };
         let (mut state, before) = (held.clone(), held.bytes());
-        let dot = Dot { number: drafts.first.number + position as u64, ..drafts.first };
+        let dot = Dot { number: self.first.number + position as u64, ..self.first };
         let number = state.change(dot, change).map_err(|overflow| {
             let problem = format!("is refused: {overflow}, and the counter stays as it is");
             Refused::Malformed { field: "increment", problem }
         })?;
-        self.check_size(drafts.rule, &held, &state)?;
+        self.check_size(&held, &state)?;
         let version = match known {
-            Some(position) => drafts.drafts[position].version,
+            Some(position) => self.drafts[position].version,
             None => {
                 // The stamps within a record are consecutive.
-                let after = drafts.drafts.last().map(|draft| draft.version.stamp.next());
-                let version = Version { stamp: after.unwrap_or_else(|| self.next_stamp()), actor: dot.actor };
-                drafts.positions.insert(key.clone(), position);
-                drafts.drafts.push(KeyDraft { key, version, state: CrdtState::default() });
-                drafts.bytes += before;
+                let after = self.drafts.last().map(|draft| draft.version.stamp.next());
+                let version = Version { stamp: after.unwrap_or_else(|| self.core.next_stamp()), actor: dot.actor };
+                self.positions.insert(key.clone(), position);
+                self.drafts.push(KeyDraft { key, version, state: CrdtState::default() });
+                self.bytes += before;
                 version
             }
         };
-        drafts.bytes = (drafts.bytes + state.bytes()).saturating_sub(before);
-        drafts.drafts[position].state = state;
+        self.bytes = (self.bytes + state.bytes()).saturating_sub(before);
+        self.drafts[position].state = state;
         Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
     }
 
@@ -124,7 +129,7 @@ impl ApReplica {
     async fn current_crdt_state(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
         // Check pending entries first: one that is no longer pending is in the rows.
         let pending = self.pending_entries.get(key);
-        let row = self.get_entry(key.clone()).await.map_err(|error| self.append_error(error))?;
+        let row = self.core.get_entry(key.clone()).await.map_err(|error| append_error(self.core, error))?;
         let entry = match (pending, row) {
             (Some(pending), Some(row)) => Some(pending.merge(row)),
             (pending, row) => pending.or(row),
@@ -134,8 +139,8 @@ impl ApReplica {
 
     /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is
     /// kept and may only shrink.
-    fn check_size(&self, rule: MergeRule, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
-        let bytes_max = self.config().ap.value_bytes_max;
+    fn check_size(&self, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
+        let (rule, bytes_max) = (self.rule, self.core.config().ap.value_bytes_max);
         if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
             return Err(Refused::OverLimit {
                 field: "siblings",
@@ -157,11 +162,9 @@ impl ApReplica {
         }
         Ok(())
     }
-}
 
-impl RecordDraft {
     fn into_record(self) -> ApRecord {
-        let RecordDraft { rule, first, drafts, .. } = self;
+        let CrdtPlanner { rule, first, drafts, .. } = self;
         let writes = (first.number..).zip(drafts).map(|(number, KeyDraft { key, version, state })| ApWrite {
             key,
             entry: Entry::from_crdt(rule, version, number, &state),

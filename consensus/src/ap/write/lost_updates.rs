@@ -8,8 +8,8 @@
 //! **Invariant.** The count is a lower bound. A write is counted once, and only with such proof. Overwrites through the
 //! same coordinator and counts lost in a crash are not included.
 
-use crate::ap::replica::ApReplica;
 use kvorum_api::Version;
+use kvorum_storage::ap_shard::ApShard;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
@@ -21,6 +21,14 @@ const REMEMBERED_MAX: usize = 10_000;
 pub(crate) struct LostUpdates(Mutex<BTreeSet<Version>>);
 
 impl LostUpdates {
+    /// Counts those of `versions` that this node coordinated as lost updates of `shard`.
+    pub(crate) fn record(&self, shard: &ApShard, versions: impl Iterator<Item = Version>) {
+        let lost = self.count(versions.filter(|version| version.actor.node == shard.spec().node));
+        if lost > 0 {
+            shard.add_lost_updates(lost);
+        }
+    }
+
     /// Returns how many of these had not been counted yet.
     fn count(&self, lost: impl IntoIterator<Item = Version>) -> u64 {
         let mut known = self.0.lock();
@@ -32,17 +40,6 @@ impl LostUpdates {
             }
         }
         count
-    }
-}
-
-impl ApReplica {
-    /// Counts those of `versions` that this node coordinated as lost updates.
-    pub(crate) fn count_lost_updates(&self, versions: impl Iterator<Item = Version>) {
-        let own = versions.filter(|version| version.actor.node == self.shared.me());
-        let lost = self.lost_updates.count(own);
-        if lost > 0 {
-            self.shard.add_lost_updates(lost);
-        }
     }
 }
 

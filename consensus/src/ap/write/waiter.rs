@@ -8,8 +8,11 @@ use super::{
     ack_tracker::{AckStatus, AckTracker},
     queue::WriteResults,
 };
-use crate::{ap::replica::ApReplica, replicator::WriteResult};
-use kvorum_api::{Dot, Version, VersionVector, WriteAck, WriteError};
+use crate::{
+    ap::{read::replicated_dots::session_vector, replica_core::ReplicaCore},
+    replicator::WriteResult,
+};
+use kvorum_api::{Dot, Receipt, Version, VersionVector, WriteAck, WriteError};
 use kvorum_storage::{
     OperationResult, Outcome,
     command::{OperationStatus, Previous},
@@ -56,16 +59,14 @@ impl Waiter {
         let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));
         let _ = self.responder.send(results.collect());
     }
-}
 
-impl ApReplica {
     /// Responds according to the acknowledgements counted.
-    pub(crate) fn respond(&self, waiter: Waiter, acks: &AckTracker) {
-        let (ack, shard) = (waiter.ack, self.shard_id());
+    pub(crate) fn respond(self, core: &ReplicaCore, acks: &AckTracker) {
+        let (ack, shard) = (self.ack, core.shard_id());
         if acks.status(ack) == AckStatus::Failed {
             let (durable, replicas) = acks.acked_and_total(ack);
             let why = acks.last_error().to_owned();
-            return waiter.fail(|version| WriteError::NotAcknowledged {
+            return self.fail(|version| WriteError::NotAcknowledged {
                 shard,
                 ack,
                 durable,
@@ -74,35 +75,39 @@ impl ApReplica {
                 why: why.clone(),
             });
         }
-        let seen = self.seen_by_writer(&waiter.writes);
-        let writes = waiter.writes.into_iter();
-        let results = writes.map(|write| write.map(|planned| self.write_result(ack, planned, &seen, acks)));
-        let _ = waiter.responder.send(results.collect());
+        let seen = self.session_vector(core);
+        let writes = self.writes.into_iter();
+        let results = writes.map(|write| write.map(|planned| write_result(core, ack, planned, &seen, acks)));
+        let _ = self.responder.send(results.collect());
     }
 
-    /// The writer's session vector, once these writes have been applied locally.
-    pub(crate) fn seen_by_writer(&self, writes: &[Result<PlannedWrite, WriteError>]) -> VersionVector {
-        let mut seen = self.session_vector(&self.shard.vector(), None);
-        let own = writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
+    /// The writer's session vector, once its writes have been applied locally.
+    pub(crate) fn session_vector(&self, core: &ReplicaCore) -> VersionVector {
+        let mut seen = session_vector(core, &core.shard.vector(), None);
+        let own = self.writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
         own.for_each(|dot| seen.add(dot));
         seen
     }
+}
 
-    pub(crate) fn write_result(
-        &self,
-        ack: WriteAck,
-        planned: PlannedWrite,
-        seen: &VersionVector,
-        acks: &AckTracker,
-    ) -> WriteResult {
-        let PlannedWrite { version, number, .. } = planned;
-        let result = OperationResult {
-            status: OperationStatus::Applied,
-            previous: Previous::NotRequested,
-            number,
-            version: Some(version),
-        };
-        let outcome = Outcome::Written { applied: true, repeated: false, results: vec![result] };
-        WriteResult { outcome, receipt: self.write_receipt(ack, version, seen.clone(), acks.durable()) }
-    }
+/// The result and receipt of an acknowledged write.
+pub(crate) fn write_result(
+    core: &ReplicaCore,
+    ack: WriteAck,
+    planned: PlannedWrite,
+    seen: &VersionVector,
+    acks: &AckTracker,
+) -> WriteResult {
+    let PlannedWrite { version, number, .. } = planned;
+    let result = OperationResult {
+        status: OperationStatus::Applied,
+        previous: Previous::NotRequested,
+        number,
+        version: Some(version),
+    };
+    let outcome = Outcome::Written { applied: true, repeated: false, results: vec![result] };
+    let at_risk = Some(core.config().ap.interval).filter(|interval| !interval.is_zero());
+    let durable_replicas = if at_risk.is_some() { 0 } else { acks.durable() as u32 };
+    let receipt = Receipt { ack: Some(ack), durable_replicas, at_risk, ..core.receipt(Some(version), seen.clone()) };
+    WriteResult { outcome, receipt }
 }

@@ -1,0 +1,310 @@
+//! The state that all parts of an AP replica share: configuration, log and rows, and the link to its peers.
+//!
+//! **Invariant.** All dots and versions of this boot are issued from here, in order, and only for records the log
+//! accepted, even if the shard left the node and returned.
+
+use super::{
+    codec::{ReplyHeader, decode_vector, encode_vector},
+    error::ApError,
+    log::{ApLog, ApplyResult},
+    read::replicated_dots::ReplicatedDots,
+    repair::hinted_handoff::HintTracker,
+    write::{dot_allocator::DotAllocator, lost_updates::LostUpdates},
+};
+use crate::{
+    config::ShardConfig,
+    metadata::ReplicaState,
+    net::{
+        message::{CallError, MessageKind, Outgoing},
+        transport::Lane,
+    },
+    replicas::NodeContext,
+};
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use kvorum_api::{GroupId, LogPosition, Mode, NodeId, Receipt, ReplicaId, ShardId, Stamp, Version, VersionVector};
+use kvorum_storage::{
+    Entry, StorageError,
+    ap_shard::{ApLookup, ApRecord, ApShard, DurableMarks},
+};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::timeout,
+};
+
+/// Write rounds in flight to the local disk. A few large rounds are faster than many small ones.
+pub(super) const INFLIGHT_ROUNDS_MAX: u32 = 2;
+
+/// The epoch reported by a replica that may have lost acknowledged writes. It matches no real epoch, so the response
+/// counts towards no quorum.
+const INELIGIBLE_EPOCH: u64 = 0;
+
+/// How long a request waits for the local map to reach the request's epoch.
+const MAP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const FETCH_VECTOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The address of another replica of the shard.
+pub(crate) type Peer = (ReplicaId, NodeId);
+
+/// What the write, read, repair, GC and reconfiguration parts of a replica share.
+pub(crate) struct ReplicaCore {
+    pub(super) node: Arc<NodeContext>,
+    pub(super) id: ReplicaId,
+    pub(super) shard: Arc<ApShard>,
+    pub(super) log: Arc<ApLog>,
+    pub(super) allocator: Arc<DotAllocator>,
+    /// One permit per write round in flight to the local log.
+    pub(super) rounds: Arc<Semaphore>,
+    pub(super) hints: HintTracker,
+    pub(super) replicated_dots: ReplicatedDots,
+    pub(super) lost_updates: LostUpdates,
+    /// Whether a joining replica has caught up. Set by `Reconfiguration`.
+    pub(super) has_caught_up: AtomicBool,
+    /// Whether the replica may still lack writes that the previous boot acknowledged. Set by `RestartRecovery`.
+    pub(super) needs_repair: AtomicBool,
+    pub(super) stop_reason: OnceLock<String>,
+    pub(super) config: ArcSwap<ShardConfig>,
+    /// Epoch of the newest applied map.
+    pub(super) epoch: watch::Sender<u64>,
+}
+
+impl ReplicaCore {
+    /// Continues after log record `last`, up to which everything is applied.
+    pub(super) fn new(
+        node: Arc<NodeContext>,
+        config: ShardConfig,
+        id: ReplicaId,
+        shard: Arc<ApShard>,
+        last: u64,
+    ) -> Self {
+        let allocator = node.issued.of(config.shard);
+        allocator.observe(shard.highest());
+        let peers = others(&config, node.me()).map(|(replica, _)| replica);
+        ReplicaCore {
+            log: ApLog::new(node.clone(), shard.clone(), last, config.ap.interval),
+            hints: HintTracker::new(node.clone(), shard.clone(), peers, last),
+            node,
+            id,
+            shard,
+            allocator,
+            rounds: Arc::new(Semaphore::new(INFLIGHT_ROUNDS_MAX as usize)),
+            replicated_dots: ReplicatedDots::default(),
+            lost_updates: LostUpdates::default(),
+            has_caught_up: AtomicBool::new(false),
+            needs_repair: AtomicBool::new(false),
+            stop_reason: OnceLock::new(),
+            epoch: watch::Sender::new(config.settings.epoch),
+            config: ArcSwap::from_pointee(config),
+        }
+    }
+
+    pub(super) fn shard_id(&self) -> ShardId {
+        self.shard.spec().shard
+    }
+
+    pub(super) fn config(&self) -> Arc<ShardConfig> {
+        self.config.load_full()
+    }
+
+    /// The shard's other replicas, including joining and leaving ones.
+    pub(super) fn others(&self) -> Vec<Peer> {
+        others(&self.config.load(), self.node.me()).collect()
+    }
+
+    /// Waits until the applied map has at least this epoch. Returns false on timeout.
+    pub(super) async fn wait_for_epoch(&self, epoch: u64, wait_timeout: Duration) -> bool {
+        let mut epochs = self.epoch.subscribe();
+        matches!(timeout(wait_timeout, epochs.wait_for(|known| *known >= epoch)).await, Ok(Ok(_)))
+    }
+
+    /// Whether this replica is a member, joining or leaving, according to the map.
+    pub(super) fn replica_state(&self) -> ReplicaState {
+        let config = self.config.load();
+        config.replicas.iter().find(|row| row.replica == self.id).map_or(ReplicaState::Member, |row| row.state)
+    }
+
+    /// Whether this replica has entered the joint quorum of the current epoch.
+    pub(super) fn is_joint(&self) -> bool {
+        self.shard.marks().joint_epoch >= self.config.load().settings.epoch
+    }
+
+    /// Whether this replica may serve reads. A joining replica may once it has caught up.
+    pub(super) fn is_ready(&self) -> bool {
+        self.replica_state() != ReplicaState::Joining || self.has_caught_up.load(Ordering::Acquire)
+    }
+
+    /// Whether this replica is leaving and has stopped coordinating.
+    pub(super) fn has_left(&self) -> bool {
+        self.replica_state() == ReplicaState::Leaving && self.is_joint()
+    }
+
+    /// Whether writes are acknowledged before they are durable.
+    pub(super) fn is_async_durable(&self) -> bool {
+        !self.config().ap.interval.is_zero()
+    }
+
+    /// Whether this replica still has every write it acknowledged.
+    pub(super) fn is_quorum_eligible(&self) -> bool {
+        !self.needs_repair.load(Ordering::Acquire)
+    }
+
+    /// Why the replica was stopped, if it was.
+    pub(super) fn stop_reason(&self) -> Option<&str> {
+        self.stop_reason.get().map(String::as_str)
+    }
+
+    /// Makes later stamps exceed `stamp`, so that a write wins over those it follows.
+    pub(super) fn observe(&self, stamp: Stamp) {
+        self.allocator.observe(stamp);
+        // Propagates the stamp to other shards and nodes too. The HLC ignores one that is beyond the allowed skew.
+        let _ = self.node.hlc.observe(stamp);
+    }
+
+    /// A stamp above everything seen in this shard, and above the GC fence.
+    pub(super) fn next_stamp(&self) -> Stamp {
+        self.node.hlc.now().max(self.allocator.highest().max(self.shard.marks().gc_fence).next())
+    }
+
+    /// Runs storage work that may block.
+    pub(super) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&ApShard) -> T + Send + 'static) -> T {
+        let shard = self.shard.clone();
+        self.node.env.blocking.run(move || work(&shard)).await
+    }
+
+    /// The local entry, including a tombstone or an expired one.
+    pub(super) async fn get_entry(&self, key: Bytes) -> Result<Option<Entry>, StorageError> {
+        match self.shard.entry_cached(&key)? {
+            ApLookup::Known(entry) => Ok(entry),
+            ApLookup::WouldBlock => self.blocking(move |shard| shard.entry(&key)).await,
+        }
+    }
+
+    /// Reads the local entries, including tombstones and expired ones. Cache misses go to disk in one blocking call.
+    pub(super) async fn look_up_all(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>, StorageError> {
+        let (mut entries, mut absent) = (Vec::with_capacity(keys.len()), Vec::new());
+        let found = self.shard.entries_cached(&keys)?;
+        for ((key, found), index) in keys.into_iter().zip(found).zip(0..) {
+            entries.push(match found {
+                ApLookup::Known(entry) => entry,
+                ApLookup::WouldBlock => {
+                    absent.push((index, key));
+                    None
+                }
+            });
+        }
+        if !absent.is_empty() {
+            let read = move |shard: &ApShard| {
+                let read = absent.into_iter().map(|(index, key): (usize, Bytes)| Ok((index, shard.entry(&key)?)));
+                read.collect::<Result<Vec<_>, StorageError>>()
+            };
+            self.blocking(read).await?.into_iter().for_each(|(index, entry)| entries[index] = entry);
+        }
+        Ok(entries)
+    }
+
+    /// Logs a record from a coordinator or from repair, and returns once it is durable and applied. Records no hints:
+    /// the coordinator is responsible for the other replicas. On a full disk only deletes are accepted.
+    pub(super) async fn persist_record(&self, record: ApRecord, bytes: Bytes) -> ApplyResult {
+        let has_values = record.writes.iter().any(|write| !write.entry.is_deleted());
+        if has_values && let Some(why) = self.node.health.causes().disk_full {
+            return Err(StorageError::DiskFull(why));
+        }
+        if let Some(highest) = record.writes.iter().map(|write| write.entry.version.stamp).max() {
+            self.observe(highest);
+        }
+        let appended = self.log.append(record, bytes).await?;
+        self.hints.ack_for_all_peers(appended.index);
+        appended.applied().await
+    }
+
+    /// Logs `marks` and syncs the log, even under interval durability.
+    pub(super) async fn log_marks(&self, marks: DurableMarks) -> Result<(), StorageError> {
+        let record = ApRecord { marks, ..ApRecord::default() };
+        let bytes = record.encode();
+        self.persist_record(record, bytes).await?;
+        self.log.sync().await
+    }
+
+    /// Persists `marks` while no write round is in flight to the local log. Later rounds see the marks, and earlier
+    /// ones are in the version vector when this returns.
+    pub(super) async fn persist_marks(&self, marks: DurableMarks) -> Result<(), ApError> {
+        let mut merged = self.shard.marks();
+        merged.join(marks);
+        if merged == self.shard.marks() {
+            // The marks may have been applied before they were synced.
+            return Ok(self.log.sync().await?);
+        }
+        let _no_writes = self.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await?;
+        Ok(self.log_marks(marks).await?)
+    }
+
+    /// Sends one RPC to another replica. Fails at once if its node is considered down.
+    pub(super) async fn send(
+        &self,
+        kind: MessageKind,
+        lane: Lane,
+        (to_replica, to): Peer,
+        payload: Bytes,
+        rpc_timeout: Duration,
+    ) -> Result<Bytes, CallError> {
+        if self.node.liveness.is_lost(to) {
+            return Err(CallError::Unreachable(format!("node {to} is lost")));
+        }
+        let (group, from_replica) = (GroupId::from(self.shard_id()), self.id);
+        let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: rpc_timeout };
+        self.node.peers.call(message).await
+    }
+
+    /// Requests the peer's version vector.
+    pub(super) async fn fetch_vector(&self, peer: Peer, own: &VersionVector) -> Result<VersionVector, ApError> {
+        let request = encode_vector(own);
+        let theirs = self.send(MessageKind::GetVector, Lane::Control, peer, request, FETCH_VECTOR_TIMEOUT).await?;
+        let theirs = decode_vector(theirs)?;
+        self.replicated_dots.merge_peer_vector(self.node.actor, &theirs);
+        Ok(theirs)
+    }
+
+    /// Builds the header that decides which quorum a response counts towards. Call it after the operation completed.
+    /// Waits briefly if the local map is older than `epoch`.
+    pub(super) async fn reply_header(&self, epoch: u64) -> ReplyHeader {
+        if epoch > 0 {
+            self.wait_for_epoch(epoch, MAP_WAIT_TIMEOUT).await;
+        }
+        let epoch = if self.is_quorum_eligible() { self.config().settings.epoch } else { INELIGIBLE_EPOCH };
+        ReplyHeader { epoch, is_joint: self.is_joint() }
+    }
+
+    /// The receipt fields common to reads and writes.
+    pub(super) fn receipt(&self, version: Option<Version>, seen: VersionVector) -> Receipt {
+        let config = self.config.load();
+        Receipt {
+            mode: Mode::Ap,
+            level: None,
+            ack: None,
+            shard: config.shard,
+            epoch: config.settings.epoch,
+            incarnation: config.incarnation,
+            node: self.node.me(),
+            version,
+            position: LogPosition::default(),
+            seen,
+            staleness: None,
+            durable_replicas: 0,
+            at_risk: None,
+            stamp: self.node.hlc.now_advertised(),
+        }
+    }
+}
+
+/// The replicas of `config` on nodes other than `me`.
+pub(super) fn others(config: &ShardConfig, me: NodeId) -> impl Iterator<Item = Peer> + '_ {
+    config.replicas.iter().filter(move |row| row.node != me).map(|row| row.address())
+}
