@@ -13,15 +13,12 @@
 #[path = "../tests/support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the tests use the rest of it")]
 mod support;
-#[path = "../tests/replicas/fixture.rs"]
-#[allow(dead_code, reason = "the tests use the rest of the fixture")]
-mod town;
 
 use kvorum_api::ShardId;
 use kvorum_consensus::node::Timing;
 use std::{fs, time::Duration};
+use support::{Setup, TestCluster, map_of};
 use tokio::time::{Instant, sleep};
-use town::{TestCluster, map_of};
 
 /// The same allocator as the server.
 #[global_allocator]
@@ -72,7 +69,7 @@ async fn report(cluster: &TestCluster, what: &str, empty_kib: u64, groups: u64) 
 async fn main() {
     let groups: u64 = std::env::args().nth(1).and_then(|count| count.parse().ok()).unwrap_or(1_000);
     let timing = Timing { hibernate_after: Duration::from_secs(1), ..Timing::default() };
-    let mut cluster = TestCluster::bootstrapped_with(1, timing).await;
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| cluster.timing = timing).await;
     wait_all_hibernated(&cluster).await;
     let empty_kib = used_kib(&cluster);
     report(&cluster, "one group", empty_kib, 1).await;

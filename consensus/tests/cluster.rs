@@ -4,10 +4,10 @@
 //! ```text
 //!   cp_group   one Raft group of three replicas, without whole nodes
 //!   node       three whole nodes with one shard
-//!   groups     nodes that hold many shards, most of them hibernated
+//!   replicas   nodes that hold many shards, most of them hibernated
 //!   ap         three nodes with one leaderless shard
 //!   metadata   nodes with a real metadata group
-//!   support    simulated machines and network
+//!   support    the cluster fixture, simulated machines and network
 //! ```
 
 mod ap;

@@ -43,20 +43,13 @@ impl Changelog {
     /// One round of upkeep.
     pub(super) async fn maintain(&self) -> Result<(), StorageError> {
         self.configure().await?;
-        let (context, until) = (&self.core.node, Instant::now() + TRIM_TIME_MAX);
-        let keep_from_ms =
-            context.hlc.physical_ms().saturating_sub(context.size_limits.change_age_max.as_millis() as u64);
+        let (node, until) = (&self.core.node, Instant::now() + TRIM_TIME_MAX);
+        let keep_from_ms = node.hlc.physical_ms().saturating_sub(node.size_limits.change_age_max.as_millis() as u64);
         while self.core.config().ap.changes.is_some() && Instant::now() < until {
             let (shard, bytes_max) =
-                (self.core.shard.clone(), context.health.changelog_bytes_max(context.size_limits.change_bytes_max));
-            if !context
-                .env
-                .blocking
-                .maintenance()
-                .run(move || shard.trim_changelog(keep_from_ms, bytes_max))
-                .await?
-                .more
-            {
+                (self.core.shard.clone(), node.health.changelog_bytes_max(node.size_limits.change_bytes_max));
+            let trim = move || shard.trim_changelog(keep_from_ms, bytes_max);
+            if !node.env.blocking.maintenance().run(trim).await?.more {
                 break;
             }
         }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 const INTERVAL_MS: u32 = 1_000;
 
 async fn async_durable_cluster() -> ApCluster {
-    let mut cluster = ApCluster::empty().await;
+    let mut cluster = ApCluster::empty();
     cluster.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.interval_ms = INTERVAL_MS);
     cluster.start_all().await;
     sleep(Duration::from_secs(1)).await;
@@ -54,11 +54,11 @@ async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired()
     wait_until("3 is lost", || cluster.nodes[&1].liveness().is_lost(NodeId(3))).await;
     stall(&cluster, &[2], true);
     cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
-    cluster.0.crash(2).await;
+    cluster.crash(2).await;
     cluster.machines[&2].journal.stall(false);
     cluster.network.heal();
     cluster.network.cut(&[1]);
-    cluster.0.start(2).await;
+    cluster.start(2).await;
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.get(2, "k", ReadLevel::One).await.unwrap(), None, "it is lost here");
     assert_eq!(cluster.get(2, "old", ReadLevel::One).await.unwrap().as_deref(), Some("v"));
@@ -78,9 +78,9 @@ async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired()
 async fn replica_counts_at_once_after_clean_shutdown() {
     let mut cluster = async_durable_cluster().await;
     cluster.put(1, "k", "v", WriteAck::All).await.unwrap();
-    cluster.0.stop(2).await;
+    cluster.stop(2).await;
     cluster.network.cut(&[1]);
-    cluster.0.start(2).await;
+    cluster.start(2).await;
     wait_until("nodes 2 and 3 are connected", || !cluster.nodes[&3].liveness().is_lost(NodeId(2))).await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(cluster.get(2, "k", ReadLevel::Quorum).await.unwrap().as_deref(), Some("v"));
@@ -95,7 +95,7 @@ async fn replicas_converge_after_all_lose_power() {
     stall(&cluster, &[1, 2, 3], true);
     cluster.put(1, "young", "v", WriteAck::Quorum).await.unwrap();
     for id in 1..=3 {
-        cluster.0.crash(id).await;
+        cluster.crash(id).await;
         cluster.machines[&id].journal.stall(false);
     }
     cluster.start_all().await;

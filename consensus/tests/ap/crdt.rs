@@ -95,8 +95,8 @@ async fn increments_across_a_partition_add_up_after_healing() {
     cluster.wait_converged().await;
     assert_eq!(cluster.values(2, "n", ReadLevel::One).await, ["23"]);
     // A new boot counts under its own actor.
-    cluster.0.crash(1).await;
-    cluster.0.start(1).await;
+    cluster.crash(1).await;
+    cluster.start(1).await;
     cluster.write(1, increment("n", 1), WriteAck::One).await.unwrap();
     cluster.wait_converged().await;
     assert_eq!(cluster.values(3, "n", ReadLevel::All).await, ["24"]);
@@ -188,7 +188,7 @@ async fn counter_sum_is_correct_under_random_faults() {
         for _ in 0..STEPS {
             let node = rng.random_range(1..=3);
             match rng.random_range(0..20) {
-                0 if cluster.nodes.len() == 3 => cluster.0.crash(node).await,
+                0 if cluster.nodes.len() == 3 => cluster.crash(node).await,
                 1 | 2 => cluster.start_all().await,
                 3 => cluster.network.isolate(node),
                 4 => cluster.network.cut_pair(node, node % 3 + 1),

@@ -1,25 +1,34 @@
 //! Test fixture: three nodes that hold one AP shard.
 
-use crate::{
-    replicas::fixture::{SHARD, TestCluster},
-    support::{WAIT_TIMEOUT, context, put},
-};
+use crate::support::{SHARD, Setup, TestCluster, WAIT_TIMEOUT, context, keyspace_of, put, text_of};
 use bytes::Bytes;
 use kvorum_api::{MergeRule, Mode, ReadError, ReadLevel, Receipt, SessionToken, WriteAck, WriteError};
 use kvorum_consensus::{
     Replicator as _, RequestContext, WriteResult, ap::ApReplica, metadata::ShardStage, replicator::ReadResult,
 };
 use kvorum_storage::{Condition, Entry, Operation, WriteCommand};
-use std::{collections::BTreeMap, ops::Deref, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, DerefMut},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
-pub struct ApCluster(pub TestCluster);
+/// A [`TestCluster`] whose `replica`, `put` and `get` address its AP shard.
+pub struct ApCluster(TestCluster);
 
 impl Deref for ApCluster {
     type Target = TestCluster;
 
     fn deref(&self) -> &TestCluster {
         &self.0
+    }
+}
+
+impl DerefMut for ApCluster {
+    fn deref_mut(&mut self) -> &mut TestCluster {
+        &mut self.0
     }
 }
 
@@ -35,8 +44,7 @@ pub fn with_ack(ack: WriteAck) -> RequestContext {
 
 /// The context of a session that has seen `receipt`.
 pub fn session_after(receipt: &Receipt) -> RequestContext {
-    let keyspace = crate::replicas::fixture::keyspace_of(SHARD);
-    RequestContext { session: Some(SessionToken::of(keyspace, receipt)), ..context(5_000) }
+    RequestContext { session: Some(SessionToken::of(keyspace_of(SHARD), receipt)), ..context(5_000) }
 }
 
 impl ApCluster {
@@ -45,34 +53,23 @@ impl ApCluster {
     }
 
     pub async fn with_merge_rule(rule: MergeRule) -> Self {
-        let mut cluster = ApCluster::empty().await;
+        let mut cluster = ApCluster::empty();
         cluster.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.merge = rule);
-        for id in 1..=3 {
-            cluster.0.start(id).await;
-        }
+        cluster.start_all().await;
         // Wait for the handshakes.
         sleep(Duration::from_secs(1)).await;
         cluster
     }
 
     /// A cluster with no node started.
-    pub async fn empty() -> Self {
-        let inner = TestCluster::empty(1).await;
+    pub fn empty() -> Self {
+        let inner = TestCluster::new(Setup::Shards(1));
         {
             let mut map = inner.map.lock();
             map.keyspaces.values_mut().for_each(|keyspace| keyspace.mode = Mode::Ap);
             map.shards.values_mut().for_each(|shard| shard.stage = ShardStage::Ready);
         }
         ApCluster(inner)
-    }
-
-    /// Starts the nodes that are not running.
-    pub async fn start_all(&mut self) {
-        for id in 1..=3 {
-            if !self.nodes.contains_key(&id) {
-                self.0.start(id).await;
-            }
-        }
     }
 
     pub fn replica(&self, id: u64) -> Arc<ApReplica> {
@@ -99,9 +96,7 @@ impl ApCluster {
 
     /// The value under a key.
     pub async fn get(&self, id: u64, key: &str, level: ReadLevel) -> Result<Option<String>, ReadError> {
-        let found = self.read(id, key, level, context(5_000)).await?;
-        let value = found.entry.and_then(|entry| entry.value);
-        Ok(value.map(|value| String::from_utf8(value.to_vec()).expect("test values are UTF-8")))
+        self.read(id, key, level, context(5_000)).await.map(text_of)
     }
 
     /// Everything that a replica holds, tombstones included.

@@ -1,7 +1,7 @@
 //! Tests of log purging in an AP replica.
 
 use super::fixture::ApCluster;
-use crate::replicas::fixture::SHARD;
+use crate::support::SHARD;
 use kvorum_api::{GroupId, WriteAck};
 use kvorum_storage::{Engine as _, Journal as _};
 use std::time::Duration;
@@ -22,8 +22,8 @@ async fn log_is_purged_once_flushed_and_acknowledged() {
     let (first, last) =
         entries(&cluster).expect("the last record's acknowledgement is persisted only with the next batch");
     assert!(first > 290 && last >= 300, "{first} to {last}");
-    cluster.0.crash(1).await;
-    cluster.0.start(1).await;
+    cluster.crash(1).await;
+    cluster.start(1).await;
     cluster.wait_converged().await;
     assert_eq!(cluster.entries(1).len(), 7);
 }

@@ -42,10 +42,10 @@ async fn both_sides_of_a_partition_serve_and_agree_afterwards() {
 async fn delete_during_downtime_is_not_undone() {
     let mut cluster = ApCluster::start_lww().await;
     cluster.put(3, "k", "v", WriteAck::All).await.unwrap();
-    cluster.0.crash(3).await;
+    cluster.crash(3).await;
     cluster.write(1, delete("k"), WriteAck::Quorum).await.unwrap();
     sleep(Duration::from_secs(60)).await;
-    cluster.0.start(3).await;
+    cluster.start(3).await;
     assert_eq!(cluster.get(3, "k", ReadLevel::One).await.unwrap().as_deref(), Some("v"), "it has just come back");
     cluster.wait_converged().await;
     for id in 1..=3 {
@@ -62,13 +62,13 @@ async fn hints_survive_coordinator_crash() {
     for number in 0..50 {
         cluster.put(1, &format!("k{number}"), "v", WriteAck::Quorum).await.unwrap();
     }
-    cluster.0.crash(1).await;
+    cluster.crash(1).await;
     // Node 2 stays down too, so only the coordinator's hints can deliver the writes.
-    cluster.0.crash(2).await;
+    cluster.crash(2).await;
     cluster.network.heal();
-    cluster.0.start(1).await;
+    cluster.start(1).await;
     wait_until("the hints are replayed", || cluster.entries(3).len() == 50).await;
-    cluster.0.start(2).await;
+    cluster.start(2).await;
     cluster.wait_converged().await;
 }
 
@@ -78,12 +78,12 @@ async fn write_reaches_all_replicas_after_coordinator_crash() {
     let mut cluster = ApCluster::start_lww().await;
     cluster.network.cut_pair(1, 3);
     let written = cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
-    cluster.0.crash(1).await;
+    cluster.crash(1).await;
     cluster.network.heal();
     wait_until("the other survivor has it", || !cluster.entries(3).is_empty()).await;
     let session = session_after(&written.receipt);
     assert!(cluster.read(3, "k", ReadLevel::Session, session).await.unwrap().entry.is_some());
-    cluster.0.start(1).await;
+    cluster.start(1).await;
     cluster.wait_converged().await;
 }
 
@@ -134,7 +134,7 @@ async fn partially_replayed_hints_reach_all_replicas() {
     cluster.network.delay(1, 2, Duration::from_millis(100));
     wait_until("a part has arrived", || !cluster.entries(2).is_empty()).await;
     cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
-    cluster.0.crash(1).await;
+    cluster.crash(1).await;
     sleep(Duration::from_secs(1)).await;
     cluster.network.lose_requests(MessageKind::Replicate, 0);
     assert!(cluster.entries(3).is_empty());
@@ -143,7 +143,7 @@ async fn partially_replayed_hints_reach_all_replicas() {
     cluster.network.heal();
     cluster.wait_converged().await;
     assert_eq!(cluster.entries(3).len(), part);
-    cluster.0.start(1).await;
+    cluster.start(1).await;
     cluster.wait_converged().await;
     assert_eq!(cluster.entries(3).len(), 700);
 }

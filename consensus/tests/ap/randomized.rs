@@ -21,11 +21,11 @@ type AckedVersions = BTreeMap<Bytes, Version>;
 async fn step(cluster: &mut ApCluster, rng: &mut SmallRng, acked: &mut AckedVersions) {
     let node = rng.random_range(1..=3);
     match rng.random_range(0..20) {
-        0 if cluster.nodes.len() == 3 => cluster.0.crash(node).await,
+        0 if cluster.nodes.len() == 3 => cluster.crash(node).await,
         1 | 2 => {
             for id in 1..=3 {
                 if !cluster.nodes.contains_key(&id) {
-                    cluster.0.start(id).await;
+                    cluster.start(id).await;
                 }
             }
         }
@@ -62,7 +62,7 @@ async fn no_acknowledged_write_is_lost_and_replicas_converge() {
         cluster.network.lose_replies(MessageKind::Replicate, 0);
         for id in 1..=3 {
             if !cluster.nodes.contains_key(&id) {
-                cluster.0.start(id).await;
+                cluster.start(id).await;
             }
         }
         cluster.wait_converged().await;

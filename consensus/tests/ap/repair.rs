@@ -31,7 +31,7 @@ fn lost_updates(cluster: &ApCluster) -> u64 {
 /// Nodes 1 and 2 are in one zone, 3 is in another.
 #[tokio::test(start_paused = true)]
 async fn local_quorum_needs_no_replica_in_another_zone() {
-    let mut cluster = ApCluster::empty().await;
+    let mut cluster = ApCluster::empty();
     for node in cluster.map.lock().nodes.values_mut() {
         node.zone = if node.node == NodeId(3) { "far" } else { "near" }.to_owned();
     }

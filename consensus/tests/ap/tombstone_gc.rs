@@ -11,10 +11,10 @@ use tokio::time::sleep;
 const GC_GRACE: Duration = Duration::from_secs(30);
 
 async fn cluster_with_short_gc_grace() -> ApCluster {
-    let mut cluster = ApCluster::empty().await;
-    cluster.0.timing = Timing { gc_grace: GC_GRACE, ..Timing::default() };
+    let mut cluster = ApCluster::empty();
+    cluster.timing = Timing { gc_grace: GC_GRACE, ..Timing::default() };
     for id in 1..=3 {
-        cluster.0.start(id).await;
+        cluster.start(id).await;
     }
     sleep(Duration::from_secs(1)).await;
     cluster
@@ -58,11 +58,11 @@ async fn tombstones_are_collected_everywhere_and_gc_goes_idle() {
 async fn down_replica_blocks_gc_and_resurrects_nothing() {
     let mut cluster = cluster_with_short_gc_grace().await;
     cluster.put(3, "k1", "v", WriteAck::All).await.unwrap();
-    cluster.0.crash(3).await;
+    cluster.crash(3).await;
     cluster.write(1, delete("k1"), WriteAck::Quorum).await.unwrap();
     sleep(10 * GC_GRACE).await;
     assert_eq!([rows(&cluster, 1), rows(&cluster, 2)], [1; 2], "the tombstone is still needed");
-    cluster.0.start(3).await;
+    cluster.start(3).await;
     wait_until("the tombstone is collected", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
     cluster.wait_converged().await;
     assert_eq!(cluster.get(3, "k1", ReadLevel::All).await.unwrap(), None);
@@ -78,12 +78,12 @@ async fn gc_watermark_survives_restarts_and_writes_continue() {
             cluster.write(2, delete(&format!("k{number}")), WriteAck::Quorum).await.unwrap();
         }
         let id = 1 + round % 3;
-        cluster.0.crash(id).await;
-        cluster.0.start(id).await;
+        cluster.crash(id).await;
+        cluster.start(id).await;
         sleep(Duration::from_secs(1)).await;
         wait_until("the tombstones are collected", || (1..=3).all(|id| rows(&cluster, id) == 0)).await;
-        cluster.0.crash(id).await;
-        cluster.0.start(id).await;
+        cluster.crash(id).await;
+        cluster.start(id).await;
         sleep(Duration::from_secs(1)).await;
     }
     cluster.put(1, "k1", "again", WriteAck::All).await.unwrap();
@@ -101,8 +101,8 @@ async fn old_actors_are_retired_from_version_vectors() {
         let id = 1 + round % 3;
         let written = cluster.put(id, &format!("k{round}"), "v", WriteAck::Quorum).await.unwrap();
         first.get_or_insert(written.receipt);
-        cluster.0.crash(id).await;
-        cluster.0.start(id).await;
+        cluster.crash(id).await;
+        cluster.start(id).await;
         sleep(Duration::from_secs(1)).await;
     }
     let stale_actors = |id| cluster.replica(id).shard().vector().stale_actor_count();

@@ -16,9 +16,9 @@ use tokio::time::sleep;
 
 /// Three replicas with changelogs, of which the first is cut off.
 async fn partitioned() -> ApCluster {
-    let mut table = ApCluster::empty().await;
+    let mut table = ApCluster::empty();
     table.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.options.ap_changelog = true);
-    table.0.timing = Timing { gc_grace: Duration::from_secs(30), ..Timing::default() };
+    table.timing = Timing { gc_grace: Duration::from_secs(30), ..Timing::default() };
     table.start_all().await;
     sleep(Duration::from_secs(1)).await;
     table.network.cut(&[1]);

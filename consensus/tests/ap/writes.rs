@@ -172,12 +172,12 @@ async fn session_does_not_depend_on_unreplicated_writes_it_never_read() {
     cluster.put(1, "alone", "v", WriteAck::One).await.unwrap();
     let old = cluster.read(1, "old", ReadLevel::One, context(5_000)).await.unwrap().receipt;
     let alone = cluster.read(1, "alone", ReadLevel::One, context(5_000)).await.unwrap().receipt;
-    cluster.0.crash(1).await;
+    cluster.crash(1).await;
     let found = cluster.read(2, "old", ReadLevel::Session, session_after(&old)).await.unwrap();
     assert!(found.entry.is_some());
     let refused = cluster.read(2, "old", ReadLevel::Session, session_after(&alone)).await.unwrap_err();
     assert!(matches!(refused, ReadError::SessionNotCovered { .. }), "{refused}");
-    cluster.0.start(1).await;
+    cluster.start(1).await;
     cluster.network.heal();
     cluster.wait_converged().await;
     assert!(cluster.read(2, "old", ReadLevel::Session, session_after(&alone)).await.is_ok());

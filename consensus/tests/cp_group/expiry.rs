@@ -1,6 +1,7 @@
 //! Tests of TTL expiry by logged time.
 
-use super::fixture::{GroupCluster, context, put_with_ttl};
+use super::fixture::GroupCluster;
+use crate::support::{context, put};
 use kvorum_api::ReadLevel;
 use kvorum_consensus::Replicator;
 use std::time::Duration;
@@ -12,7 +13,7 @@ async fn key_expires_on_idle_shard_after_leader_crash() {
     let mut cluster = GroupCluster::bootstrapped().await;
     let leader = cluster.leader().await;
     let written = Instant::now();
-    cluster.group(leader).write(put_with_ttl("k", "v", Some(10_000)), context(5_000)).await.unwrap();
+    cluster.group(leader).write(put("k", "v", Some(10_000)), context(5_000)).await.unwrap();
     cluster.converged().await;
     cluster.crash(leader).await;
     cluster.leader().await;
@@ -36,7 +37,7 @@ async fn first_read_after_idle_period_misses_expired_keys() {
     cluster.start_all().await;
     cluster.bootstrap().await;
     let leader = cluster.leader().await;
-    cluster.group(leader).write(put_with_ttl("k", "v", Some(2_000)), context(5_000)).await.unwrap();
+    cluster.group(leader).write(put("k", "v", Some(2_000)), context(5_000)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(30)).await;
     let local = cluster.get(leader, "k", ReadLevel::Local).await.unwrap();
     assert!(local.entry.is_some(), "the expiry is not logged yet");

@@ -1,6 +1,6 @@
 //! Test fixture: a three-node cluster of bare Raft groups, with in-memory disks and network.
 
-use crate::support::{BEGIN_MS, Machine, Port, Receiver, TestNetwork};
+use crate::support::{BEGIN_MS, Machine, Port, Receiver, TestNetwork, settings, shard_config, text_of};
 pub use crate::support::{context, increment};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -19,12 +19,12 @@ use kvorum_consensus::{
         handshake::Handshake,
         peers::{Incoming, MessageKind, Peers},
     },
-    node::{ApConfig, ShardConfig, SizeLimits, Timing},
+    node::{SizeLimits, Timing},
     replicator::{ReadResult, Role},
 };
 use kvorum_storage::{
     CpShard, WriteCommand,
-    command::{ChangeImages, Settings},
+    command::Settings,
     cp_shard::ShardSpec,
     engine::mem::MemEngine,
     journal::{BatchNumber, Journal, JournalOptions, MemJournal, NODE_GROUP},
@@ -208,18 +208,6 @@ pub struct GroupCluster {
     started_at: Instant,
 }
 
-pub fn settings() -> Settings {
-    Settings {
-        feature_version: 1,
-        images: ChangeImages::Keys,
-        request_window_ms: 600_000,
-        request_outcomes_max: 1_024,
-        range: kvorum_api::PlacementRange::all(),
-        epoch: 1,
-        has_leases: false,
-    }
-}
-
 impl GroupCluster {
     /// Creates a cluster with no node running.
     pub fn new() -> Self {
@@ -295,15 +283,7 @@ impl GroupCluster {
         let context = GroupContext {
             batcher: kvorum_consensus::cp::CrossShardBatcher::new(env.idle_probe.clone(), &timing),
             env,
-            config: ShardConfig {
-                shard: SPEC.shard,
-                keyspace: SPEC.keyspace,
-                incarnation: 0,
-                initial_members: INITIAL_MEMBERS.to_vec(),
-                replicas: kvorum_consensus::metadata::ReplicaRow::members(&INITIAL_MEMBERS),
-                settings: self.settings.clone(),
-                ap: ApConfig::default(),
-            },
+            config: shard_config(SPEC.shard, &INITIAL_MEMBERS, self.settings.clone()),
             actor: Actor { node: NodeId(node), start },
             nodes: Arc::new(ArcSwap::from_pointee(
                 (1..=3).map(|node| (NodeId(node), format!("node{node}:7100"))).collect(),
@@ -408,10 +388,7 @@ impl GroupCluster {
         for _ in 0..100 {
             let leader = self.leader().await;
             if let Ok(result) = self.get(leader, key, ReadLevel::Linearizable).await {
-                return result
-                    .entry
-                    .and_then(|entry| entry.value)
-                    .map(|value| String::from_utf8(value.to_vec()).unwrap());
+                return text_of(result);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -420,9 +397,5 @@ impl GroupCluster {
 }
 
 pub fn put(key: &str, value: &str) -> WriteCommand {
-    put_with_ttl(key, value, None)
-}
-
-pub fn put_with_ttl(key: &str, value: &str, ttl_ms: Option<u64>) -> WriteCommand {
-    crate::support::put(key, value, ttl_ms)
+    crate::support::put(key, value, None)
 }

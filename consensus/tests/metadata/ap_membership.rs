@@ -1,7 +1,7 @@
 //! Tests of AP replica moves: acknowledged writes survive, and the old replica's data is removed.
 
-use super::fixture::{TestCluster, hash, run_command};
-use crate::support::{context, put, wait_until};
+use super::commands::{hash, run_command};
+use crate::support::{TestCluster, context, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{Mode, NodeId, OperatorId, ReadLevel, ShardId, Stamp, WriteAck};
 use kvorum_consensus::{
@@ -66,7 +66,7 @@ impl TestCluster {
     }
 
     /// Whether all replicas have the same version vector and rows.
-    fn is_converged(&self, shard: ShardId) -> bool {
+    fn is_ap_converged(&self, shard: ShardId) -> bool {
         let held = self.ap_holders(shard).into_iter().filter_map(|id| self.ap_replica(id, shard));
         let mut seen = held.map(|replica| {
             let rows =
@@ -117,7 +117,7 @@ async fn a_replica_moves_and_nothing_acknowledged_is_lost() {
     cluster.wait_destroyed(2, shard).await;
     wait_until("the others hold it", || cluster.ap_holders(shard) == BTreeSet::from([1, 3, 4])).await;
     assert_eq!(cluster.nodes[&1].map().shards[&shard].epoch, epoch + 2);
-    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_ap_converged(shard)).await;
     for key in during.iter().map(String::as_str).chain(["before0000", "before0500", "before0999"]) {
         for id in [1, 3, 4] {
             assert!(cluster.has(id, shard, key, ReadLevel::One).await, "{key} on node {id}");
@@ -144,7 +144,7 @@ async fn a_shard_serves_at_every_level_while_its_only_replica_moves() {
         assert!(cluster.put_through(from, shard, &format!("k{number:04}"), WriteAck::All).await);
     }
     // The data transfer cannot finish.
-    cluster.wire.lose_requests(MessageKind::Digest, u32::MAX);
+    cluster.network.lose_requests(MessageKind::Digest, u32::MAX);
     let spec = OperatorSpec::Move { from: NodeId(from), to: NodeId(4) };
     let operator = cluster.start_operator(shard, spec, Origin::User).await;
     sleep(Duration::from_secs(5)).await;
@@ -152,7 +152,7 @@ async fn a_shard_serves_at_every_level_while_its_only_replica_moves() {
     assert!(cluster.put_through(from, shard, "during", WriteAck::Quorum).await);
     assert!(cluster.has(from, shard, "during", ReadLevel::Quorum).await);
     assert!(!cluster.has(4, shard, "k0000", ReadLevel::One).await, "a joining replica serves no reads");
-    cluster.wire.lose_requests(MessageKind::Digest, 0);
+    cluster.network.lose_requests(MessageKind::Digest, 0);
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     cluster.wait_destroyed(from, shard).await;
     cluster.put_with_retry(4, shard, "after", WriteAck::Quorum).await;
@@ -175,7 +175,7 @@ async fn tombstone_gc_pauses_while_replica_joins() {
     cluster.put_with_retry(1, shard, "k", WriteAck::All).await;
     let is_alive = |id: u64| !cluster.nodes[&id].liveness().is_lost(NodeId(4));
     wait_until("the joining node is seen as up", || (1..=3).all(is_alive)).await;
-    cluster.wire.lose_requests(MessageKind::Digest, u32::MAX);
+    cluster.network.lose_requests(MessageKind::Digest, u32::MAX);
     let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
     let first = cluster.ap_replica(1, shard).expect("it stays");
     let key = Bytes::from_static(b"k");
@@ -184,7 +184,7 @@ async fn tombstone_gc_pauses_while_replica_joins() {
     first.write(command, RequestContext { ack: WriteAck::Quorum, ..context(5_000) }).await.expect("it is taken");
     sleep(3 * gc_grace).await;
     assert_eq!(first.shard().marks().gc_watermark, Stamp(0), "a replica is joining");
-    cluster.wire.lose_requests(MessageKind::Digest, 0);
+    cluster.network.lose_requests(MessageKind::Digest, 0);
     cluster.wait_for_operator(operator, OperatorState::Done).await;
     let is_collected = |id| {
         cluster.ap_replica(id, shard).is_some_and(|held| held.shard().entry(&key).expect("in-memory read").is_none())
@@ -202,7 +202,8 @@ async fn permanently_lost_node_is_replaced() {
     wait_until("the loss is seen", || cluster.nodes.values().all(|node| node.liveness().is_lost(NodeId(2)))).await;
     let operator = cluster.start_operator(shard, MOVE, Origin::Repair).await;
     let during = cluster.write_until_finished(shard, operator, &[WriteAck::Quorum]).await;
-    wait_until("the replicas converge", || cluster.ap_holders(shard).len() == 3 && cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.ap_holders(shard).len() == 3 && cluster.is_ap_converged(shard))
+        .await;
     for key in during.iter().map(String::as_str).chain(["k0000", "k0099"]) {
         assert!(cluster.has(4, shard, key, ReadLevel::One).await, "{key}");
     }
@@ -239,14 +240,14 @@ async fn lost_node_is_replaced_while_peer_recovers_from_unclean_restart() {
     for key in ["k0000", "k0099", "after"] {
         assert!(cluster.has(3, shard, key, ReadLevel::Quorum).await, "{key}");
     }
-    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_ap_converged(shard)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_ap_move_is_rolled_back() {
     let (cluster, shard) = TestCluster::with_ap_shard(3).await;
     assert!(cluster.put_through(1, shard, "k", WriteAck::All).await);
-    cluster.wire.lose_requests(MessageKind::EnterJoint, u32::MAX);
+    cluster.network.lose_requests(MessageKind::EnterJoint, u32::MAX);
     let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
     wait_until("the joining replica exists", || cluster.ap_holders(shard).len() == 4).await;
     let via = cluster.nodes.values().next().expect("a node runs");
@@ -255,7 +256,7 @@ async fn cancelled_ap_move_is_rolled_back() {
     assert_eq!(cluster.state_of(operator), OperatorState::Cancelled);
     cluster.wait_destroyed(4, shard).await;
     wait_until("the replicas converge", || {
-        cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_converged(shard)
+        cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_ap_converged(shard)
     })
     .await;
     for key in during.iter().map(String::as_str).chain(["k"]) {
@@ -274,14 +275,14 @@ async fn returning_shard_does_not_reuse_dots() {
         cluster.wait_destroyed(gone, shard).await;
     }
     wait_until("the replicas converge", || {
-        cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_converged(shard)
+        cluster.ap_holders(shard) == BTreeSet::from([1, 2, 3]) && cluster.is_ap_converged(shard)
     })
     .await;
     cluster.put_with_retry(2, shard, "again", WriteAck::All).await;
     for key in ["by2", "by4", "again"] {
         assert!(cluster.has(3, shard, key, ReadLevel::One).await, "{key}");
     }
-    wait_until("the replicas converge", || cluster.is_converged(shard)).await;
+    wait_until("the replicas converge", || cluster.is_ap_converged(shard)).await;
 }
 
 /// Cuts the power after varying numbers of disk writes, on the joining, the leaving and a remaining node.
@@ -294,9 +295,11 @@ async fn ap_move_resumes_after_crash_at_any_point() {
                 assert!(cluster.put_through(1 + number % 3, shard, &format!("k{number:02}"), WriteAck::Quorum).await);
             }
             let operator = cluster.start_operator(shard, MOVE, Origin::User).await;
-            cluster.fail_after_writes(victim, writes);
+            cluster.machines[&victim].journal.fail_after_operations(writes);
             for _ in 0..200 {
-                if cluster.is_out_of_power(victim) || cluster.state_of(operator) == OperatorState::Done {
+                if cluster.machines[&victim].journal.is_out_of_power()
+                    || cluster.state_of(operator) == OperatorState::Done
+                {
                     break;
                 }
                 sleep(Duration::from_millis(50)).await;
@@ -305,7 +308,7 @@ async fn ap_move_resumes_after_crash_at_any_point() {
             sleep(Duration::from_secs(2)).await;
             cluster.start(victim).await;
             cluster.wait_for_operator(operator, OperatorState::Done).await;
-            let is_moved = || cluster.ap_holders(shard) == BTreeSet::from([1, 3, 4]) && cluster.is_converged(shard);
+            let is_moved = || cluster.ap_holders(shard) == BTreeSet::from([1, 3, 4]) && cluster.is_ap_converged(shard);
             wait_until("the replicas converge", is_moved).await;
             for number in 0..40 {
                 let key = format!("k{number:02}");

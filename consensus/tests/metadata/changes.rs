@@ -1,7 +1,7 @@
 //! Tests of bootstrap and metadata commands: a change happens at most once, and its reported effect is true.
 
-use super::fixture::{TestCluster, create, drop_keyspace, hash, run_command};
-use crate::support::{context, wait_until};
+use super::commands::{create, drop_keyspace, hash, run_command};
+use crate::support::{Setup, TestCluster, context, wait_until};
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 #[tokio::test(start_paused = true)]
 async fn three_nodes_bootstrap_metadata_and_initial_keyspaces() {
     let keyspaces = vec![("orders".to_owned(), hash(8)), ("flights".to_owned(), KeyspaceSpec::default())];
-    let mut cluster = TestCluster::empty(3, keyspaces);
+    let mut cluster = TestCluster::new(Setup::Metadata(3));
+    cluster.bootstrap.keyspaces = keyspaces;
     cluster.start(1).await;
     cluster.start(2).await;
     sleep(Duration::from_secs(10)).await;
@@ -34,14 +35,14 @@ async fn three_nodes_bootstrap_metadata_and_initial_keyspaces() {
 
 #[tokio::test(start_paused = true)]
 async fn single_node_bootstraps_alone() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(1)).await;
     run_command(&cluster.nodes[&1], create("orders", 4)).await.unwrap();
     assert_eq!(cluster.nodes[&1].map().keyspace("orders").unwrap().replicas, 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn keyspace_created_through_any_node_reaches_every_map() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     for (id, node) in &cluster.nodes {
         let name = format!("made-by-{id}");
         let reply = run_command(node, create(&name, 8)).await.unwrap();
@@ -81,8 +82,8 @@ async fn take_node_id(node: &Node) -> bool {
 /// A plan made from outdated counters is made again.
 #[tokio::test(start_paused = true)]
 async fn concurrent_change_is_never_overwritten() {
-    let cluster = TestCluster::bootstrapped(3).await;
-    let node = &cluster.nodes[&cluster.wait_for_leader().await];
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
+    let node = &cluster.nodes[&cluster.wait_for_leader(METADATA_SHARD).await];
     let before = node.map().counters;
     let making = async {
         for round in 0..20 {
@@ -105,7 +106,7 @@ async fn concurrent_change_is_never_overwritten() {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_creates_of_one_name_have_one_winner() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     for round in 0..5 {
         let name = format!("round-{round}");
         let made = join_all(cluster.nodes.values().map(|node| run_command(node, create(&name, 2)))).await;
@@ -118,7 +119,7 @@ async fn concurrent_creates_of_one_name_have_one_winner() {
 
 #[tokio::test(start_paused = true)]
 async fn validation_error_survives_forwarding() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let spec = KeyspaceSpec { replicas: Some(5), ..KeyspaceSpec::default() };
     for node in cluster.nodes.values() {
         let command = MetadataCommand::CreateKeyspace { name: "k".to_owned(), spec: spec.clone() };
@@ -130,7 +131,7 @@ async fn validation_error_survives_forwarding() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_keyspace_ids_are_never_reused() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let mut numbers = BTreeSet::new();
     let mut shards = BTreeSet::new();
     for round in 0..6 {
@@ -156,18 +157,18 @@ async fn dropped_keyspace_ids_are_never_reused() {
 /// A node that finds no leader has changed nothing, and reports `Effect::None`.
 #[tokio::test(start_paused = true)]
 async fn minority_fails_commands_without_effect() {
-    let cluster = TestCluster::bootstrapped(3).await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
+    let leader = cluster.wait_for_leader(METADATA_SHARD).await;
     let follower = leader % 3 + 1;
-    cluster.cut(&[follower]);
+    cluster.network.split(&[follower]);
     let error = run_command(&cluster.nodes[&follower], create("alone", 1)).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { effect: Effect::None, .. }), "{error:?}");
     assert!(error.to_string().starts_with("the metadata group is unavailable: node"), "{error}");
-    cluster.cut(&[leader]);
+    cluster.network.split(&[leader]);
     let error = run_command(&cluster.nodes[&leader], create("deposed", 1)).await.unwrap_err();
     assert!(matches!(error, AdminError::Unavailable { effect: Effect::None, .. }), "{error:?}");
     let made = run_command(&cluster.nodes[&follower], create("together", 1)).await.unwrap();
-    cluster.cut(&[]);
+    cluster.network.split(&[]);
     cluster.wait_for_revision(made.revision).await;
     let map = cluster.nodes[&leader].map();
     assert_eq!(map.keyspaces.values().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["together"]);
@@ -176,10 +177,10 @@ async fn minority_fails_commands_without_effect() {
 /// The metadata leader crashes repeatedly. Every result must agree with the final map.
 #[tokio::test(start_paused = true)]
 async fn creates_during_leader_crashes_happen_at_most_once() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let mut results = Vec::new();
     for round in 0..6 {
-        let leader = cluster.wait_for_leader().await;
+        let leader = cluster.wait_for_leader(METADATA_SHARD).await;
         let via = Arc::clone(&cluster.nodes[&(leader % 3 + 1)]);
         let names: Vec<_> = (0..12).map(|number| format!("k-{round}-{number}")).collect();
         let creations = names.iter().enumerate().map(|(at, name)| {
@@ -222,7 +223,7 @@ async fn creates_during_leader_crashes_happen_at_most_once() {
 /// Leaders report their new shards as ready; repeating the report changes nothing.
 #[tokio::test(start_paused = true)]
 async fn new_shards_become_ready_and_report_is_idempotent() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let made = run_command(&cluster.nodes[&1], create("k", 3)).await.unwrap();
     let is_ready = |id| cluster.nodes[&id].map().shards.values().all(|row| row.stage == ShardStage::Ready);
     wait_until("the shards", || (1..=3).all(is_ready)).await;
@@ -237,17 +238,17 @@ async fn new_shards_become_ready_and_report_is_idempotent() {
 /// The others have voted but have no log entry, so openraft would not let them initialize.
 #[tokio::test(start_paused = true)]
 async fn shard_bootstraps_although_first_member_dies_after_votes() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let made = run_command(&cluster.nodes[&1], create("k", 1)).await.unwrap();
     cluster.wait_for_revision(made.revision).await;
-    cluster.wire.lose_requests(MessageKind::Append, u32::MAX);
+    cluster.network.lose_requests(MessageKind::Append, u32::MAX);
     let row = cluster.nodes[&1].map().shards.values().next().unwrap().clone();
     let [first, others @ ..] = [0, 1, 2].map(|index| row.initial_members[index].1.0);
     let status = |id| cluster.nodes[&id].status().replicas.into_iter().find(|replica| replica.shard == row.shard);
     wait_until("the votes", || others.iter().all(|id| status(*id).is_some_and(|replica| replica.term > 0))).await;
     assert!(others.iter().all(|id| status(*id).unwrap().state.applied.position.is_none()));
     cluster.crash(first).await;
-    cluster.wire.lose_requests(MessageKind::Append, 0);
+    cluster.network.lose_requests(MessageKind::Append, 0);
     let is_ready = |cluster: &TestCluster, id| cluster.nodes[&id].map().shards[&row.shard].stage == ShardStage::Ready;
     wait_until("the shard", || is_ready(&cluster, others[0])).await;
     cluster.start(first).await;
@@ -258,7 +259,7 @@ async fn shard_bootstraps_although_first_member_dies_after_votes() {
 /// Holds across restarts and leader changes.
 #[tokio::test(start_paused = true)]
 async fn map_revision_never_decreases() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let mut highest = [0; 4];
     for round in 0..8_u64 {
         let id = round % 3 + 1;
@@ -275,7 +276,7 @@ async fn map_revision_never_decreases() {
             highest[id as usize] = revision;
         }
     }
-    wait_until("the metadata", || cluster.leader().is_some()).await;
+    wait_until("the metadata", || cluster.leader(METADATA_SHARD).is_some()).await;
     let status = cluster.nodes[&1].status();
     assert!(status.replicas.iter().any(|replica| replica.shard == METADATA_SHARD));
 }

@@ -1,7 +1,7 @@
 //! Tests that the replicas of a dropped keyspace are destroyed, and that failures to do so are visible.
 
-use super::fixture::{TestCluster, create, drop_keyspace, run_command};
-use crate::support::wait_until;
+use super::commands::{create, drop_keyspace, run_command};
+use crate::support::{Setup, TestCluster, wait_until};
 use kvorum_api::ShardId;
 use kvorum_consensus::{Node, node::WorkerStatus};
 use kvorum_storage::{
@@ -16,7 +16,7 @@ fn reconcile_worker(node: &Node) -> WorkerStatus {
 
 /// Three nodes, and a shard that every one of them has in its journal.
 async fn with_orders() -> (TestCluster, ShardId) {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     let made = run_command(&cluster.nodes[&1], create("orders", 1)).await.expect("a new name");
     let shard = cluster.nodes[&1].map().shards_of(made.keyspace.expect("it was made"))[0].shard;
     wait_until("the shard is bootstrapped", || {

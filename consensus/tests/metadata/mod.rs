@@ -2,8 +2,8 @@
 
 mod ap_membership;
 mod changes;
+mod commands;
 mod dropping;
-mod fixture;
 mod moves;
 mod nodes;
 mod recovery;

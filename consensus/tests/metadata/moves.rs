@@ -1,8 +1,8 @@
 //! Tests of operators on CP shards: a new replica gets a fresh id, catches up and is promoted before the old one is
 //! destroyed.
 
-use super::fixture::{TestCluster, create, hash, join, run_command, small};
-use crate::support::{context, put, wait_until};
+use super::commands::{create, hash, join, run_command, small};
+use crate::support::{Setup, TestCluster, context, put, text_of, wait_until};
 use kvorum_api::{NodeId, OperatorId, ReadLevel, ReplicaId, ShardId};
 use kvorum_consensus::{
     Replicator as _,
@@ -25,7 +25,7 @@ impl TestCluster {
         let map = ClusterMap::clone(&via.map());
         let own = map.nodes[&id].clone();
         self.saved_maps.insert(id.0, map);
-        self.start_as(id.0, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
+        self.start_with_bootstrap(id.0, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
         let knows = |node: &kvorum_consensus::Node| node.liveness().is_alive(id);
         wait_until("all nodes see the new one", || {
             self.nodes.iter().all(|(known, node)| *known == id.0 || knows(node))
@@ -39,7 +39,8 @@ impl TestCluster {
     }
 
     async fn with_shard_and(initial_members: u64, spec: KeyspaceSpec, limits: SizeLimits) -> (TestCluster, ShardId) {
-        let cluster = TestCluster::bootstrapped_with(initial_members, limits).await;
+        let cluster =
+            TestCluster::bootstrapped_with(Setup::Metadata(initial_members), |cluster| cluster.limits = limits).await;
         let made = MetadataCommand::CreateKeyspace { name: "orders".to_owned(), spec };
         let made = run_command(&cluster.nodes[&1], made).await.expect("it can be made");
         cluster.wait_for_revision(made.revision).await;
@@ -75,8 +76,7 @@ impl TestCluster {
 
     async fn read_on(&self, id: u64, shard: ShardId, key: &str) -> Option<String> {
         let replica = self.nodes[&id].replica(shard)?;
-        let found = replica.get(key.to_owned().into(), ReadLevel::Local, context(1_000)).await.ok()?;
-        Some(String::from_utf8(found.entry?.value?.to_vec()).expect("text"))
+        text_of(replica.get(key.to_owned().into(), ReadLevel::Local, context(1_000)).await.ok()?)
     }
 
     async fn operate(&self, shard: ShardId, spec: OperatorSpec) -> OperatorId {
@@ -98,16 +98,6 @@ impl TestCluster {
 
     pub async fn wait_for_operator(&self, operator: OperatorId, state: OperatorState) {
         wait_until("the operator's end", || self.state_of(operator) == state).await;
-    }
-
-    /// Whether all replicas of the group are hibernated.
-    fn is_hibernated(&self, shard: ShardId) -> bool {
-        let mut held = self.nodes.values().filter_map(|node| node.replica(shard));
-        held.all(|replica| replica.status().role == Role::Closed)
-    }
-
-    async fn wait_hibernated(&self, shard: ShardId) {
-        wait_until("the group hibernates", || self.is_hibernated(shard)).await;
     }
 
     fn is_destroyed(&self, id: u64, shard: ShardId) -> bool {
@@ -366,14 +356,14 @@ async fn cancelled_move_is_rolled_back() {
     cluster.add_node(7).await;
     let before = cluster.nodes[&1].map().replicas_of(shard).to_vec();
     // It cannot catch up.
-    cluster.cut(&[1, 2, 3]);
+    cluster.network.split(&[1, 2, 3]);
     let operator = cluster.operate(shard, MOVE).await;
     sleep(Duration::from_secs(3)).await;
     assert_eq!(cluster.state_of(operator), OperatorState::Running);
     run_command(&cluster.nodes[&1], MetadataCommand::CancelOperator { operator }).await.unwrap();
     cluster.wait_for_operator(operator, OperatorState::Cancelled).await;
     assert_eq!(cluster.nodes[&1].map().replicas_of(shard), before);
-    cluster.wire.heal();
+    cluster.network.heal();
     wait_until("node 4 knows", || cluster.nodes[&4].map().operators.contains_key(&operator)).await;
     cluster.wait_destroyed(4, shard).await;
     cluster.write(shard, "k2", "v").await;
@@ -386,15 +376,16 @@ async fn cancelled_leader_transfer_keeps_preferred_leader() {
     let (cluster, shard) = TestCluster::with_shard(3, one_shard()).await;
     cluster.write(shard, "k", "v").await;
     let before = cluster.nodes[&1].map().shards[&shard].preferred_leader;
-    let may_go =
-        |node: &u64| NodeId(*node) != before && ![cluster.leader_of(shard), cluster.leader()].contains(&Some(*node));
+    let may_go = |node: &u64| {
+        NodeId(*node) != before && ![cluster.leader_of(shard), cluster.leader(METADATA_SHARD)].contains(&Some(*node))
+    };
     let to = [1, 2, 3].into_iter().find(may_go).expect("at most two of three nodes lead");
-    cluster.cut(&[to]);
+    cluster.network.split(&[to]);
     let operator = cluster.operate_from(before.0, shard, OperatorSpec::Lead(NodeId(to))).await;
     sleep(Duration::from_millis(500)).await;
     run_command(&cluster.nodes[&before.0], MetadataCommand::CancelOperator { operator }).await.unwrap();
     cluster.wait_for_operator(operator, OperatorState::Cancelled).await;
-    cluster.wire.heal();
+    cluster.network.heal();
     assert_eq!(cluster.nodes[&before.0].map().shards[&shard].preferred_leader, before);
 }
 
@@ -407,7 +398,7 @@ async fn metadata_replicas_can_move() {
 }
 
 async fn metadata_moves(limits: SizeLimits) {
-    let mut cluster = TestCluster::bootstrapped_with(3, limits).await;
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Metadata(3), |cluster| cluster.limits = limits).await;
     cluster.add_node(7).await;
     for from in [1, 2] {
         let to = if from == 1 { 4 } else { cluster.add_node(8).await };
@@ -433,7 +424,7 @@ async fn metadata_moves(limits: SizeLimits) {
 /// The new replica may lead before the map lists it as a member, and then only it can update the map.
 #[tokio::test(start_paused = true)]
 async fn sole_metadata_replica_can_move() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(1)).await;
     assert_eq!(cluster.add_node(7).await, 2);
     let operator = cluster.operate(METADATA_SHARD, OperatorSpec::Move { from: NodeId(1), to: NodeId(2) }).await;
     cluster.wait_for_operator(operator, OperatorState::Done).await;
@@ -455,12 +446,12 @@ async fn deposed_leader_does_not_finish_operator() {
     let free: Vec<u64> = (1..=5).filter(|node| before.iter().all(|row| row.node.0 != *node)).collect();
     let lead = cluster.operate(METADATA_SHARD, OperatorSpec::Lead(NodeId(free[0]))).await;
     cluster.wait_for_operator(lead, OperatorState::Done).await;
-    others.iter().for_each(|other| cluster.wire.cut_pair(former, *other));
+    others.iter().for_each(|other| cluster.network.cut_pair(former, *other));
     let leads = |node: &u64| cluster.nodes[node].replica(shard).is_some_and(|held| held.status().role == Role::Leader);
     wait_until("another leads", || others.iter().any(leads)).await;
     assert!(leads(&former), "it does not know");
     // The metadata leader does not see them as down yet.
-    others.iter().for_each(|other| cluster.wire.cut_pair(free[0], *other));
+    others.iter().for_each(|other| cluster.network.cut_pair(free[0], *other));
     let via = &cluster.nodes[&free[0]];
     let spec = OperatorSpec::Move { from: NodeId(others[0]), to: NodeId(free[1]) };
     let cause = "a test asks for it".to_owned();
@@ -470,7 +461,7 @@ async fn deposed_leader_does_not_finish_operator() {
     run_command(via, MetadataCommand::CancelOperator { operator }).await.unwrap();
     sleep(Duration::from_secs(5)).await;
     assert_eq!(cluster.state_of(operator), OperatorState::Cancelling, "the operator's true state is unknown");
-    cluster.wire.heal();
+    cluster.network.heal();
     cluster.wait_for_operator(operator, OperatorState::Cancelled).await;
     assert_eq!(cluster.nodes[&free[0]].map().replicas_of(shard), before);
     cluster.wait_destroyed(free[1], shard).await;
@@ -480,7 +471,7 @@ async fn deposed_leader_does_not_finish_operator() {
 /// A node that was down while the metadata moved knows only former holders, which may all be gone.
 #[tokio::test(start_paused = true)]
 async fn node_that_knows_only_former_holders_syncs_from_any_node() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     for directory in 7..=10 {
         cluster.add_node(directory).await;
     }
@@ -495,7 +486,7 @@ async fn node_that_knows_only_former_holders_syncs_from_any_node() {
     }
     assert!(cluster.saved_maps[&7].metadata.iter().all(|row| row.node < NodeId(4)));
     let own = cluster.saved_maps[&7].nodes[&NodeId(7)].clone();
-    cluster.start_as(7, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
+    cluster.start_with_bootstrap(7, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
     let made = run_command(&cluster.nodes[&7], small("orders")).await.unwrap();
     cluster.wait_for_revision(made.revision).await;
 }
@@ -503,7 +494,7 @@ async fn node_that_knows_only_former_holders_syncs_from_any_node() {
 /// The journal has a metadata replica that the persisted map predates. Its vote may be needed to ever get a newer map.
 #[tokio::test(start_paused = true)]
 async fn metadata_replica_unknown_to_old_map_takes_part() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     cluster.add_node(7).await;
     let own = cluster.nodes[&4].map().nodes[&NodeId(4)].clone();
     let old_copy = ClusterMap::clone(&cluster.nodes[&4].map());
@@ -517,7 +508,7 @@ async fn metadata_replica_unknown_to_old_map_takes_part() {
     // Node 2, the third replica, stays down.
     cluster.start(1).await;
     cluster.start(3).await;
-    cluster.start_as(4, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
+    cluster.start_with_bootstrap(4, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
     assert!(cluster.nodes[&1].replica(METADATA_SHARD).is_none());
     let made = run_command(&cluster.nodes[&3], small("orders")).await.unwrap();
     cluster.wait_for_revision(made.revision).await;
@@ -601,11 +592,11 @@ async fn old_map_does_not_recreate_destroyed_replica() {
     cluster.crash(2).await;
     cluster.saved_maps.insert(2, old_copy);
     // It cannot receive a newer map.
-    cluster.cut(&[1, 3, 4]);
+    cluster.network.split(&[1, 3, 4]);
     cluster.start(2).await;
     sleep(Duration::from_secs(5)).await;
     assert!(cluster.nodes[&2].replica(shard).is_none(), "it would be an empty voter");
-    cluster.wire.heal();
+    cluster.network.heal();
     cluster.write(shard, "k2", "w").await;
 }
 
@@ -620,11 +611,11 @@ async fn old_map_does_not_destroy_newer_replica() {
     cluster.write(shard, "k2", "w").await;
     cluster.crash(4).await;
     cluster.saved_maps.insert(4, old_copy);
-    cluster.cut(&[1, 2, 3]);
+    cluster.network.split(&[1, 2, 3]);
     cluster.start(4).await;
     sleep(Duration::from_secs(5)).await;
     assert!(!cluster.is_destroyed(4, shard), "its log and its vote are still there");
-    cluster.wire.heal();
+    cluster.network.heal();
     wait_until("it takes part again", || cluster.nodes[&4].replica(shard).is_some()).await;
     cluster.write(shard, "k3", "x").await;
 }
@@ -647,12 +638,12 @@ async fn leadership_moves_to_requested_node_and_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn change_spreads_at_once_after_long_loss_of_quorum() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     for node in [1, 2, 3] {
-        cluster.cut(&[node]);
+        cluster.network.split(&[node]);
     }
     sleep(Duration::from_secs(6)).await;
-    cluster.wire.heal();
+    cluster.network.heal();
     let made = run_command(&cluster.nodes[&1], create("orders", 1)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let behind = cluster.nodes.iter().filter(|(_, node)| node.map().revision < made.revision);
@@ -662,7 +653,7 @@ async fn change_spreads_at_once_after_long_loss_of_quorum() {
 /// Even if the first node it asks is down.
 #[tokio::test(start_paused = true)]
 async fn removed_metadata_replica_learns_so_from_any_live_node() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     cluster.add_node(7).await;
     cluster.crash(3).await;
     let operator = cluster.operate(METADATA_SHARD, OperatorSpec::Move { from: NodeId(3), to: NodeId(4) }).await;

@@ -1,7 +1,7 @@
 //! Tests of unsafe recovery after the permanent loss of a majority.
 
-use super::fixture::{TestCluster, create, hash, run_command, small};
-use crate::support::{context, put, wait_until};
+use super::commands::{create, hash, run_command, small};
+use crate::support::{Setup, TestCluster, context, put, wait_until};
 use kvorum_api::{AdminError, NodeId, ReadError, ReadLevel, SessionToken, ShardId, ShardPosition};
 use kvorum_consensus::{
     Node, Replicator as _, RequestContext,
@@ -32,7 +32,8 @@ async fn recover(node: &Node, lost: &[u64]) -> Result<RecoveryId, AdminError> {
 async fn cluster_with_keyspaces(initial_members: u64, keyspaces: &[&str]) -> (TestCluster, Vec<ShardId>) {
     let balance = BalanceConfig { is_enabled: true, ..BalanceConfig::default() };
     let limits = SizeLimits { recover_after: RECOVER_AFTER, balance, ..SizeLimits::default() };
-    let cluster = TestCluster::bootstrapped_with(initial_members, limits).await;
+    let cluster =
+        TestCluster::bootstrapped_with(Setup::Metadata(initial_members), |cluster| cluster.limits = limits).await;
     let mut shards = Vec::new();
     for name in keyspaces {
         let made = run_command(&cluster.nodes[&1], create(name, 1)).await.expect("it can be made");
@@ -229,12 +230,12 @@ async fn interrupted_recovery_is_finished_by_repeating_it() {
         cluster.crash(2).await;
         cluster.crash(3).await;
         sleep(SILENCE).await;
-        cluster.fail_after_writes(1, writes);
+        cluster.machines[&1].journal.fail_after_operations(writes);
         let begun = timeout(Duration::from_secs(5), recover(&cluster.nodes[&1], &[2, 3])).await;
         let is_recorded = matches!(begun, Ok(Ok(_)));
         let is_read =
             is_recorded && timeout(Duration::from_secs(5), wait_readable(&cluster, shards[0], "k")).await.is_ok();
-        let is_done = is_read && !cluster.is_out_of_power(1);
+        let is_done = is_read && !cluster.machines[&1].journal.is_out_of_power();
         interrupted += u32::from(!is_done);
         cluster.crash(1).await;
         if writes % 2 == 1 {
@@ -273,13 +274,13 @@ async fn concurrent_recoveries_yield_one_group() {
     }
     sleep(SILENCE).await;
     // A survivor that cannot reach the other one does nothing.
-    cluster.cut(&[1]);
+    cluster.network.split(&[1]);
     sleep(Duration::from_secs(5)).await;
     for id in [1, 2] {
         let refused = recover(&cluster.nodes[&id], &[3, 4, 5]).await.expect_err("the other one may be alive");
         assert!(refused.to_string().contains("is not declared lost and does not answer"), "{refused}");
     }
-    cluster.wire.heal();
+    cluster.network.heal();
     wait_until("they hear each other", || cluster.nodes[&1].liveness().is_alive(NodeId(2))).await;
     wait_until("they hear each other", || cluster.nodes[&2].liveness().is_alive(NodeId(1))).await;
     let (one, other) = (Arc::clone(&cluster.nodes[&1]), Arc::clone(&cluster.nodes[&2]));
@@ -303,7 +304,7 @@ async fn concurrent_recoveries_yield_one_group() {
 #[tokio::test(start_paused = true)]
 async fn returning_old_majority_is_rejected() {
     let (mut cluster, shards) = cluster_with_keyspaces(5, &["orders"]).await;
-    cluster.wire.split(&[1, 2]);
+    cluster.network.split(&[1, 2]);
     for id in [3, 4, 5] {
         cluster.detach(id);
     }
@@ -314,7 +315,7 @@ async fn returning_old_majority_is_rejected() {
         assessment.shard == shards[0] && assessment.recoverability != ShardRecoverability::NoSurvivor
     });
     recover(&survivor, &[3, 4, 5]).await.expect("both survivors take part");
-    cluster.wire.heal();
+    cluster.network.heal();
     let detached = std::mem::take(&mut cluster.detached);
     wait_until("they are rejected", || detached.values().all(|node| node.status().refused.is_some())).await;
     if is_left {

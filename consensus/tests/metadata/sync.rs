@@ -1,7 +1,7 @@
 //! Tests of map synchronization: edits after a short absence, the whole map after a long one.
 
-use super::fixture::{TestCluster, bulky, create, drop_keyspace, run_command, small};
-use crate::support::wait_until;
+use super::commands::{bulky, create, drop_keyspace, run_command, small};
+use crate::support::{Setup, TestCluster, wait_until};
 use futures::future::try_join_all;
 use kvorum_api::NodeId;
 use kvorum_consensus::{
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 /// Seven initial members; nodes 6 and 7 have no metadata replica.
 async fn seven_nodes() -> TestCluster {
-    let cluster = TestCluster::bootstrapped(7).await;
+    let cluster = TestCluster::bootstrapped(Setup::Metadata(7)).await;
     let map = cluster.nodes[&7].map();
     assert_eq!((map.metadata.len(), map.nodes.len()), (5, 7));
     assert!(map.is_bootstrapped());
@@ -51,11 +51,11 @@ async fn node_that_missed_few_changes_receives_edits() {
         .await;
     cluster.crash(7).await;
     let revision = make_changes(&cluster, 10).await;
-    cluster.wire.response_bytes.lock().clear();
+    cluster.network.response_bytes.lock().clear();
     cluster.start(7).await;
     cluster.wait_for_revision(revision).await;
     let map_bytes = cluster.nodes[&7].map().encode().len();
-    let response_bytes = cluster.wire.response_bytes.lock()[&NodeId(7)];
+    let response_bytes = cluster.network.response_bytes.lock()[&NodeId(7)];
     assert!(response_bytes < map_bytes / 4, "{response_bytes} bytes answered, the whole map has {map_bytes}");
 }
 
@@ -77,7 +77,7 @@ async fn node_that_missed_500_changes_catches_up() {
 #[tokio::test(start_paused = true)]
 async fn node_behind_truncated_changelog_gets_newer_map() {
     let limits = SizeLimits { change_age_max: Duration::from_secs(1), ..SizeLimits::default() };
-    let mut cluster = TestCluster::bootstrapped_with(7, limits).await;
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Metadata(7), |cluster| cluster.limits = limits).await;
     cluster.crash(7).await;
     cluster.saved_maps.clear();
     // It receives a whole map, which the sender caches, and then edits.
@@ -177,7 +177,7 @@ async fn catch_up_sees_earlier_changes_and_fails_fast_without_quorum() {
 /// Committed changes are restored from the persisted maps or from the log.
 #[tokio::test(start_paused = true)]
 async fn map_survives_power_loss_on_all_nodes() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;
     for round in 0..3 {
         let made = run_command(&cluster.nodes[&1], create(&format!("k-{round}"), 4)).await.unwrap();
         cluster.wait_for_revision(made.revision).await;

@@ -1,7 +1,7 @@
 //! Tests of a node's bootstrap, drain, poisoning, full-disk handling, workers and message dispatch.
 
-use super::fixture::{NodeCluster, SHARD, get, put, role};
-use crate::support::wait_until;
+use super::{get, put, role};
+use crate::support::{BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId, ReadLevel, ReplicaId};
 use kvorum_consensus::{
@@ -16,39 +16,39 @@ use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn group_bootstraps_once_all_initial_members_are_up() {
-    let mut cluster = NodeCluster::empty();
+    let mut cluster = TestCluster::new(Setup::Static);
     cluster.start(1).await;
     cluster.start(2).await;
     sleep(Duration::from_secs(20)).await;
-    assert_eq!(cluster.leader(), None, "bootstrap needs all initial members");
+    assert_eq!(cluster.leader(SHARD), None, "bootstrap needs all initial members");
     assert!(cluster.nodes.values().all(|node| node.status().replicas[0].last_log_index == 0));
     cluster.start(3).await;
-    cluster.put("k", "v").await;
+    cluster.put_anywhere(SHARD, "k", "v").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn draining_hands_leadership_over() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let began = Instant::now();
     cluster.nodes[&leader].drain(Duration::from_secs(10)).await;
     assert!(began.elapsed() < Duration::from_secs(3), "it waited {:?}", began.elapsed());
     assert_ne!(role(&cluster.nodes[&leader]), Role::Leader);
-    wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
     assert!(put(&cluster.nodes[&leader], "k", "v").await.is_err(), "a draining node takes nothing new");
-    cluster.put("k", "v").await;
+    cluster.put_anywhere(SHARD, "k", "v").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_sync_poisons_node_and_leadership_moves() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let node = &cluster.nodes[&leader];
     cluster.machines[&leader].journal.fail_next_sync();
     wait_until("the poison", || node.status().degraded.iter().any(|why| why.starts_with("poisoned"))).await;
     assert!(put(node, "k", "v").await.is_err(), "a poisoned node acknowledges nothing");
-    wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
-    cluster.put("k", "by another").await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
     let local = get(node, "first", ReadLevel::Local).await.unwrap();
     assert_eq!(local.as_deref(), Some(&b"1"[..]), "it stays for local reads");
     assert_eq!(node.status().refused, None);
@@ -56,23 +56,23 @@ async fn failed_sync_poisons_node_and_leadership_moves() {
 
 #[tokio::test(start_paused = true)]
 async fn a_background_error_of_the_engine_poisons() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let error = kvorum_storage::StorageError::Engine("compaction: checksum mismatch".to_owned());
     cluster.machines[&leader].engine.fail_in_background(error);
     let node = &cluster.nodes[&leader];
     wait_until("the poison", || node.status().degraded.iter().any(|why| why.contains("checksum mismatch"))).await;
-    cluster.put("k", "by another").await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_cannot_sync_hands_over_and_recovers() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let node = &cluster.nodes[&leader];
     cluster.machines[&leader].journal.stall(true);
-    wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
-    cluster.put("k", "by another").await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
     wait_until("the cause", || node.status().degraded.iter().any(|why| why.starts_with("sync_overdue"))).await;
     cluster.machines[&leader].journal.stall(false);
     cluster.journals[&leader].run();
@@ -81,11 +81,11 @@ async fn a_leader_that_cannot_sync_hands_over_and_recovers() {
 
 #[tokio::test(start_paused = true)]
 async fn full_disk_moves_leadership_to_node_with_space() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     cluster.nodes[&leader].set_disk_full(Some("12 MiB left of 64 MiB".to_owned()));
-    wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
-    cluster.put("k", "by another").await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
     assert!(cluster.nodes[&leader].status().degraded[0].starts_with("disk_full"));
     cluster.nodes[&leader].set_disk_full(None);
     assert!(cluster.nodes[&leader].status().degraded.is_empty());
@@ -94,12 +94,12 @@ async fn full_disk_moves_leadership_to_node_with_space() {
 /// Without a leader, nothing could be deleted.
 #[tokio::test(start_paused = true)]
 async fn group_keeps_a_leader_when_all_disks_are_full() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     for node in cluster.nodes.values() {
         node.set_disk_full(Some("no room".to_owned()));
     }
     sleep(Duration::from_secs(20)).await;
-    let leader = cluster.wait_for_leader().await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let error = put(&cluster.nodes[&leader], "k", "v").await.unwrap_err();
     assert!(error.contains("disk_full"), "{error}");
     let found = get(&cluster.nodes[&leader], "first", ReadLevel::Linearizable).await.unwrap();
@@ -109,8 +109,8 @@ async fn group_keeps_a_leader_when_all_disks_are_full() {
 /// A follower that cannot lead at first may be able to later.
 #[tokio::test(start_paused = true)]
 async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for id in &followers {
         cluster.machines[id].journal.stall(true);
@@ -127,12 +127,12 @@ async fn ineligible_leader_keeps_trying_to_transfer_leadership() {
         cluster.machines[id].journal.stall(false);
         cluster.journals[id].run();
     }
-    wait_until("another leader", || cluster.leader().is_some_and(|other| other != leader)).await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|other| other != leader)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_worker_is_listed() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     let workers = cluster.nodes[&1].status().workers;
     let names: Vec<_> = workers.iter().map(|worker| worker.name).collect();
     assert_eq!(
@@ -162,7 +162,7 @@ async fn every_worker_is_listed() {
 
 #[tokio::test(start_paused = true)]
 async fn malformed_envelope_gets_a_refusal() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     for bytes in [&b""[..], b"\x09", b"GET / HTTP/1.1\r\n\r\n"] {
         let response = cluster.nodes[&1].handle(Bytes::copy_from_slice(bytes)).await;
         let response = Envelope::decode(&response).unwrap();
@@ -173,7 +173,7 @@ async fn malformed_envelope_gets_a_refusal() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_replica_id_is_refused_as_unknown_replica() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     let handshake = cluster.nodes[&2].handle(request(&cluster, MessageKind::Handshake, (0, 0))).await;
     assert_eq!(Envelope::decode(&handshake).unwrap().form, EnvelopeForm::Reply, "the sender is known");
     for replicas in [(11, 99), (13, 12), (99, 12)] {
@@ -185,7 +185,7 @@ async fn wrong_replica_id_is_refused_as_unknown_replica() {
 }
 
 /// A request from node 1 to node 2 between the given replicas.
-fn request(cluster: &NodeCluster, kind: MessageKind, (from_replica, to_replica): (u64, u64)) -> Bytes {
+fn request(cluster: &TestCluster, kind: MessageKind, (from_replica, to_replica): (u64, u64)) -> Bytes {
     let config = cluster.config(1);
     let boot_nonce = cluster.nonces[&1];
     Envelope {
@@ -199,7 +199,7 @@ fn request(cluster: &NodeCluster, kind: MessageKind, (from_replica, to_replica):
             last_synced: kvorum_storage::journal::BatchNumber(1),
         },
         stamp: kvorum_api::Stamp::default(),
-        physical_ms: super::fixture::BEGIN_MS,
+        physical_ms: BEGIN_MS,
         group: GroupId::from(SHARD),
         from_replica: ReplicaId(from_replica),
         to_replica: ReplicaId(to_replica),

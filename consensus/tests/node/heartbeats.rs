@@ -1,6 +1,6 @@
 //! Tests of heartbeat coalescing.
 
-use super::fixture::NodeCluster;
+use crate::support::{CLUSTER, Setup, TestCluster};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use kvorum_api::{GroupId, NodeId, ReplicaId, StartCount};
@@ -85,10 +85,10 @@ impl Transport for RemoteTransport {
     fn set_peers(&self, _peers: &BTreeMap<NodeId, String>) {}
 }
 
-fn peers(cluster: &mut NodeCluster, id: u64, remote: &Arc<RemoteNode>) -> Arc<Peers> {
+fn peers(cluster: &mut TestCluster, id: u64, remote: &Arc<RemoteNode>) -> Arc<Peers> {
     let env = Env { transport: Arc::new(RemoteTransport(Arc::clone(remote))), ..cluster.env(id) };
     let nodes: BTreeSet<_> = [NodeId(1), NodeId(2)].into();
-    let me = Identity { cluster: super::fixture::CLUSTER, node: NodeId(id), start: StartCount(1), boot_nonce: id };
+    let me = Identity { cluster: CLUSTER, node: NodeId(id), start: StartCount(1), boot_nonce: id };
     let hlc = Arc::new(Hlc::new(env.clock.clone(), kvorum_api::Stamp(0), 500));
     let peers = Peers::new(me, &nodes, &BTreeMap::new(), &env, hlc, Arc::new(Health::default()));
     peers.admit();
@@ -96,7 +96,7 @@ fn peers(cluster: &mut NodeCluster, id: u64, remote: &Arc<RemoteNode>) -> Arc<Pe
 }
 
 fn pair() -> (Arc<Peers>, Arc<RemoteNode>) {
-    let (mut cluster, remote) = (NodeCluster::empty(), Arc::new(RemoteNode::default()));
+    let (mut cluster, remote) = (TestCluster::new(Setup::Static), Arc::new(RemoteNode::default()));
     let local = peers(&mut cluster, 1, &remote);
     assert!(remote.peers.set(peers(&mut cluster, 2, &remote)).is_ok());
     (local, remote)

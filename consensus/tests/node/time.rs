@@ -1,7 +1,7 @@
 //! Tests of clock skew, clock jumps and the HLC.
 
-use super::fixture::{BEGIN_MS, NodeCluster, SHARD, context, get, put, role};
-use crate::support::{self, wait_until};
+use super::{context, get, put, role};
+use crate::support::{self, BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::{ReadLevel, Stamp};
 use kvorum_consensus::replicator::Role;
 use std::{sync::atomic::Ordering, time::Duration};
@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 #[tokio::test(start_paused = true)]
 async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let suspect = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let suspect = cluster.wait_for_leader(SHARD).await;
     cluster.machines[&suspect].ahead_ms.store(10_000, Ordering::SeqCst);
     let node = &cluster.nodes[&suspect];
     wait_until("the skew is detected", || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect")))
@@ -18,35 +18,35 @@ async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
     let offset_ms = node.status().clock_offset_ms.expect("two others are heard");
     assert!((9_900..10_100).contains(&offset_ms), "{offset_ms}");
     assert!(put(node, "k", "v").await.is_err(), "a suspect does not coordinate");
-    wait_until("another leader", || cluster.leader().is_some_and(|leader| leader != suspect)).await;
-    cluster.put("k", "by another").await;
+    wait_until("another leader", || cluster.leader(SHARD).is_some_and(|leader| leader != suspect)).await;
+    cluster.put_anywhere(SHARD, "k", "by another").await;
     for (id, other) in cluster.nodes.iter().filter(|(id, _)| **id != suspect) {
         assert!(other.status().degraded.is_empty(), "node {id} has a good clock: {:?}", other.status().degraded);
     }
 
     // It is not elected even if it is one of only two reachable nodes.
-    let leader = cluster.wait_for_leader().await;
-    cluster.wire.cut(&[leader]);
+    let leader = cluster.wait_for_leader(SHARD).await;
+    cluster.network.cut(&[leader]);
     for _ in 0..600 {
         sleep(Duration::from_millis(10)).await;
         assert_ne!(role(node), Role::Leader, "a suspect was elected");
     }
-    cluster.wire.cut(&[]);
+    cluster.network.cut(&[]);
 
     cluster.machines[&suspect].ahead_ms.store(0, Ordering::SeqCst);
     wait_until("the recovery", || node.status().degraded.is_empty()).await;
-    cluster.put("k", "recovered").await;
+    cluster.put_anywhere(SHARD, "k", "recovered").await;
 }
 
 /// It has no clocks to compare with.
 #[tokio::test(start_paused = true)]
 async fn isolated_node_is_not_clock_suspect() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     cluster.machines[&3].ahead_ms.store(10_000, Ordering::SeqCst);
     let node = &cluster.nodes[&3];
     let is_suspect = || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect"));
     wait_until("the skew is detected", is_suspect).await;
-    cluster.wire.cut(&[3]);
+    cluster.network.cut(&[3]);
     wait_until("the condition clears", || !is_suspect()).await;
     assert_eq!(node.status().clock_offset_ms, None);
 }
@@ -54,7 +54,7 @@ async fn isolated_node_is_not_clock_suspect() {
 /// This holds for stamps from clients and from peers.
 #[tokio::test(start_paused = true)]
 async fn stamps_from_the_future_are_not_adopted() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     let node = &cluster.nodes[&1];
     let now_ms = node.stamp().ms();
     assert!(node.observe(Stamp::from_ms(now_ms + 60_000)).is_err_and(|ahead_ms| ahead_ms > 59_000));
@@ -70,8 +70,8 @@ async fn stamps_from_the_future_are_not_adopted() {
 /// A leader whose clock jumps briefly expires no live keys and issues no stamps that other nodes reject.
 #[tokio::test(start_paused = true)]
 async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
-    let cluster = NodeCluster::bootstrapped().await;
-    let leader = cluster.wait_for_leader().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
+    let leader = cluster.wait_for_leader(SHARD).await;
     let replicator = cluster.nodes[&leader].replicator(SHARD).unwrap();
     replicator.write(support::put("mortal", "v", Some(60_000)), context()).await.unwrap();
     let other = &cluster.nodes[&(1 + leader % 3)];
@@ -86,28 +86,29 @@ async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
         cluster.machines[&leader].ahead_ms.store(0, Ordering::SeqCst);
         sleep(Duration::from_millis(200)).await;
     }
-    cluster.put("k", "afterwards").await;
-    let value = get(&cluster.nodes[&cluster.wait_for_leader().await], "mortal", ReadLevel::Linearizable).await.unwrap();
+    cluster.put_anywhere(SHARD, "k", "afterwards").await;
+    let value =
+        get(&cluster.nodes[&cluster.wait_for_leader(SHARD).await], "mortal", ReadLevel::Linearizable).await.unwrap();
     assert_eq!(value.as_deref(), Some(&b"v"[..]), "its TTL is a minute");
 }
 
 #[tokio::test(start_paused = true)]
 async fn jump_of_all_clocks_is_followed() {
-    let cluster = NodeCluster::bootstrapped().await;
+    let cluster = TestCluster::bootstrapped(Setup::Static).await;
     let before_ms = cluster.nodes[&1].stamp().ms();
     for machine in cluster.machines.values() {
         machine.ahead_ms.store(3_600_000, Ordering::SeqCst);
     }
     let has_followed = || cluster.nodes.values().all(|node| node.stamp().ms() >= before_ms + 3_600_000);
     wait_until("all nodes follow the jump", has_followed).await;
-    cluster.put("k", "v").await;
+    cluster.put_anywhere(SHARD, "k", "v").await;
     assert!(cluster.nodes.values().all(|node| node.status().degraded.is_empty()));
 }
 
 /// The HLC starts above the previous boot's bound, whatever the physical clock shows.
 #[tokio::test(start_paused = true)]
 async fn stamps_grow_over_a_crash_with_the_clock_set_back() {
-    let mut cluster = NodeCluster::bootstrapped().await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Static).await;
     cluster.machines[&2].ahead_ms.store(400, Ordering::SeqCst);
     sleep(Duration::from_secs(2)).await;
     let issued = cluster.nodes[&2].stamp();
@@ -121,7 +122,7 @@ async fn stamps_grow_over_a_crash_with_the_clock_set_back() {
 /// After a crash a node waits until its stamps are close to its clock, or others would reject them.
 #[tokio::test(start_paused = true)]
 async fn stamps_after_restart_are_accepted_by_peers() {
-    let mut cluster = NodeCluster::bootstrapped().await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Static).await;
     cluster.crash(2).await;
     cluster.start(2).await;
     let stamp = cluster.nodes[&2].stamp();

@@ -1,7 +1,7 @@
 //! Tests of cross-shard batching on a node that leads many busy shards.
 
-use super::fixture::{TestCluster, context, keyspace_of};
-use crate::support::wait_until;
+use super::context;
+use crate::support::{Setup, TestCluster, keyspace_of, wait_until};
 use futures::future::join_all;
 use kvorum_api::{NodeId, ReadLevel, SessionToken, ShardId};
 use kvorum_consensus::{
@@ -22,9 +22,10 @@ const PUTS: u32 = 100;
 
 /// A cluster whose CPUs become idle after `idle_after`, and where node 2 is nearer to node 1 than node 3 is.
 async fn start_cluster(idle_after: Duration) -> TestCluster {
-    let mut cluster = TestCluster::empty(15).await;
-    cluster.machines.values_mut().for_each(|machine| machine.idle_after = idle_after);
-    cluster.bootstrap().await;
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(15), |cluster| {
+        cluster.machines.values_mut().for_each(|machine| machine.idle_after = idle_after);
+    })
+    .await;
     wait_until("leaders are on their preferred nodes", || LED.iter().all(|shard| cluster.leader(*shard) == Some(1)))
         .await;
     assert!(LED.iter().all(|shard| cluster.map.lock().shards[shard].preferred_leader == NodeId(1)));

@@ -1,7 +1,7 @@
 //! Tests of creating shards, and of erasing dropped shards completely.
 
-use super::fixture::{SHARD, TestCluster, context, first_replica_of, keyspace_of, map_of};
-use crate::support::{put, wait_until};
+use super::context;
+use crate::support::{SHARD, Setup, TestCluster, first_replica_of, keyspace_of, map_of, put, wait_until};
 use kvorum_api::{Effect, NodeId, ReadLevel, ShardId, WriteError};
 use kvorum_consensus::Replicator as _;
 use kvorum_storage::{Engine as _, Journal as _};
@@ -14,7 +14,7 @@ const OTHER: ShardId = ShardId(2);
 /// Requests through an old handle fail with `Stopped`.
 #[tokio::test(start_paused = true)]
 async fn dropped_shard_leaves_no_data() {
-    let cluster = TestCluster::bootstrapped(3).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(3)).await;
     let (open, closed) = (ShardId(2), SHARD);
     cluster.put_anywhere(closed, "k", "v").await;
     cluster.wait_hibernated(closed).await;
@@ -42,7 +42,7 @@ async fn dropped_shard_leaves_no_data() {
 /// Its first initial member initializes it.
 #[tokio::test(start_paused = true)]
 async fn shard_created_at_runtime_is_initialized() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.wait_hibernated(SHARD).await;
     let new = ShardId(2);
     cluster
@@ -59,7 +59,7 @@ async fn shard_created_at_runtime_is_initialized() {
 
 #[tokio::test(start_paused = true)]
 async fn older_map_is_ignored() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let mut older = map_of(1);
     older.shards.clear();
     older.revision = 0;
@@ -71,7 +71,7 @@ async fn older_map_is_ignored() {
 
 /// Two shards with data on every node, hibernated and flushed.
 async fn filled() -> TestCluster {
-    let cluster = TestCluster::bootstrapped(2).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(2)).await;
     for shard in [SHARD, OTHER] {
         cluster.put_anywhere(shard, "k", "v").await;
         cluster.wait_hibernated(shard).await;

@@ -1,7 +1,7 @@
 //! Tests of when a group hibernates.
 
-use super::fixture::{SHARD, TestCluster, context, is_written};
-use crate::support::{increment, wait_until};
+use super::{context, is_written};
+use crate::support::{SHARD, Setup, TestCluster, increment, wait_until};
 use kvorum_api::{ReadLevel, ShardId};
 use kvorum_consensus::{Replicator as _, net::peers::MessageKind, node::Timing, replicator::Role};
 use kvorum_storage::Outcome;
@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn group_hibernates_only_when_idle() {
-    let cluster = TestCluster::bootstrapped(2).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(2)).await;
     let used = ShardId(2);
     for round in 0..15 {
         cluster.put_anywhere(used, "k", &round.to_string()).await;
         sleep(Duration::from_secs(2)).await;
-        assert!(cluster.is_active_somewhere(used));
+        assert!(!cluster.is_hibernated(used));
     }
     assert!(cluster.is_hibernated(SHARD), "it has been idle for half a minute");
     cluster.wait_hibernated(used).await;
@@ -27,7 +27,7 @@ async fn group_hibernates_only_when_idle() {
 #[tokio::test(start_paused = true)]
 async fn group_never_hibernates_if_disabled() {
     let timing = Timing { hibernate_after: Duration::ZERO, ..Timing::default() };
-    let cluster = TestCluster::bootstrapped_with(1, timing).await;
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| cluster.timing = timing).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     sleep(Duration::from_secs(60)).await;
     assert_eq!(cluster.status(leader, SHARD).role, Role::Leader);
@@ -35,7 +35,7 @@ async fn group_never_hibernates_if_disabled() {
 
 #[tokio::test(start_paused = true)]
 async fn lagging_follower_prevents_hibernation() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let laggard = (1..=3).find(|id| *id != leader).unwrap();
     cluster.nodes[&laggard].set_disk_full(Some("no room".to_owned()));
@@ -51,7 +51,7 @@ async fn lagging_follower_prevents_hibernation() {
 
 #[tokio::test(start_paused = true)]
 async fn write_racing_with_hibernation_is_applied_once() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let (mut sum, mut hibernated) = (0_u64, 0);
     for round in 0..60_u64 {
@@ -76,7 +76,7 @@ async fn write_racing_with_hibernation_is_applied_once() {
 /// A write that arrives while hibernate requests are in flight keeps the group active.
 #[tokio::test(start_paused = true)]
 async fn waiting_request_aborts_hibernation() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     // Woken by a read, it has nothing unflushed, so the followers will agree to the next request.
     let leader = cluster.wait_hibernated(SHARD).await;
     cluster.get(leader, SHARD, "sum", ReadLevel::Linearizable).await.unwrap();
@@ -104,7 +104,7 @@ async fn waiting_request_aborts_hibernation() {
 /// The leader also wakes the followers that had hibernated.
 #[tokio::test(start_paused = true)]
 async fn leader_keeps_leading_if_hibernate_responses_are_lost() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let term = cluster.status(leader, SHARD).term;
     cluster.network.lose_replies(MessageKind::Hibernate, u32::MAX);
@@ -120,7 +120,7 @@ async fn leader_keeps_leading_if_hibernate_responses_are_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn write_does_not_wait_for_slow_hibernate_response() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let slow = 1 + leader % 3;
     cluster.put_anywhere(SHARD, "k", "v").await;
@@ -144,7 +144,7 @@ async fn write_does_not_wait_for_slow_hibernate_response() {
 /// A failed attempt wakes the followers that had hibernated, so it is not repeated at once.
 #[tokio::test(start_paused = true)]
 async fn failed_hibernation_is_retried_with_a_pause() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.wait_for_leader(SHARD).await;
     cluster.network.lose_replies(MessageKind::Hibernate, u32::MAX);
     wait_until("a hibernate request", || cluster.network.arrived(MessageKind::Hibernate) > 0).await;

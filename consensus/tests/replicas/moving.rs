@@ -1,7 +1,6 @@
 //! Tests of leader placement, leader transfer and settings changes.
 
-use super::fixture::{SHARD, TestCluster};
-use crate::support::wait_until;
+use crate::support::{SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::{NodeId, ReadLevel, ShardId};
 use kvorum_consensus::{net::peers::MessageKind, node::Timing};
 use kvorum_storage::command::ChangeImages;
@@ -10,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn leaders_move_back_after_a_restart() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(3)).await;
     let shards: Vec<ShardId> = (1..=3).map(ShardId).collect();
     let preferred = |shard: &ShardId| 1 + shard.0 % 3;
     wait_for_preferred_leaders(&cluster, &shards).await;
@@ -38,7 +37,7 @@ async fn wait_for_preferred_leaders(cluster: &TestCluster, shards: &[ShardId]) {
 
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_move_to_an_ineligible_node() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let shards = [SHARD];
     wait_for_preferred_leaders(&cluster, &shards).await;
     let preferred = 1 + SHARD.0 % 3;
@@ -55,7 +54,7 @@ async fn leader_does_not_move_to_an_ineligible_node() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_applies_the_desired_settings() {
-    let cluster = TestCluster::bootstrapped(2).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(2)).await;
     let open = ShardId(2);
     cluster.wait_hibernated(SHARD).await;
     cluster.put_anywhere(open, "k", "v").await;
@@ -74,7 +73,7 @@ async fn leader_applies_the_desired_settings() {
 /// replica does not campaign. The leader must be re-elected.
 #[tokio::test(start_paused = true)]
 async fn leader_is_reelected_after_failed_transfer() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let (transferee, third) = (1 + leader % 3, 1 + (leader + 1) % 3);
     cluster.crash(third).await;
@@ -101,7 +100,7 @@ async fn leader_is_reelected_after_failed_transfer() {
 #[tokio::test(start_paused = true)]
 async fn group_does_not_hibernate_in_a_term_with_a_transfer() {
     let timing = Timing { hibernate_after: Duration::from_secs(2), ..Timing::default() };
-    let cluster = TestCluster::bootstrapped_with(1, timing).await;
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| cluster.timing = timing).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let leader = cluster.wait_hibernated(SHARD).await;
     // Woken by a read, it has nothing unflushed and would hibernate as soon as it is idle.

@@ -1,7 +1,7 @@
 //! Tests of node failures during and after hibernation.
 
-use super::fixture::{SHARD, TestCluster, context, is_written};
-use crate::support::{put, wait_until};
+use super::{context, is_written};
+use crate::support::{SHARD, Setup, TestCluster, put, wait_until};
 use kvorum_api::{Effect, NodeId, ReadLevel};
 use kvorum_consensus::{Replicator as _, net::peers::MessageKind, replicator::Role};
 use kvorum_storage::{
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn others_serve_after_hibernated_leader_dies() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "before").await;
     let leader = cluster.wait_hibernated(SHARD).await;
     cluster.crash(leader).await;
@@ -33,7 +33,7 @@ async fn others_serve_after_hibernated_leader_dies() {
 /// The leader dies after the followers agreed and before it stops its own instance.
 #[tokio::test(start_paused = true)]
 async fn leader_crash_during_hibernation_loses_nothing() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let leader = cluster.wait_for_leader(SHARD).await;
     cluster.network.lose_replies(MessageKind::Hibernate, u32::MAX);
@@ -53,7 +53,7 @@ async fn leader_crash_during_hibernation_loses_nothing() {
 /// The first live member wakes the group.
 #[tokio::test(start_paused = true)]
 async fn key_expires_although_last_leader_is_lost() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let (ttl, written_at) = (Duration::from_secs(30), Instant::now());
     cluster.replica(leader, SHARD).write(put("k", "v", Some(30_000)), context()).await.unwrap();
@@ -68,7 +68,7 @@ async fn key_expires_although_last_leader_is_lost() {
 /// A leader that was deposed while hibernated resumes its old term.
 #[tokio::test(start_paused = true)]
 async fn deposed_hibernated_leader_serves_no_stale_reads() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "old").await;
     let deposed = cluster.wait_hibernated(SHARD).await;
     cluster.network.cut(&[deposed]);
@@ -94,7 +94,7 @@ async fn deposed_hibernated_leader_serves_no_stale_reads() {
 /// A hibernated replica whose leader is alive rejects the vote request.
 #[tokio::test(start_paused = true)]
 async fn partitioned_follower_does_not_depose_hibernated_leader() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let term = cluster.status(leader, SHARD).term;
     let cut = (1..=3).find(|id| *id != leader).unwrap();
@@ -112,7 +112,7 @@ async fn partitioned_follower_does_not_depose_hibernated_leader() {
 /// A replica redirects to a silent leader for only one election timeout.
 #[tokio::test(start_paused = true)]
 async fn replicas_naming_each_other_as_leader_still_serve() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let first = cluster.wait_hibernated(SHARD).await;
     let (term, others) = (cluster.status(first, SHARD).term, (1..=3).filter(|id| *id != first));
@@ -143,7 +143,7 @@ async fn replicas_naming_each_other_as_leader_still_serve() {
 /// A poisoned node still responds to handshakes but counts as lost, so another replica leads and expires keys.
 #[tokio::test(start_paused = true)]
 async fn hibernated_group_with_poisoned_leader_elects_another() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let first = cluster.wait_for_leader(SHARD).await;
     let (ttl, written_at) = (Duration::from_secs(40), Instant::now());
     cluster.replica(first, SHARD).write(put("k", "v", Some(40_000)), context()).await.unwrap();
@@ -162,7 +162,7 @@ async fn hibernated_group_with_poisoned_leader_elects_another() {
 /// A follower on a poisoned node is skipped like one on a dead node.
 #[tokio::test(start_paused = true)]
 async fn group_hibernates_despite_poisoned_follower() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let poisoned = (1..=3).find(|id| *id != leader).unwrap();
     poison(&cluster, poisoned).await;
@@ -187,7 +187,7 @@ async fn poison(cluster: &TestCluster, id: u64) {
 /// A hibernated replica rejects votes in favour of a live leader for only one election timeout.
 #[tokio::test(start_paused = true)]
 async fn replica_cut_off_from_hibernated_leader_is_elected() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let cut_off = (1..=3).find(|id| *id != leader).unwrap();
@@ -203,9 +203,10 @@ async fn replica_cut_off_from_hibernated_leader_is_elected() {
 /// Promises older than the lease do not delay the election.
 #[tokio::test(start_paused = true)]
 async fn hibernated_group_with_leases_fails_over_at_once() {
-    let mut cluster = TestCluster::empty(1).await;
-    cluster.map.lock().keyspaces.values_mut().for_each(|row| row.has_leases = true);
-    cluster.bootstrap().await;
+    let mut cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |cluster| {
+        cluster.map.lock().keyspaces.values_mut().for_each(|row| row.has_leases = true);
+    })
+    .await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let survivor = (1..=3).find(|id| *id != leader).unwrap();
@@ -220,7 +221,7 @@ async fn hibernated_group_with_leases_fails_over_at_once() {
 /// The last leader's replica was removed. Its node is alive but cannot wake the group.
 #[tokio::test(start_paused = true)]
 async fn contacted_replica_leads_if_last_leader_was_removed() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let former = cluster.wait_hibernated(SHARD).await;
     cluster

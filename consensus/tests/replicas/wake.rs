@@ -1,7 +1,7 @@
 //! Tests of waking a hibernated group: which node does it, how fast, and which reads do not.
 
-use super::fixture::{SHARD, TestCluster, context, keyspace_of};
-use crate::support::{BEGIN_MS, put, wait_until};
+use super::context;
+use crate::support::{BEGIN_MS, SHARD, Setup, TestCluster, keyspace_of, put, wait_until};
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 /// This process hibernated the group cleanly, so the leader resumes its term.
 #[tokio::test(start_paused = true)]
 async fn first_write_wakes_group_without_an_election() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let term = cluster.status(leader, SHARD).term;
     let start = Instant::now();
@@ -31,7 +31,7 @@ async fn first_write_wakes_group_without_an_election() {
 
 #[tokio::test(start_paused = true)]
 async fn hibernated_follower_redirects_without_waking() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let other = (1..=3).find(|id| *id != leader).unwrap();
     let error = cluster.put(other, SHARD, "k", "v").await.unwrap_err();
@@ -45,7 +45,7 @@ async fn hibernated_follower_redirects_without_waking() {
 
 #[tokio::test(start_paused = true)]
 async fn local_and_covered_session_reads_do_not_wake() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let written = cluster.put_anywhere(SHARD, "k", "v").await;
     cluster.wait_hibernated(SHARD).await;
     let seen = ShardPosition { incarnation: 0, position: written.receipt.position };
@@ -79,7 +79,7 @@ fn everything() -> kvorum_storage::cp_shard::ScanRange {
 /// Followers must wait for the leader's first message, even when many groups wake at once.
 #[tokio::test(start_paused = true)]
 async fn sixteen_groups_woken_together_keep_their_leaders() {
-    let cluster = TestCluster::bootstrapped(16).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(16)).await;
     let shards: Vec<ShardId> = (1..=16).map(ShardId).collect();
     for _ in 0..3 {
         let mut before = Vec::new();
@@ -106,7 +106,7 @@ async fn sixteen_groups_woken_together_keep_their_leaders() {
 /// The key expires about a second after it is due, without any request.
 #[tokio::test(start_paused = true)]
 async fn key_expires_in_hibernated_group() {
-    let cluster = TestCluster::bootstrapped(1).await;
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
     let ttl_ms = 30_000;
     let written_at = Instant::now();
@@ -125,7 +125,7 @@ async fn key_expires_in_hibernated_group() {
 /// No term is resumed after a restart. The first write triggers an election without waiting for a timeout.
 #[tokio::test(start_paused = true)]
 async fn first_write_after_full_restart_elects_at_once() {
-    let mut cluster = TestCluster::bootstrapped(1).await;
+    let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "before").await;
     let leader = cluster.wait_hibernated(SHARD).await;
     let term = cluster.status(leader, SHARD).term;

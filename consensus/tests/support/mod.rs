@@ -1,12 +1,15 @@
-//! Shared test fixtures: simulated machines with disks and clocks, write commands and a wait helper.
+//! Shared test fixtures: a cluster, simulated machines with disks and clocks, write commands and a wait helper.
 
+mod cluster;
 mod network;
+mod shards;
 
+pub use cluster::{CLUSTER, Setup, TestCluster};
 pub use network::{Port, Receiver, TestNetwork};
+pub use shards::{SHARD, first_replica_of, keyspace_of, map_of, node_row, settings, shard_config};
 
 use bytes::Bytes;
-use kvorum_api::NodeId;
-use kvorum_consensus::{Clock, Env, IdleProbe, Node, RequestContext};
+use kvorum_consensus::{Clock, Env, IdleProbe, RequestContext, replicator::ReadResult};
 use kvorum_storage::{
     Blocking, Condition, Engine, Operation, RequestId, WriteCommand, engine,
     journal::{self, JournalOptions, MemJournal},
@@ -55,20 +58,6 @@ impl Machine {
     pub fn lose_power(&self) {
         self.engine.lose_power();
         self.journal.lose_power(|_| false);
-    }
-
-    /// Stops the node cleanly.
-    pub async fn stop(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
-        node.stop().await;
-        network.disconnect(NodeId(id));
-        self.journal.kill();
-    }
-
-    /// Crashes the node with a power loss.
-    pub async fn crash(&self, node: Arc<Node>, network: &TestNetwork, id: u64) {
-        network.disconnect(NodeId(id));
-        self.lose_power();
-        node.stop().await;
     }
 
     /// The environment of a process on this machine, and its journal.
@@ -125,6 +114,11 @@ pub fn put(key: &str, value: &str, ttl_ms: Option<u64>) -> WriteCommand {
 pub fn increment(key: &str, request: Option<RequestId>) -> WriteCommand {
     let key = Bytes::copy_from_slice(key.as_bytes());
     WriteCommand { request, operations: vec![Operation::Increment { key, delta: 1, return_previous: false }] }
+}
+
+/// The value that a read found.
+pub fn text_of(found: ReadResult) -> Option<String> {
+    Some(String::from_utf8(found.entry?.value?.to_vec()).expect("tests write UTF-8"))
 }
 
 /// Polls until `holds` is true, and fails the test after `WAIT_TIMEOUT`.

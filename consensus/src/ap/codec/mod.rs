@@ -398,8 +398,8 @@ mod tests {
             indexes in proptest::collection::vec(0usize..9, 0..4),
         ) {
             let header = ReplyHeader { epoch: last, is_joint: is_same };
-            let known_digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark });
-            let request = ReadRequest { epoch: last, known_digest, key };
+            let digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark });
+            let request = ReadRequest { epoch: last, known_digest: digest, key };
             prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
             let (expires_ms, number, rule) = (None, 0, MergeRule::Lww);
             let newer = known_digest.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });

@@ -56,17 +56,15 @@ async fn gather(
 ) -> Result<VersionVector, ReadError> {
     let (quorum, mut is_joint) = (JointQuorum::of(&reads.core.config(), reads.core.id), reads.core.is_joint());
     // Any key will do: the answer to a read carries the vector and says whether it counts.
-    let request =
-        ReadRequest { epoch: quorum.epoch, known_digest: None, key: reads.core.shard.spec().range.start.clone() }
-            .encode();
+    let key = reads.core.shard.spec().range.start.clone();
+    let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
     let mut answers = reads.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
     let (mut heard, mut union, mut problem) =
         (BTreeSet::from([reads.core.id]), VersionVector::new(), "timed out".to_owned());
     while !quorum.is_quorum(&heard, needed, is_joint) {
         let Ok(Some((from, answer))) = timeout_at(deadline, answers.next()).await else {
-            return Err(
-                reads.level_error(level, format!("{} of {} replicas answered: {problem}", heard.len(), quorum.len()))
-            );
+            let why = format!("{} of {} replicas answered: {problem}", heard.len(), quorum.len());
+            return Err(reads.level_error(level, why));
         };
         match answer {
             Ok(answer) if answer.header.epoch != quorum.epoch => {
