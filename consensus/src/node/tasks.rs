@@ -140,7 +140,7 @@ async fn run_retention(node: Arc<Node>) -> StepResult {
     join_all(active.iter().map(|replica| replica.run_if_active(async |group| group.run_retention().await))).await;
     let mut failures = Vec::new();
     for replica in node.replicas.ap_replicas() {
-        failures.extend(replica.run_retention().await.err());
+        failures.extend(replica.run_retention().await.err().map(|error| error.to_string()));
     }
     join_failures(failures)
 }
