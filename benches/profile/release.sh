@@ -1,16 +1,15 @@
 # shellcheck shell=bash
-# Release builds, and what they are optimised for. Part of ./dev.
+# The tuned build: a release build with profile-guided optimisation. Sourced by ./dev.
 #
-#   programs that count ──▶ a cluster at work ──▶ counts.gz, in the repository ──▶ every release build
-#        (./dev record, before a release)                                            (./dev up, bench, chaos)
-#
-# With the counts the compiler lays out and inlines by what a node spends its time on. What a function computes stays the
-# same, and one that has changed since is built as without them. They fit one compiler: `compiler` names it.
+# `./dev record` runs an instrumented cluster and stores its profile in counts.gz. The profile is keyed by symbol names and
+# fits only the compiler named in the file `compiler`; a function that has changed since is built without it.
 
 readonly PROFILE=benches/profile
+# The same for recording and building: features are part of symbol names.
+readonly TUNED=(-p kvorum-server -p kvctl -p kvorum-benches --bin kvd --bin kvctl --bin kvload)
 
-# Builds every program and links it in ./bin.
-build_programs() {
+# Builds kvd, kvctl and kvload, and links them in ./bin.
+build_tuned() {
   local host programs="$CARGO_TARGET_DIR/release" optimised=()
   host=$(host_triple)
   if [[ -n "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]]; then
@@ -19,25 +18,24 @@ build_programs() {
     warn "$PROFILE is not for $(rustc --version) for $host: a node may need half as much CPU again"
   else
     local counts
-    # Another name for other counts, so that everything is built anew then, and only then.
+    # The name depends on the content, so that exactly a new profile causes a rebuild.
     counts="$CARGO_TARGET_DIR/counts-$(cksum <"$PROFILE/counts.gz" | cut -d' ' -f1).profdata"
     if [[ ! -e "$counts" ]]; then
       gzip -dc "$PROFILE/counts.gz" >"$counts.new" || die "cannot unpack $PROFILE/counts.gz into $CARGO_TARGET_DIR: see above"
       mv "$counts.new" "$counts"
     fi
-    # With a target of its own, build scripts are built without counts, and so is RocksDB: once for all.
+    # With --target, build scripts and RocksDB do not depend on the profile.
     optimised=(--target "$host" --config "$(flags_of "$host" "-Cprofile-use=$counts" -Cllvm-args=-no-pgo-warn-mismatch)")
     programs="$CARGO_TARGET_DIR/$host/release"
   fi
-  say "building kvd, kvctl, jepsen and kvload into $programs"
-  cargo build --locked --release ${optimised[@]+"${optimised[@]}"} \
-    -p kvorum-server -p kvctl -p kvorum-jepsen -p kvorum-benches --bins
-  link_programs "$programs"
+  say "building kvd, kvctl and kvload into $programs"
+  cargo build --locked --release ${optimised[@]+"${optimised[@]}"} "${TUNED[@]}"
+  link_programs "$programs" kvd kvctl kvload
 }
 
 host_triple() { rustc -vV | sed -n 's/^host: //p'; }
 
-# TARGET FLAG...: cargo's setting. It may take the place of what .cargo/config.toml says, so it says that again.
+# TARGET FLAG...: a cargo setting for these flags. It may override .cargo/config.toml, so it repeats that file's flag.
 flags_of() {
   local flag list='"--cfg", "tokio_unstable"'
   for flag in "${@:2}"; do
@@ -47,20 +45,9 @@ flags_of() {
   echo "target.$1.rustflags = [$list]"
 }
 
-# Links what lies in the directory.
-link_programs() {
-  mkdir -p bin
-  local program
-  for program in kvd kvctl jepsen kvload; do
-    if [[ -x "$1/$program" ]]; then ln -sf "$1/$program" "bin/$program"; fi
-  done
-  # Built along with jepsen, which loads it into kvd.
-  if [[ -e "$1/deps/libkvorum_jepsen_shim.so" ]]; then ln -sf "$1/deps/libkvorum_jepsen_shim.so" bin/; fi
-}
-
-# Notes anew what release builds are optimised for.
+# Records the profile.
 record() {
-  [[ -z "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]] || die "RUSTFLAGS is set and would replace what counts: unset it"
+  [[ -z "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]] || die "RUSTFLAGS is set and would override the instrumentation: unset it"
   prepare
   local host llvm merge target="$CARGO_TARGET_DIR/recording"
   host=$(host_triple)
@@ -69,14 +56,13 @@ record() {
   local_dir="$target/cluster"
   if [[ -n "$(running)" ]]; then die "a cluster is up in $local_dir: kill it"; fi
   check_ports
-  say "building programs that count what they do"
+  say "building instrumented programs"
   CARGO_TARGET_DIR="$target" cargo build --locked --release --target "$host" \
-    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" -p kvorum-server -p kvctl -p kvorum-benches --bins
+    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" "${TUNED[@]}"
   rm -rf "$local_dir" "$target/counts"
   mkdir -p "$local_dir"
-  linked=$(dirname "$(readlink bin/kvd || echo ./kvd)")
   trap 'end_work' EXIT
-  link_programs "$target/$host/release"
+  link_programs "$target/$host/release" kvd kvctl kvload
   write_configs
   start_all
   wait_ready
@@ -85,21 +71,19 @@ record() {
   # Programs write their counts when they end.
   end_work
   "$merge" merge --sparse --output "$target/counts.profdata" "$target"/counts/*.profraw
-  "$merge" show --all-functions "$target/counts.profdata" | grep kvorum_consensus >/dev/null || die "no node has left its counts"
+  "$merge" show --all-functions "$target/counts.profdata" | grep kvorum_consensus >/dev/null || die "no node wrote a profile"
   gzip -9 -n <"$target/counts.profdata" >"$PROFILE/counts.gz"
   echo "$(rustc --version) for $host" >"$PROFILE/compiler"
-  build_programs
-  say "$PROFILE is new: commit it with what it was recorded of"
+  say "$PROFILE is new: commit it"
 }
 
-# Nobody goes on with programs that count.
+# Stops the cluster and unlinks the instrumented programs.
 end_work() {
   stop_all
   rm -f bin/kvd bin/kvctl bin/kvload
-  link_programs "$linked"
 }
 
-# The tool must read what the compiler writes.
+# Finds an llvm-profdata of the compiler's LLVM version.
 find_merge() {
   local tool
   for tool in "$(rustc --print target-libdir)/../bin/llvm-profdata" "llvm-profdata-$1" llvm-profdata; do
@@ -108,7 +92,7 @@ find_merge() {
   return 1
 }
 
-# A day in the life of a cluster: both kinds of keyspaces, few callers and many, small values and large.
+# The training load: CP and AP, few and many clients, small and large values.
 work() {
   kvctl export >"$local_dir/flights.jsonl"
   bin/kvctl --endpoints "$(endpoints)" keyspace create one

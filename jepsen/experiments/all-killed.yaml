@@ -1,6 +1,6 @@
 name: all-killed
 about: >
-  All nodes are killed at once and started again. What was acknowledged is there; ids given out stay given out.
+  All nodes are killed at once and restarted. No acknowledged write is lost, and no id is issued twice.
 nodes: 3
 seconds: 60
 workloads:

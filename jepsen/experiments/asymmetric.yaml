@@ -1,7 +1,7 @@
 name: asymmetric
 about: >
-  One node hears the others and is not heard, or is heard and hears nobody. Elections it calls for must not keep the
-  others from working, and a leader that hears nobody must not lead on.
+  One node can only receive, or only send. Its elections must not disturb the others, and a leader that receives nothing
+  must step down.
 nodes: 3
 seconds: 60
 workloads:

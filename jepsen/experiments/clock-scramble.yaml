@@ -1,7 +1,7 @@
 name: clock-scramble
 about: >
-  The clocks of nodes jump by up to five minutes, stay there, or jump to and fro; leaders answer reads by their lease.
-  Order and truth do not depend on what time it is said to be.
+  Node clocks jump by up to five minutes, once or back and forth, while leaders serve reads under their lease.
+  Consistency does not depend on wall-clock time.
 nodes: 3
 seconds: 60
 leases: true

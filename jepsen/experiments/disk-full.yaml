@@ -1,7 +1,7 @@
 name: disk-full
 about: >
-  The disk of a node is full for a while, for everything or for its engine; it is started on such a disk. It refuses or
-  gives up, the others go on, and with room it is whole again. A journal alone needs no room for as long as that takes.
+  One node is restarted on a full disk, for all its files or only for the engine. It rejects writes or exits, the others
+  continue, and it recovers when there is space again.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
 name: failing-sync
 about: >
-  Syncs and writes fail, once or for a while. A node whose sync failed promises nothing until it is started anew; what it
-  had not promised may be lost with the next loss of power, what it had may not.
+  Syncs and writes fail, once or for a while. A node whose sync failed acknowledges nothing until it is restarted. A
+  later power loss may lose only unacknowledged writes.
 nodes: 3
 seconds: 60
 workloads:

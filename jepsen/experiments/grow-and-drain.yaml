@@ -1,13 +1,13 @@
 name: grow-and-drain
 about: >
-  What a cluster lives through: under load from 64 clients three nodes grow to five, two of the old are drained, one of them
-  is stopped and forgotten, one old node that leads is killed for good and forgotten, and the rest are restarted one after
-  the other. Nothing acknowledged is lost, and of a thousand operations at most one is not answered.
+  A cluster's lifecycle under load from 64 clients: three nodes grow to five, two old nodes are drained, one of them is
+  stopped and removed, an old leader is killed permanently and removed, and the rest get a rolling restart. No
+  acknowledged write is lost, and at most one operation in a thousand fails.
 nodes: 3
 joiners: 2
-seconds: 20                    # it begins within a third of them, and takes as long as it takes
+seconds: 20                    # the script starts in the first third and runs to its end
 quiet: 10s
-deadline: 5s                   # as clients have it unless told otherwise
+deadline: 5s                   # the client's default
 workloads:                     # none with deadlines of its own: `retry` gives each attempt 150 ms
   - {workload: register, clients: 24, rate: 100}
   - {workload: set, clients: 16, rate: 60}

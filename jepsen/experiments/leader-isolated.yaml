@@ -1,7 +1,7 @@
 name: leader-isolated
 about: >
-  The leader loses the other nodes and keeps its clients. It acknowledges nothing and shows nothing old; the others elect
-  a new one; afterwards the old one follows.
+  The leader is cut off from the other nodes but not from its clients. It acknowledges no write and serves no stale
+  read; the others elect a new leader, which it follows afterwards.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
 name: leader-killed
 about: >
-  The leader is killed again and again, and started again after a while. Nothing acknowledged is lost, and after each
-  kill somebody acknowledges a write within seconds.
+  The leader is repeatedly killed and restarted. No acknowledged write is lost, and writes resume within seconds of each
+  kill.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,6 @@
 name: lease-and-pause
 about: >
-  Leaders answer reads by their lease, and are paused around the length of one. What they answer when they go on is
-  either confirmed or refused, never old.
+  Leaders serve reads under their lease and are paused for about one lease. After a pause they serve no stale read.
 nodes: 3
 seconds: 60
 leases: true

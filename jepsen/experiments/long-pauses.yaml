@@ -1,6 +1,6 @@
 name: long-pauses
 about: >
-  Processes stand still for seconds and go on as if nothing had been. A leader that slept must not answer from memory.
+  Processes are paused for seconds. A leader that resumes must not serve stale reads.
 nodes: 3
 seconds: 90
 workloads:

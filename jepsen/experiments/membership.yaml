@@ -1,7 +1,7 @@
 name: membership
 about: >
-  Two machines join three nodes, one of them in the place of a node that is lost for good and forgotten; nodes are drained
-  and taken back, replicas and leaders move; meanwhile processes are killed and links cut.
+  Two nodes join three, one as the replacement of a dead node. Nodes are drained and recommissioned, and replicas and
+  leaders move, while processes are killed and links are cut.
 nodes: 3
 joiners: 2
 seconds: 120

@@ -1,7 +1,7 @@
 name: moves
 about: >
-  Replicas and leaders move between five nodes under load, and nodes are drained and taken back, while leaders are killed and
-  links are cut.
+  Replicas and leaders move between five nodes under load, and nodes are drained and recommissioned, while leaders are
+  killed and links are cut.
 nodes: 5
 seconds: 60
 overlap: true

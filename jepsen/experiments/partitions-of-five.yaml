@@ -1,7 +1,7 @@
 name: partitions-of-five
 about: >
-  Five nodes in halves, in a ring in which everybody sees another majority, and one of them alone. Compare-and-set stays
-  atomic and ids stay unique.
+  Five nodes are partitioned into halves, into a ring in which each node sees a different majority, and with one node
+  alone. Compare-and-set stays atomic and ids stay unique.
 nodes: 5
 seconds: 60
 workloads:

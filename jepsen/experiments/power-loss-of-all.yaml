@@ -1,7 +1,6 @@
 name: power-loss-of-all
 about: >
-  The power of the whole house fails: all nodes at once lose what they had not synced, each another part of it. Whatever was
-  acknowledged is there when they are back.
+  All nodes lose power at once, and each loses a different part of its unsynced data. No acknowledged write is lost.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
 name: power-loss
 about: >
-  Nodes lose power, one at a time: what they had not synced is gone, torn, or partly there. Nothing acknowledged is lost,
-  and they start again.
+  Nodes lose power one at a time; unsynced data is lost, torn or partly kept. They restart, and no acknowledged write is
+  lost.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
 name: retries
 about: >
-  Clients never give a write up: they repeat it under the same request id until it is answered, while leaders are killed
-  and cut off. Each step is counted once.
+  Clients retry each write under its request id until it succeeds, while leaders are killed and cut off. Each increment
+  is applied once.
 nodes: 3
 seconds: 60
 workloads:
@@ -11,7 +11,7 @@ workloads:
 faults:
   - {fault: kill, target: leader, every: 6s, hold: 1s..3s}
   - {fault: partition, target: leader, every: 6s, hold: 2s..5s}
-  - {fault: weather, target: all, delay: 60ms, jitter: 120ms, every: 8s, hold: 3s}
+  - {fault: degrade-links, target: all, delay: 60ms, jitter: 120ms, every: 8s, hold: 3s}
 steady_state:
   - {probe: p99_ms, below: 800}
 hypothesis:

@@ -9,8 +9,8 @@ workloads:
   - {workload: register, rate: 30}
   - {workload: set, rate: 30}
   - {workload: retry, rate: 30}
-  - {workload: carts, rate: 30}
-  - {workload: likes, rate: 30}
+  - {workload: ap-register, rate: 30}
+  - {workload: ap-counter, rate: 30}
 faults:
   - {fault: upgrade, every: 1s, hold: 8s}
 steady_state:

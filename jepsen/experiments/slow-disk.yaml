@@ -1,7 +1,7 @@
 name: slow-disk
 about: >
-  Every sync of a node takes up to two seconds longer; of all of them, up to a fifth of one. A leader that cannot sync in
-  time hands on, and nobody acknowledges what is not synced.
+  Each sync takes up to two seconds longer on one node, or up to 200 ms longer on all. A leader that cannot sync in time
+  transfers leadership, and no unsynced write is acknowledged.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
 name: slow-links
 about: >
-  The links between nodes carry 20 Mbit/s at a round trip of 300 ms, and leaders are killed meanwhile. It gets slower and
-  stays right.
+  The links between nodes carry 20 Mbit/s at a round trip of 300 ms, while leaders are killed. The cluster is slower and
+  stays consistent.
 nodes: 3
 seconds: 60
 deadline: 5s
@@ -10,7 +10,7 @@ workloads:
   - workload: register
   - workload: set
 faults:
-  - {fault: weather, target: all, delay: 150ms, bandwidth_mbit: 20, every: 2s, hold: 15s..25s}
+  - {fault: degrade-links, target: all, delay: 150ms, bandwidth_mbit: 20, every: 2s, hold: 15s..25s}
   - {fault: kill, target: leader, every: 12s, hold: 2s..4s}
 steady_state:
   - {probe: p99_ms, below: 800}

@@ -1,4 +1,4 @@
-# The shortest run that says something: a leader is killed, a leader is cut off.
+# The shortest meaningful run: a leader is killed, a leader is cut off.
 name: smoke
 about: >
   One leader is killed and one is cut off within a few seconds. Registers stay linearizable, and writes go on

@@ -1,7 +1,7 @@
 name: unreachable
 about: >
-  The leader vanishes for nodes and clients alike, as a machine does that loses its cable: nobody is told, connections stay
-  half open. Clients find the new leader, and the old one follows when it is back.
+  The leader silently disappears from the network, so connections stay half open. Clients find the new leader, and the
+  old one follows it when it returns.
 nodes: 3
 seconds: 60
 workloads:

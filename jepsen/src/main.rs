@@ -111,14 +111,14 @@ struct CampaignArguments {
     #[arg(long, value_enum, default_value_t)]
     network: NetworkKind,
     /// Ledger file. A line is appended for every fifty seeds and for every run.
-    #[arg(long, default_value = LEDGER)]
+    #[arg(long, default_value = default_ledger())]
     ledger: PathBuf,
 }
 
 #[derive(Args)]
 struct LedgerArguments {
     /// Ledger file.
-    #[arg(default_value = LEDGER)]
+    #[arg(default_value = default_ledger())]
     file: PathBuf,
 }
 
@@ -138,8 +138,11 @@ struct Planted {
     jobs: Option<usize>,
 }
 
-/// The default ledger file.
-const LEDGER: &str = "docs/campaigns.jsonl";
+/// The default ledger file. One that exists at the older default path stays in use.
+fn default_ledger() -> &'static str {
+    let older = "docs/campaigns.jsonl";
+    if std::path::Path::new(older).exists() { older } else { "jepsen/results/campaigns.jsonl" }
+}
 
 #[derive(Args)]
 struct Clean {

@@ -125,7 +125,7 @@ fn packet_faults_are_skipped_with_proxies_and_reported() {
     let arguments = ["run", "astray", "--seed", "1", "--seconds", "9", "--network", "proxies", "--out", "run"];
     let output = jepsen(home.path(), &arguments);
     assert_eq!(output.status.code(), Some(4), "{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert!(text(&output.stderr).contains("weather all skipped: proxies carry connections"), "vacuous, and why");
+    assert!(text(&output.stderr).contains("degrade-links all skipped: proxies carry connections"), "vacuous, and why");
     let result = result_of(&home.path().join("run"));
     assert!(result["network"]["weaker_because"].is_string());
     assert_eq!(result["network"]["instead_because"], Value::Null, "proxies were requested explicitly");

@@ -110,7 +110,7 @@ pub fn builtin(it: &Translator<'_>, name: &str, operands: Vec<Expr>, syntax: &Sy
         }
         Some(same) if same == name => format!("`{name}` does not take {} arguments", operands.len()),
         Some(nearest) => format!("there is no function or aggregate `{name}`; did you mean `{nearest}`?"),
-        None => format!("there is no function or aggregate `{name}`; docs/analytics.md lists them"),
+        None => format!("there is no function or aggregate `{name}`; docs/guide/analytics.md lists them"),
     };
     Err(it.mismatch(message, syntax))
 }

@@ -10,7 +10,7 @@ pub(crate) fn proposed(commands: usize) {
 
 /// A cross-shard batch was released.
 pub(crate) fn batch_released() {
-    counter!("kv_consensus_convoys_total").increment(1);
+    counter!("kv_consensus_cross_shard_batches_total").increment(1);
 }
 
 /// A ReadIndex round started for `readers` reads.
@@ -37,7 +37,7 @@ pub(crate) fn snapshot_installed() {
 
 /// The consistency check found a diverged replica.
 pub(crate) fn difference_found() {
-    counter!("kv_consensus_differences_total").increment(1);
+    counter!("kv_consensus_hash_mismatches_total").increment(1);
 }
 
 /// Leadership was transferred to the replica named in the cluster map.

@@ -101,7 +101,7 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
 /// The experiments to run. Unknown names are rejected before anything runs.
 fn chosen(wanted: &[String]) -> Result<Vec<String>> {
     let known = || LIBRARY.iter().map(|(name, _)| *name);
-    if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == *name)) {
+    if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == names::resolve("experiment", name))) {
         bail!("--experiments: {}", names::unknown("experiment", unknown, known()));
     }
     Ok(if wanted.is_empty() { known().map(str::to_owned).collect() } else { wanted.to_vec() })

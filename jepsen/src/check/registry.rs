@@ -61,7 +61,7 @@ pub const REGISTRY: &[Check] = &[
         run: sessions::check,
     },
     Check {
-        name: "diary",
+        name: "changelog",
         about: "changelog (read-changes): no gaps, versions increase, readers agree",
         run: changelog::check,
     },
@@ -98,7 +98,7 @@ pub struct UnknownModel {
 
 /// Looks up a check by name.
 pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
-    REGISTRY.iter().find(|check| check.name == name).ok_or_else(|| {
+    REGISTRY.iter().find(|check| check.name == crate::real::names::resolve("check", name)).ok_or_else(|| {
         let mut nearest = names();
         nearest.sort_by_key(|known| (!(known.contains(name) || name.contains(known)), distance(known, name)));
         nearest.truncate(3);
@@ -119,7 +119,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if has("poll") || has("buffer") || has("flush") => return None,
         () if has("append") => "kv",
         () if has("generate") => "unique-ids",
-        () if has("read-changes") => "diary",
+        () if has("read-changes") => "changelog",
         () if has("hash") => "hashes",
         () if has("remove") => "linearizable-set",
         () if has("add") && is_list_read => "set",

@@ -95,5 +95,8 @@ pub(super) fn rank(value: &Value) -> Option<Rank> {
 }
 
 pub(super) fn unfit(operation: &Operation, problem: &str) -> InvalidHistory {
-    InvalidHistory(format!("line {}: this {} {problem}: see docs/checking.md", operation.line, operation.name))
+    InvalidHistory(format!(
+        "line {}: this {} {problem}: see docs/development/jepsen.md",
+        operation.line, operation.name
+    ))
 }

@@ -132,8 +132,8 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
 
 /// Loads a built-in experiment by name, or a file.
 fn find(name: &str) -> Result<Experiment> {
-    if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == name) {
-        return Experiment::parse(text);
+    if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == names::resolve("experiment", name)) {
+        return Ok(Experiment { name: name.to_owned(), ..Experiment::parse(text)? });
     }
     let path = Path::new(name);
     if path.extension().is_none() && !path.exists() {
@@ -161,15 +161,15 @@ pub fn list() -> String {
     let mut text = String::from("experiments (jepsen run NAME):\n");
     for (name, file) in LIBRARY {
         let about = Experiment::parse(file).map(|experiment| experiment.about).unwrap_or_default();
-        let _ = writeln!(text, "  {name:20} {about}");
+        let _ = writeln!(text, "  {name:24} {about}");
     }
     text.push_str("workloads:\n");
     for kind in crate::workload::KINDS {
-        let _ = writeln!(text, "  {:20} {} (judged by {})", kind.name, kind.about, kind.checks.join(", "));
+        let _ = writeln!(text, "  {:24} {} (judged by {})", kind.name, kind.about, kind.checks.join(", "));
     }
     text.push_str("faults:\n");
     for kind in crate::real::nemesis::KINDS {
-        let _ = writeln!(text, "  {:20} {} (target: {})", kind.name, kind.about, kind.targets.join(", "));
+        let _ = writeln!(text, "  {:24} {} (target: {})", kind.name, kind.about, kind.targets.join(", "));
     }
     let _ = write!(text, "probes:\n  {}", super::spec::probes().join(", "));
     text

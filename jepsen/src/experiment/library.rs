@@ -4,12 +4,13 @@
 
 /// The name and YAML text of each experiment.
 pub const LIBRARY: &[(&str, &str)] = &[
+    ("all-faults", include_str!("../../experiments/all-faults.yaml")),
     ("all-killed", include_str!("../../experiments/all-killed.yaml")),
-    ("astray", include_str!("../../experiments/astray.yaml")),
     ("asymmetric", include_str!("../../experiments/asymmetric.yaml")),
     ("clock-scramble", include_str!("../../experiments/clock-scramble.yaml")),
+    ("corrupt-engine", include_str!("../../experiments/corrupt-engine.yaml")),
+    ("corrupt-journal", include_str!("../../experiments/corrupt-journal.yaml")),
     ("disk-full", include_str!("../../experiments/disk-full.yaml")),
-    ("everything", include_str!("../../experiments/everything.yaml")),
     ("failing-sync", include_str!("../../experiments/failing-sync.yaml")),
     ("feed-moves", include_str!("../../experiments/feed-moves.yaml")),
     ("feed", include_str!("../../experiments/feed.yaml")),
@@ -17,33 +18,43 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("grow-and-drain", include_str!("../../experiments/grow-and-drain.yaml")),
     ("leader-isolated", include_str!("../../experiments/leader-isolated.yaml")),
     ("leader-killed", include_str!("../../experiments/leader-killed.yaml")),
-    ("leaderless-storm", include_str!("../../experiments/leaderless-storm.yaml")),
+    ("leaderless-mixed-faults", include_str!("../../experiments/leaderless-mixed-faults.yaml")),
     ("leaderless", include_str!("../../experiments/leaderless.yaml")),
     ("lease-and-pause", include_str!("../../experiments/lease-and-pause.yaml")),
     ("long-pauses", include_str!("../../experiments/long-pauses.yaml")),
     ("membership", include_str!("../../experiments/membership.yaml")),
-    ("mixture", include_str!("../../experiments/mixture.yaml")),
+    ("mixed-faults", include_str!("../../experiments/mixed-faults.yaml")),
     ("moves", include_str!("../../experiments/moves.yaml")),
+    ("network-delay", include_str!("../../experiments/network-delay.yaml")),
+    ("packet-faults", include_str!("../../experiments/packet-faults.yaml")),
     ("partitions-of-five", include_str!("../../experiments/partitions-of-five.yaml")),
     ("power-loss-of-all", include_str!("../../experiments/power-loss-of-all.yaml")),
     ("power-loss", include_str!("../../experiments/power-loss.yaml")),
+    ("restart-storm", include_str!("../../experiments/restart-storm.yaml")),
     ("retries", include_str!("../../experiments/retries.yaml")),
     ("rolling-upgrade", include_str!("../../experiments/rolling-upgrade.yaml")),
-    ("rotting-engine", include_str!("../../experiments/rotting-engine.yaml")),
-    ("rotting-journal", include_str!("../../experiments/rotting-journal.yaml")),
-    ("sessions-wander", include_str!("../../experiments/sessions-wander.yaml")),
+    ("session-failover", include_str!("../../experiments/session-failover.yaml")),
     ("slow-disk", include_str!("../../experiments/slow-disk.yaml")),
     ("slow-links", include_str!("../../experiments/slow-links.yaml")),
     ("smoke", include_str!("../../experiments/smoke.yaml")),
-    ("storm", include_str!("../../experiments/storm.yaml")),
     ("unreachable", include_str!("../../experiments/unreachable.yaml")),
-    ("weather", include_str!("../../experiments/weather.yaml")),
 ];
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::experiment::Experiment;
+
+    #[test]
+    fn old_spellings_are_accepted_and_kept_in_reports() {
+        let (_, text) = LIBRARY.iter().find(|(name, _)| *name == "network-delay").unwrap();
+        let old = text.replace("degrade-links", "weather").replacen("workload: register", "workload: carts", 1);
+        let experiment = Experiment::parse(&old).unwrap();
+        assert_eq!((experiment.loads[0].name.as_str(), experiment.loads[0].kind.name), ("carts", "ap-register"));
+        let plan = &experiment.faults[0].plan;
+        assert_eq!((plan.name().as_str(), plan.kind.name), ("weather all", "degrade-links"));
+        assert_eq!(crate::check::find("diary").unwrap().name, "changelog");
+    }
 
     #[test]
     fn every_experiment_file_is_listed_and_valid() {

@@ -274,8 +274,10 @@ fn shim_coverage(cluster: &Cluster, preload: &Preload) -> Option<String> {
 }
 
 fn recoveries(samples: &[Sample], attempts: &[FaultAttempt]) -> Vec<f64> {
-    let stopped =
-        attempts.iter().filter(|fault| has_writes(samples, &fault.shards) && !fault.name.starts_with("weather"));
+    let degrades_links = |fault: &FaultAttempt| {
+        fault.name.split(' ').next().is_some_and(|kind| crate::real::names::resolve("fault", kind) == "degrade-links")
+    };
+    let stopped = attempts.iter().filter(|fault| has_writes(samples, &fault.shards) && !degrades_links(fault));
     let mut recoveries: Vec<f64> =
         stopped.map(|fault| recovery_ms(samples, fault.effective_ns, &fault.shards).unwrap_or(f64::INFINITY)).collect();
     recoveries.sort_by(f64::total_cmp);
@@ -328,7 +330,7 @@ impl Clients {
         for load in &experiment.loads {
             let name = match experiment.loads.len() {
                 1 => "history.jsonl".to_owned(),
-                _ => format!("history-{}.jsonl", load.kind.name),
+                _ => format!("history-{}.jsonl", load.name),
             };
             let recorder = Arc::new(Recorder::create(&cluster.path().join(name), begun)?);
             let config = CallerConfig {
@@ -365,7 +367,7 @@ impl Clients {
     async fn prepare(&mut self) -> Result<()> {
         for group in &mut self.groups {
             let prepared = group.workload.prepare(&mut group.first).await;
-            prepared.with_context(|| format!("{} cannot be prepared", group.load.kind.name))?;
+            prepared.with_context(|| format!("{} cannot be prepared", group.load.name))?;
         }
         Ok(())
     }
@@ -413,7 +415,7 @@ impl Clients {
         let mut failures = Vec::new();
         for group in &mut self.groups {
             if let Err(error) = group.workload.final_reads(&mut group.first).await {
-                failures.push(format!("{}: after healing: {error:#}", group.load.kind.name));
+                failures.push(format!("{}: after healing: {error:#}", group.load.name));
             }
         }
         Ok(failures)

@@ -22,7 +22,8 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 7] = ["weather", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
+const LEADER_SAFE_FAULTS: [&str; 7] =
+    ["degrade-links", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
 
 /// Default operations per second of a workload.
 const RATE: f64 = 100.0;
@@ -82,6 +83,8 @@ fn five_seconds() -> String {
 #[derive(Clone)]
 pub struct Load {
     pub kind: &'static workload::WorkloadKind,
+    /// The workload's name, as the experiment spells it.
+    pub name: String,
     pub clients: u64,
     /// Operations per second of all its clients together.
     pub rate: f64,
@@ -219,7 +222,7 @@ impl Experiment {
 }
 
 fn load(spec: &WorkloadSpec) -> Result<Load> {
-    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == spec.workload) else {
+    let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == names::resolve("workload", &spec.workload)) else {
         let known = workload::KINDS.iter().map(|kind| kind.name);
         bail!("workloads: {}", names::unknown("workload", &spec.workload, known));
     };
@@ -230,7 +233,7 @@ fn load(spec: &WorkloadSpec) -> Result<Load> {
     if !(rate > 0.0 && rate <= 100_000.0) {
         bail!("workloads: {}: rate: {rate}: write operations a second above 0", kind.name);
     }
-    Ok(Load { kind, clients, rate })
+    Ok(Load { kind, name: spec.workload.clone(), clients, rate })
 }
 
 fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {

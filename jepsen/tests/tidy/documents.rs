@@ -1,7 +1,9 @@
-//! Documentation checks: every invariant and protocol rule names an existing test, or the future capability that will
-//! enforce it, and all links and file paths resolve.
+//! Documentation checks: every invariant and protocol rule names an existing test, and all links, file paths,
+//! configuration keys and metric names exist.
 
 use crate::Source;
+use kvorum_server::config::fields;
+use std::collections::BTreeSet;
 
 /// Describes a list of rules in a document.
 pub struct RuleList {
@@ -11,16 +13,13 @@ pub struct RuleList {
     starts_rule: fn(&str) -> bool,
     /// The minimum number of rules.
     count_min: usize,
-    /// The phrase that marks a rule as not enforced yet.
-    deferred_marker: &'static str,
 }
 
-/// The thirteen numbered invariants.
+/// The numbered invariants.
 pub const INVARIANTS: RuleList = RuleList {
     heading: "## Invariants",
     starts_rule: |line| line.split_once(". ").is_some_and(|(number, _)| number.parse::<u32>().is_ok()),
     count_min: 13,
-    deferred_marker: "Stands with",
 };
 
 /// `- **J1** …`
@@ -31,8 +30,7 @@ pub const PROTOCOLS: RuleList = RuleList {
             name.starts_with(|letter: char| letter.is_ascii_uppercase()) && name.ends_with(|c: char| c.is_ascii_digit())
         })
     },
-    count_min: 25,
-    deferred_marker: "Stands with",
+    count_min: 12,
 };
 
 /// A document by its path.
@@ -49,13 +47,8 @@ pub fn check_rules(page: &Source, rules: &RuleList, sources: &[Source]) -> Vec<S
     }
     for (line, text) in found {
         let named = named_tests(&text);
-        if named.is_empty() && !text.contains(rules.deferred_marker) {
-            violations.push(format!(
-                "{}:{line}: names no test (`path.rs::name`) and does not say \"{}\": {}",
-                page.path,
-                rules.deferred_marker,
-                text.lines().next().unwrap_or_default()
-            ));
+        if named.is_empty() {
+            violations.push(format!("{}:{line}: names no test (`path.rs::name`)", page.path));
         }
         for (path, name) in named {
             let exists = sources.iter().any(|source| source.path == path && has_function(&source.text, name));
@@ -133,6 +126,35 @@ pub fn check_paths(page: &Source, exists: impl Fn(&str) -> bool) -> Vec<String> 
     violations
 }
 
+/// The metric names that the server's code holds as string literals.
+pub fn exported_metrics(sources: &[Source]) -> BTreeSet<&str> {
+    let is_code = |source: &&Source| ["server/src/", "consensus/src/"].iter().any(|at| source.path.starts_with(at));
+    let code = sources.iter().filter(is_code).filter_map(|source| source.text.split("mod tests {").next());
+    code.flat_map(|text| text.split('"')).filter(|text| is_metric_name(text)).collect()
+}
+
+fn is_metric_name(text: &str) -> bool {
+    text.starts_with("kv_") && !text.ends_with('_') && text.chars().all(|c| c.is_ascii_lowercase() || c == '_')
+}
+
+/// Finds configuration keys and metric names in backticks that do not exist.
+pub fn check_names(page: &Source, metrics: &BTreeSet<&str>) -> Vec<String> {
+    let is_unknown_key = |quote: &str| {
+        let Some((section, name)) = quote.rsplit_once('.') else { return false };
+        let is_key = fields::sections().contains(&section) && !["rs", "md", "toml", "key", "proto"].contains(&name);
+        is_key && fields::find(section, name).is_none() && !fields::LISTS.contains(&quote)
+    };
+    let mut violations = Vec::new();
+    for (index, line) in page.text.lines().enumerate() {
+        for quote in line.split('`').skip(1).step_by(2).filter_map(|quote| quote.split([' ', '{']).next()) {
+            if is_unknown_key(quote) || is_metric_name(quote) && !metrics.contains(quote) {
+                violations.push(format!("{}:{}: there is no {quote}", page.path, index + 1));
+            }
+        }
+    }
+    violations
+}
+
 fn resolve(directory: &str, target: &str) -> String {
     let mut parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     for part in target.split('/') {
@@ -160,26 +182,26 @@ fn check_text(text: &str) -> Vec<String> {
 
 #[test]
 fn rule_without_test_is_found() {
-    let good = "## Invariants\n1. One.\n   `api/src/error.rs::effects_are_honest`\n2. Two. Stands with leases.\n";
+    let good = "## Invariants\n1. One.\n   `api/src/error.rs::effects_are_honest`\n2. Two. `api/src/error.rs::effects_are_honest`\n";
     assert!(check_text(good).is_empty());
-    let untested = "## Invariants\n1. One.\n2. Two. Stands with leases.\n";
+    let untested = "## Invariants\n1. One.\n2. Two. `api/src/error.rs::effects_are_honest`\n";
     assert_eq!(check_text(untested).len(), 1);
-    let wrong_name = good.replace("effects_are_honest", "effects_are");
+    let wrong_name = good.replacen("effects_are_honest", "effects_are", 1);
     assert_eq!(check_text(&wrong_name), ["A.md:2: no test effects_are in api/src/error.rs"]);
-    let elsewhere = good.replace("error.rs", "ids.rs");
+    let elsewhere = good.replacen("error.rs", "ids.rs", 1);
     assert_eq!(check_text(&elsewhere).len(), 1);
 }
 
 #[test]
 fn missing_rule_is_found() {
-    let one = "## Invariants\n1. One. Stands with leases.\n## More\n2. Not one of them.\n";
+    let one = "## Invariants\n1. One. `api/src/error.rs::effects_are_honest`\n## More\n2. Not one of them.\n";
     assert_eq!(check_text(one), ["A.md:1: 1 rules, expected at least 2"]);
 }
 
 #[test]
 fn protocol_rules_are_recognised() {
     let text = "## J\n- **J1** Torn tails.\n  `a.rs::b`\n- **Bold** words.\n- **J2** More.\n";
-    let found = split(&file("docs/protocols.md", text), &PROTOCOLS);
+    let found = split(&file("A.md", text), &PROTOCOLS);
     assert_eq!(found.len(), 2);
     assert_eq!(named_tests(&found[0].1), [("a.rs", "b")]);
 }
@@ -195,4 +217,11 @@ fn broken_link_is_found() {
 fn missing_file_is_found() {
     let page = file("A.md", "`api/src/ids.rs` `api/src/gone.rs::name` `gone.rs` `server/src/*.rs` `a b/c.rs`\n");
     assert_eq!(check_paths(&page, |path| path == "api/src/ids.rs"), ["A.md:1: there is no api/src/gone.rs"]);
+}
+
+#[test]
+fn unknown_keys_and_metrics_are_found() {
+    let page = file("A.md", "`raft.heartbeat = 1s` `raft.pulse` `node.toml` `kv_up{shard}` `kv_down`\n");
+    let found = check_names(&page, &BTreeSet::from(["kv_up"]));
+    assert_eq!(found, ["A.md:1: there is no raft.pulse", "A.md:1: there is no kv_down"]);
 }

@@ -3,7 +3,8 @@
 //! ```text
 //!   dependencies  which crate may import which, and restricted identifiers
 //!   files         headers, lengths, widths, leftovers, names
-//!   documents     documented rules name existing tests, links resolve
+//!   documents     documented rules name existing tests; links, keys and metrics exist
+//!   words         retired words
 //! ```
 //!
 //! Every check is a function from text to violations, and is itself tested on bad input. A violation reads `path:line:
@@ -14,6 +15,7 @@
 mod dependencies;
 mod documents;
 mod files;
+mod words;
 
 use std::{
     fs,
@@ -120,8 +122,36 @@ fn architecture_names_a_test_for_each_invariant() {
 #[test]
 fn protocols_name_a_test_for_each_rule() {
     let sources = sources();
-    let page = documents::page(&sources, "docs/protocols.md");
-    assert_tidy(&documents::check_rules(page, &documents::PROTOCOLS, &sources));
+    for name in ["raft", "leaderless", "metadata", "storage"] {
+        let page = documents::page(&sources, &format!("docs/internals/{name}.md"));
+        assert_tidy(&documents::check_rules(page, &documents::PROTOCOLS, &sources));
+    }
+}
+
+#[test]
+fn retired_words_are_not_used() {
+    let sources = sources();
+    let current = sources.iter().filter(|source| !source.path.starts_with("server/tests/released/"));
+    assert_tidy(&current.flat_map(words::check).collect::<Vec<_>>());
+}
+
+#[test]
+fn documents_name_only_existing_keys_and_metrics() {
+    let sources = sources();
+    let metrics = documents::exported_metrics(&sources);
+    let pages = sources.iter().filter(|source| source.path.ends_with(".md") && source.path != "docs/glossary.md");
+    assert_tidy(&pages.flat_map(|page| documents::check_names(page, &metrics)).collect::<Vec<_>>());
+}
+
+#[test]
+fn every_metric_is_documented() {
+    let sources = sources();
+    let pages = ["docs/reference/metrics.md", "docs/glossary.md"].map(|path| &documents::page(&sources, path).text);
+    let missing = documents::exported_metrics(&sources)
+        .into_iter()
+        .filter(|name| !pages.iter().any(|page| dependencies::has_word(page, name)))
+        .map(|name| format!("docs/reference/metrics.md:1: {name} is missing"));
+    assert_tidy(&missing.collect::<Vec<_>>());
 }
 
 #[test]

@@ -40,6 +40,14 @@ pub struct Field {
 /// Sections that are arrays of tables. Their fields cannot be set from the environment.
 pub const LISTS: &[&str] = &["cluster.nodes", "keyspaces"];
 
+/// Keys that also have an older spelling: section, name, old name.
+pub const ALIASES: &[(&str, &str, &str)] = &[
+    ("raft", "lazy_follower_delay_max", "follower_rest_max"),
+    ("raft", "cross_shard_batch_delay_max", "convoy_wait_max"),
+    ("raft", "hibernate_after", "idle_close_after"),
+    ("leaderless", "tombstone_retention", "forget_after"),
+];
+
 const fn field(
     section: &'static str,
     name: &'static str,
@@ -175,13 +183,13 @@ pub const FIELDS: &[Field] = &[
         "shortest election timeout"),
     field("raft", "election_max", Kind::Duration, Some("1500ms"),
         "longest election timeout, also the leader's lease"),
-    field("raft", "follower_rest_max", Kind::Duration, Some("40ms"),
+    field("raft", "lazy_follower_delay_max", Kind::Duration, Some("40ms"),
         "how long a busy shard may batch entries for a follower that is not needed for the quorum; 0s disables the \
          delay"),
-    field("raft", "convoy_wait_max", Kind::Duration, Some("25ms"),
+    field("raft", "cross_shard_batch_delay_max", Kind::Duration, Some("25ms"),
         "how long an entry may wait to be batched with those of other shards when the node is CPU-bound; 0s disables \
          the delay"),
-    field("raft", "idle_close_after", Kind::Duration, Some("10s"),
+    field("raft", "hibernate_after", Kind::Duration, Some("10s"),
         "idle time after which a shard's Raft group hibernates (role `closed`) until it is needed; 0s disables \
          hibernation"),
     field("raft", "follower_log_bytes_max", Kind::Size, Some("64MiB"),
@@ -191,7 +199,7 @@ pub const FIELDS: &[Field] = &[
          chunk is in flight at a time"),
     field("raft", "clock_offset_max", Kind::Duration, Some("500ms"),
         "maximum clock skew; a node beyond it neither leads nor accepts writes (`clock_suspect`)"),
-    field("leaderless", "forget_after", Kind::Duration, Some("10m"),
+    field("leaderless", "tombstone_retention", Kind::Duration, Some("10m"),
         "minimum retention of tombstones and expired entries in `ap` keyspaces; they are also kept until every \
          replica has them"),
     field("balance", "enabled", Kind::Flag, Some("true"),
@@ -360,7 +368,11 @@ mod tests {
                 Some(text) => format!("`{text}`"),
             };
             let row = format!("| `{}` | {default} | {} |", field.name, field.description);
-            assert!(reference.contains(&row), "docs/reference/configuration.md lacks this row of [{}]:\n{row}", field.section);
+            assert!(
+                reference.contains(&row),
+                "docs/reference/configuration.md lacks this row of [{}]:\n{row}",
+                field.section
+            );
         }
     }
 }

@@ -7,7 +7,7 @@
 //! **Invariant.** Nothing is silently ignored: an unknown section, field or variable is rejected, with the nearest
 //! known name as a suggestion.
 
-use super::fields::{self, FIELDS, LISTS};
+use super::fields::{self, ALIASES, FIELDS, LISTS};
 use thiserror::Error;
 use toml::{Table, Value};
 
@@ -59,14 +59,49 @@ pub fn effective(
             why: error.message().replace('\n', ", "),
         })?,
     };
+    resolve_aliases(&mut table)?;
     check(&table)?;
+    let mut overrides = Table::new();
     for (name, text) in environment {
         if let Some(path) = name.strip_prefix(ENVIRONMENT_PREFIX) {
-            override_field(&mut table, &name, path, &text)?;
+            override_field(&mut overrides, &name, path, &text)?;
         }
+    }
+    resolve_aliases(&mut overrides)?;
+    for (section, fields) in overrides {
+        section_mut(&mut table, &section).extend(fields.as_table().cloned().unwrap_or_default());
     }
     fill_defaults(&mut table);
     Ok(table)
+}
+
+/// Renames keys that are given under their old spelling. `--print-config` prints both spellings, so both may be given:
+/// then the one that was changed from the default counts.
+fn resolve_aliases(table: &mut Table) -> Result<(), ConfigError> {
+    for &(section, name, old_name) in ALIASES {
+        let Some(keys) = table.get_mut(section).and_then(Value::as_table_mut) else { continue };
+        let Some(old) = keys.remove(old_name) else { continue };
+        let field = fields::find(section, name).expect("an alias names a field");
+        field.check(&old).map_err(|problem| ConfigError::invalid(format!("{section}.{old_name}"), problem))?;
+        match keys.get(name) {
+            Some(new) if *new == old || old.as_str() == field.default => {}
+            Some(new) if new.as_str() != field.default => {
+                let problem = format!("is {old}, but {} is {new}: they are the same key, remove one", field.path());
+                return Err(ConfigError::invalid(format!("{section}.{old_name}"), problem));
+            }
+            _ => drop(keys.insert(name.to_owned(), old)),
+        }
+    }
+    Ok(())
+}
+
+/// Adds the old spelling of each renamed key, for programs that read `--print-config`.
+pub fn with_aliases(mut effective: Table) -> Table {
+    for &(section, name, old_name) in ALIASES {
+        let keys = section_mut(&mut effective, section);
+        keys.extend(keys.get(name).cloned().map(|value| (old_name.to_owned(), value)));
+    }
+    effective
 }
 
 /// Checks that every name is known and every value has the right type.
@@ -122,7 +157,9 @@ fn check_section(section: &str, table: &Table) -> Result<(), ConfigError> {
 fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> Result<(), ConfigError> {
     let settable = || FIELDS.iter().filter(|field| !LISTS.contains(&field.section));
     let name_of = |field: &fields::Field| format!("{}__{}", field.section, field.name).to_uppercase();
-    let Some(field) = settable().find(|field| name_of(field) == path) else {
+    let alias = ALIASES.iter().find(|(section, _, old_name)| format!("{section}__{old_name}").to_uppercase() == path);
+    let aliased = alias.and_then(|(section, name, _)| fields::find(section, name));
+    let Some(field) = aliased.or_else(|| settable().find(|field| name_of(field) == path)) else {
         let names: Vec<String> = settable().map(name_of).collect();
         let nearest = fields::nearest(path, names.iter().map(String::as_str)).unwrap_or_default();
         let nearest = format!("{ENVIRONMENT_PREFIX}{nearest}");
@@ -131,7 +168,8 @@ fn override_field(table: &mut Table, variable: &str, path: &str, text: &str) -> 
     let value = field.read(text).map_err(|problem| {
         ConfigError::invalid(format!("{} (from environment variable {variable})", field.path()), problem)
     })?;
-    section_mut(table, field.section).insert(field.name.to_owned(), value);
+    let name = alias.map_or(field.name, |(_, _, old_name)| old_name);
+    section_mut(table, field.section).insert(name.to_owned(), value);
     Ok(())
 }
 

@@ -155,7 +155,7 @@ pub struct Raft {
 #[derive(Clone, Copy, Debug)]
 pub struct Leaderless {
     /// Minimum retention of tombstones and expired entries.
-    pub forget_after: Duration,
+    pub tombstone_retention: Duration,
 }
 
 /// `[balance]`
@@ -268,7 +268,7 @@ impl Config {
     /// The effective configuration as TOML, every default written out.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        toml::to_string(&self.effective).expect("a parsed table can be serialized")
+        toml::to_string(&layers::with_aliases(self.effective.clone())).expect("a parsed table can be serialized")
     }
 
     /// The keys whose values differ in another configuration, as `section.field`.
@@ -316,15 +316,18 @@ impl Config {
             return invalid("raft.heartbeat", "must be above 0 and at most half of raft.election_min".into());
         }
         let waits = [
-            ("raft.follower_rest_max", raft.lazy_follower_delay_max),
-            ("raft.convoy_wait_max", raft.cross_shard_batch_delay_max),
+            ("raft.lazy_follower_delay_max", raft.lazy_follower_delay_max),
+            ("raft.cross_shard_batch_delay_max", raft.cross_shard_batch_delay_max),
         ];
         if let Some((field, _)) = waits.into_iter().find(|(_, wait)| *wait > raft.election_min / 2) {
             return invalid(field, "must be at most half of raft.election_min".into());
         }
-        if self.leaderless.forget_after < 4 * raft.clock_offset_max {
+        if self.leaderless.tombstone_retention < 4 * raft.clock_offset_max {
             // Otherwise a write from a slow clock could fall below the GC watermark and be rejected.
-            return invalid("leaderless.forget_after", "must be at least four times raft.clock_offset_max".into());
+            return invalid(
+                "leaderless.tombstone_retention",
+                "must be at least four times raft.clock_offset_max".into(),
+            );
         }
         if raft.election_min >= raft.election_max {
             return invalid("raft.election_max", "must be longer than raft.election_min".into());
@@ -432,9 +435,9 @@ fn raft(read: &Reader<'_>) -> Raft {
         heartbeat: read.duration("raft", "heartbeat"),
         election_min: read.duration("raft", "election_min"),
         election_max: read.duration("raft", "election_max"),
-        lazy_follower_delay_max: read.duration("raft", "follower_rest_max"),
-        cross_shard_batch_delay_max: read.duration("raft", "convoy_wait_max"),
-        hibernate_after: Some(read.duration("raft", "idle_close_after")).filter(|after| !after.is_zero()),
+        lazy_follower_delay_max: read.duration("raft", "lazy_follower_delay_max"),
+        cross_shard_batch_delay_max: read.duration("raft", "cross_shard_batch_delay_max"),
+        hibernate_after: Some(read.duration("raft", "hibernate_after")).filter(|after| !after.is_zero()),
         follower_log_bytes_max: read.size("raft", "follower_log_bytes_max"),
         snapshot_chunk: read.size("raft", "snapshot_chunk"),
         clock_offset_max: read.duration("raft", "clock_offset_max"),
@@ -442,7 +445,7 @@ fn raft(read: &Reader<'_>) -> Raft {
 }
 
 fn leaderless(read: &Reader<'_>) -> Leaderless {
-    Leaderless { forget_after: read.duration("leaderless", "forget_after") }
+    Leaderless { tombstone_retention: read.duration("leaderless", "tombstone_retention") }
 }
 
 fn query(read: &Reader<'_>) -> QueryConfig {

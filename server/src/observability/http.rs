@@ -32,7 +32,7 @@ async fn render_metrics(State(admin): State<HttpState>) -> String {
     metrics::collect(&admin.context, admin.context.engine.as_ref());
     crate::row_cache::record_metrics(admin.context.engine.as_ref(), &admin.context.frontend.router.table());
     admin.context.watches.record_metrics();
-    admin.recorder.render()
+    metrics::with_aliases(admin.recorder.render())
 }
 
 async fn ready(State(admin): State<HttpState>) -> (StatusCode, String) {

@@ -28,6 +28,16 @@ const GAUGE_IDLE_MAX: Duration = Duration::from_secs(10);
 const REQUESTS: &str = "kv_server_requests_total";
 const REQUEST_SECONDS: &str = "kv_server_request_seconds";
 
+/// Metrics that are also exported under an older name.
+const ALIASES: &[(&str, &str)] = &[
+    ("kv_consensus_cross_shard_batches_total", "kv_consensus_convoys_total"),
+    ("kv_consensus_pending_hints", "kv_consensus_owed_keys"),
+    ("kv_consensus_replicas_out_of_sync", "kv_consensus_replicas_apart"),
+    ("kv_consensus_shards_under_replicated", "kv_consensus_shards_short"),
+    ("kv_consensus_hash_mismatches_total", "kv_consensus_differences_total"),
+    ("kv_consensus_peers_reachable", "kv_consensus_peers_heard"),
+];
+
 /// The `op` label of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -69,6 +79,18 @@ fn builder(gauge_idle_max: Duration) -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new()
         .idle_timeout(MetricKindMask::GAUGE, Some(gauge_idle_max))
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), LATENCY_BUCKETS)
+}
+
+/// Appends a copy of each renamed metric, under its old name, to a page in the Prometheus text format.
+#[must_use]
+pub fn with_aliases(mut page: String) -> String {
+    for (name, old_name) in ALIASES {
+        let is_of_metric = |line: &&str| line.trim_start_matches("# TYPE ").split([' ', '{']).next() == Some(name);
+        let copy: String =
+            page.lines().filter(is_of_metric).map(|line| line.replacen(name, old_name, 1) + "\n").collect();
+        page += &copy;
+    }
+    page
 }
 
 /// Per-operation request metrics. The handles are cached to keep registry lookups off the hot path.
@@ -229,14 +251,14 @@ fn collect_operator_metrics(context: &AdminContext) {
     let created = map.counters.next_operator.0.saturating_sub(1);
     counter!("kv_consensus_operators_ended_total").absolute(created.saturating_sub(open));
     counter!("kv_consensus_move_bytes_total").absolute(node.move_bytes());
-    gauge!("kv_consensus_shards_short")
+    gauge!("kv_consensus_shards_under_replicated")
         .set(describe::under_replicated_count(&context.frontend.router.table(), node) as f64);
 }
 
 fn collect_replica_metrics(context: &AdminContext) {
     let status = context.frontend.node.status();
     let reachable = status.peers.iter().filter(|peer| peer.heard_ago.is_some_and(|ago| ago.as_secs() < 10)).count();
-    gauge!("kv_consensus_peers_heard").set(reachable as f64);
+    gauge!("kv_consensus_peers_reachable").set(reachable as f64);
     gauge!("kv_consensus_peers_refused").set(status.peers.iter().filter(|peer| peer.refused.is_some()).count() as f64);
     gauge!("kv_consensus_degraded_causes").set(status.degraded.len() as f64);
     if let Some(offset) = status.clock_offset_ms {
@@ -260,8 +282,8 @@ fn replica(replica: &ReplicaStatus) {
     }
     if let Some(repair) = &replica.repair {
         let others = &repair.peers;
-        set("kv_consensus_owed_keys", others.iter().map(|other| other.hinted_keys).sum());
-        set("kv_consensus_replicas_apart", others.iter().filter(|other| !other.is_in_sync).count() as u64);
+        set("kv_consensus_pending_hints", others.iter().map(|other| other.hinted_keys).sum());
+        set("kv_consensus_replicas_out_of_sync", others.iter().filter(|other| !other.is_in_sync).count() as u64);
         let total = |name: &'static str, value| counter!(name, "shard" => shard.clone()).absolute(value);
         total("kv_consensus_lost_updates_total", repair.lost_updates);
         total("kv_consensus_repair_bytes_total", others.iter().map(|other| other.sent_bytes).sum());
@@ -271,6 +293,13 @@ fn replica(replica: &ReplicaStatus) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn renamed_metrics_are_also_exported_under_their_old_names() {
+        let page = "# TYPE kv_consensus_pending_hints gauge\nkv_consensus_pending_hints{shard=\"1\"} 7\n\nkv_other 1\n";
+        let copy = "# TYPE kv_consensus_owed_keys gauge\nkv_consensus_owed_keys{shard=\"1\"} 7\n";
+        assert_eq!(with_aliases(page.to_owned()), [page, copy].concat());
+    }
     use kvorum_api::{ReplicaId, ShardId};
     use kvorum_consensus::replicator::Role;
     use kvorum_storage::cp_shard::ShardState;

@@ -61,7 +61,7 @@ pub fn node_config(config: &Config, startup: &StartupInfo) -> Result<NodeConfig,
             lazy_follower_delay_max: config.raft.lazy_follower_delay_max,
             cross_shard_batch_delay_max: config.raft.cross_shard_batch_delay_max,
             hibernate_after: config.raft.hibernate_after.unwrap_or_default(),
-            gc_grace: config.leaderless.forget_after,
+            gc_grace: config.leaderless.tombstone_retention,
         },
         limits: SizeLimits {
             journal_bytes_max: config.storage.journal_bytes_max,

@@ -160,7 +160,7 @@ async fn cross_shard_batched_writes_survive_leader_kills() {
     let cluster = kill_leaders_of_shards(16, WRITERS).await;
     let pages = cluster.nodes.iter().filter_map(|node| cluster::http(node.ports.admin, "/metrics"));
     let count = |page: &str| -> Option<u64> {
-        page.lines().find_map(|line| line.strip_prefix("kv_consensus_convoys_total ")?.parse().ok())
+        page.lines().find_map(|line| line.strip_prefix("kv_consensus_cross_shard_batches_total ")?.parse().ok())
     };
     let batches: u64 = pages.filter_map(|(_, page)| count(&page)).sum();
     assert!(batches > 0, "no cross-shard batch was sent");

@@ -96,7 +96,7 @@ async fn all_nodes_restart_from_their_cached_maps() {
     // After the restart, idle shards hibernate quickly and the reads wake them.
     for node in &mut cluster.nodes {
         node.kill();
-        node.idle_close_after = "1s";
+        node.hibernate_after = "1s";
     }
     cluster.nodes.iter_mut().for_each(cluster::Kvd::start);
     for node in &mut cluster.nodes {

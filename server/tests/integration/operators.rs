@@ -210,7 +210,7 @@ async fn dead_node_is_replaced_and_rejected_when_it_returns() {
         "kv_consensus_operators_open",
         "kv_consensus_operators_ended_total",
         "kv_consensus_move_bytes_total",
-        "kv_consensus_shards_short 0",
+        "kv_consensus_shards_under_replicated 0",
     ] {
         assert!(metrics.contains(metric), "{metric} is not among:\n{metrics}");
     }

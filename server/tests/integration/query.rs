@@ -384,7 +384,7 @@ async fn mirror_lets_its_shard_hibernate_and_is_rebuilt_after_a_restart() {
     fixture.put_all("idle", &[("a", r#"{"n":1}"#), ("b", r#"{"n":2}"#)]).await;
     let node = fixture.cluster.node(1);
     node.kill();
-    node.idle_close_after = "1s";
+    node.hibernate_after = "1s";
     node.start();
     node.ready().await;
     fixture.mirrors_are("idle", 1, "ready").await;

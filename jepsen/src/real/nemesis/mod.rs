@@ -74,18 +74,18 @@ pub struct NemesisSpec {
     pub every: String,
     /// Duration of one injection: `2s` or `1s..5s`.
     pub hold: String,
-    /// `weather`: added to every message. `slow-sync`: added to every sync (`20ms` or `20ms..2s`). `power-loss`: added
+    /// `degrade-links`: added to every message. `slow-sync`: added to every sync (`20ms` or `20ms..2s`). `power-loss`: added
     /// to every sync just before the loss.
     pub delay: Option<String>,
-    /// `weather`: maximum random extra delay.
+    /// `degrade-links`: maximum random extra delay.
     pub jitter: Option<String>,
-    /// `weather`: share of messages lost.
+    /// `degrade-links`: share of messages lost.
     pub loss_percent: Option<f64>,
-    /// `weather`: share of packets duplicated.
+    /// `degrade-links`: share of packets duplicated.
     pub duplicate_percent: Option<f64>,
-    /// `weather`: share of packets reordered.
+    /// `degrade-links`: share of packets reordered.
     pub reorder_percent: Option<f64>,
-    /// `weather`: bandwidth limit per direction, in Mbit/s.
+    /// `degrade-links`: bandwidth limit per direction, in Mbit/s.
     pub bandwidth_mbit: Option<f64>,
     /// Disk faults: the files affected, `journal`, `engine` or `all`.
     pub part: Option<String>,
@@ -153,7 +153,7 @@ pub const KINDS: &[FaultKind] = &[
         build: |_, target, rng| Ok(Box::new(partition::Partition::new(target, rng))),
     },
     FaultKind {
-        name: "weather",
+        name: "degrade-links",
         about: "adds delay, jitter, loss, duplication and reordering to traffic between nodes",
         targets: &["all", "one", "leader"],
         fields: &["delay", "jitter", "loss_percent", "duplicate_percent", "reorder_percent", "bandwidth_mbit"],
@@ -328,7 +328,7 @@ pub struct FaultPlan {
 impl FaultPlan {
     /// Validates a specification against its kind.
     pub fn of(spec: &NemesisSpec) -> Result<Self> {
-        let Some(kind) = KINDS.iter().find(|kind| kind.name == spec.fault) else {
+        let Some(kind) = KINDS.iter().find(|kind| kind.name == names::resolve("fault", &spec.fault)) else {
             bail!("faults: {}", names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
         };
         let target = spec.target.clone().unwrap_or_else(|| kind.targets[0].to_owned());
@@ -348,7 +348,7 @@ impl FaultPlan {
     /// `kill leader`.
     #[must_use]
     pub fn name(&self) -> String {
-        format!("{} {}", self.kind.name, self.target)
+        format!("{} {}", self.spec.fault, self.target)
     }
 }
 
@@ -402,7 +402,7 @@ mod tests {
         let target = refused(r#"{"fault": "kill", "target": "leadr", "every": "5s", "hold": "1s"}"#);
         assert!(target.contains("did you mean leader"), "{target}");
         let field = refused(r#"{"fault": "kill", "delay": "5ms", "every": "5s", "hold": "1s"}"#);
-        assert!(field.contains("kill: delay is for weather, slow-sync, power-loss"), "{field}");
+        assert!(field.contains("kill: delay is for degrade-links, slow-sync, power-loss"), "{field}");
         let empty = refused(r#"{"fault": "weather", "every": "5s", "hold": "1s"}"#);
         assert!(empty.contains("does nothing"), "{empty}");
         let slow = refused(r#"{"fault": "slow-sync", "every": "5s", "hold": "1s"}"#);

@@ -52,7 +52,7 @@ pub fn count(reads: &[ChangelogRead]) -> (usize, usize) {
 #[must_use]
 pub fn check(reads: &[ChangelogRead]) -> Vec<String> {
     let mut found = Vec::new();
-    run_checks_on_events(to_history(reads), &["diary"], &mut found);
+    run_checks_on_events(to_history(reads), &["changelog"], &mut found);
     found
 }
 

@@ -61,7 +61,7 @@ pub struct Scenario {
     /// Retained log size. A small value forces log purges and snapshot transfers.
     pub log_bytes: u64,
     /// Idle time after which a group hibernates; 0 disables hibernation.
-    pub idle_close_after: Duration,
+    pub hibernate_after: Duration,
     /// The initial keyspaces.
     pub keyspaces: Vec<(String, KeyspaceSpec)>,
     /// Maximum think time between two requests of a client.
@@ -104,7 +104,7 @@ impl Scenario {
             changelog_readers: changelog_rng.within(1..4),
             changelog_bytes: *changelog_rng.pick(&[None, Some(0), Some(1 << 10)]),
             log_bytes: *rng.pick(&[16 << 10, 64 << 10, 1 << 20]),
-            idle_close_after: Duration::from_millis(*rng.pick(&[600, 1_000, 2_000, 4_000, 0])),
+            hibernate_after: Duration::from_millis(*rng.pick(&[600, 1_000, 2_000, 4_000, 0])),
             keyspaces: vec![("flights".to_owned(), flights), ("orders".to_owned(), orders)],
             think_ms_max: high_load.map_or(*rng.pick(&[20, 60, 300, 1_500]), |_| high_load::THINK_MS_MAX),
             phase_ms: *rng.pick(&[2_000, 4_000, 8_000]),
@@ -167,7 +167,7 @@ impl Scenario {
     pub fn timing(&self, id: NodeId, timing: Timing) -> Timing {
         let rate = self.rates_per_mille[(id.0 - 1) as usize % self.rates_per_mille.len()];
         let gc_delay = self.leaderless.as_ref().map_or(timing.gc_grace, |gc_delay| gc_delay.gc_delay);
-        Timing { hibernate_after: self.idle_close_after, gc_grace: gc_delay, ..timing_at(rate, timing) }
+        Timing { hibernate_after: self.hibernate_after, gc_grace: gc_delay, ..timing_at(rate, timing) }
     }
 }
 
@@ -176,7 +176,7 @@ impl fmt::Display for Scenario {
         write!(
             f,
             "{} nodes, {} bytes of log, groups close after {:?}",
-            self.nodes, self.log_bytes, self.idle_close_after
+            self.nodes, self.log_bytes, self.hibernate_after
         )?;
         write!(f, ", clients think {} ms and stay {} ms", self.think_ms_max, self.phase_ms)?;
         write!(f, ", {} of them read, segments of {} bytes", self.readers, self.journal.segment_bytes)?;

@@ -1,4 +1,4 @@
-//! The "carts" workload: single-writer LWW registers that are written, deleted and read at quorum.
+//! The `ap-register` workload: single-writer LWW registers that are written, deleted and read at quorum.
 //!
 //! **Invariant.** A key has one writer and is retired after a failed write, because with two concurrent writes, one of
 //! which is reissued above the other, reads could alternate between them. Quorum reads must then be linearizable, so

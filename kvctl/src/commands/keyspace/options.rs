@@ -10,7 +10,7 @@ pub struct OptionFlags {
     /// Keep a columnar mirror on each replica, which speeds up `aggregate` and `scan --where`
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     columnar: Option<bool>,
-    /// Declare the mirror's columns (docs/queries.md); an empty text infers them again [default: inferred]
+    /// Declare the mirror's columns (docs/guide/queries.md); an empty text infers them again [default: inferred]
     #[arg(long, value_name = "COLUMNS")]
     schema: Option<String>,
     /// Policy of the nodes' row cache: write-through, write-around or off [default: write-through]

@@ -77,9 +77,9 @@ pub struct Kvd {
     /// Extra command-line flags.
     pub flags: Vec<String>,
     /// Idle time before a shard hibernates. Disabled by default, so that tests always find a leader.
-    pub idle_close_after: &'static str,
+    pub hibernate_after: &'static str,
     /// Tombstone retention in AP keyspaces.
-    pub forget_after: &'static str,
+    pub tombstone_retention: &'static str,
     /// Shell commands that run before `kvd` in its process: limits and redirections.
     pub shell_prefix: String,
     child: Option<Child>,
@@ -94,8 +94,8 @@ impl Kvd {
             ports: Ports::free(),
             directory: directory.to_owned(),
             flags: Vec::new(),
-            idle_close_after: "0s",
-            forget_after: "10m",
+            hibernate_after: "0s",
+            tombstone_retention: "10m",
             shell_prefix: String::new(),
             child: None,
         }
@@ -128,8 +128,8 @@ impl Kvd {
             command.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.shell_prefix)).arg(env!("CARGO_BIN_EXE_kvd"));
         }
         command.arg("--config").arg(self.directory.join("node.toml")).args(&self.flags);
-        command.env("KV__RAFT__IDLE_CLOSE_AFTER", self.idle_close_after);
-        command.env("KV__LEADERLESS__FORGET_AFTER", self.forget_after);
+        command.env("KV__RAFT__HIBERNATE_AFTER", self.hibernate_after);
+        command.env("KV__LEADERLESS__TOMBSTONE_RETENTION", self.tombstone_retention);
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
     }

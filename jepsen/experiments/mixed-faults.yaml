@@ -1,7 +1,7 @@
-name: mixture
+name: mixed-faults
 about: >
-  Kills, pauses, power losses, partitions, bad disks and wrong clocks, drawn independently and allowed to overlap. Only
-  safety is claimed while it lasts, and that everything works afterwards.
+  Kills, pauses, power losses, partitions, disk faults and clock faults, drawn independently and overlapping. Only
+  safety is claimed during the faults, and full recovery afterwards.
 nodes: 3
 seconds: 120
 overlap: true

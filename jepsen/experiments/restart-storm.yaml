@@ -1,6 +1,6 @@
-name: storm
+name: restart-storm
 about: >
-  Every node is restarted three times in a row, faster than it gets ready. Afterwards the cluster works as before.
+  Every node is restarted three times in a row, before it is ready. Afterwards the cluster works as before.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
-name: sessions-wander
+name: session-failover
 about: >
-  Sessions go from node to node with their token, and others read with a bound on staleness, while followers are cut off
-  and paused. Nobody sees less than he has seen, and every receipt is true.
+  Sessions move between nodes with their token, and other clients read with bounded staleness, while followers are cut
+  off and paused. Reads are monotonic, and every receipt is true.
 nodes: 3
 seconds: 60
 workloads:
@@ -12,7 +12,7 @@ workloads:
 faults:
   - {fault: partition, target: one, every: 5s, hold: 2s..6s}
   - {fault: pause, target: one, every: 8s, hold: 1s..4s}
-  - {fault: weather, target: one, delay: 80ms, jitter: 80ms, every: 8s, hold: 3s..5s}
+  - {fault: degrade-links, target: one, delay: 80ms, jitter: 80ms, every: 8s, hold: 3s..5s}
 steady_state:
   - {probe: p99_ms, below: 800}
 hypothesis:

@@ -1,7 +1,7 @@
-name: rotting-engine
+name: corrupt-engine
 about: >
-  Bits of a stopped node's engine are flipped, in the files that hold its rows. It refuses to start and names the file, or
-  answers errors where it meets them; the others go on; nobody is ever shown garbage. Flipped back, it serves as before.
+  Bits are flipped in the SST files of a stopped node. It refuses to start and names the file, or returns errors for the
+  damaged rows; no client gets corrupt data. With the bits restored it serves as before.
 nodes: 3
 seconds: 60
 workloads:

@@ -1,7 +1,7 @@
-name: rotting-journal
+name: corrupt-journal
 about: >
-  Bits of a stopped node's journal are flipped. It refuses to start and says where, or recovers; the others go on; nobody
-  is ever shown garbage.
+  Bits are flipped in the journal of a stopped node. It recovers, or refuses to start and names the place; no client
+  gets corrupt data.
 nodes: 3
 seconds: 60
 workloads:

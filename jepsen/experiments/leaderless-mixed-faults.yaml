@@ -1,15 +1,15 @@
-name: leaderless-storm
+name: leaderless-mixed-faults
 about: >
-  Keyspaces without leaders on five nodes in bad weather: lost power, partitions in halves and rings, clocks that leap,
-  all at once. Only safety is claimed while it lasts, and that all replicas come together by themselves afterwards.
+  AP keyspaces on five nodes under overlapping power losses, partitions and clock jumps. Only safety is claimed during
+  the faults, and that all replicas converge afterwards.
 nodes: 5
 seconds: 90
 overlap: true
 workloads:
-  - {workload: carts, clients: 6, rate: 80}
-  - {workload: gather, clients: 3, rate: 30}
-  - {workload: likes, clients: 3, rate: 40}
-  - {workload: roam, clients: 3, rate: 40}
+  - {workload: ap-register, clients: 6, rate: 80}
+  - {workload: ap-set, clients: 3, rate: 30}
+  - {workload: ap-counter, clients: 3, rate: 40}
+  - {workload: ap-sessions, clients: 3, rate: 40}
 faults:
   - {fault: power-loss, target: one, every: 8s, hold: 500ms..2s}
   - {fault: partition, target: halves, every: 12s, hold: 3s..8s}

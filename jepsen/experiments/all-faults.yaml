@@ -1,7 +1,7 @@
-name: everything
+name: all-faults
 about: >
-  All faults, drawn independently and allowed to overlap, under all workloads. Only safety is claimed while it lasts, and
-  that everything works afterwards.
+  All faults, drawn independently and overlapping, under all workloads. Only safety is claimed during the faults, and
+  full recovery afterwards.
 nodes: 5
 seconds: 120
 overlap: true
@@ -18,7 +18,7 @@ faults:
   - {fault: pause, target: one, every: 12s, hold: 1s..8s}
   - {fault: partition, target: halves, every: 15s, hold: 2s..8s}
   - {fault: partition, target: one-way, every: 15s, hold: 2s..8s}
-  - {fault: weather, target: all, delay: 20ms, jitter: 60ms, loss_percent: 1, every: 15s, hold: 3s..8s}
+  - {fault: degrade-links, target: all, delay: 20ms, jitter: 60ms, loss_percent: 1, every: 15s, hold: 3s..8s}
 steady_state:
   - {probe: p99_ms, below: 3000}
 hypothesis:
