@@ -20,6 +20,8 @@ pub mod placement;
 pub mod receipt;
 mod row_cache;
 pub mod token;
+#[doc(hidden)]
+pub mod units;
 pub mod version;
 mod watch;
 

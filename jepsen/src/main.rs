@@ -162,7 +162,7 @@ struct Check {
     #[arg(long)]
     html: Option<PathBuf>,
     /// Memory limit of searches; beyond it the verdict is unknown.
-    #[arg(long, default_value = "1GiB", value_parser = command::parse_bytes)]
+    #[arg(long, default_value = "1GiB", value_parser = kvorum_api::units::positive_size)]
     memory: u64,
     /// Time limit per model, in seconds; beyond it the verdict is unknown.
     #[arg(long)]

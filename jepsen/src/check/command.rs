@@ -178,30 +178,3 @@ fn report_to_json(history: &History, report: &Report) -> serde_json::Value {
         },
     })
 }
-
-/// `1GiB`, `512MiB`, `64KiB`, or bytes.
-pub fn parse_bytes(text: &str) -> Result<u64> {
-    let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-    let (number, unit) =
-        units.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, *unit))).unwrap_or((text, 1));
-    let bytes = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-    match bytes {
-        Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => bail!("{text:?} is not an amount of memory, such as 1GiB, 512MiB"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parse_bytes_accepts_units() {
-        assert_eq!(parse_bytes("1GiB").unwrap(), 1 << 30);
-        assert_eq!(parse_bytes("3 KiB").unwrap(), 3072);
-        assert_eq!(parse_bytes("77").unwrap(), 77);
-        for wrong in ["", "GiB", "-1", "0", "1TB", "99999999999GiB"] {
-            assert!(parse_bytes(wrong).is_err(), "{wrong}");
-        }
-    }
-}

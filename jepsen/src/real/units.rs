@@ -1,16 +1,15 @@
 //! Parses the durations in experiment files.
 
 use anyhow::{Context, Result, bail};
+use kvorum_api::units;
 use std::{ops::RangeInclusive, time::Duration};
 
-/// `250ms`, `2s`, `1.5s`, `2m`.
+const DURATION_MAX: Duration = Duration::from_secs(86_400);
+
+/// `250ms`, `1.5s`, `2m`; at most a day.
 pub fn duration(text: &str) -> Result<Duration> {
-    let units = [("ms", 0.001), ("s", 1.0), ("m", 60.0)];
-    let read = units.iter().find_map(|(unit, seconds)| {
-        let number = text.strip_suffix(unit)?.parse::<f64>().ok()?;
-        (number >= 0.0 && number * seconds <= 86_400.0).then(|| Duration::from_secs_f64(number * seconds))
-    });
-    read.with_context(|| format!("{text:?} is not a duration: write 250ms, 2s or 1m"))
+    let duration = units::precise_duration(text).ok().filter(|duration| *duration <= DURATION_MAX);
+    duration.with_context(|| format!("{text:?} is not a duration: write 250ms, 2s or 1m"))
 }
 
 /// `2s`, or `1s..5s`.
@@ -35,7 +34,7 @@ mod tests {
         assert_eq!(duration("250ms").unwrap(), Duration::from_millis(250));
         assert_eq!(duration("1.5s").unwrap(), Duration::from_millis(1_500));
         assert_eq!(duration("2m").unwrap(), Duration::from_secs(120));
-        for wrong in ["", "5", "s", "-1s", "1h", "9999999m", "NaNs"] {
+        for wrong in ["", "5", "s", "-1s", "25h", "9999999m", "NaNs"] {
             assert!(duration(wrong).is_err(), "{wrong:?}");
         }
         assert_eq!(duration_range("1s..2s").unwrap(), Duration::from_secs(1)..=Duration::from_secs(2));

@@ -10,27 +10,9 @@ use std::{
     fs, io,
     os::unix::ffi::{OsStrExt as _, OsStringExt as _},
     path::Path,
-    time::Duration,
 };
 
-/// `500ms`, `30s`, `5m`, `12h`, `7d`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let unit_ms = match &text[digits..] {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err("a time is a whole number and a unit: 500ms, 30s, 5m, 12h, 7d".to_owned()),
-    };
-    let ms = text[..digits].parse::<u64>().ok().and_then(|number| number.checked_mul(unit_ms));
-    match ms {
-        Some(0) => Err("a time must be greater than 0".to_owned()),
-        Some(ms) => Ok(Duration::from_millis(ms)),
-        None => Err("a time is a whole number and a unit: 500ms, 30s, 5m, 12h, 7d".to_owned()),
-    }
-}
+pub use kvorum_api::units::{positive_duration as duration, positive_size as size};
 
 /// A node id.
 pub fn node(text: &str) -> Result<u64, String> {
@@ -59,7 +41,7 @@ pub fn level(text: &str) -> Result<ReadLevel, String> {
         let bound = inside.or_else(|| bound.strip_prefix([':', '=']));
         return match bound.map(duration) {
             Some(Ok(bound)) => Ok(ReadLevel::Bounded(bound)),
-            Some(Err(problem)) => Err(problem),
+            Some(Err(problem)) => Err(problem.to_string()),
             None => Err("bounded needs its bound: bounded:500ms".to_owned()),
         };
     }
@@ -104,24 +86,6 @@ pub fn durability(text: &str) -> Result<u32, String> {
 pub fn context(text: &str) -> Result<Bytes, String> {
     let unreadable = |_| "a context is what `kvctl get` prints of a keyspace that merges by siblings".to_owned();
     BASE64_STANDARD.decode(text).map(Bytes::from).map_err(unreadable)
-}
-
-/// `64KiB`, `1MiB`, or plain bytes.
-pub fn size(text: &str) -> Result<u64, String> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let unit = match &text[digits..] {
-        "" | "B" => Some(1),
-        "KiB" => Some(1 << 10),
-        "MiB" => Some(1 << 20),
-        "GiB" => Some(1 << 30),
-        _ => None,
-    };
-    let bytes = unit.and_then(|unit: u64| text[..digits].parse::<u64>().ok()?.checked_mul(unit));
-    match bytes {
-        Some(0) => Err("a size must be greater than 0".to_owned()),
-        Some(bytes) => Ok(bytes),
-        None => Err("a size is a whole number and a unit: 512B, 64KiB, 1MiB".to_owned()),
-    }
 }
 
 /// Formats a size in binary units.
@@ -182,6 +146,7 @@ mod tests {
     use super::*;
     use kvorum_client::LogPosition;
     use proptest::prelude::*;
+    use std::time::Duration;
 
     #[test]
     fn sizes_are_formatted_in_largest_unit() {
@@ -197,23 +162,6 @@ mod tests {
             assert!(operator(wrong).unwrap_err().contains("kvctl operator list"), "{wrong}");
         }
         assert!(shard("orders").unwrap_err().contains("kvctl shard list"));
-    }
-
-    #[test]
-    fn times_have_a_unit() {
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 86_400)));
-        for bad in ["", "5", "s", "-5s", "1.5s", "0s", "99999999999999999999s", "18446744073709551615d", "5 s"] {
-            assert!(duration(bad).is_err(), "{bad:?}");
-        }
-    }
-
-    #[test]
-    fn sizes_have_a_binary_unit() {
-        assert_eq!((size("512"), size("64KiB"), size("1MiB")), (Ok(512), Ok(64 << 10), Ok(1 << 20)));
-        for bad in ["", "MiB", "5XB", "1MB", "0B", "-1", "18446744073709551615KiB"] {
-            assert!(size(bad).is_err(), "{bad:?}");
-        }
     }
 
     #[test]
