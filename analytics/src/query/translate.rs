@@ -474,18 +474,8 @@ fn number(text: &str) -> Option<Value> {
 
 /// The known name with the smallest edit distance to `name`, if it is close enough to suggest.
 pub fn nearest<'a>(name: &str, known: &[&'a str]) -> Option<&'a str> {
-    let distance = |other: &str| {
-        let mut row: Vec<usize> = (0..=other.len()).collect();
-        for (above, letter) in name.bytes().enumerate() {
-            let mut diagonal = std::mem::replace(&mut row[0], above + 1);
-            for (column, against) in other.bytes().enumerate() {
-                let cost = diagonal + usize::from(!letter.eq_ignore_ascii_case(&against));
-                diagonal = row[column + 1];
-                row[column + 1] = cost.min(diagonal + 1).min(row[column] + 1);
-            }
-        }
-        row[other.len()]
-    };
+    let lowercase = |text: &str| text.to_ascii_lowercase().into_bytes();
+    let distance = |other: &str| strsim::generic_levenshtein(&lowercase(name), &lowercase(other));
     let best = known
         .iter()
         .filter(|other| other.len().abs_diff(name.len()) <= 2)

@@ -253,19 +253,7 @@ pub fn nearest<'a>(unknown: &str, known: impl IntoIterator<Item = &'a str>) -> O
 
 /// Case-insensitive Levenshtein distance.
 fn edit_distance(left: &str, right: &str) -> usize {
-    let left: Vec<char> = left.to_lowercase().chars().collect();
-    let right: Vec<char> = right.to_lowercase().chars().collect();
-    let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (i, a) in left.iter().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in right.iter().enumerate() {
-            let replaced = diagonal + usize::from(a != b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[right.len()]
+    strsim::levenshtein(&left.to_lowercase(), &right.to_lowercase())
 }
 
 impl Field {
@@ -360,7 +348,11 @@ mod tests {
                 Some(text) => format!("`{text}`"),
             };
             let row = format!("| `{}` | {default} | {} |", field.name, field.description);
-            assert!(reference.contains(&row), "docs/reference/configuration.md lacks this row of [{}]:\n{row}", field.section);
+            assert!(
+                reference.contains(&row),
+                "docs/reference/configuration.md lacks this row of [{}]:\n{row}",
+                field.section
+            );
         }
     }
 }
