@@ -9,6 +9,8 @@
 pub mod version_vector;
 /// Alias of [`version_vector`], kept for compatibility.
 pub use version_vector as vector;
+#[doc(hidden)]
+pub mod backoff;
 pub mod capabilities;
 pub mod error;
 pub mod frame;

@@ -2,6 +2,7 @@
 
 use super::{Backend, Invalidation, Subscription, shared::Shared};
 use futures::StreamExt as _;
+use kvorum_api::backoff::Backoff;
 use std::{
     sync::{
         Arc,
@@ -17,8 +18,7 @@ use tokio::{
 
 /// Marks within one staleness bound. A mark may then take three quarters of the bound before hits stop.
 const MARKS_PER_BOUND: u32 = 4;
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// Whether the cache was read since the task last looked.
 #[derive(Default)]
@@ -102,14 +102,13 @@ async fn send_marks<B: Backend>(shared: &Shared<B>, mut mark: impl FnMut()) {
 }
 
 async fn subscribe_again<B: Backend>(shared: &Shared<B>) -> Subscription {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = BACKOFF;
     loop {
-        sleep(backoff).await;
+        sleep(backoff.next_delay()).await;
         shared.activity.until_read().await;
         match shared.backend.subscribe().await {
             Ok(subscription) => return subscription,
             Err(error) => tracing::warn!(%error, "a cache could not subscribe to invalidations"),
         }
-        backoff = BACKOFF_MAX.min(2 * backoff);
     }
 }

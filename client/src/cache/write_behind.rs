@@ -5,6 +5,7 @@ use super::{
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use kvorum_api::backoff::Backoff;
 use parking_lot::Mutex;
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::{
@@ -13,8 +14,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The wake-ups around the buffer of a table.
 pub(super) struct Flusher {
@@ -115,7 +115,7 @@ impl Flusher {
     }
 
     async fn flush_key<B: Backend>(&self, shared: &Arc<Shared<B>>, key: Bytes, health: &Mutex<BatchHealth>) {
-        let (deadline, mut backoff) = (Instant::now() + self.options.flush_timeout, BACKOFF_MIN);
+        let (deadline, mut backoff) = (Instant::now() + self.options.flush_timeout, BACKOFF);
         let error = loop {
             if let Some(outage) = &health.lock().outage {
                 break BackendError::unavailable(format!("nothing could be stored within flush_timeout: {outage}"));
@@ -129,8 +129,7 @@ impl Flusher {
                 }
                 Err(error) if error.is_retryable() && Instant::now() < deadline => {
                     self.table.lock().buffer.set_sent(&key, false);
-                    sleep_until(deadline.min(Instant::now() + backoff)).await;
-                    backoff = BACKOFF_MAX.min(2 * backoff);
+                    sleep_until(deadline.min(Instant::now() + backoff.next_delay())).await;
                 }
                 Err(error) => {
                     tracing::warn!(?key, %error, "a write-behind write failed");

@@ -177,7 +177,8 @@ impl Breaker {
             (State::Closed, BreakerFailure::Broken) => self.broken_in_a_row >= BROKEN_IN_A_ROW_MAX,
         };
         if opens {
-            self.state = State::Open { until: now + self.cooldown * (1 << self.openings.min(DOUBLINGS_MAX)) };
+            let cooldown = kvorum_api::backoff::delay(self.cooldown, Duration::MAX, self.openings.min(DOUBLINGS_MAX));
+            self.state = State::Open { until: now + cooldown };
             self.openings = self.openings.saturating_add(1);
         }
     }

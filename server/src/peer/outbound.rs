@@ -1,7 +1,7 @@
 //! Client side of a peer connection (lane), connected on demand.
 //!
 //! **Invariant.** A broken connection fails all its calls immediately. An unreachable peer is dialled only while there
-//! are calls, with a backoff of up to [`BACKOFF_MAX`], so a peer that is back is reached within that time.
+//! are calls, with a short [`BACKOFF`], so a peer that is back is reached within its longest delay.
 //!
 //! Calls are never resent here, because a failed call may have been received.
 
@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use kvorum_api::{
     NodeId,
+    backoff::Backoff,
     proto::{LaneFrame, peer_client::PeerClient},
 };
 use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
@@ -26,9 +27,8 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-/// Bounds of the reconnect backoff.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The delays between attempts to connect.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(100));
 
 /// An outbound connection to one peer on one lane.
 pub(super) struct PeerConnection {
@@ -73,7 +73,7 @@ enum CloseReason {
 }
 
 async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc<AddressBook>) {
-    let (mut backoff, mut resolvers, mut failures) = (BACKOFF_MIN, BTreeMap::<String, Resolver>::new(), 0);
+    let (mut backoff, mut resolvers, mut failures) = (BACKOFF, BTreeMap::<String, Resolver>::new(), 0);
     loop {
         calls.wait_for_calls().await;
         let mut candidates = addresses.fallbacks(node, &mapped);
@@ -85,7 +85,7 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
                 let is_misdialled = |response: &Bytes| addresses.is_misdialled(node, address, response);
                 match exchange(&calls, link, is_misdialled).await {
                     CloseReason::Broken(why) => {
-                        backoff = BACKOFF_MIN;
+                        backoff = BACKOFF;
                         calls.fail(&why, None);
                         continue;
                     }
@@ -100,8 +100,8 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
                 }
             }
         };
-        calls.fail(&why, Some(Instant::now() + backoff));
-        (backoff, failures) = ((2 * backoff).min(BACKOFF_MAX), failures + 1);
+        calls.fail(&why, Some(Instant::now() + backoff.next_delay()));
+        failures += 1;
     }
 }
 

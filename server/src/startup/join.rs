@@ -11,7 +11,7 @@
 
 use crate::cluster_key::ClusterKey;
 use bytes::Bytes;
-use kvorum_api::{ClusterId, NodeId, proto, proto::peer_client::PeerClient};
+use kvorum_api::{ClusterId, NodeId, backoff::Backoff, proto, proto::peer_client::PeerClient};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,8 +24,7 @@ const PURPOSE: &str = "kvorum join 1";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff between rounds over all addresses.
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// Maximum size of the cluster map in a response.
 const MAP_BYTES_MAX: usize = 64 << 20;
@@ -109,7 +108,7 @@ pub async fn request_join(
     time_limit: Duration,
 ) -> Result<JoinGrant, JoinError> {
     let deadline = Instant::now() + time_limit;
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = BACKOFF;
     loop {
         let mut failures = Vec::new();
         for address in addresses {
@@ -123,11 +122,11 @@ pub async fn request_join(
                 }
             }
         }
-        if Instant::now() + backoff >= deadline {
+        let delay = backoff.next_delay();
+        if Instant::now() + delay >= deadline {
             return Err(JoinError::TimedOut { timeout_s: time_limit.as_secs(), failures });
         }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        sleep(delay).await;
     }
 }
 
