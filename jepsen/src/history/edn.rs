@@ -91,14 +91,14 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 pub fn read_forms(text: &str) -> Result<Vec<(usize, Edn)>, Malformed> {
     let mut parser = Parser { chars: text.chars().collect(), at: 0, line: 1 };
     let mut forms = Vec::new();
-    let is_list = parser.peek()?.is_some_and(|ch| ch == '[' || ch == '(');
+    let is_list = parser.peek(0)?.is_some_and(|ch| ch == '[' || ch == '(');
     if is_list {
         parser.at += 1;
     }
-    while let Some(ch) = parser.peek()? {
+    while let Some(ch) = parser.peek(0)? {
         if is_list && (ch == ']' || ch == ')') {
             parser.at += 1;
-            return match parser.peek()? {
+            return match parser.peek(0)? {
                 None => Ok(forms),
                 Some(ch) => Err(parser.error(format!("{ch:?} after the end of the list"))),
             };
@@ -116,8 +116,9 @@ struct Parser {
 }
 
 impl Parser {
-    /// Skips whitespace and comments and returns the next character without consuming it.
-    fn peek(&mut self) -> Result<Option<char>, Malformed> {
+    /// Skips whitespace and comments and returns the next character without consuming it. A discarded form
+    /// (`#_`) counts as nested, because skipping it recurses.
+    fn peek(&mut self, depth: usize) -> Result<Option<char>, Malformed> {
         loop {
             match self.chars.get(self.at) {
                 Some('\n') => {
@@ -132,7 +133,7 @@ impl Parser {
                 }
                 Some('#') if self.chars.get(self.at + 1) == Some(&'_') => {
                     self.at += 2;
-                    self.form(1)?;
+                    self.form(depth + 1)?;
                 }
                 other => return Ok(other.copied()),
             }
@@ -143,7 +144,7 @@ impl Parser {
         if depth > DEPTH_MAX {
             return Err(self.error(format!("nested deeper than {DEPTH_MAX}")));
         }
-        let Some(ch) = self.peek()? else { return Err(self.truncated()) };
+        let Some(ch) = self.peek(depth)? else { return Err(self.truncated()) };
         match ch {
             '"' => self.text(),
             '[' | '(' => Ok(Edn::List(self.members(depth)?)),
@@ -178,7 +179,7 @@ impl Parser {
         self.at += 1;
         let mut members = Vec::new();
         loop {
-            match self.peek()? {
+            match self.peek(depth)? {
                 None => return Err(self.truncated()),
                 Some(ch) if ch == closing => {
                     self.at += 1;
@@ -300,6 +301,16 @@ mod tests {
         assert_eq!(error_of("{:a 1}]"), "line 1: record: ']' closes nothing");
         assert_eq!(error_of("[1] 2"), "line 1: record: '2' after the end of the list");
         assert!(error_of(&"{".repeat(10_000)).contains("nested deeper"));
+    }
+
+    #[test]
+    fn discarded_forms_count_towards_the_nesting_limit() {
+        for opening in ["#_", "#_[", "[#_", "#_#tag "] {
+            let error = read_forms(&opening.repeat(100_000)).unwrap_err().to_string();
+            assert!(error.contains("nested deeper"), "{opening}: {error}");
+        }
+        assert_eq!(one("#_#_1 2 3"), Edn::Int(3));
+        assert_eq!(one(&format!("{}3", "#_1 ".repeat(1_000))), Edn::Int(3));
     }
 
     /// Input drawn from EDN's own characters reaches more of the parser than random bytes.
