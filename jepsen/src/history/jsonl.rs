@@ -13,7 +13,7 @@ use super::{
 };
 use kvorum_api::{Effect, ReadLevel};
 use serde_json::Map;
-use std::io::{BufRead, Write};
+use std::io::{BufRead, Read as _, Write};
 
 type Json = serde_json::Value;
 
@@ -35,7 +35,8 @@ impl<R: BufRead> JsonLines<R> {
     fn read_next(&mut self) -> Result<Option<(usize, Record)>, HistoryError> {
         loop {
             self.buffer.clear();
-            if self.reader.read_until(b'\n', &mut self.buffer)? == 0 {
+            // One byte over the limit shows that a line is too long, without holding all of it.
+            if self.reader.by_ref().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut self.buffer)? == 0 {
                 return Ok(None);
             }
             self.line += 1;
@@ -316,6 +317,14 @@ mod tests {
             let message = read(&format!("{good}{line}")).unwrap_err();
             assert!(message.starts_with(expected), "{message:?} should begin with {expected:?}");
         }
+    }
+
+    #[test]
+    fn long_line_is_rejected_before_it_is_read_whole() {
+        let mut input = std::io::repeat(b'x').take(2 * LINE_BYTES_MAX as u64);
+        let error = JsonLines::new(std::io::BufReader::new(&mut input)).next().unwrap().unwrap_err();
+        assert_eq!(error.to_string(), format!("line 1: record: longer than {LINE_BYTES_MAX} bytes"));
+        assert!(input.limit() > LINE_BYTES_MAX as u64 / 2, "only {} bytes were left unread", input.limit());
     }
 
     #[test]
