@@ -64,7 +64,9 @@ fn parse_verdict(output: &Output) -> Result<Verdict> {
         return Ok(Verdict::Ok);
     }
     if printed.contains("VIOLATION") {
-        let first = printed.lines().nth(2).unwrap_or("a violation without words");
+        // The summary, the scenario and any notes that the run was vacuous precede the violations.
+        let is_note = |line: &&str| line.split(": ").take(2).any(|label| label.trim() == "vacuous");
+        let first = printed.lines().skip(2).find(|line| !is_note(line)).unwrap_or("a violation without words");
         return Ok(Verdict::Violation(strip_registry_path(first.trim())));
     }
     let text = String::from_utf8_lossy(&output.stderr);
@@ -121,6 +123,12 @@ mod tests {
         assert_eq!(verdict_of(0, "seed 7: ok\n  drawn: x", "noise"), Verdict::Ok);
         let stdout = "seed 7: VIOLATION\n  drawn: x\n  two leaders\n  three leaders\n";
         assert_eq!(verdict_of(1 << 8, stdout, ""), Verdict::Violation("two leaders".to_owned()));
+    }
+
+    #[test]
+    fn vacuous_notes_are_not_violations() {
+        let stdout = "seed 7: VIOLATION\n  drawn: x\n  vacuous: no operation\n  diary: vacuous: no change\n  stuck\n";
+        assert_eq!(verdict_of(1 << 8, stdout, ""), Verdict::Violation("stuck".to_owned()));
     }
 
     #[test]
