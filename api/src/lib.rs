@@ -11,6 +11,8 @@ pub mod version_vector;
 pub use version_vector as vector;
 #[doc(hidden)]
 pub mod backoff;
+#[doc(hidden)]
+pub mod byte_reader;
 pub mod capabilities;
 pub mod error;
 pub mod frame;

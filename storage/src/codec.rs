@@ -23,7 +23,11 @@ pub use outcome::{decode_outcomes, encode_outcomes};
 
 use crate::error::StorageError;
 use bytes::Bytes;
-use kvorum_api::{Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
+use kvorum_api::{
+    Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector,
+    byte_reader::{ByteReader, FromLengthError, LengthError},
+};
+use std::ops::{Deref, DerefMut};
 
 const HAS_RANGE: u8 = 1;
 const HAS_END: u8 = 2;
@@ -141,10 +145,31 @@ impl Writer {
 
 /// Decodes one record. Byte strings share the record's memory.
 #[derive(Clone, Debug)]
-pub struct Reader {
-    what: &'static str,
-    bytes: Bytes,
-    at: usize,
+pub struct Reader(ByteReader<StorageError>);
+
+impl Deref for Reader {
+    type Target = ByteReader<StorageError>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Reader {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+impl FromLengthError for StorageError {
+    fn from_length_error(what: &'static str, error: LengthError) -> Self {
+        let found = match error {
+            LengthError::Truncated { at, left, .. } => format!("truncated at byte {at} of {}", at + left),
+            LengthError::Count { count, left, .. } => format!("a count of {count} with {left} bytes left"),
+            LengthError::Trailing { left } => format!("{left} bytes after the end"),
+        };
+        StorageError::UnknownFormat { what, found }
+    }
 }
 
 impl Reader {
@@ -153,7 +178,7 @@ impl Reader {
     /// # Errors
     /// A different format, or empty input.
     pub fn open(what: &'static str, bytes: Bytes, format: u8) -> Result<Self, StorageError> {
-        let mut reader = Reader { what, bytes, at: 0 };
+        let mut reader = Reader(ByteReader::new(what, bytes));
         match reader.u8()? {
             found if found == format => Ok(reader),
             found => Err(reader.format_error(format!("format {found}"))),
@@ -165,7 +190,7 @@ impl Reader {
     /// # Errors
     /// A newer format, or empty input.
     pub fn open_up_to(what: &'static str, bytes: Bytes, newest: u8) -> Result<(Self, u8), StorageError> {
-        let mut reader = Reader { what, bytes, at: 0 };
+        let mut reader = Reader(ByteReader::new(what, bytes));
         match reader.u8()? {
             found if (1..=newest).contains(&found) => Ok((reader, found)),
             found => Err(reader.format_error(format!("format {found}"))),
@@ -174,29 +199,13 @@ impl Reader {
 
     /// A reader that does not consume a format byte.
     pub(crate) fn without_format(what: &'static str, bytes: Bytes) -> Self {
-        Reader { what, bytes, at: 0 }
+        Reader(ByteReader::new(what, bytes))
     }
 
     /// Builds an `UnknownFormat` error for this record.
     #[must_use]
     pub fn format_error(&self, found: impl Into<String>) -> StorageError {
         StorageError::UnknownFormat { what: self.what, found: found.into() }
-    }
-
-    fn take<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], StorageError> {
-        let Some(bytes) = self.bytes[self.at..].first_chunk::<LENGTH>().copied() else {
-            return Err(self.format_error(format!("truncated at byte {} of {}", self.at, self.bytes.len())));
-        };
-        self.at += LENGTH;
-        Ok(bytes)
-    }
-
-    /// Reads one byte.
-    ///
-    /// # Errors
-    /// The record is truncated.
-    pub fn u8(&mut self) -> Result<u8, StorageError> {
-        self.take::<1>().map(|[byte]| byte)
     }
 
     /// Reads a flag byte in which only the bits of `known` may be set.
@@ -211,97 +220,17 @@ impl Reader {
         Ok(flags)
     }
 
-    /// Four bytes.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
-    pub fn u32(&mut self) -> Result<u32, StorageError> {
-        self.take().map(u32::from_be_bytes)
-    }
-
-    /// Eight bytes.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
-    pub fn u64(&mut self) -> Result<u64, StorageError> {
-        self.take().map(u64::from_be_bytes)
-    }
-
-    /// Sixteen bytes.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
-    pub fn u128(&mut self) -> Result<u128, StorageError> {
-        self.take().map(u128::from_be_bytes)
-    }
-
-    /// Eight bytes, two's complement.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
-    pub fn i64(&mut self) -> Result<i64, StorageError> {
-        self.take().map(i64::from_be_bytes)
-    }
-
-    /// Reads the count of the elements that follow, each at least `bytes_min` bytes long. A count that cannot fit is
-    /// rejected, so callers can allocate for it safely.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`], or the count exceeds the rest of the record.
-    pub fn count(&mut self, bytes_min: usize) -> Result<usize, StorageError> {
-        let count = self.u32()? as usize;
-        if count.saturating_mul(bytes_min) > self.bytes.len() - self.at {
-            return Err(self.format_error(format!("a count of {count} with {} bytes left", self.bytes.len() - self.at)));
-        }
-        Ok(count)
-    }
-
-    /// Reads a length-prefixed byte string.
-    ///
-    /// # Errors
-    /// As [`Reader::count`].
-    pub fn bytes(&mut self) -> Result<Bytes, StorageError> {
-        let length = self.count(1)?;
-        let bytes = self.bytes.slice(self.at..self.at + length);
-        self.at += length;
-        Ok(bytes)
-    }
-
-    /// Everything up to the end of the record.
-    pub fn rest(&mut self) -> Bytes {
-        let bytes = self.bytes.slice(self.at..);
-        self.at = self.bytes.len();
-        bytes
-    }
-
-    /// A version.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
-    pub fn version(&mut self) -> Result<Version, StorageError> {
-        self.take().map(Version::from_bytes)
-    }
-
     /// A stamp.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
     pub fn stamp(&mut self) -> Result<Stamp, StorageError> {
         self.u64().map(Stamp)
     }
 
     /// An actor.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
     pub fn actor(&mut self) -> Result<Actor, StorageError> {
         Ok(Actor { node: NodeId(self.u64()?), start: StartCount(self.u64()?) })
     }
 
     /// A log position.
-    ///
-    /// # Errors
-    /// As [`Reader::u8`].
     pub fn position(&mut self) -> Result<LogPosition, StorageError> {
         Ok(LogPosition { term: self.u64()?, index: self.u64()? })
     }
@@ -309,7 +238,7 @@ impl Reader {
     /// A range of placement keys, or none.
     ///
     /// # Errors
-    /// As [`Reader::flags`] and [`Reader::bytes`].
+    /// As [`Reader::flags`] and [`ByteReader::bytes`].
     pub fn range(&mut self) -> Result<Option<PlacementRange>, StorageError> {
         match self.flags(HAS_RANGE | HAS_END)? {
             0 => Ok(None),
@@ -327,27 +256,6 @@ impl Reader {
     /// # Errors
     /// Malformed bytes.
     pub fn vector(&mut self) -> Result<VersionVector, StorageError> {
-        let mut rest = &self.bytes[self.at..];
-        let Some(vector) = VersionVector::decode_from(&mut rest) else {
-            return Err(self.format_error("a malformed version vector"));
-        };
-        self.at = self.bytes.len() - rest.len();
-        Ok(vector)
-    }
-
-    #[must_use]
-    pub fn is_at_end(&self) -> bool {
-        self.at == self.bytes.len()
-    }
-
-    /// Checks that the record was fully consumed.
-    ///
-    /// # Errors
-    /// Trailing bytes.
-    pub fn end(self) -> Result<(), StorageError> {
-        if !self.is_at_end() {
-            return Err(self.format_error(format!("{} bytes after the end", self.bytes.len() - self.at)));
-        }
-        Ok(())
+        self.try_vector().ok_or_else(|| self.format_error("a malformed version vector"))
     }
 }

@@ -1,77 +1,41 @@
 //! Decodes the primitives that [`super::write`] encodes, from untrusted input.
-//!
-//! **Invariant.** Never reads past the end, and never allocates for more items than the input can hold.
 
 use super::{FrameDecodeError, decode_error};
 use crate::{
+    byte_reader::{ByteReader, FromLengthError, LengthError},
     level::{ReadLevel, WriteAck},
-    version::Version,
     version_vector::VersionVector,
 };
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use std::time::Duration;
 
 pub(super) type Read<T> = Result<T, FrameDecodeError>;
 
 /// The unread part of a frame.
-pub(super) struct Reader(Bytes);
+pub(super) type Reader = ByteReader<FrameDecodeError>;
+
+impl FromLengthError for FrameDecodeError {
+    fn from_length_error(_: &'static str, error: LengthError) -> Self {
+        FrameDecodeError(match error {
+            LengthError::Truncated { needed, left, .. } | LengthError::Count { needed, left, .. } => {
+                format!("cut off: {needed} bytes are announced, {left} are left")
+            }
+            LengthError::Trailing { left } => format!("{left} bytes are left over"),
+        })
+    }
+}
 
 impl Reader {
     /// Reads the version byte, which must be from 1 to `newest`, and returns it with the reader.
-    pub fn new(frame: Bytes, newest: u8) -> Read<(Self, u8)> {
-        let mut reader = Reader(frame);
+    pub(super) fn open(frame: Bytes, newest: u8) -> Read<(Self, u8)> {
+        let mut reader = Reader::new("frame", frame);
         match reader.u8()? {
             version if (1..=newest).contains(&version) => Ok((reader, version)),
             other => decode_error(format!("version {other} is not known to this build, which speaks version {newest}")),
         }
     }
 
-    fn need(&self, bytes: usize) -> Read<()> {
-        match self.0.len() >= bytes {
-            true => Ok(()),
-            false => decode_error(format!("cut off: {bytes} bytes are announced, {} are left", self.0.len())),
-        }
-    }
-
-    pub fn u8(&mut self) -> Read<u8> {
-        self.need(1)?;
-        Ok(self.0.get_u8())
-    }
-
-    pub fn u32(&mut self) -> Read<u32> {
-        self.need(4)?;
-        Ok(self.0.get_u32())
-    }
-
-    pub fn u64(&mut self) -> Read<u64> {
-        self.need(8)?;
-        Ok(self.0.get_u64())
-    }
-
-    pub fn i64(&mut self) -> Read<i64> {
-        self.need(8)?;
-        Ok(self.0.get_i64())
-    }
-
-    pub fn u128(&mut self) -> Read<u128> {
-        self.need(16)?;
-        Ok(self.0.get_u128())
-    }
-
-    pub fn version(&mut self) -> Read<Version> {
-        self.need(Version::BYTES)?;
-        let mut bytes = [0; Version::BYTES];
-        self.0.copy_to_slice(&mut bytes);
-        Ok(Version::from_bytes(bytes))
-    }
-
-    pub fn bytes(&mut self) -> Read<Bytes> {
-        let length = self.u32()? as usize;
-        self.need(length)?;
-        Ok(self.0.split_to(length))
-    }
-
-    pub fn text(&mut self) -> Read<String> {
+    pub(super) fn text(&mut self) -> Read<String> {
         let bytes = self.bytes()?;
         match std::str::from_utf8(&bytes) {
             Ok(text) => Ok(text.to_owned()),
@@ -80,7 +44,7 @@ impl Reader {
     }
 
     /// Reads flags, rejecting any outside `known`.
-    pub fn flags(&mut self, known: u8) -> Read<u8> {
+    pub(super) fn flags(&mut self, known: u8) -> Read<u8> {
         let flags = self.u8()?;
         match flags & !known {
             0 => Ok(flags),
@@ -89,7 +53,7 @@ impl Reader {
     }
 
     /// `None` = the keyspace's default (request), or not a read (receipt).
-    pub fn level(&mut self) -> Read<Option<ReadLevel>> {
+    pub(super) fn level(&mut self) -> Read<Option<ReadLevel>> {
         Ok(Some(match self.u8()? {
             0 => return Ok(None),
             1 => ReadLevel::Linearizable,
@@ -104,7 +68,7 @@ impl Reader {
     }
 
     /// `None` = the keyspace's default (request), or not an AP write (receipt).
-    pub fn ack(&mut self) -> Read<Option<WriteAck>> {
+    pub(super) fn ack(&mut self) -> Read<Option<WriteAck>> {
         Ok(Some(match self.u8()? {
             0 => return Ok(None),
             1 => WriteAck::One,
@@ -115,27 +79,13 @@ impl Reader {
         }))
     }
 
-    pub fn vector(&mut self) -> Read<VersionVector> {
-        VersionVector::decode_from(&mut self.0).map_or_else(|| decode_error("a vector is cut off or out of order"), Ok)
-    }
-
-    /// How many items follow, each of at least `bytes_min` bytes.
-    pub fn count(&mut self, bytes_min: usize) -> Read<usize> {
-        let count = self.u32()? as usize;
-        self.need(count.saturating_mul(bytes_min))?;
-        Ok(count)
+    pub(super) fn vector(&mut self) -> Read<VersionVector> {
+        self.try_vector().map_or_else(|| decode_error("a vector is cut off or out of order"), Ok)
     }
 
     /// Reads a count and that many items, each of at least `bytes_min` bytes.
-    pub fn items<T>(&mut self, bytes_min: usize, mut item: impl FnMut(&mut Self) -> Read<T>) -> Read<Vec<T>> {
+    pub(super) fn items<T>(&mut self, bytes_min: usize, mut item: impl FnMut(&mut Self) -> Read<T>) -> Read<Vec<T>> {
         let count = self.count(bytes_min)?;
         (0..count).map(|_| item(self)).collect()
-    }
-
-    pub fn finish(self) -> Read<()> {
-        match self.0.len() {
-            0 => Ok(()),
-            left => decode_error(format!("{left} bytes are left over")),
-        }
     }
 }

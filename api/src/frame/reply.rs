@@ -149,7 +149,7 @@ impl ResponseFrame {
     /// # Errors
     /// Malformed input.
     pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
-        let (mut reader, version) = Reader::new(frame, NEWEST as u8)?;
+        let (mut reader, version) = Reader::open(frame, NEWEST as u8)?;
         let format = if version == 1 { ReplyFormat::Whole } else { ReplyFormat::Brief };
         let frame = FrameHeader { format, node: NodeId(reader.u64()?), stamp: Stamp(reader.u64()?) };
         let count = reader.count(RESPONSE_BYTES_MIN)?;
@@ -164,7 +164,7 @@ impl ResponseFrame {
             previous = answer.delivered().map(|_| index).or(previous);
             answers.push(answer);
         }
-        reader.finish()?;
+        reader.end()?;
         Ok(ResponseFrame { node: frame.node, stamp: frame.stamp, answers })
     }
 }

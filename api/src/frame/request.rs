@@ -206,7 +206,7 @@ impl Request {
     /// Malformed input, or more calls, operations or bytes than a frame may have.
     pub fn decode(frame: Bytes) -> Result<Self, FrameDecodeError> {
         let bytes = frame.len();
-        let (mut reader, _version) = Reader::new(frame, FORMAT)?;
+        let (mut reader, _version) = Reader::open(frame, FORMAT)?;
         let mut request = Request {
             stamp: Stamp(reader.u64()?),
             client: reader.u128()?,
@@ -231,7 +231,7 @@ impl Request {
         for _ in 0..calls {
             request.calls.push(Call::read(&mut reader, &mut operations_left)?);
         }
-        reader.finish()?;
+        reader.end()?;
         Ok(request)
     }
 }

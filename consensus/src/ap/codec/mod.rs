@@ -159,9 +159,9 @@ impl ReadResponse {
         let mut reader = Reader::open_as(FORMAT_V2, bytes, Self::WHAT)?;
         let header = ReplyHeader::read(&mut reader)?;
         let is_same = reader.bool()?;
-        let entry = reader.option(Reader::bytes)?;
+        let entry = reader.option(|reader| reader.bytes())?;
         let newer = entry.map(Entry::decode).transpose().map_err(|error| reader.invalid(error))?;
-        let more = reader.option(Reader::bytes)?.map(decode_vector).transpose()?;
+        let more = reader.option(|reader| reader.bytes())?.map(decode_vector).transpose()?;
         let covers = Arc::new(vector(reader, Self::WHAT)?);
         Ok(ReadResponse { header, newer, is_same, shows: more.map_or_else(|| covers.clone(), Arc::new), covers })
     }
@@ -193,7 +193,7 @@ pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
 pub(super) fn decode_range_digests(bytes: Bytes) -> Result<Vec<RangeDigest>, DecodeError> {
     let mut reader = Reader::open(bytes, "range digests")?;
     let ranges = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
-        let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
+        let range = PlacementRange { start: reader.bytes()?, end: reader.option(|reader| reader.bytes())? };
         Ok(RangeDigest { range, rows: reader.u32()?, digest: reader.u64()? })
     });
     let ranges = ranges.collect::<Result<_, _>>()?;

@@ -78,7 +78,7 @@ impl ScanDigestResponse {
         let mut reader = Reader::open(bytes, "a scan digest response")?;
         let header = ReplyHeader::read(&mut reader)?;
         let differs = reader.option(|reader| {
-            let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
+            let range = PlacementRange { start: reader.bytes()?, end: reader.option(|reader| reader.bytes())? };
             Ok((range, decode_versions(reader.bytes()?)?))
         })?;
         reader.end()?;

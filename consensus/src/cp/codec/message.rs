@@ -82,7 +82,7 @@ pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, Appen
     let vote = read_vote(&mut reader)?;
     let prev_log_id = reader.option(read_log_id)?;
     let leader_commit = reader.option(read_log_id)?;
-    let quorum_age = reader.option(Reader::u64)?.map(Duration::from_micros);
+    let quorum_age = reader.option(|reader| reader.u64())?.map(Duration::from_micros);
     let echo = reader.option(read_local_time)?;
     let keep_from = reader.u64()?;
     let mut next = prev_log_id.as_ref().map_or(Some(0), |log_id: &LogId| log_id.index.checked_add(1));

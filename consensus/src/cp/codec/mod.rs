@@ -22,7 +22,9 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
+use kvorum_api::byte_reader::{ByteReader, FromLengthError, LengthError};
+use std::ops::{Deref, DerefMut};
 use thiserror::Error;
 
 /// The format version of everything in this module.
@@ -70,9 +72,29 @@ impl From<DecodeError> for std::io::Error {
 }
 
 /// Zero-copy reader of fields from the front of a buffer.
-pub(crate) struct Reader {
-    bytes: Bytes,
-    what: &'static str,
+pub(crate) struct Reader(ByteReader<DecodeError>);
+
+impl Deref for Reader {
+    type Target = ByteReader<DecodeError>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Reader {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+impl FromLengthError for DecodeError {
+    fn from_length_error(what: &'static str, error: LengthError) -> Self {
+        match error {
+            LengthError::Truncated { .. } | LengthError::Count { .. } => DecodeError::Short { what },
+            LengthError::Trailing { left } => DecodeError::Trailing { what, bytes: left },
+        }
+    }
 }
 
 impl Reader {
@@ -83,7 +105,7 @@ impl Reader {
 
     /// Like `open`, for another format version.
     pub(crate) fn open_as(format: u8, bytes: Bytes, what: &'static str) -> Result<Self, DecodeError> {
-        let mut reader = Reader { bytes, what };
+        let mut reader = Reader(ByteReader::new(what, bytes));
         match reader.u8()? {
             found if found == format => Ok(reader),
             found => Err(DecodeError::Unknown { what, found: u64::from(found) }),
@@ -92,16 +114,7 @@ impl Reader {
 
     /// Skips the kind byte, which the caller has already checked.
     pub(crate) fn after_kind(bytes: Bytes, what: &'static str) -> Self {
-        Reader { bytes: bytes.slice(1..), what }
-    }
-
-    fn need(&self, bytes: usize) -> Result<(), DecodeError> {
-        if self.bytes.len() < bytes { Err(DecodeError::Short { what: self.what }) } else { Ok(()) }
-    }
-
-    pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
-        self.need(1)?;
-        Ok(self.bytes.get_u8())
+        Reader(ByteReader::new(what, bytes.slice(1..)))
     }
 
     pub(crate) fn bool(&mut self) -> Result<bool, DecodeError> {
@@ -112,53 +125,11 @@ impl Reader {
         }
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.need(4)?;
-        Ok(self.bytes.get_u32())
-    }
-
-    pub(crate) fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.need(8)?;
-        Ok(self.bytes.get_u64())
-    }
-
     pub(crate) fn option<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
         if self.bool()? { read(self).map(Some) } else { Ok(None) }
-    }
-
-    /// Reads a length-prefixed byte string without copying it.
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, DecodeError> {
-        let length = self.u32()? as usize;
-        self.need(length)?;
-        Ok(self.bytes.split_to(length))
-    }
-
-    /// Reads a count of elements of at least `bytes_min` bytes each. Rejects a count that the remaining input cannot
-    /// hold, so the caller can safely allocate for it.
-    pub(crate) fn count(&mut self, bytes_min: usize) -> Result<usize, DecodeError> {
-        let count = self.u32()? as usize;
-        self.need(count.saturating_mul(bytes_min))?;
-        Ok(count)
-    }
-
-    /// The remaining bytes.
-    pub(crate) fn rest(self) -> Bytes {
-        self.bytes
-    }
-
-    pub(crate) fn is_at_end(&self) -> bool {
-        self.bytes.is_empty()
-    }
-
-    /// Fails if there are trailing bytes.
-    pub(crate) fn end(self) -> Result<(), DecodeError> {
-        match self.bytes.len() {
-            0 => Ok(()),
-            bytes => Err(DecodeError::Trailing { what: self.what, bytes }),
-        }
     }
 
     pub(crate) fn unknown(&self, found: u8) -> DecodeError {

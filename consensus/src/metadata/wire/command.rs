@@ -125,7 +125,7 @@ pub(crate) fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageErr
         14 => {
             let id = recovery_id(reader)?;
             let (row, metadata) = (recovery(reader, id)?, addresses(reader)?);
-            let known = option(reader, Reader::bytes)?;
+            let known = option(reader, |reader| reader.bytes())?;
             MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }))
         }
         6 => {
@@ -238,14 +238,14 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
     Ok(KeyspaceSpec {
         mode: option(reader, mode)?,
         sharding: option(reader, sharding)?,
-        shards: option(reader, Reader::u32)?,
+        shards: option(reader, |reader| reader.u32())?,
         // Copied, so that a shard's range does not pin the message buffer.
         split_at: (0..reader.count(4)?)
             .map(|_| reader.bytes().map(|point| Bytes::copy_from_slice(&point)))
             .collect::<Result<_, _>>()?,
-        replicas: option(reader, Reader::u32)?,
+        replicas: option(reader, |reader| reader.u32())?,
         read_level: option(reader, level)?,
-        value_bytes_max: option(reader, Reader::u64)?,
+        value_bytes_max: option(reader, |reader| reader.u64())?,
         images: option(reader, images)?,
         has_leases: option(reader, |reader| Ok(reader.flags(1)? == 1))?,
         write_ack: None,
@@ -256,7 +256,7 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
 }
 
 fn spec_with_ap_fields(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    let (merge, interval_ms) = (option(reader, merge)?, option(reader, Reader::u32)?);
+    let (merge, interval_ms) = (option(reader, merge)?, option(reader, |reader| reader.u32())?);
     if merge.is_none() && interval_ms.is_none() {
         return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
     }

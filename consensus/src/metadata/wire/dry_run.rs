@@ -41,7 +41,7 @@ pub(crate) fn dry_run(reader: &mut Reader) -> Result<DryRun, StorageError> {
         moves.push(PlannedMove {
             shard: ShardId(reader.u64()?),
             spec: operator_spec(reader)?,
-            bytes: option(reader, Reader::u64)?,
+            bytes: option(reader, |reader| reader.u64())?,
             tolerance_before: reader.u32()?,
             tolerance_during: reader.u32()?,
         });

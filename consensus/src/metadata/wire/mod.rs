@@ -287,7 +287,7 @@ impl MapUpdate {
                 let revision = reader.u64()?;
                 let mut edits = Vec::new();
                 for _ in 0..reader.count(5)? {
-                    let (key, value) = (reader.bytes()?, option(&mut reader, Reader::bytes)?);
+                    let (key, value) = (reader.bytes()?, option(&mut reader, |reader| reader.bytes())?);
                     edits.extend(RowEdit::of_change(&key, value)?);
                 }
                 MapUpdate::Edits(revision, edits)
