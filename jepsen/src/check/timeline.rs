@@ -8,6 +8,7 @@
 
 use super::report::{Finding, Report, Role, Row};
 use crate::history::{Fault, History, Operation};
+use kvorum_plot::escape;
 use std::{collections::BTreeMap, fmt::Write};
 
 const LANE_HEIGHT: usize = 34;
@@ -181,10 +182,6 @@ fn draw_operation(page: &mut String, operation: &Operation, row: Option<&Row>, l
 
 fn milliseconds(time_ns: u64) -> String {
     format!("{}.{:06} ms", time_ns / 1_000_000, time_ns % 1_000_000)
-}
-
-fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@ mod report;
 mod result;
 mod run;
 mod spec;
-mod svg;
 mod verdict;
 
 pub use library::LIBRARY;

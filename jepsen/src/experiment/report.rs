@@ -6,14 +6,14 @@ use super::{
     probe::ClaimResult,
     result::replay,
     run::{Request, RunData},
-    svg::{Series, Shade, escape, plot},
     verdict::Evaluation,
 };
 use crate::{check, history::RecordKind, real::nemesis::Outcome};
+use kvorum_plot::{Series, Shade, escape, timeline};
 use std::fmt::Write as _;
 
 const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:1040px;margin:2em auto;color:#222}\
-    svg{width:100%}svg text{font-size:11px;fill:#555}.grid{stroke:#ddd}.fault{fill:#d33;opacity:.15}\
+    svg{width:100%;height:auto}\
     table{border-collapse:collapse;width:100%}td,th{text-align:left;padding:.25em .6em;border-bottom:1px solid #ddd;\
     vertical-align:top;overflow-wrap:anywhere}.verdict{display:inline-block;padding:.2em .8em;border-radius:.3em;\
     color:#fff;background:#777}.ok{background:#2a7d2a}.violation{background:#b22}.unknown,.vacuous{background:#b70}\
@@ -85,20 +85,20 @@ fn plots(page: &mut String, data: &RunData) {
         .map(|attempt| Shade {
             from_s: attempt.from_ns as f64 / 1e9,
             until_s: attempt.until_ns as f64 / 1e9,
-            text: attempt.name.clone(),
+            tooltip: attempt.name.clone(),
         })
         .collect();
     let counted = |kind| over(&|window: &Window| Some(window.count(kind) as f64));
-    let answered = Series { name: "answered", colour: "green", values: counted(RecordKind::Ok) };
-    let failed = Series { name: "failed", colour: "orange", values: counted(RecordKind::Fail) };
-    let unknown = Series { name: "unknown", colour: "red", values: counted(RecordKind::Info) };
-    let half = Series { name: "median", colour: "steelblue", values: over(&|bin| bin.latency_ms(50, |_| true)) };
-    let high = Series { name: "p99", colour: "navy", values: over(&|bin| bin.latency_ms(99, |_| true)) };
+    let answered = Series { name: "answered", colour: 0x008000, values: counted(RecordKind::Ok) };
+    let failed = Series { name: "failed", colour: 0xffa500, values: counted(RecordKind::Fail) };
+    let unknown = Series { name: "unknown", colour: 0xff0000, values: counted(RecordKind::Info) };
+    let half = Series { name: "median", colour: 0x4682b4, values: over(&|bin| bin.latency_ms(50, |_| true)) };
+    let high = Series { name: "p99", colour: 0x000080, values: over(&|bin| bin.latency_ms(99, |_| true)) };
     page.push_str("<h2>Over time</h2>");
     let length = seconds as f64;
-    page.push_str(&plot("Throughput", "/s", length, &[answered], &shades));
-    page.push_str(&plot("Not answered", "/s", length, &[failed, unknown], &shades));
-    page.push_str(&plot("Latency of what was answered", "ms", length, &[half, high], &shades));
+    page.push_str(&timeline("Throughput", "/s", length, &[answered], &shades));
+    page.push_str(&timeline("Not answered", "/s", length, &[failed, unknown], &shades));
+    page.push_str(&timeline("Latency of what was answered", "ms", length, &[half, high], &shades));
 }
 
 fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {

@@ -12,7 +12,6 @@ mod budget;
 mod document;
 mod file;
 mod machine;
-mod plot;
 mod report;
 pub(crate) mod stats;
 

@@ -7,11 +7,11 @@ use super::{
     Record,
     budget::{Budget, Metric},
     file::{Plan, Suite},
-    plot::{self, Series},
     stats::{Spread, format_value},
 };
 use crate::case::CaseResult;
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
+use kvorum_plot::{self as plot, Sweep};
 use std::{collections::BTreeMap, fmt::Write as _};
 
 /// The valid runs of one driver in one cell.
@@ -136,21 +136,22 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
 pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, String)> {
     let rows = rows(plans, records);
     let mut plots = Vec::new();
-    let unswept: Vec<(String, String, Spread)> = rows
+    let points = |spread: Spread| [spread.low, spread.median, spread.high];
+    let unswept: Vec<_> = rows
         .iter()
         .filter(|row| row.plan.point.is_none() && row.plan.share.is_none())
         .filter_map(|row| {
             let spread = row.spread(|cell| Metric::PerCpu.of(cell))?;
-            Some((row.name.to_owned(), row.plan.driver_label.clone(), spread))
+            Some((row.name.to_owned(), row.plan.driver_label.clone(), points(spread)))
         })
         .collect();
     if !unswept.is_empty() {
         let title = "Operations per CPU second of all servers: median and range (logarithmic)";
-        plots.push((format!("{}.svg", suite.name), plot::rows(title, &unswept)));
+        plots.push((format!("{}.svg", suite.name), plot::ranges(title, &unswept)));
     }
     for config in &suite.cells {
-        let mut throughput: BTreeMap<&str, Series> = BTreeMap::new();
-        let mut cost: BTreeMap<&str, Series> = BTreeMap::new();
+        let mut throughput: BTreeMap<&str, Sweep> = BTreeMap::new();
+        let mut cost: BTreeMap<&str, Sweep> = BTreeMap::new();
         let mut parameter = "";
         for row in rows.iter().filter(|row| row.plan.cell == config.name) {
             let Some((name, point)) = row.plan.point else { continue };
@@ -160,9 +161,9 @@ pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, 
                 (&mut cost, row.spread(|cell| cell.operations_per_server_cpu_second.map(|count| 1e6 / count.max(1.0)))),
             ];
             for (series, spread) in metrics {
-                let empty = || Series { name: row.plan.driver_label.clone(), points: Vec::new() };
+                let empty = || Sweep { name: row.plan.driver_label.clone(), points: Vec::new() };
                 let series = series.entry(&row.plan.driver_label).or_insert_with(empty);
-                series.points.extend(spread.map(|spread| (point as f64, spread)));
+                series.points.extend(spread.map(|spread| (point as f64, points(spread))));
             }
         }
         for (kind, what, series) in [
@@ -171,9 +172,9 @@ pub fn plots(suite: &Suite, plans: &[Plan], records: &[Record]) -> Vec<(String, 
         ] {
             if !series.is_empty() {
                 let title = format!("{}: {what}", config.name);
-                let series: Vec<Series> = series.into_values().collect();
+                let series: Vec<Sweep> = series.into_values().collect();
                 let name = format!("{}-{}-{kind}.svg", suite.name, config.name.replace([' ', ','], "-"));
-                plots.push((name, plot::lines(&title, parameter, &series)));
+                plots.push((name, plot::sweep(&title, parameter, &series)));
             }
         }
     }
