@@ -8,14 +8,18 @@ use super::{
     run::{Request, RunData},
     verdict::Evaluation,
 };
-use crate::{check, history::RecordKind, real::nemesis::Outcome};
+use crate::{
+    check,
+    history::{RecordKind, Value},
+    real::nemesis::Outcome,
+};
 use kvorum_plot::{Series, Shade, escape, timeline};
 use std::fmt::Write as _;
 
 const STYLE: &str = "body{font:15px system-ui,sans-serif;max-width:1040px;margin:2em auto;color:#222}\
-    svg{width:100%;height:auto}\
+    svg{width:100%;height:auto}.faults td:nth-child(-n+4){white-space:nowrap}\
     table{border-collapse:collapse;width:100%}td,th{text-align:left;padding:.25em .6em;border-bottom:1px solid #ddd;\
-    vertical-align:top;overflow-wrap:anywhere}.verdict{display:inline-block;padding:.2em .8em;border-radius:.3em;\
+    vertical-align:top;overflow-wrap:break-word}.verdict{display:inline-block;padding:.2em .8em;border-radius:.3em;\
     color:#fff;background:#777}.ok{background:#2a7d2a}.violation{background:#b22}.unknown,.vacuous{background:#b70}\
     pre{background:#f6f6f6;padding:.6em;overflow:auto}";
 
@@ -113,21 +117,20 @@ fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {
         if recoveries.is_empty() { "no leader was hit".to_owned() } else { recoveries.join(", ") },
         data.stable_after_ms,
     );
-    page.push_str("<table><tr><th>from<th>until<th>fault<th>outcome<th>seen</tr>");
-    for attempts in attempts {
-        let detail = match &attempts.outcome {
-            Outcome::Installed(seen) => seen.to_string(),
-            Outcome::Skipped(reason) | Outcome::Indeterminate(reason) => reason.clone(),
+    page.push_str("<table class=faults><tr><th>from<th>until<th>fault<th>outcome<th>at the start<th>at the end</tr>");
+    for attempt in attempts {
+        let (start, end) = match &attempt.outcome {
+            Outcome::Installed(details) => (describe(details, "<br>"), describe(&attempt.seen, "<br>")),
+            Outcome::Indeterminate(reason) => (escape(reason), describe(&attempt.seen, "<br>")),
+            Outcome::Skipped(reason) => (escape(reason), String::new()),
         };
         let _ = write!(
             page,
-            "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{}<br>{}</tr>",
-            attempts.from_ns as f64 / 1e9,
-            attempts.until_ns as f64 / 1e9,
-            escape(&attempts.name),
-            outcome_name(&attempts.outcome),
-            escape(&detail),
-            escape(&attempts.seen.to_string()),
+            "<tr><td>{:.1} s<td>{:.1} s<td>{}<td>{}<td>{start}<td>{end}</tr>",
+            attempt.from_ns as f64 / 1e9,
+            attempt.until_ns as f64 / 1e9,
+            escape(&attempt.name),
+            outcome_name(&attempt.outcome),
         );
     }
     page.push_str("</table>");
@@ -145,6 +148,30 @@ fn faults(page: &mut String, attempts: &[FaultAttempt], data: &RunData) {
         }
         page.push_str("</ul>");
     }
+}
+
+/// Renders what a nemesis observed as HTML: `name: value` for each field that has a value, joined by `separator`.
+fn describe(value: &Value, separator: &str) -> String {
+    match value {
+        Value::Nil => String::new(),
+        Value::Bool(yes) => if *yes { "yes" } else { "no" }.to_owned(),
+        Value::Int(number) => number.to_string(),
+        Value::Text(text) => escape(text),
+        Value::List(members) => members.iter().map(nested).collect::<Vec<_>>().join(", "),
+        Value::Map(fields) => {
+            let fields = fields.iter().map(|(name, value)| (name, nested(value))).filter(|(_, text)| !text.is_empty());
+            let lines = fields.map(|(name, text)| {
+                let (name, unit) = name.strip_suffix("_ms").map_or((name.as_str(), ""), |name| (name, " ms"));
+                format!("{}: {text}{unit}", escape(&name.replace('_', " ")))
+            });
+            lines.collect::<Vec<_>>().join(separator)
+        }
+    }
+}
+
+fn nested(value: &Value) -> String {
+    let text = describe(value, ", ");
+    if matches!(value, Value::Map(_)) && !text.is_empty() { format!("({text})") } else { text }
 }
 
 fn checks(page: &mut String, evaluation: &Evaluation) {
@@ -168,5 +195,21 @@ fn checks(page: &mut String, evaluation: &Evaluation) {
         for finding in checked.reports.iter().flat_map(|report| report.findings.iter().take(3)) {
             let _ = write!(page, "<pre>{}</pre>", escape(&check::window(&checked.history, finding)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn observations_are_escaped_lines_without_empty_fields() {
+        let seen = serde_json::json!({
+            "cut": ["n1", "<b>"], "leader": null, "new_node": {"is_up": true, "nodes": []}, "ready_after_ms": 678,
+        });
+        assert_eq!(
+            describe(&Value::from_json(seen).unwrap(), "<br>"),
+            "cut: n1, &lt;b&gt;<br>new node: (is up: yes)<br>ready after: 678 ms"
+        );
     }
 }
