@@ -11,7 +11,7 @@ use super::{
     window::window,
 };
 use crate::history::{Format, History, load};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},

@@ -180,7 +180,7 @@ fn parse(line: &str) -> Result<Operation, String> {
         Line::Put { key, value, ttl, if_absent, if_present, if_version, if_value, prev } => {
             let mut put = Put::new(key.bytes()?, value.bytes()?);
             if let Some(ttl) = ttl {
-                put = put.ttl(parse::duration(&ttl)?);
+                put = put.ttl(parse::duration(&ttl).map_err(|error| error.to_string())?);
             }
             if let Some(condition) = (Conditions { if_absent, if_present, if_version, if_value }).one()? {
                 put = put.condition(condition);

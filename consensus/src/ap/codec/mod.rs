@@ -116,7 +116,7 @@ fn entry_digest(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError>
     }
 }
 
-fn vector(reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
+fn vector(mut reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
     let mut rest = reader.rest();
     let vector = VersionVector::decode_from(&mut rest);
     let invalid = || DecodeError::Invalid { what, why: "its vector is cut off or out of order".to_owned() };
