@@ -30,6 +30,23 @@ use tokio::{net::TcpListener, sync::watch};
 use tonic::transport::{Server, server::TcpIncoming};
 use tonic_health::server::HealthReporter;
 
+/// Why a port cannot be opened or served. `field` is the key that configures the address.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    #[error("cannot listen on {address}: the port is in use, free it or choose another {field}")]
+    PortInUse { address: SocketAddr, field: &'static str },
+    #[error("cannot listen on {address} ({field}): {error}")]
+    Bind { address: SocketAddr, field: &'static str, error: io::Error },
+    #[error("cannot gossip on {0} (UDP): the port is in use, free it or choose another node.listen_peer")]
+    GossipPortInUse(SocketAddr),
+    #[error("cannot gossip on {address} (UDP, node.listen_peer): {error}")]
+    GossipBind { address: SocketAddr, error: io::Error },
+    #[error("reflection: {0}")]
+    Reflection(#[from] tonic_reflection::server::Error),
+    #[error("{port} listener: {error}")]
+    Serve { port: &'static str, error: Box<dyn std::error::Error + Send + Sync> },
+}
+
 /// Keepalive ping interval of an idle connection, and the timeout for its acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +67,7 @@ impl Listeners {
     ///
     /// # Errors
     /// A message that names the address.
-    pub async fn bind(config: &Config) -> Result<Self, String> {
+    pub async fn bind(config: &Config) -> Result<Self, ListenError> {
         let node = &config.node;
         Ok(Listeners {
             client: bind("node.listen_client", node.listen_client).await?,
@@ -60,12 +77,10 @@ impl Listeners {
     }
 }
 
-async fn bind(field: &str, address: SocketAddr) -> Result<TcpListener, String> {
+async fn bind(field: &'static str, address: SocketAddr) -> Result<TcpListener, ListenError> {
     TcpListener::bind(address).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AddrInUse => {
-            format!("cannot listen on {address}: the port is in use, free it or choose another {field}")
-        }
-        _ => format!("cannot listen on {address} ({field}): {error}"),
+        std::io::ErrorKind::AddrInUse => ListenError::PortInUse { address, field },
+        _ => ListenError::Bind { address, field, error },
     })
 }
 
@@ -95,7 +110,7 @@ pub async fn serve_clients(
     health: HealthReporter,
     limits: Limits,
     stop: watch::Receiver<bool>,
-) -> Result<(), String> {
+) -> Result<(), ListenError> {
     let kv = KvServer::new(KvService::new(context.frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX);
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
@@ -106,7 +121,6 @@ pub async fn serve_clients(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let watch = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
-    let describe = |error: tonic_reflection::server::Error| format!("reflection: {error}");
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming =
         stream::unfold(acceptor, |mut acceptor| async { Some((io::Result::Ok(acceptor.next().await.0), acceptor)) });
@@ -120,11 +134,11 @@ pub async fn serve_clients(
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))
         .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
         .add_service(health)
-        .add_service(reflection().build_v1().map_err(describe)?)
-        .add_service(reflection().build_v1alpha().map_err(describe)?)
+        .add_service(reflection().build_v1()?)
+        .add_service(reflection().build_v1alpha()?)
         .serve_with_incoming_shutdown(incoming, wait_for_stop(stop))
         .await
-        .map_err(|error| format!("client listener: {error}"))
+        .map_err(|error| ListenError::Serve { port: "client", error: error.into() })
 }
 
 /// Serves the peer port until `stop` is set.
@@ -135,7 +149,7 @@ pub async fn serve_peers(
     listener: TcpListener,
     context: Arc<AdminContext>,
     stop: watch::Receiver<bool>,
-) -> Result<(), String> {
+) -> Result<(), ListenError> {
     let peer =
         PeerServer::new(PeerService::new(context.frontend.node.clone(), context.join_handler.clone(), stop.clone()))
             .max_decoding_message_size(FRAME_BYTES_MAX)
@@ -154,16 +168,20 @@ pub async fn serve_peers(
             wait_for_stop(stop),
         )
         .await
-        .map_err(|error| format!("peer listener: {error}"))
+        .map_err(|error| ListenError::Serve { port: "peer", error: error.into() })
 }
 
 /// Serves the admin port until `stop` is set.
 ///
 /// # Errors
 /// The listener failed.
-pub async fn serve_admin(listener: TcpListener, admin: HttpState, stop: watch::Receiver<bool>) -> Result<(), String> {
+pub async fn serve_admin(
+    listener: TcpListener,
+    admin: HttpState,
+    stop: watch::Receiver<bool>,
+) -> Result<(), ListenError> {
     axum::serve(Acceptor::new(listener, "admin", OpenFiles::of_process().admins, usize::MAX), http::routes(admin))
         .with_graceful_shutdown(wait_for_stop(stop))
         .await
-        .map_err(|error| format!("admin listener: {error}"))
+        .map_err(|error| ListenError::Serve { port: "admin", error: error.into() })
 }

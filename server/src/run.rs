@@ -17,7 +17,7 @@ use crate::{
         identity::{DataDirectory, Identity},
     },
     gossip,
-    listen::{self, Listeners},
+    listen::{self, ListenError, Listeners},
     observability::http::HttpState,
     server::Server,
     startup::{self, Fatal, Options},
@@ -106,9 +106,9 @@ async fn any_signal(terminate: &mut Signal, interrupt: &mut Signal) {
     }
 }
 
-fn listener_exit_reason(result: Result<Result<(), String>, tokio::task::JoinError>) -> String {
+fn listener_exit_reason(result: Result<Result<(), ListenError>, tokio::task::JoinError>) -> String {
     match result {
-        Ok(Err(why)) => why,
+        Ok(Err(error)) => error.to_string(),
         Ok(Ok(())) => "a listener closed unexpectedly".to_owned(),
         Err(error) => format!("a listener failed: {error}"),
     }

@@ -184,7 +184,7 @@ impl Server {
         &self,
         health: &HealthReporter,
         stop: &watch::Sender<bool>,
-        mut listeners: JoinSet<Result<(), String>>,
+        mut listeners: JoinSet<Result<(), crate::listen::ListenError>>,
     ) {
         let drain_timeout = self.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;

@@ -12,7 +12,7 @@ use super::batcher::{Batcher, QueuedCall};
 use crate::{clock::ClientClock, failure::Failure, retry::inflight::InflightWrites, routing::shard_map::Address};
 use bytes::Bytes;
 use kvorum_api::{
-    frame::{CALLS_MAX, Outcome, REPLIES, ReplyFormat, Request, ResponseFrame},
+    frame::{CALLS_MAX, FrameDecodeError, Outcome, REPLIES, ReplyFormat, Request, ResponseFrame},
     proto,
 };
 use parking_lot::Mutex;
@@ -124,7 +124,7 @@ impl StreamTask {
                 response = self.responses.message() => match response {
                     Ok(Some(frame)) => {
                         if let Err(why) = self.dispatch_responses(frame.body) {
-                            break why;
+                            break why.to_string();
                         }
                     }
                     Ok(None) => break "the node ended it".to_owned(),
@@ -190,8 +190,8 @@ impl StreamTask {
         Some(StreamFrame { body: request.encode() })
     }
 
-    fn dispatch_responses(&mut self, body: Bytes) -> Result<(), String> {
-        let reply = ResponseFrame::decode(body).map_err(|error| error.to_string())?;
+    fn dispatch_responses(&mut self, body: Bytes) -> Result<(), FrameDecodeError> {
+        let reply = ResponseFrame::decode(body)?;
         let now = Instant::now();
         *self.last_response.lock() = now;
         self.context.clock.observe(reply.stamp, now);

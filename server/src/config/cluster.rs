@@ -3,13 +3,14 @@
 //! **Invariant.** Ids and names are unique, and this node is among the listed members. Later changes are recorded in
 //! the cluster map, not here.
 
-use super::{ConfigError, Node, units};
+use super::{ConfigError, Node};
 use bytes::Bytes;
 use kvorum_api::{
     ClusterId, KeyspaceId, MergeRule, Mode, NodeId, ReadLevel, Sharding, WriteAck,
     capabilities::{LEVELS, offer_of_level},
     limits,
     placement::SHARDS_MAX,
+    units::{self, UnitError},
 };
 use kvorum_consensus::metadata::KeyspaceSpec;
 use kvorum_storage::command::ChangeImages;
@@ -203,23 +204,40 @@ fn is_keyspace_name(name: &str) -> bool {
     (1..=KEYSPACE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter)
 }
 
+/// What is wrong with a keyspace's setting, worded to follow its name.
+#[derive(Debug, thiserror::Error)]
+enum InvalidValue {
+    #[error("is {0:?}: write \"range\" or \"hash:8\"")]
+    Sharding(String),
+    #[error("is {0:?}: write hash:N with N from 1 to {SHARDS_MAX}")]
+    ShardCount(String),
+    #[error("is {0:?}: write \"synced\" or \"interval:10ms\", up to {max} ms", max = limits::INTERVAL_MS_MAX)]
+    Durability(String),
+    #[error(transparent)]
+    Bound(#[from] UnitError),
+    #[error("is bounded:0ms, which is {0}: write that")]
+    ZeroBound(ReadLevel),
+    #[error("is \"{level}\", which {mode} keyspaces do not have: use {offered}")]
+    LevelOfOtherMode { level: ReadLevel, mode: Mode, offered: &'static str },
+    #[error("is {text:?}: use {offered}")]
+    Level { text: String, offered: &'static str },
+}
+
 /// Parses `range` or `hash:N` into the sharding scheme and shard count.
-fn shard_by(text: &str) -> Result<(Sharding, Option<u32>), String> {
-    let how = "write \"range\" or \"hash:8\"";
+fn shard_by(text: &str) -> Result<(Sharding, Option<u32>), InvalidValue> {
     match text.split_once(':') {
         None if text == Sharding::Range.as_str() => Ok((Sharding::Range, None)),
         Some((word, count)) if word == Sharding::Hash.as_str() => match count.parse::<u32>() {
             Ok(count) if (1..=SHARDS_MAX).contains(&count) => Ok((Sharding::Hash, Some(count))),
-            _ => Err(format!("is {text:?}: write hash:N with N from 1 to {SHARDS_MAX}")),
+            _ => Err(InvalidValue::ShardCount(text.to_owned())),
         },
-        _ => Err(format!("is {text:?}: {how}")),
+        _ => Err(InvalidValue::Sharding(text.to_owned())),
     }
 }
 
 /// Parses `synced` (0) or `interval:10ms` into the time an acknowledged write may stay unsynced.
-fn interval_ms(text: &str) -> Result<u32, String> {
-    let problem =
-        || format!("is {text:?}: write \"synced\" or \"interval:10ms\", up to {} ms", limits::INTERVAL_MS_MAX);
+fn interval_ms(text: &str) -> Result<u32, InvalidValue> {
+    let problem = || InvalidValue::Durability(text.to_owned());
     if text == "synced" {
         return Ok(0);
     }
@@ -234,7 +252,7 @@ fn split_at(entry: &Value) -> Vec<Bytes> {
     keys.filter_map(Value::as_str).map(|key| Bytes::copy_from_slice(key.as_bytes())).collect()
 }
 
-fn read_level(text: &str, mode: Mode) -> Result<ReadLevel, String> {
+fn read_level(text: &str, mode: Mode) -> Result<ReadLevel, InvalidValue> {
     let offered = match mode {
         Mode::Cp => "linearizable, session, local or bounded:200ms",
         Mode::Ap => "session, one, quorum, all or bounded:200ms",
@@ -246,10 +264,10 @@ fn read_level(text: &str, mode: Mode) -> Result<ReadLevel, String> {
     match level {
         Some(ReadLevel::Bounded(Duration::ZERO)) => {
             let freshest = if mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
-            Err(format!("is bounded:0ms, which is {freshest}: write that"))
+            Err(InvalidValue::ZeroBound(freshest))
         }
         Some(level) if offer_of_level(level, mode).is_served() => Ok(level),
-        Some(level) => Err(format!("is \"{level}\", which {mode} keyspaces do not have: use {offered}")),
-        None => Err(format!("is {text:?}: use {offered}")),
+        Some(level) => Err(InvalidValue::LevelOfOtherMode { level, mode, offered }),
+        None => Err(InvalidValue::Level { text: text.to_owned(), offered }),
     }
 }

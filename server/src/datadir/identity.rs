@@ -42,7 +42,7 @@ pub enum IdentityError {
     Locked(PathBuf),
     /// The identity file is corrupt or has an unknown format.
     #[error("{} cannot be parsed ({why}); replicas on other nodes are not affected", .file.display())]
-    Corrupt { file: PathBuf, why: String },
+    Corrupt { file: PathBuf, why: Corruption },
     /// The configuration names another cluster.
     #[error("data directory {} belongs to cluster {found}, and the configuration says {expected}: correct cluster.id or node.data", .directory.display())]
     ClusterMismatch { directory: PathBuf, found: ClusterId, expected: ClusterId },
@@ -317,45 +317,72 @@ fn encode(record: &IdentityRecord) -> String {
     text
 }
 
-fn decode(bytes: &[u8]) -> Result<IdentityRecord, String> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
+/// Why an identity file cannot be parsed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Corruption {
+    #[error("it is not UTF-8")]
+    NotUtf8,
+    #[error("it begins with {0:?}, expected {HEADER:?}")]
+    Header(String),
+    #[error("its checksum is missing")]
+    NoChecksum,
+    #[error("checksum mismatch")]
+    Checksum,
+    #[error("line {0:?}")]
+    Line(String),
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    #[error("{0} is {1:?}")]
+    NotANumber(&'static str, String),
+    #[error("invalid cluster id")]
+    ClusterId,
+    #[error("it names a cluster without a node, or a node without a cluster")]
+    HalfMember,
+    #[error("invalid directory number")]
+    DirectoryNumber,
+    #[error("the directory line does not match format {0:?}")]
+    DirectoryLine(String),
+}
+
+fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
+    let text = std::str::from_utf8(bytes).map_err(|_| Corruption::NotUtf8)?;
     let first = text.lines().next().unwrap_or_default();
     if ![HEADER, HEADER_WITHOUT_DIRECTORY, HEADER_WITHOUT_MEMBERS].contains(&first) {
-        return Err(format!("it begins with {first:?}, expected {HEADER:?}"));
+        return Err(Corruption::Header(first.to_owned()));
     }
-    let body = text.rfind("crc ").map(|at| text.split_at(at)).ok_or("its checksum is missing")?;
+    let body = text.rfind("crc ").map(|at| text.split_at(at)).ok_or(Corruption::NoChecksum)?;
     if body.1 != format!("crc {:08x}\n", crc32fast::hash(body.0.as_bytes())) {
-        return Err("checksum mismatch".into());
+        return Err(Corruption::Checksum);
     }
     let mut fields: BTreeMap<&str, &str> = BTreeMap::new();
     let mut members = BTreeSet::new();
     for line in body.0.lines().skip(1) {
-        let (name, value) = line.split_once(' ').ok_or_else(|| format!("line {line:?}"))?;
+        let (name, value) = line.split_once(' ').ok_or_else(|| Corruption::Line(line.to_owned()))?;
         match name {
-            "member" => drop(members.insert(NodeId(value.parse().map_err(|_| format!("line {line:?}"))?))),
+            "member" => drop(members.insert(NodeId(value.parse().map_err(|_| Corruption::Line(line.to_owned()))?))),
             // Older formats list keyspaces; the cluster map supersedes them.
             "keyspace" if first != HEADER => {}
             "directory" | "cluster" | "node" | "start" | "created" if fields.insert(name, value).is_none() => {}
-            _ => return Err(format!("line {line:?}")),
+            _ => return Err(Corruption::Line(line.to_owned())),
         }
     }
     let number = |name: &'static str| {
-        let text = fields.get(name).ok_or(format!("{name} is missing"))?;
-        text.parse::<u64>().map_err(|_| format!("{name} is {text:?}"))
+        let text = fields.get(name).ok_or(Corruption::Missing(name))?;
+        text.parse::<u64>().map_err(|_| Corruption::NotANumber(name, (*text).to_owned()))
     };
     let member = match (fields.get("cluster"), fields.get("node")) {
         (None, None) if first == HEADER => None,
         (Some(cluster), Some(_)) => {
-            Some((ClusterId::parse(cluster).ok_or("invalid cluster id")?, NodeId(number("node")?)))
+            Some((ClusterId::parse(cluster).ok_or(Corruption::ClusterId)?, NodeId(number("node")?)))
         }
-        _ => return Err("it names a cluster without a node, or a node without a cluster".into()),
+        _ => return Err(Corruption::HalfMember),
     };
     let directory = match fields.get("directory") {
-        Some(text) => Some(u128::from_str_radix(text, 16).map_err(|_| "invalid directory number")?),
+        Some(text) => Some(u128::from_str_radix(text, 16).map_err(|_| Corruption::DirectoryNumber)?),
         None => None,
     };
     if directory.is_some() != (first == HEADER) {
-        return Err(format!("the directory line does not match format {first:?}"));
+        return Err(Corruption::DirectoryLine(first.to_owned()));
     }
     Ok(IdentityRecord {
         directory,

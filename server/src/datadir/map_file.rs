@@ -69,16 +69,16 @@ impl MapFile {
         })
     }
 
-    fn read(&self, name: &str) -> Result<Option<StoredMap>, String> {
+    fn read(&self, name: &str) -> Result<Option<StoredMap>, ReadError> {
         let bytes = match fs::read(self.directory.join(name)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         let stored = decode(Bytes::from(bytes))?;
         match stored.cluster == self.cluster {
             true => Ok(Some(stored)),
-            false => Err(format!("it belongs to cluster {}, but this node to {}", stored.cluster, self.cluster)),
+            false => Err(ReadError::OtherCluster { found: stored.cluster, own: self.cluster }),
         }
     }
 
@@ -119,11 +119,34 @@ pub async fn persist_updates(map_file: MapFile, mut maps: watch::Receiver<Arc<Cl
     }
 }
 
-fn decode_map(stored: StoredMap) -> Result<ClusterMap, String> {
-    let map = ClusterMap::decode(stored.map).map_err(|error| error.to_string())?;
+/// Why a copy of the map is unreadable.
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Map(#[from] kvorum_storage::StorageError),
+    #[error("it belongs to cluster {found}, but this node to {own}")]
+    OtherCluster { found: ClusterId, own: ClusterId },
+    #[error("the header has revision {header}, but the map has {map}")]
+    Revision { header: u64, map: u64 },
+    #[error("it has {0} bytes, too few for a map")]
+    TooShort(usize),
+    #[error("checksum mismatch")]
+    Checksum,
+    #[error("wrong magic: not a map file")]
+    Magic,
+    #[error("it has format {0}, this build knows {FORMAT}")]
+    Format(u8),
+    #[error("the header declares {declared} bytes, but there are {found}")]
+    Length { declared: usize, found: usize },
+}
+
+fn decode_map(stored: StoredMap) -> Result<ClusterMap, ReadError> {
+    let map = ClusterMap::decode(stored.map)?;
     match map.revision == stored.revision {
         true => Ok(map),
-        false => Err(format!("the header has revision {}, but the map has {}", stored.revision, map.revision)),
+        false => Err(ReadError::Revision { header: stored.revision, map: map.revision }),
     }
 }
 
@@ -140,21 +163,21 @@ fn encode(stored: &StoredMap) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: Bytes) -> Result<StoredMap, String> {
+fn decode(bytes: Bytes) -> Result<StoredMap, ReadError> {
     if bytes.len() < HEADER_BYTES + CRC_BYTES {
-        return Err(format!("it has {} bytes, too few for a map", bytes.len()));
+        return Err(ReadError::TooShort(bytes.len()));
     }
     let (body, mut crc) = (bytes.slice(..bytes.len() - CRC_BYTES), bytes.slice(bytes.len() - CRC_BYTES..));
     if crc32fast::hash(&body) != crc.get_u32() {
-        return Err("checksum mismatch".into());
+        return Err(ReadError::Checksum);
     }
     let mut rest = body;
     if rest.split_to(MAGIC.len()) != MAGIC.as_slice() {
-        return Err("wrong magic: not a map file".into());
+        return Err(ReadError::Magic);
     }
     let format = rest.get_u8();
     if format != FORMAT {
-        return Err(format!("it has format {format}, this build knows {FORMAT}"));
+        return Err(ReadError::Format(format));
     }
     let mut cluster = [0; 16];
     rest.copy_to_slice(&mut cluster);
@@ -162,7 +185,7 @@ fn decode(bytes: Bytes) -> Result<StoredMap, String> {
     let length = rest.get_u32() as usize;
     match rest.len() == length {
         true => Ok(StoredMap { cluster: ClusterId(cluster), revision, map: rest }),
-        false => Err(format!("the header declares {length} bytes, but there are {}", rest.len())),
+        false => Err(ReadError::Length { declared: length, found: rest.len() }),
     }
 }
 
@@ -191,7 +214,7 @@ mod tests {
     #[test]
     fn format_1_golden_bytes() {
         assert_eq!(encode(&stored()), FIXTURE);
-        assert_eq!(decode(Bytes::from_static(FIXTURE)), Ok(stored()));
+        assert_eq!(decode(Bytes::from_static(FIXTURE)).unwrap(), stored());
     }
 
     #[test]

@@ -22,7 +22,7 @@ mod view;
 pub use transport::EncryptedTransport;
 pub use view::{GossipPeer, GossipView, Summary};
 
-use crate::cluster_key::ClusterKey;
+use crate::{cluster_key::ClusterKey, listen::ListenError};
 use arc_swap::ArcSwap;
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
 use kvorum_api::{ClusterId, NodeId, StartCount};
@@ -241,12 +241,10 @@ pub async fn resolve(address: &str, local: SocketAddr) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// A message that names the address.
-pub async fn bind(address: SocketAddr) -> Result<UdpSocket, String> {
+pub async fn bind(address: SocketAddr) -> Result<UdpSocket, ListenError> {
     UdpSocket::bind(address).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AddrInUse => {
-            format!("cannot gossip on {address} (UDP): the port is in use, free it or choose another node.listen_peer")
-        }
-        _ => format!("cannot gossip on {address} (UDP, node.listen_peer): {error}"),
+        std::io::ErrorKind::AddrInUse => ListenError::GossipPortInUse(address),
+        _ => ListenError::GossipBind { address, error },
     })
 }
 

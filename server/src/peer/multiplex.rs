@@ -36,8 +36,20 @@ pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Accounting overhead of a call in addition to its envelope.
 const CALL_OVERHEAD_BYTES: usize = 128;
 
-/// A response envelope or an error message.
-type CallResult = Result<Bytes, String>;
+/// Why a call to a peer got no response.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum CallError {
+    #[error("an envelope of {0} bytes exceeds the limit of {ENVELOPE_BYTES_MAX}")]
+    TooLarge(usize),
+    #[error("the peer is not reading: {0} bytes are queued for it")]
+    QueueFull(usize),
+    #[error("not a node of this cluster")]
+    UnknownPeer,
+    #[error("{0}")]
+    Disconnected(String),
+}
+
+type CallResult = Result<Bytes, CallError>;
 
 /// The queued and outstanding calls of one lane.
 pub(super) struct CallQueue {
@@ -69,19 +81,19 @@ impl CallQueue {
     }
 
     /// Queues one envelope.
-    pub(super) fn add(self: &Arc<Self>, envelope: Bytes) -> Result<Call, String> {
+    pub(super) fn add(self: &Arc<Self>, envelope: Bytes) -> Result<Call, CallError> {
         if envelope.len() > ENVELOPE_BYTES_MAX {
-            return Err(format!("an envelope of {} bytes exceeds the limit of {ENVELOPE_BYTES_MAX}", envelope.len()));
+            return Err(CallError::TooLarge(envelope.len()));
         }
         let mut state = self.state.lock();
         if let Some((until, why)) = &state.backoff
             && Instant::now() < *until
         {
-            return Err(why.clone());
+            return Err(CallError::Disconnected(why.clone()));
         }
         let bytes = envelope.len() + CALL_OVERHEAD_BYTES;
         if state.queued_bytes > 0 && state.queued_bytes + bytes > QUEUE_BYTES_MAX {
-            return Err(format!("the peer is not reading: {} bytes are queued for it", state.queued_bytes));
+            return Err(CallError::QueueFull(state.queued_bytes));
         }
         let (sender, response) = oneshot::channel();
         state.last_id += 1;
@@ -143,7 +155,7 @@ impl CallQueue {
             waker.wake();
         }
         for sender in waiting.into_values() {
-            let _ = sender.send(Err(why.to_owned()));
+            let _ = sender.send(Err(CallError::Disconnected(why.to_owned())));
         }
     }
 
@@ -169,7 +181,9 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) async fn response(&mut self) -> CallResult {
-        (&mut self.response).await.unwrap_or_else(|_| Err("the connection was dropped".to_owned()))
+        (&mut self.response)
+            .await
+            .unwrap_or_else(|_| Err(CallError::Disconnected("the connection was dropped".to_owned())))
     }
 }
 
@@ -280,7 +294,7 @@ mod tests {
         let mut old = calls.frames();
         let mut lost = calls.add(Bytes::from_static(b"lost")).unwrap();
         calls.fail("it broke", None);
-        assert_eq!(lost.response().await, Err("it broke".to_owned()));
+        assert_eq!(lost.response().await, Err(CallError::Disconnected("it broke".to_owned())));
         let _kept = calls.add(Bytes::from_static(b"later")).unwrap();
         assert!(old.next().now_or_never().unwrap().is_none(), "the old one ends");
         assert_eq!(next(&mut calls.frames()).await, Some(vec![2]));
@@ -311,7 +325,7 @@ mod tests {
     async fn calls_fail_immediately_during_backoff() {
         let calls = Arc::new(CallQueue::new(true));
         calls.fail("refused", Some(Instant::now() + Duration::from_secs(3_600)));
-        assert_eq!(calls.add(Bytes::new()).err(), Some("refused".to_owned()));
+        assert_eq!(calls.add(Bytes::new()).err(), Some(CallError::Disconnected("refused".to_owned())));
         calls.fail("refused", Some(Instant::now()));
         assert!(calls.add(Bytes::new()).is_ok());
     }

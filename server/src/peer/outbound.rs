@@ -8,7 +8,7 @@
 use super::{
     addresses::{AddressBook, Resolver},
     inbound::FRAME_BYTES_MAX,
-    multiplex::{Call, CallQueue},
+    multiplex::{Call, CallError, CallQueue},
     tcp,
     transport::{CONNECT_TIMEOUT, grpc_endpoint},
 };
@@ -19,7 +19,7 @@ use kvorum_api::{
     backoff::Backoff,
     proto::{LaneFrame, peer_client::PeerClient},
 };
-use std::{collections::BTreeMap, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use tokio::{
     net::TcpStream,
     task::JoinSet,
@@ -47,7 +47,7 @@ impl PeerConnection {
     }
 
     /// Queues one envelope.
-    pub(super) fn call(&self, envelope: Bytes) -> Result<Call, String> {
+    pub(super) fn call(&self, envelope: Bytes) -> Result<Call, CallError> {
         self.calls.add(envelope)
     }
 }
@@ -65,9 +65,34 @@ enum Link {
     Grpc(Box<Streaming<LaneFrame>>),
 }
 
+/// Why a connection cannot be made or has broken.
+#[derive(Debug, thiserror::Error)]
+enum LinkError {
+    #[error("no connection: {0} has no IP address")]
+    NoAddress(String),
+    #[error("no connection: {0}: {1}")]
+    Resolve(String, io::Error),
+    #[error("no connection: {0}")]
+    Connect(io::Error),
+    #[error("connection timed out")]
+    TimedOut,
+    #[error("another node answers at {0}")]
+    Misdialled(String),
+    #[error("the peer closed the connection")]
+    Closed,
+    #[error("the connection was replaced or dropped")]
+    Replaced,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{}", error_chain(.0))]
+    Transport(#[from] tonic::transport::Error),
+    #[error("{:?}: {}", .0.code(), .0.message())]
+    Status(#[from] Status),
+}
+
 /// Why a connection has ended.
 enum CloseReason {
-    Broken(String),
+    Broken(LinkError),
     /// Another node answered, with this frame.
     Misdialled(LaneFrame),
 }
@@ -86,7 +111,7 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
                 match exchange(&calls, link, is_misdialled).await {
                     CloseReason::Broken(why) => {
                         backoff = BACKOFF;
-                        calls.fail(&why, None);
+                        calls.fail(&why.to_string(), None);
                         continue;
                     }
                     CloseReason::Misdialled(frame) => {
@@ -95,19 +120,19 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
                         if *address == mapped {
                             calls.complete(frame);
                         }
-                        format!("another node answers at {address}")
+                        LinkError::Misdialled(address.clone())
                     }
                 }
             }
         };
-        calls.fail(&why, Some(Instant::now() + backoff.next_delay()));
+        calls.fail(&why.to_string(), Some(Instant::now() + backoff.next_delay()));
         failures += 1;
     }
 }
 
-async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver) -> Result<Link, String> {
-    let mut outcome = Err(format!("no connection: {address} has no IP address"));
-    for address in resolver.resolve(address).await.map_err(|error| format!("no connection: {address}: {error}"))? {
+async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver) -> Result<Link, LinkError> {
+    let mut outcome = Err(LinkError::NoAddress(address.to_owned()));
+    for address in resolver.resolve(address).await.map_err(|error| LinkError::Resolve(address.to_owned(), error))? {
         outcome = connect_to(calls, address).await;
         if outcome.is_ok() {
             break;
@@ -116,9 +141,9 @@ async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver)
     outcome
 }
 
-async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, String> {
+async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, LinkError> {
     // Twice: for the connection, and for the peer to accept the lane.
-    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| "connection timed out".to_owned());
+    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| LinkError::TimedOut);
     match timeout(time_limit, connect_plain(address)).await.map_err(late)?? {
         Some(connection) => Ok(Link::Plain(connection)),
         None => timeout(time_limit, connect_grpc(calls, address)).await.map_err(late)?,
@@ -126,20 +151,20 @@ async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link,
 }
 
 /// Returns `None` if the peer does not support raw TCP lanes.
-async fn connect_plain(address: SocketAddr) -> Result<Option<TcpStream>, String> {
+async fn connect_plain(address: SocketAddr) -> Result<Option<TcpStream>, LinkError> {
     let connection =
         timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
-    let mut connection = connection.map_err(|error| format!("no connection: {error}"))?;
-    connection.set_nodelay(true).map_err(|error| error.to_string())?;
+    let mut connection = connection.map_err(LinkError::Connect)?;
+    connection.set_nodelay(true)?;
     Ok(tcp::handshake(&mut connection).await.then_some(connection))
 }
 
-async fn connect_grpc(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, String> {
-    let endpoint = grpc_endpoint(address).map_err(|error| error_chain(&error))?;
-    let channel = endpoint.connect().await.map_err(|error| error_chain(&error))?;
+async fn connect_grpc(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, LinkError> {
+    let endpoint = grpc_endpoint(address)?;
+    let channel = endpoint.connect().await?;
     let mut client =
         PeerClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX);
-    let responses = client.lane(calls.frames()).await.map_err(|status| describe_status(&status))?;
+    let responses = client.lane(calls.frames()).await?;
     Ok(Link::Grpc(Box::new(responses.into_inner())))
 }
 
@@ -148,16 +173,16 @@ async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce
     let mut connection = match link {
         Link::Plain(connection) => connection,
         Link::Grpc(responses) => {
-            return receive_responses(calls, responses.map_err(|status| describe_status(&status)), is_misdialled).await;
+            return receive_responses(calls, responses.err_into(), is_misdialled).await;
         }
     };
     let (reader, writer) = connection.split();
     tokio::select! {
         // Deliver the responses received before the connection broke.
         biased;
-        end = receive_responses(calls, tcp::receive(reader).map_err(|error| error.to_string()), is_misdialled) => end,
+        end = receive_responses(calls, tcp::receive(reader).err_into(), is_misdialled) => end,
         sent = tcp::send(calls.frames(), writer) => {
-            CloseReason::Broken(sent.map_or_else(|why| why.to_string(), |()| "the connection was replaced or dropped".to_owned()))
+            CloseReason::Broken(sent.map_or_else(LinkError::Io, |()| LinkError::Replaced))
         }
     }
 }
@@ -165,7 +190,7 @@ async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce
 /// Delivers responses until the connection ends. The first response identifies the node at the other end.
 async fn receive_responses(
     calls: &CallQueue,
-    responses: impl Stream<Item = Result<LaneFrame, String>>,
+    responses: impl Stream<Item = Result<LaneFrame, LinkError>>,
     is_misdialled: impl FnOnce(&Bytes) -> bool,
 ) -> CloseReason {
     let (mut responses, mut is_misdialled) = (pin!(responses), Some(is_misdialled));
@@ -177,14 +202,10 @@ async fn receive_responses(
                 }
                 calls.complete(frame);
             }
-            Ok(None) => return CloseReason::Broken("the peer closed the connection".to_owned()),
+            Ok(None) => return CloseReason::Broken(LinkError::Closed),
             Err(why) => return CloseReason::Broken(why),
         }
     }
-}
-
-fn describe_status(status: &Status) -> String {
-    format!("{:?}: {}", status.code(), status.message())
 }
 
 /// Joins an error with its sources, where tonic's transport errors keep their details.

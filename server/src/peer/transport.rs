@@ -72,7 +72,7 @@ impl Transport for TcpTransport {
         // Queue before the future is polled, so that calls are sent in the order they were made.
         let queued = match self.peers.read().get(&to) {
             Some(peer) => peer.lanes[&lane].call(envelope),
-            None => Err("not a node of this cluster".to_owned()),
+            None => Err(super::multiplex::CallError::UnknownPeer),
         };
         Box::pin(async move {
             let result = match queued {
@@ -85,7 +85,7 @@ impl Transport for TcpTransport {
                 }
                 Err(why) => Err(why),
             };
-            result.map_err(|why| TransportError::Unreachable { node: to, why })
+            result.map_err(|why| TransportError::Unreachable { node: to, why: why.to_string() })
         })
     }
 

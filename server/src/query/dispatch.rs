@@ -54,7 +54,7 @@ impl Prepared {
         let entered =
             frontend.resolve_or_refresh(header, bytes, &mut frontend.limits.request_timeout_default.clone()).await?;
         let keyspace = &entered.keyspace.row;
-        check_merge_rule(keyspace.merge).map_err(QueryFailure::Invalid)?;
+        check_merge_rule(keyspace.merge)?;
         let level = match from_proto::read_level(scan.level)? {
             // Without a token, `session` would not show what was acknowledged a moment ago.
             None if keyspace.mode == Mode::Ap

@@ -78,6 +78,17 @@ pub struct MirrorSpec {
     pub schema: Option<Schema>,
 }
 
+/// Why a mirror cannot answer a query.
+#[derive(Debug, thiserror::Error)]
+pub enum NoView {
+    #[error(transparent)]
+    NotReady(MirrorState),
+    #[error("the mirror has stopped")]
+    Stopped,
+    #[error("the mirror does not have the column `{0}`")]
+    MissingColumn(String),
+}
+
 /// Whether a mirror can answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorState {
@@ -117,7 +128,7 @@ pub struct MirrorStatus {
 
 struct ViewRequest {
     plan: Arc<Plan>,
-    reply: oneshot::Sender<Result<(View, Point), String>>,
+    reply: oneshot::Sender<Result<(View, Point), NoView>>,
 }
 
 /// The handle of a mirror. It answers while [`Mirror::run`] is being polled.
@@ -153,7 +164,7 @@ impl Mirror {
     ///
     /// # Errors
     /// Why the caller must scan instead.
-    pub async fn view(&self, plan: Arc<Plan>) -> Result<(View, Point), String> {
+    pub async fn view(&self, plan: Arc<Plan>) -> Result<(View, Point), NoView> {
         let (requests, (reply, answer)) = (self.requests.lock().clone(), oneshot::channel());
         if let Some(requests) = requests
             && requests.send(ViewRequest { plan, reply }).await.is_ok()
@@ -162,8 +173,8 @@ impl Mirror {
             return answer;
         }
         Err(match self.status().state {
-            MirrorState::Ready => "the mirror has stopped".to_owned(),
-            state => state.to_string(),
+            MirrorState::Ready => NoView::Stopped,
+            state => NoView::NotReady(state),
         })
     }
 
@@ -357,7 +368,7 @@ impl Follower<'_> {
         let has_changed = !planted!("bug-mirror-not-caught-up") && self.catch_up().await?;
         self.settle().await?;
         for ViewRequest { plan, reply } in requests {
-            let view = self.table().view(&plan).map_err(|name| format!("the mirror does not have the column `{name}`"));
+            let view = self.table().view(&plan).map_err(|name| NoView::MissingColumn(name.to_string()));
             // The query may have been cancelled.
             let _ = reply.send(view.map(|view| (view, self.point.clone())));
         }

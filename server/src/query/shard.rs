@@ -257,7 +257,9 @@ impl ShardRunner {
     async fn fold(self: &Arc<Self>, shard: &LocalShard, task: Task) -> Result<ShardOutput, QueryFailure> {
         let (barrier, mut fold) = (barrier(shard, task.level).await?, Fold::new(self.clone(), shard, task.clone()));
         let view = match (&barrier, &shard.mirror) {
-            (Some(receipt), Some(mirror)) => mirror.view(task.plan.clone()).await.map(|view| (view, receipt.clone())),
+            (Some(receipt), Some(mirror)) => {
+                mirror.view(task.plan.clone()).await.map(|view| (view, receipt.clone())).map_err(|why| why.to_string())
+            }
             (Some(_), None) => Err(String::new()),
             (None, _) => Err("the replica lacks writes, so it scans with read repair".to_owned()),
         };
@@ -374,12 +376,12 @@ pub(super) fn user_key(sharding: Sharding, placement: &[u8]) -> &[u8] {
 ///
 /// # Errors
 /// It merges by set or siblings.
-pub fn check_merge_rule(rule: MergeRule) -> Result<(), String> {
+pub fn check_merge_rule(rule: MergeRule) -> Result<(), QueryFailure> {
     match rule {
         MergeRule::Lww | MergeRule::Counter => Ok(()),
-        MergeRule::Siblings | MergeRule::Set => Err(format!(
+        MergeRule::Siblings | MergeRule::Set => Err(QueryFailure::Invalid(format!(
             "a keyspace that merges by {rule} has several values for each key, so it cannot be queried: use `scan`, or \
              a keyspace that merges by lww or counter"
-        )),
+        ))),
     }
 }

@@ -36,7 +36,7 @@ impl KeyspacesService {
             let existing =
                 self.facts.frontend.router.table().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
             let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
-            checked.map_err(|problem| AdminError::Invalid { field: "columnar", problem })?;
+            checked.map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
         }
         spec.options.columnar = options.columnar;
         spec.options.schema = options.schema;
