@@ -18,7 +18,11 @@ pub use cost::{Estimate, Rates};
 use crate::{
     aggregate::Partial,
     chunk::Chunk,
-    kernel::{Cost, Cpu, Kernel, Scalar, ScanError, offload::Forecast, pruned},
+    kernel::{
+        Cost, Cpu, Kernel, Scalar, ScanError,
+        offload::{Forecast, Unsupported},
+        pruned,
+    },
     limits::Limits,
     query::{Query, QueryError},
     result::ResultSet,
@@ -309,7 +313,7 @@ impl Executor {
 }
 
 /// A kernel that makes no forecast is charged its full upload.
-fn forecast(device: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, String> {
+fn forecast(device: &dyn Kernel, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
     if let Some(offload) = device.offload() {
         return offload.forecast(query, chunks);
     }

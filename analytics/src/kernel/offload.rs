@@ -3,13 +3,24 @@
 use crate::{chunk::Chunk, query::Query};
 use std::sync::Arc;
 
+/// Why a device cannot run a query.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    #[error("no kernel for {0}")]
+    Feature(String),
+    #[error("more than {0} rows in one scan")]
+    TooManyRows(u64),
+    #[error("{0}")]
+    Device(String),
+}
+
 /// A kernel that runs on a device.
 pub trait Offload {
     /// What the device would have to do before it could scan. Counts as one request for each kernel it lacks.
     ///
     /// # Errors
     /// Why the device cannot run this query.
-    fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, String>;
+    fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported>;
 
     /// Records that the CPU ran this scan instead, so that later forecasts know which columns are reused.
     fn record_cpu_scan(&self, query: &Query, chunks: &[Arc<Chunk>]);

@@ -35,7 +35,7 @@ pub use nvrtc::compile_embedded;
 
 use super::{
     Cost, Kernel, ScanError,
-    offload::{DeviceStats, Forecast, Offload},
+    offload::{DeviceStats, Forecast, Offload, Unsupported},
     pruned,
 };
 use crate::{aggregate::Partial, chunk::Chunk, limits::Limits, query::Query};
@@ -340,8 +340,8 @@ impl Cuda {
         outcome
     }
 
-    fn plan(&self, query: &Query, chunks: &[&Arc<Chunk>]) -> Result<Plan, String> {
-        self.shared.check()?;
+    fn plan(&self, query: &Query, chunks: &[&Arc<Chunk>]) -> Result<Plan, Unsupported> {
+        self.shared.check().map_err(Unsupported::Device)?;
         Plan::new(query, chunks, self.has_compiler)
     }
 }
@@ -373,7 +373,7 @@ impl Kernel for Cuda {
             self.shared.check().map_err(ScanError::Unable)?;
             return Ok((Partial::new(query), cost));
         }
-        let plan = Arc::new(self.plan(query, &chunks).map_err(ScanError::Unable)?);
+        let plan = Arc::new(self.plan(query, &chunks).map_err(|why| ScanError::Unable(why.to_string()))?);
         let output = self.submit(|reply| Request::Scan { plan: plan.clone(), reply }).map_err(ScanError::Unable)?;
         Ok((plan.finish(query, &output, limits)?, cost))
     }
@@ -384,7 +384,7 @@ impl Kernel for Cuda {
 }
 
 impl Offload for Cuda {
-    fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, String> {
+    fn forecast(&self, query: &Query, chunks: &[Arc<Chunk>]) -> Result<Forecast, Unsupported> {
         let (chunks, _) = chunks_to_read(query, chunks);
         let plan = self.plan(query, &chunks)?;
         let bitmaps = chunks.iter().filter_map(|chunk| chunk.deleted());
@@ -400,7 +400,7 @@ impl Offload for Cuda {
         };
         for code in plan.passes.iter().map(|pass| &pass.code).collect::<BTreeSet<_>>() {
             if let Some(outcome) = state.kernels.get(code) {
-                outcome.map_err(|reason| DeviceError::Kernel(reason).to_string())?;
+                outcome.map_err(|reason| Unsupported::Device(DeviceError::Kernel(reason).to_string()))?;
             } else {
                 forecast.compilations += 1;
                 forecast.compilations_amortized += 1.0 / f64::from(state.kernels.request(code));

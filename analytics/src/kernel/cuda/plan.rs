@@ -13,6 +13,7 @@ use crate::{
     aggregate::{Group, Partial, check_groups},
     chunk::Chunk,
     kernel::cpu::groups::{GroupKeys, KeyColumn},
+    kernel::offload::Unsupported,
     limits::Limits,
     query::{Expr, Query, QueryError, SourceLocation},
 };
@@ -52,13 +53,13 @@ pub struct Output {
 
 impl Plan {
     /// Plans a scan, or says what the device has no kernel for.
-    pub fn new(query: &Query, chunks: &[&Arc<Chunk>], has_compiler: bool) -> Result<Plan, String> {
+    pub fn new(query: &Query, chunks: &[&Arc<Chunk>], has_compiler: bool) -> Result<Plan, Unsupported> {
         let shape = GroupLayout::new(query, chunks)?;
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {
-            return Err(format!("more than {ROWS_MAX} rows in one scan"));
+            return Err(Unsupported::TooManyRows(ROWS_MAX));
         }
         let keys = GroupKeys::new(query, chunks.iter().copied());
-        let dense = keys.dense().ok_or("no kernel for groups that are not dense")?;
+        let dense = keys.dense().ok_or_else(|| Unsupported::Feature("groups that are not dense".to_owned()))?;
         let groups = (!keys.is_ungrouped()).then(|| GroupMemory::capacity(dense, shape.words()));
         let (columns, key_columns) = (query.columns(), keys.dense_columns());
         let mut by_layout: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     kernel::cpu::groups::KeyColumn,
+    kernel::offload::Unsupported,
     query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     value::{Value, ValueType},
 };
@@ -69,7 +70,7 @@ impl<'a> Program<'a> {
         shape: &GroupLayout,
         (columns, signature): (&'a [usize], &'a Signature),
         keys: &[KeyColumn],
-    ) -> Result<Program<'a>, String> {
+    ) -> Result<Program<'a>, Unsupported> {
         let (words, locations, tests) = (Vec::new(), Vec::new(), Vec::new());
         let mut program = Program { columns, signature, words, locations, tests, depth: 0 };
         if let Some(filter) = &query.filter {
@@ -112,10 +113,10 @@ impl<'a> Program<'a> {
         self.words.extend([step as u64 | small << 8 | other << 32, large]);
     }
 
-    fn push(&mut self, step: Step, small: u64, other: u64, large: u64) -> Result<(), String> {
+    fn push(&mut self, step: Step, small: u64, other: u64, large: u64) -> Result<(), Unsupported> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err("no kernel for such a deeply nested expression".to_owned());
+            return Err(Unsupported::Feature("such a deeply nested expression".to_owned()));
         }
         self.step(step, small, other, large);
         Ok(())
@@ -145,7 +146,7 @@ impl<'a> Program<'a> {
         self.locations.len() as u64 - 1
     }
 
-    fn expr(&mut self, expr: &Expr) -> Result<(), String> {
+    fn expr(&mut self, expr: &Expr) -> Result<(), Unsupported> {
         match expr {
             Expr::Column { index, .. } => {
                 let (column, layout) = self.layout(*index);
@@ -154,7 +155,7 @@ impl<'a> Program<'a> {
             Expr::Constant(value) => {
                 let bits = match value {
                     Value::Missing => 0,
-                    value => value.pattern().ok_or("no kernel for this constant")?,
+                    value => value.pattern().ok_or_else(|| Unsupported::Feature("this constant".to_owned()))?,
                 };
                 self.push(Step::Constant, u64::from(!value.is_missing()), 0, bits)?;
             }
@@ -191,14 +192,14 @@ impl<'a> Program<'a> {
             }
             Expr::Micros(inner) => self.expr(inner)?,
             Expr::TextCompare { .. } | Expr::ToWhole(..) | Expr::Part(..) => {
-                return Err("no kernel for this expression".to_owned());
+                return Err(Unsupported::Feature("this expression".to_owned()));
             }
             condition => self.condition(condition)?,
         }
         Ok(())
     }
 
-    fn condition(&mut self, expr: &Expr) -> Result<(), String> {
+    fn condition(&mut self, expr: &Expr) -> Result<(), Unsupported> {
         match expr {
             Expr::Compare { operator, left, right } => {
                 self.expr(left)?;
@@ -231,7 +232,7 @@ impl<'a> Program<'a> {
                 self.tests.push(expr.clone());
                 self.push(Step::Text, place, layout, self.tests.len() as u64 - 1)?;
             }
-            other => return Err(format!("no kernel for {other:?}")),
+            other => return Err(Unsupported::Feature(format!("{other:?}"))),
         }
         Ok(())
     }

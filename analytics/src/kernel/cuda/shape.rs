@@ -14,6 +14,7 @@
 use crate::{
     aggregate::{FloatSum, Histogram, State},
     chunk::Chunk,
+    kernel::offload::Unsupported,
     query::{Aggregate, Expr, Function, Query},
     value::{Value, ValueType},
 };
@@ -58,10 +59,10 @@ pub struct GroupLayout {
 
 impl GroupLayout {
     /// The layout for a query over `chunks`. The error names an unsupported aggregate.
-    pub fn new(query: &Query, chunks: &[&Arc<Chunk>]) -> Result<GroupLayout, String> {
+    pub fn new(query: &Query, chunks: &[&Arc<Chunk>]) -> Result<GroupLayout, Unsupported> {
         let mut shape = GroupLayout { parts: Vec::new(), ops: vec![Op::Add] };
         for aggregate in &query.aggregates {
-            let part = part(aggregate, chunks).ok_or_else(|| format!("no kernel for {}", aggregate.name))?;
+            let part = part(aggregate, chunks).ok_or_else(|| Unsupported::Feature(aggregate.name.to_string()))?;
             shape.parts.push((part, shape.ops.len()));
             match part {
                 AggregateLayout::Rows => {}

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     kernel::cpu::groups::KeyColumn,
+    kernel::offload::Unsupported,
     query::{Arithmetic, Comparison, Expr, Query, SourceLocation},
     value::{Value, ValueType},
 };
@@ -67,7 +68,7 @@ impl<'a> KernelGenerator<'a> {
     }
 
     /// Generates the source. The error names what is unsupported.
-    pub fn write(&mut self) -> Result<String, String> {
+    pub fn write(&mut self) -> Result<String, Unsupported> {
         let filter = match &self.query.filter {
             Some(filter) => {
                 let (value, known) = self.expr(filter, "alive")?;
@@ -129,7 +130,7 @@ impl<'a> KernelGenerator<'a> {
 
     /// Emits an expression and returns the variable names of its value and its validity. Booleans are `bool`, f64 is
     /// `double` and everything else `i64`. `counts` is the condition under which an overflow in this row is an error.
-    fn expr(&mut self, expr: &Expr, counts: &str) -> Result<(String, String), String> {
+    fn expr(&mut self, expr: &Expr, counts: &str) -> Result<(String, String), Unsupported> {
         let id = self.name();
         let (value, known) = (format!("v{id}"), format!("n{id}"));
         match expr {
@@ -150,7 +151,7 @@ impl<'a> KernelGenerator<'a> {
                         ("i64", format!("(i64){}", self.constant(number.cast_unsigned())))
                     }
                     Value::Missing => ("i64", "0".to_owned()),
-                    _ => return Err("no kernel for this constant".to_owned()),
+                    _ => return Err(Unsupported::Feature("this constant".to_owned())),
                 };
                 let is_known = !constant.is_missing();
                 self.line(&format!("{kind} {value} = {text}; bool {known} = {is_known};"));
@@ -177,7 +178,7 @@ impl<'a> KernelGenerator<'a> {
             }
             Expr::Micros(inner) => return self.expr(inner, counts),
             Expr::TextCompare { .. } | Expr::ToWhole(..) | Expr::Part(..) => {
-                return Err("no kernel for this expression".to_owned());
+                return Err(Unsupported::Feature("this expression".to_owned()));
             }
             condition => self.condition(condition, counts, (&value, &known))?,
         }
@@ -185,7 +186,7 @@ impl<'a> KernelGenerator<'a> {
     }
 
     /// Emits a boolean expression. Its value is true only if it is also valid.
-    fn condition(&mut self, expr: &Expr, counts: &str, (value, known): (&str, &str)) -> Result<(), String> {
+    fn condition(&mut self, expr: &Expr, counts: &str, (value, known): (&str, &str)) -> Result<(), Unsupported> {
         match expr {
             Expr::Compare { operator, left, right } => {
                 let is_float = left.kind() == ValueType::F64;
@@ -226,7 +227,7 @@ impl<'a> KernelGenerator<'a> {
                      bool {value} = {known} && __ldg((const unsigned char*)t{test} + c{column}[r]);"
                 ));
             }
-            other => return Err(format!("no kernel for {other:?}")),
+            other => return Err(Unsupported::Feature(format!("{other:?}"))),
         }
         Ok(())
     }
@@ -237,7 +238,7 @@ impl<'a> KernelGenerator<'a> {
         place: &SourceLocation,
         counts: &str,
         (value, known): (&str, &str),
-    ) -> Result<(), String> {
+    ) -> Result<(), Unsupported> {
         let is_float = left.kind() == ValueType::F64;
         let ((a, ak), (b, bk)) = (self.expr(left, counts)?, self.expr(right, counts)?);
         self.line(&format!("bool {known} = {ak} && {bk};"));
@@ -276,7 +277,7 @@ impl<'a> KernelGenerator<'a> {
         Ok(())
     }
 
-    fn words(&mut self) -> Result<(), String> {
+    fn words(&mut self) -> Result<(), Unsupported> {
         let into = |at: String, value: String, op: Op| format!("KV_INTO({}, {at}, {value});", op_word(op));
         self.line(&into("0".to_owned(), "in ? 1ull : 0ull".to_owned(), Op::Add));
         let query = self.query;
