@@ -4,6 +4,7 @@
 //! requires evidence.
 
 use super::coverage::Coverage;
+use crate::model::InvalidOperation;
 use std::{fmt, time::Duration};
 
 /// Whether a history satisfies the checked guarantee.
@@ -122,9 +123,9 @@ impl Finding {
 #[error("{0}")]
 pub struct InvalidHistory(pub String);
 
-impl From<String> for InvalidHistory {
-    fn from(reason: String) -> Self {
-        InvalidHistory(reason)
+impl From<InvalidOperation> for InvalidHistory {
+    fn from(error: InvalidOperation) -> Self {
+        InvalidHistory(error.to_string())
     }
 }
 

@@ -136,7 +136,7 @@ impl Fields {
 
     fn value(&mut self) -> Result<Value, Malformed> {
         let json = self.fields.remove("value").unwrap_or_default();
-        Value::from_json(json).map_err(|reason| self.error("value", reason))
+        Value::from_json(json).map_err(|reason| self.error("value", reason.to_string()))
     }
 
     fn level(&mut self) -> Result<Option<ReadLevel>, Malformed> {

@@ -30,4 +30,4 @@ pub use operation::{Fault, History, HistoryBuilder, Operation, Outcome};
 pub use porcupine::read_etcd_log;
 pub use record::{Process, Rank, Receipt, Record, RecordKind, parse_level};
 pub use validate::Validator;
-pub use value::Value;
+pub use value::{NotAnInteger, Value};

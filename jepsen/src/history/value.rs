@@ -24,6 +24,11 @@ pub enum Value {
     Map(BTreeMap<String, Value>),
 }
 
+/// A JSON number that a [`Value`] cannot hold.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not a whole number of 64 bits")]
+pub struct NotAnInteger(serde_json::Number);
+
 impl Value {
     /// Whether the value is nil.
     #[must_use]
@@ -68,13 +73,13 @@ impl Value {
     }
 
     /// Converts from JSON. Fails on floats and on integers outside the i64 range.
-    pub fn from_json(json: serde_json::Value) -> Result<Self, String> {
+    pub fn from_json(json: serde_json::Value) -> Result<Self, NotAnInteger> {
         Ok(match json {
             serde_json::Value::Null => Value::Nil,
             serde_json::Value::Bool(yes) => Value::Bool(yes),
             serde_json::Value::Number(number) => match number.as_i64() {
                 Some(number) => Value::Int(number),
-                None => return Err(format!("{number} is not a whole number of 64 bits")),
+                None => return Err(NotAnInteger(number)),
             },
             serde_json::Value::String(text) => Value::Text(text),
             serde_json::Value::Array(members) => {
@@ -84,7 +89,7 @@ impl Value {
                 members
                     .into_iter()
                     .map(|(name, member)| Ok((name, Value::from_json(member)?)))
-                    .collect::<Result<_, String>>()?,
+                    .collect::<Result<_, NotAnInteger>>()?,
             ),
         })
     }

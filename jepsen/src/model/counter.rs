@@ -3,7 +3,7 @@
 //!
 //! For histories too concurrent to search, `check/counter.rs` checks bounds instead.
 
-use super::{Model, invalid_value, unknown_operation};
+use super::{InvalidOperation, Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// An integer counter that starts at 0.
@@ -20,7 +20,7 @@ pub enum CounterCall {
 }
 
 /// The amount of an `increment`.
-pub fn step_of(operation: &Operation) -> Result<i64, String> {
+pub fn step_of(operation: &Operation) -> Result<i64, InvalidOperation> {
     match &operation.argument {
         Value::Nil => Ok(1),
         Value::Int(step) => Ok(*step),
@@ -29,7 +29,7 @@ pub fn step_of(operation: &Operation) -> Result<i64, String> {
 }
 
 /// The number in an operation's result; `None` for nil, which a read treats as 0.
-pub fn number_of(operation: &Operation) -> Result<Option<i64>, String> {
+pub fn number_of(operation: &Operation) -> Result<Option<i64>, InvalidOperation> {
     match &operation.result {
         Value::Nil => Ok(None),
         Value::Int(number) => Ok(Some(*number)),
@@ -45,7 +45,7 @@ impl Model for CounterModel {
         0
     }
 
-    fn call(&self, operation: &Operation) -> Result<Option<CounterCall>, String> {
+    fn call(&self, operation: &Operation) -> Result<Option<CounterCall>, InvalidOperation> {
         let is_known = operation.outcome == Outcome::Ok;
         Ok(match (operation.name.as_str(), operation.outcome) {
             (_, Outcome::Fail) | ("read" | "get", Outcome::Unknown) => None,

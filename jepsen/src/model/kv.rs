@@ -3,7 +3,7 @@
 //! An unwritten key holds the empty string, which a read may return as nil. Keys are independent and checked
 //! separately.
 
-use super::{Model, invalid_value, unknown_operation};
+use super::{InvalidOperation, Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// A string that can be replaced or appended to.
@@ -21,7 +21,7 @@ pub enum KvCall {
     Append(String),
 }
 
-fn text(operation: &Operation, value: &Value) -> Result<String, String> {
+fn text(operation: &Operation, value: &Value) -> Result<String, InvalidOperation> {
     match value {
         Value::Nil => Ok(String::new()),
         Value::Text(text) => Ok(text.clone()),
@@ -39,7 +39,7 @@ impl Model for KvModel {
         String::new()
     }
 
-    fn call(&self, operation: &Operation) -> Result<Option<KvCall>, String> {
+    fn call(&self, operation: &Operation) -> Result<Option<KvCall>, InvalidOperation> {
         if operation.outcome == Outcome::Fail {
             return Ok(None);
         }
@@ -95,6 +95,12 @@ mod tests {
         let get = operation("get", Value::Nil, Outcome::Ok, "ab".into());
         assert_eq!((step("ab", &get).as_deref(), step("a", &get)), (Some("ab"), None));
         assert_eq!(step("", &operation("get", Value::Nil, Outcome::Ok, Value::Nil)).as_deref(), Some(""));
-        assert!(KvModel.call(&operation("put", 1.into(), Outcome::Ok, Value::Nil)).unwrap_err().contains("not a text"));
+        assert!(
+            KvModel
+                .call(&operation("put", 1.into(), Outcome::Ok, Value::Nil))
+                .unwrap_err()
+                .to_string()
+                .contains("not a text")
+        );
     }
 }

@@ -31,7 +31,7 @@ pub trait Model: Sync {
 
     /// Converts an operation to a call. `None` if it carries no information: a failed operation, or a read without a
     /// result. Fails if the model does not support the operation.
-    fn call(&self, operation: &Operation) -> Result<Option<Self::Call>, String>;
+    fn call(&self, operation: &Operation) -> Result<Option<Self::Call>, InvalidOperation>;
 
     /// The state after the call; `None` if the call cannot have happened in this state.
     fn step(&self, state: &Self::State, call: &Self::Call) -> Option<Self::State>;
@@ -54,14 +54,21 @@ pub trait Model: Sync {
     fn describe(&self, state: &Self::State) -> String;
 }
 
-/// The error message for an operation that the model does not support.
-fn unknown_operation(operation: &Operation, known: &str) -> String {
-    format!("line {}: operation: {:?} is none of {known}", operation.line, operation.name)
+/// An operation that a model does not support.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidOperation {
+    #[error("line {line}: operation: {name:?} is none of {known}")]
+    Unknown { line: usize, name: String, known: &'static str },
+    #[error("line {line}: value: {value} of {name} is not {expected}")]
+    Value { line: usize, name: String, value: Value, expected: &'static str },
 }
 
-/// The error message for an invalid argument or result.
-fn invalid_value(operation: &Operation, value: &Value, expected: &str) -> String {
-    format!("line {}: value: {value} of {} is not {expected}", operation.line, operation.name)
+fn unknown_operation(operation: &Operation, known: &'static str) -> InvalidOperation {
+    InvalidOperation::Unknown { line: operation.line, name: operation.name.clone(), known }
+}
+
+fn invalid_value(operation: &Operation, value: &Value, expected: &'static str) -> InvalidOperation {
+    InvalidOperation::Value { line: operation.line, name: operation.name.clone(), value: value.clone(), expected }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //!
 //! **Invariant.** A read that returns nil observed an absent key; a read without a result carries no information.
 
-use super::{Model, invalid_value, unknown_operation};
+use super::{InvalidOperation, Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 
 /// A compare-and-swap register.
@@ -32,7 +32,7 @@ pub enum RegisterCall {
 
 impl RegisterModel {
     /// The two values of a `cas`.
-    fn pair(operation: &Operation) -> Result<(Value, Value), String> {
+    fn pair(operation: &Operation) -> Result<(Value, Value), InvalidOperation> {
         match operation.argument.as_list() {
             Some([from, to]) => Ok((from.clone(), to.clone())),
             _ => Err(invalid_value(operation, &operation.argument, "[from to]")),
@@ -48,7 +48,7 @@ impl Model for RegisterModel {
         self.initial.clone()
     }
 
-    fn call(&self, operation: &Operation) -> Result<Option<RegisterCall>, String> {
+    fn call(&self, operation: &Operation) -> Result<Option<RegisterCall>, InvalidOperation> {
         if operation.outcome == Outcome::Fail {
             return Ok(None);
         }
@@ -142,7 +142,19 @@ mod tests {
         let model = RegisterModel::default();
         assert_eq!(model.call(&operation("write", 1.into(), Outcome::Fail, Value::Nil)), Ok(None));
         assert_eq!(model.call(&operation("read", Value::Nil, Outcome::Unknown, Value::Nil)), Ok(None));
-        assert!(model.call(&operation("push", 1.into(), Outcome::Ok, Value::Nil)).unwrap_err().contains("\"push\""));
-        assert!(model.call(&operation("cas", 1.into(), Outcome::Ok, Value::Nil)).unwrap_err().contains("[from to]"));
+        assert!(
+            model
+                .call(&operation("push", 1.into(), Outcome::Ok, Value::Nil))
+                .unwrap_err()
+                .to_string()
+                .contains("\"push\"")
+        );
+        assert!(
+            model
+                .call(&operation("cas", 1.into(), Outcome::Ok, Value::Nil))
+                .unwrap_err()
+                .to_string()
+                .contains("[from to]")
+        );
     }
 }

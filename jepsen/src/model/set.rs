@@ -2,7 +2,7 @@
 //!
 //! Each state is a whole set, so this is slow. `check/set.rs` checks grow-only sets of any size.
 
-use super::{Model, invalid_value, unknown_operation};
+use super::{InvalidOperation, Model, invalid_value, unknown_operation};
 use crate::history::{Operation, Outcome, Value};
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub enum SetCall {
 }
 
 /// The elements that a read returned.
-pub fn elements(operation: &Operation) -> Result<&[Value], String> {
+pub fn elements(operation: &Operation) -> Result<&[Value], InvalidOperation> {
     match &operation.result {
         Value::Nil => Ok(&[]),
         Value::List(members) => Ok(members),
@@ -38,7 +38,7 @@ impl Model for SetModel {
         BTreeSet::new()
     }
 
-    fn call(&self, operation: &Operation) -> Result<Option<SetCall>, String> {
+    fn call(&self, operation: &Operation) -> Result<Option<SetCall>, InvalidOperation> {
         Ok(match (operation.name.as_str(), operation.outcome) {
             (_, Outcome::Fail) | ("read" | "get", Outcome::Unknown) => None,
             ("read" | "get", Outcome::Ok) => Some(SetCall::Read(elements(operation)?.iter().cloned().collect())),

@@ -31,6 +31,23 @@ const METADATA_VOTERS: usize = 3;
 /// How long the cluster must be idle to count as settled.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
+/// Why a request failed, or the cluster is not in the expected state.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminFailure {
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}")]
+    Unanswered(String),
+    #[error("lost node n{0} has not been removed yet")]
+    NotRemoved(u64),
+    #[error("n{0} has not joined yet")]
+    NotJoined(u64),
+    #[error("not settled after {seconds} s: {open}")]
+    NotSettled { seconds: u64, open: String },
+    #[error("n{node} is not empty after {seconds} s: {held}")]
+    NotEmpty { node: u64, seconds: u64, held: String },
+}
+
 /// Sends a request to each node in turn until one responds.
 ///
 /// # Errors
@@ -39,7 +56,7 @@ pub async fn call<T, F>(
     cluster: &Cluster,
     time_limit: Duration,
     send: impl Fn(AdminClient<Channel>) -> F,
-) -> Result<T, String>
+) -> Result<T, AdminFailure>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
@@ -51,13 +68,15 @@ where
             let left = until.saturating_duration_since(Instant::now());
             match timeout(left.clamp(NODE_TIMEOUT_MIN, NODE_TIMEOUT_MAX), send(node.admin_client())).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) if is_final(status.code()) => return Err(status.message().to_owned()),
+                Ok(Err(status)) if is_final(status.code()) => {
+                    return Err(AdminFailure::Rejected(status.message().to_owned()));
+                }
                 Ok(Err(status)) => last = format!("n{}: {}", node.number, status.message()),
                 Err(_) => last = format!("n{} does not answer", node.number),
             }
         }
         if Instant::now() >= until {
-            return Err(last);
+            return Err(AdminFailure::Unanswered(last));
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -71,7 +90,7 @@ fn is_final(code: Code) -> bool {
 ///
 /// # Errors
 /// The rejection, or the last error before the timeout.
-pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: Duration) -> Result<(), String> {
+pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: Duration) -> Result<(), AdminFailure> {
     let request = ChangeNodeRequest { node, state: state.to_owned(), dry_run: false };
     let changed = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
@@ -79,7 +98,7 @@ pub async fn change_node(cluster: &Cluster, node: u64, state: &str, time_limit: 
     });
     match changed.await {
         // An earlier attempt succeeded, but its response was lost.
-        Err(why) if state == "forgotten" && why.contains("it was forgotten") => Ok(()),
+        Err(why) if state == "forgotten" && why.to_string().contains("it was forgotten") => Ok(()),
         result => result.map(drop),
     }
 }
@@ -93,7 +112,7 @@ pub async fn change_node_with_retry(
     node: u64,
     state: &str,
     time_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), AdminFailure> {
     let until = Instant::now() + time_limit;
     loop {
         match change_node(cluster, node, state, NODE_TIMEOUT_MAX).await {
@@ -107,7 +126,7 @@ pub async fn change_node_with_retry(
 ///
 /// # Errors
 /// As [`change_node`].
-pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64)) -> Result<u64, String> {
+pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64)) -> Result<u64, AdminFailure> {
     let request = MoveReplicaRequest { shard, from_node: from, to_node: to, dry_run: false };
     let reply = call(cluster, NODE_TIMEOUT_MAX, |mut admin| async move { admin.move_replica(request).await }).await?;
     Ok(reply.operator.map_or(0, |operator| operator.id))
@@ -117,7 +136,7 @@ pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64))
 ///
 /// # Errors
 /// As [`change_node`].
-pub async fn transfer_leader(cluster: &Cluster, shard: u64, to: u64) -> Result<u64, String> {
+pub async fn transfer_leader(cluster: &Cluster, shard: u64, to: u64) -> Result<u64, AdminFailure> {
     let request = TransferLeaderRequest { shard, to_node: to, dry_run: false };
     let reply =
         call(cluster, NODE_TIMEOUT_MAX, |mut admin| async move { admin.transfer_leader(request).await }).await?;
@@ -132,7 +151,7 @@ pub async fn operators(
     cluster: &Cluster,
     ids: Vec<u64>,
     time_limit: Duration,
-) -> Result<Vec<OperatorDescription>, String> {
+) -> Result<Vec<OperatorDescription>, AdminFailure> {
     let request = ListOperatorsRequest { ids, ..ListOperatorsRequest::default() };
     let reply = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
@@ -145,7 +164,7 @@ pub async fn operators(
 ///
 /// # Errors
 /// As [`change_node`].
-pub async fn all_operators(cluster: &Cluster, time_limit: Duration) -> Result<Vec<OperatorDescription>, String> {
+pub async fn all_operators(cluster: &Cluster, time_limit: Duration) -> Result<Vec<OperatorDescription>, AdminFailure> {
     let request = ListOperatorsRequest { all: true, ..ListOperatorsRequest::default() };
     let reply = call(cluster, time_limit, |mut admin| {
         let request = request.clone();
@@ -163,10 +182,10 @@ pub async fn status_of(cluster: &Cluster, node: u64) -> Option<NodeStatusReply> 
 ///
 /// # Errors
 /// Names a lost node that is still listed.
-pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -> Result<(), AdminFailure> {
     let listed = listed(cluster, time_limit).await?;
     match listed.iter().find(|node| is_gone(cluster, node.id)) {
-        Some(node) => Err(format!("lost node n{} has not been removed yet", node.id)),
+        Some(node) => Err(AdminFailure::NotRemoved(node.id)),
         None => Ok(()),
     }
 }
@@ -175,15 +194,15 @@ pub async fn check_lost_nodes_removed(cluster: &Cluster, time_limit: Duration) -
 ///
 /// # Errors
 /// Names a machine that is not listed yet.
-pub async fn check_all_joined(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+pub async fn check_all_joined(cluster: &Cluster, time_limit: Duration) -> Result<(), AdminFailure> {
     let listed = listed(cluster, time_limit).await?;
     match cluster.members().into_iter().find(|member| listed.iter().all(|node| node.id != *member)) {
-        Some(node) => Err(format!("n{node} has not joined yet")),
+        Some(node) => Err(AdminFailure::NotJoined(node)),
         None => Ok(()),
     }
 }
 
-async fn listed(cluster: &Cluster, time_limit: Duration) -> Result<Vec<NodeDescription>, String> {
+async fn listed(cluster: &Cluster, time_limit: Duration) -> Result<Vec<NodeDescription>, AdminFailure> {
     let reply = call(cluster, time_limit, |mut admin| async move { admin.list_nodes(ListNodesRequest {}).await });
     Ok(reply.await?.nodes)
 }
@@ -197,7 +216,7 @@ fn is_gone(cluster: &Cluster, node: u64) -> bool {
 ///
 /// # Errors
 /// What is still outstanding at the timeout.
-pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<(), String> {
+pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<(), AdminFailure> {
     let until = Instant::now() + time_limit;
     let mut quiet_since = None;
     loop {
@@ -212,7 +231,7 @@ pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<()
             Some(_) => quiet_since = None,
         }
         if let Some(open) = open.filter(|_| Instant::now() >= until) {
-            return Err(format!("not settled after {} s: {open}", time_limit.as_secs()));
+            return Err(AdminFailure::NotSettled { seconds: time_limit.as_secs(), open });
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -223,11 +242,11 @@ async fn unsettled(cluster: &Cluster) -> Option<String> {
     match operators(cluster, Vec::new(), NODE_TIMEOUT_MAX).await {
         Ok(open) if open.is_empty() => {}
         Ok(open) => return Some(open.iter().map(describe_operator).collect::<Vec<_>>().join("; ")),
-        Err(why) => return Some(why),
+        Err(why) => return Some(why.to_string()),
     }
     let listed = match listed(cluster, NODE_TIMEOUT_MAX).await {
         Ok(listed) => listed,
-        Err(why) => return Some(why),
+        Err(why) => return Some(why.to_string()),
     };
     let stray = listed.iter().find(|node| node.state != "active" || is_gone(cluster, node.id));
     let stray = stray.map(|node| format!("n{} is {} and holds {} replicas", node.id, node.state, node.replicas));
@@ -239,7 +258,7 @@ async fn unsettled(cluster: &Cluster) -> Option<String> {
         return Some(format!("the metadata has {voters} voters"));
     }
     if let Err(why) = check_all_joined(cluster, NODE_TIMEOUT_MAX).await {
-        return Some(why);
+        return Some(why.to_string());
     }
     let statuses = cluster.members().into_iter().map(|node| async move { (node, status_of(cluster, node).await) });
     let statuses = futures::future::join_all(statuses).await;
@@ -269,7 +288,7 @@ pub fn describe_operator(operator: &OperatorDescription) -> String {
 ///
 /// # Errors
 /// It still has some at the timeout.
-pub async fn until_empty(cluster: &Cluster, node: u64, time_limit: Duration) -> Result<(), String> {
+pub async fn until_empty(cluster: &Cluster, node: u64, time_limit: Duration) -> Result<(), AdminFailure> {
     let until = Instant::now() + time_limit;
     loop {
         let held = status_of(cluster, node).await.map(|status| status.replicas.len());
@@ -278,7 +297,7 @@ pub async fn until_empty(cluster: &Cluster, node: u64, time_limit: Duration) -> 
         }
         if Instant::now() >= until {
             let held = held.map_or("it does not answer".to_owned(), |held| format!("it holds {held} replicas"));
-            return Err(format!("n{node} is not empty after {} s: {held}", time_limit.as_secs()));
+            return Err(AdminFailure::NotEmpty { node, seconds: time_limit.as_secs(), held });
         }
         sleep(RETRY_INTERVAL).await;
     }

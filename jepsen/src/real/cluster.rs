@@ -8,6 +8,7 @@
 use super::{
     admin_client,
     directory::RunDirectory,
+    fault_error::FaultError,
     fault_locks::FaultLock,
     network::Network,
     node::{MemberState, Node, Readiness},
@@ -175,7 +176,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Says which node already has the fault.
-    pub fn lock_fault(&mut self, numbers: &[u64], fault: FaultLock) -> Result<(), String> {
+    pub fn lock_fault(&mut self, numbers: &[u64], fault: FaultLock) -> Result<(), FaultError> {
         for number in numbers {
             self.node(*number).check_fault_lock(fault)?;
         }
@@ -257,7 +258,7 @@ impl Cluster {
         failures.append(&mut self.pending_ops.failures);
         if self.pending_ops.is_changed {
             if failures.is_empty() {
-                failures.extend(self.finish_admin_ops().await.err());
+                failures.extend(self.finish_admin_ops().await.err().map(|why| why.to_string()));
             }
             match admin_client::all_operators(self, ADMIN_TIMEOUT).await {
                 Ok(listed) => self.pending_ops.outcomes = count_outcomes(&self.pending_ops.requested, &listed),
@@ -268,14 +269,14 @@ impl Cluster {
     }
 
     /// Applies the pending node states and waits for all operators to end.
-    async fn finish_admin_ops(&mut self) -> Result<(), String> {
+    async fn finish_admin_ops(&mut self) -> Result<(), FaultError> {
         // Recommission first, to make room for the replicas of lost nodes.
         self.pending_ops.pending_states.sort_by_key(|(node, state)| (*state, *node));
         for (node, state) in std::mem::take(&mut self.pending_ops.pending_states) {
             let given = admin_client::change_node_with_retry(self, node, state, ADMIN_TIMEOUT).await;
-            given.map_err(|why| format!("n{node} should be {state}: {why}"))?;
+            given.map_err(|why| FaultError::StateNotReached { node, state, why })?;
         }
-        admin_client::until_settled(self, ADMIN_TIMEOUT).await
+        Ok(admin_client::until_settled(self, ADMIN_TIMEOUT).await?)
     }
 }
 

@@ -15,6 +15,7 @@
 pub mod admin_client;
 pub mod cluster;
 pub mod directory;
+pub mod fault_error;
 pub mod fault_locks;
 pub mod loopback;
 pub mod names;

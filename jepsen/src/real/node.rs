@@ -5,6 +5,7 @@
 
 use super::{
     directory::ProcessIdentity,
+    fault_error::FaultError,
     fault_locks::{FaultLock, FaultLocks},
     network::{Addresses, Network},
     shim::{Preload, Shim},
@@ -103,6 +104,7 @@ pub struct Node {
     is_crash_recorded: bool,
     /// Length of the log at the last start.
     log_bytes: usize,
+    /// The shim, or why there is none.
     shim: Result<Shim, String>,
     admin: AdminClient<Channel>,
 }
@@ -167,11 +169,11 @@ impl Node {
     ///
     /// # Errors
     /// The reason why it is unavailable.
-    pub fn shim(&self) -> Result<&Shim, String> {
-        let shim = self.shim.as_ref().map_err(Clone::clone)?;
+    pub fn shim(&self) -> Result<&Shim, FaultError> {
+        let shim = self.shim.as_ref().map_err(|why| FaultError::NoShim(why.clone()))?;
         match shim.check() {
             None => Ok(shim),
-            Some(why) => Err(format!("n{}: {why}", self.number)),
+            Some(why) => Err(FaultError::Node(self.number, why.to_string())),
         }
     }
 
@@ -179,8 +181,8 @@ impl Node {
     ///
     /// # Errors
     /// A message such as `n2's clock is already wrong`.
-    pub fn check_fault_lock(&self, fault: FaultLock) -> Result<(), String> {
-        self.fault_locks.check_free(fault).map_err(|taken| format!("n{}'s {taken}", self.number))
+    pub fn check_fault_lock(&self, fault: FaultLock) -> Result<(), FaultError> {
+        self.fault_locks.check_free(fault).map_err(|taken| FaultError::Locked(self.number, taken))
     }
 
     /// Acquires a fault lock, which must be free.
@@ -572,10 +574,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut node = running(directory.path(), "exec sleep 100");
         node.lock_fault(FaultLock::Clock);
-        assert_eq!(node.check_fault_lock(FaultLock::Clock), Err("n1's clock is already wrong".to_owned()));
-        assert_eq!(node.check_fault_lock(FaultLock::SlowSync), Ok(()));
+        assert_eq!(node.check_fault_lock(FaultLock::Clock).unwrap_err().to_string(), "n1's clock is already wrong");
+        node.check_fault_lock(FaultLock::SlowSync).unwrap();
         node.unlock_fault(FaultLock::Clock);
-        assert_eq!(node.check_fault_lock(FaultLock::Clock), Ok(()));
+        node.check_fault_lock(FaultLock::Clock).unwrap();
     }
 
     #[tokio::test]

@@ -64,17 +64,17 @@ impl Nemesis for ClockSkew {
         Box::pin(async move {
             let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             let mut targets = Vec::new();
             for number in &nodes {
                 match cluster.node(*number).shim() {
                     Ok(shim) => targets.push((*number, shim.count(Counter::ClockReads))),
-                    Err(reason) => return Ok(Outcome::Skipped(reason)),
+                    Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
                 }
             }
             if let Err(reason) = cluster.lock_fault(&nodes, FaultLock::Clock) {
-                return Ok(Outcome::Skipped(reason));
+                return Ok(Outcome::Skipped(reason.to_string()));
             }
             self.targets = targets;
             let offset_ns = self.offset_ms * 1_000_000;

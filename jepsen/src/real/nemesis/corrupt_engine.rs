@@ -13,7 +13,7 @@
 use super::{Cluster, Nemesis, Observation, Outcome, corrupt_journal, count, details, pick_targets};
 use crate::{
     history::Value,
-    real::{fault_locks::FaultLock, node::Readiness},
+    real::{fault_error::FaultError, fault_locks::FaultLock, node::Readiness},
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -109,7 +109,11 @@ impl CorruptEngine {
     }
 
     /// Waits for the node's reaction. Returns the effect and the node's message.
-    async fn reaction(&mut self, cluster: &mut Cluster, timeout: Duration) -> Result<(&'static str, String), String> {
+    async fn reaction(
+        &mut self,
+        cluster: &mut Cluster,
+        timeout: Duration,
+    ) -> Result<(&'static str, String), FaultError> {
         let node = cluster.node(self.node);
         let until = Instant::now() + timeout;
         let readiness = loop {
@@ -142,7 +146,7 @@ impl CorruptEngine {
                 let line = why.lines().find(|line| line.contains(POISONED)).unwrap_or_default();
                 Ok(("promises nothing more", line.to_owned()))
             }
-            Readiness::NotReady(why) => Err(format!("n{} neither exited nor became ready: {why}", self.node)),
+            Readiness::NotReady(why) => Err(FaultError::Stuck(self.node, why)),
         }
     }
 }
@@ -174,10 +178,10 @@ impl Nemesis for CorruptEngine {
         Box::pin(async move {
             let hit = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes[0],
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             if let Err(reason) = cluster.lock_fault(&[hit], FaultLock::Engine) {
-                return Ok(Outcome::Skipped(reason));
+                return Ok(Outcome::Skipped(reason.to_string()));
             }
             self.node = hit;
             let data = cluster.node(hit).data();
@@ -198,7 +202,7 @@ impl Nemesis for CorruptEngine {
             cluster.launch(hit)?;
             let (effect, message) = match self.reaction(cluster, START_TIMEOUT).await {
                 Ok(reaction) => reaction,
-                Err(why) => return Ok(Outcome::Indeterminate(why)),
+                Err(why) => return Ok(Outcome::Indeterminate(why.to_string())),
             };
             let fields = [
                 ("bytes", count(self.flipped.len() as u64)),
@@ -221,7 +225,7 @@ impl Nemesis for CorruptEngine {
             let (effect, message) = match self.reaction(cluster, Duration::ZERO).await {
                 Ok((_, message)) if is_refused => ("refused", message),
                 Ok(reaction) => reaction,
-                Err(why) => ("neither refuses nor serves", why),
+                Err(why) => ("neither refuses nor serves", why.to_string()),
             };
             let node = cluster.node(self.node);
             node.kill()?;

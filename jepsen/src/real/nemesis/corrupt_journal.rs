@@ -92,7 +92,7 @@ impl Nemesis for CorruptJournal {
         Box::pin(async move {
             self.node = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes[0],
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             cluster.node(self.node).kill()?;
             let data = cluster.node(self.node).data();

@@ -131,19 +131,19 @@ impl Nemesis for DiskFault {
         Box::pin(async move {
             let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             let (name, counter) = self.kind.counter();
             let mut targets = Vec::new();
             for number in &nodes {
                 let shim = match cluster.node(*number).shim() {
                     Ok(shim) => shim,
-                    Err(reason) => return Ok(Outcome::Skipped(reason)),
+                    Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
                 };
                 targets.push((*number, shim.count(counter)));
             }
             if let Err(reason) = cluster.lock_fault(&nodes, FaultLock::from(self.kind.fault())) {
-                return Ok(Outcome::Skipped(reason));
+                return Ok(Outcome::Skipped(reason.to_string()));
             }
             self.targets = targets;
             for number in &nodes {

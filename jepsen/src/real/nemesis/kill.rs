@@ -25,7 +25,7 @@ impl Nemesis for Kill {
         Box::pin(async move {
             let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             let leader = cluster.leader();
             self.since = Instant::now();

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     history::Value,
-    real::{admin_client, cluster::Cluster, nemesis::Outcome, node::Readiness},
+    real::{admin_client, cluster::Cluster, fault_error::FaultError, nemesis::Outcome, node::Readiness},
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -35,9 +35,9 @@ const BUSIEST: u64 = 1;
 type Steps = Vec<(&'static str, Value)>;
 
 /// Runs the whole script.
-pub async fn run_lifecycle(cluster: &mut Cluster) -> Result<Value, String> {
+pub async fn run_lifecycle(cluster: &mut Cluster) -> Result<Value, FaultError> {
     if waiting(cluster).is_none() {
-        return Err("the lifecycle script has already run".to_owned());
+        return Err(FaultError::LifecycleHasRun);
     }
     let mut steps = Steps::new();
     match run_steps(cluster, &mut steps).await {
@@ -50,7 +50,7 @@ pub async fn run_lifecycle(cluster: &mut Cluster) -> Result<Value, String> {
     }
 }
 
-async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, String> {
+async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, FaultError> {
     let mut began = Instant::now();
     let mut finish_step = |name: &'static str, steps: &mut Steps| {
         steps.push((name, millis(began)));
@@ -66,7 +66,7 @@ async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, Stri
     }
     finish_step("drained_ms", steps);
     stop(cluster, 1).await?;
-    remove(cluster, 1).map_err(describe)?;
+    remove(cluster, 1)?;
     admin_client::change_node_with_retry(cluster, 1, "forgotten", STEP_TIMEOUT).await?;
     admin_client::change_node(cluster, 2, "active", STEP_TIMEOUT).await?;
     admin_client::until_settled(cluster, STEP_TIMEOUT).await?;
@@ -74,7 +74,7 @@ async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, Stri
     let lost = victim(cluster).await?;
     make_lead(cluster, lost).await;
     finish_step("steered_ms", steps);
-    remove(cluster, lost).map_err(describe)?;
+    remove(cluster, lost)?;
     let led = cluster.pending_ops.losses.last().map_or(0, |loss| loss.shards.len());
     steps.push(("killed_led_shards", count(led as u64)));
     admin_client::change_node_with_retry(cluster, lost, "forgotten", STEP_TIMEOUT).await?;
@@ -90,34 +90,34 @@ async fn run_steps(cluster: &mut Cluster, steps: &mut Steps) -> Result<u64, Stri
 }
 
 /// Joins all waiting machines and checks that every member gets a replica.
-async fn grow(cluster: &mut Cluster) -> Result<(), String> {
+async fn grow(cluster: &mut Cluster) -> Result<(), FaultError> {
     while waiting(cluster).is_some() {
-        match join_next(cluster, STEP_TIMEOUT).await.map_err(describe)? {
+        match join_next(cluster, STEP_TIMEOUT).await? {
             Outcome::Installed(_) => {}
-            Outcome::Skipped(why) | Outcome::Indeterminate(why) => return Err(why),
+            Outcome::Skipped(why) | Outcome::Indeterminate(why) => return Err(FaultError::Join(why)),
         }
     }
     admin_client::until_settled(cluster, STEP_TIMEOUT).await?;
     for node in cluster.members() {
         let held = admin_client::status_of(cluster, node).await.map_or(0, |status| status.replicas.len());
         if held == 0 {
-            return Err(format!("n{node} was assigned no replicas"));
+            return Err(FaultError::NoReplicas(node));
         }
     }
     Ok(())
 }
 
 /// Of nodes 2 and 3, the one with a voter of the busiest shard; if both have one, the one that leads more shards.
-async fn victim(cluster: &Cluster) -> Result<u64, String> {
+async fn victim(cluster: &Cluster) -> Result<u64, FaultError> {
     let mut candidates = Vec::new();
     for node in [2, 3] {
-        let status = admin_client::status_of(cluster, node).await.ok_or_else(|| format!("n{node} does not answer"))?;
+        let status = admin_client::status_of(cluster, node).await.ok_or(FaultError::Unresponsive(node))?;
         if status.replicas.iter().any(|replica| replica.shard == BUSIEST && replica.role != "learner") {
             candidates.push(node);
         }
     }
     let most = candidates.into_iter().max_by_key(|node| led_by(cluster, *node).len());
-    most.ok_or_else(|| format!("neither n2 nor n3 holds shard {BUSIEST}, although three of four nodes do"))
+    most.ok_or(FaultError::NoVictim { shard: BUSIEST })
 }
 
 /// Transfers as many leaderships as possible to a node, above all that of the busiest shard, so that losing it forces
@@ -146,22 +146,18 @@ async fn make_lead(cluster: &mut Cluster, node: u64) {
 }
 
 /// Restarts a node gracefully and waits until the cluster is settled.
-async fn restart(cluster: &mut Cluster, node: u64) -> Result<(), String> {
+async fn restart(cluster: &mut Cluster, node: u64) -> Result<(), FaultError> {
     stop(cluster, node).await?;
-    cluster.launch(node).map_err(describe)?;
+    cluster.launch(node)?;
     match cluster.node(node).readiness(STEP_TIMEOUT).await {
-        Readiness::Ready => admin_client::until_settled(cluster, STEP_TIMEOUT).await,
-        Readiness::NotReady(why) | Readiness::Exited(why) => Err(format!("n{node}: {why}")),
+        Readiness::Ready => Ok(admin_client::until_settled(cluster, STEP_TIMEOUT).await?),
+        Readiness::NotReady(why) | Readiness::Exited(why) => Err(FaultError::Node(node, why)),
     }
 }
 
-async fn stop(cluster: &mut Cluster, node: u64) -> Result<(), String> {
-    match cluster.node(node).stop_gracefully(STOP_TIMEOUT).await.map_err(describe)? {
+async fn stop(cluster: &mut Cluster, node: u64) -> Result<(), FaultError> {
+    match cluster.node(node).stop_gracefully(STOP_TIMEOUT).await? {
         true => Ok(()),
-        false => Err(format!("n{node} did not exit within {} s of SIGTERM", STOP_TIMEOUT.as_secs())),
+        false => Err(FaultError::StopTimedOut { node, seconds: STOP_TIMEOUT.as_secs() }),
     }
-}
-
-fn describe(error: anyhow::Error) -> String {
-    format!("{error:#}")
 }

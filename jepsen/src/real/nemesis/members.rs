@@ -16,6 +16,7 @@ use crate::{
     history::Value,
     real::{
         admin_client,
+        fault_error::FaultError,
         node::{MemberState, Readiness},
         pending_ops::Loss,
     },
@@ -82,30 +83,30 @@ impl MembershipChange {
             Action::Drain => self.drain(cluster).await,
             Action::Move | Action::TransferLeader => self.move_shard(cluster).await,
         };
-        Ok(changed.map_or_else(Outcome::Skipped, Outcome::Installed))
+        Ok(changed.map_or_else(|why| Outcome::Skipped(why.to_string()), Outcome::Installed))
     }
 
-    fn pick(&mut self, cluster: &Cluster) -> Result<u64, String> {
-        running(cluster).choose(&mut self.rng).copied().ok_or_else(|| "no node is up".to_owned())
+    fn pick(&mut self, cluster: &Cluster) -> Result<u64, FaultError> {
+        running(cluster).choose(&mut self.rng).copied().ok_or(FaultError::NoNodeUp)
     }
 
-    async fn drain(&mut self, cluster: &mut Cluster) -> Result<Value, String> {
+    async fn drain(&mut self, cluster: &mut Cluster) -> Result<Value, FaultError> {
         let node = self.pick(cluster)?;
         let held = admin_client::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
-        self.held = held.filter(|held| *held > 0).ok_or_else(|| format!("n{node} has no replicas to drain"))?;
+        self.held = held.filter(|held| *held > 0).ok_or(FaultError::NothingToDrain(node))?;
         admin_client::change_node(cluster, node, "draining", SHORT_TIMEOUT).await?;
         self.node = Some(node);
         Ok(details(&[], [("drained", name(node)), ("replicas", count(self.held))]))
     }
 
-    async fn move_shard(&mut self, cluster: &mut Cluster) -> Result<Value, String> {
+    async fn move_shard(&mut self, cluster: &mut Cluster) -> Result<Value, FaultError> {
         let up = running(cluster);
         let leaders = cluster.observer.leaders();
         let candidates = leaders.iter().flat_map(|(shard, leader)| up.iter().map(|to| (*shard, *leader, *to)));
         // A transfer to the current leader would succeed without doing anything.
         let mut candidates: Vec<(u64, u64, u64)> = candidates.filter(|(_, leader, to)| leader != to).collect();
         candidates.shuffle(&mut self.rng);
-        let mut refused = "no shard has a leader, or no other node is up".to_owned();
+        let mut refused = FaultError::NothingToMove;
         let until = Instant::now() + SHORT_TIMEOUT;
         for (shard, leader, to) in candidates {
             if Instant::now() >= until {
@@ -123,7 +124,7 @@ impl MembershipChange {
                     let fields = [("from", name(leader)), ("to", name(to)), ("shard", count(shard))];
                     return Ok(details(&[], fields.into_iter().chain([("operator", count(operator))])));
                 }
-                Err(why) => refused = why,
+                Err(why) => refused = why.into(),
             }
         }
         Err(refused)
@@ -132,18 +133,18 @@ impl MembershipChange {
     /// Kills a node permanently and adds a replacement.
     async fn replace(&mut self, cluster: &mut Cluster) -> Result<Outcome> {
         let chosen = match self.pick(cluster) {
-            Ok(_) if cluster.members().len() <= REMAINING_MIN && waiting(cluster).is_none() => {
-                Err("no spare machine is left to replace it".to_owned())
-            }
+            Ok(_) if cluster.members().len() <= REMAINING_MIN && waiting(cluster).is_none() => Err(FaultError::NoSpare),
             Ok(node) => match admin_client::check_lost_nodes_removed(cluster, SHORT_TIMEOUT).await {
-                Ok(()) => admin_client::check_all_joined(cluster, SHORT_TIMEOUT).await.map(|()| node),
-                Err(why) => Err(why),
+                Ok(()) => {
+                    admin_client::check_all_joined(cluster, SHORT_TIMEOUT).await.map(|()| node).map_err(Into::into)
+                }
+                Err(why) => Err(why.into()),
             },
             refused => refused,
         };
         let node = match chosen {
             Ok(node) => node,
-            Err(why) => return Ok(Outcome::Skipped(why)),
+            Err(why) => return Ok(Outcome::Skipped(why.to_string())),
         };
         remove(cluster, node)?;
         self.node = Some(node);
@@ -177,7 +178,7 @@ impl MembershipChange {
                         }
                     }
                     Ok(None) => Value::from("the operator is no longer listed").into(),
-                    Err(why) => Value::Text(why).into(),
+                    Err(why) => Value::Text(why.to_string()).into(),
                 }
             }
             _ => Value::Bool(true).into(),
@@ -247,7 +248,7 @@ pub(super) async fn join_next(cluster: &mut Cluster, timeout: Duration) -> Resul
     };
     // Join one at a time, so that each machine's number matches the node id it gets.
     if let Err(why) = admin_client::check_all_joined(cluster, SHORT_TIMEOUT).await {
-        return Ok(Outcome::Skipped(why));
+        return Ok(Outcome::Skipped(why.to_string()));
     }
     let began = Instant::now();
     cluster.node(number).set_member_state(MemberState::Member);

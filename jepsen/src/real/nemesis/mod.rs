@@ -20,7 +20,10 @@ mod storm;
 mod upgrade;
 
 use super::cluster::Cluster;
-use crate::{history::Value, real::names};
+use crate::{
+    history::Value,
+    real::{fault_error::FaultError, names},
+};
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
 use members::{Action, MembershipChange};
@@ -353,17 +356,17 @@ impl FaultPlan {
 }
 
 /// Resolves a target to nodes that are running and not paused.
-fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<Vec<u64>, String> {
+fn pick_targets(target: &str, cluster: &Cluster, rng: &mut SmallRng) -> Result<Vec<u64>, FaultError> {
     let candidates: Vec<u64> =
         cluster.nodes.iter().filter(|node| node.is_running() && !node.is_paused()).map(|node| node.number).collect();
     let minority = (cluster.members().len() - 1) / 2;
     match target {
         "leader" => match cluster.leader() {
             Some(leader) if candidates.contains(&leader) => Ok(vec![leader]),
-            Some(leader) => Err(format!("the leader n{leader} is not up")),
-            None => Err("there is no leader".to_owned()),
+            Some(leader) => Err(FaultError::LeaderDown(leader)),
+            None => Err(FaultError::NoLeader),
         },
-        "one" => candidates.choose(rng).map(|node| vec![*node]).ok_or_else(|| "no node is up".to_owned()),
+        "one" => candidates.choose(rng).map(|node| vec![*node]).ok_or(FaultError::NoNodeUp),
         "minority" => Ok(candidates.choose_multiple(rng, minority).copied().collect()),
         _ => Ok(candidates),
     }

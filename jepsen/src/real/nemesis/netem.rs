@@ -85,7 +85,7 @@ impl Nemesis for DegradeLinks {
             }
             let targets = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             let numbers = cluster.numbers();
             let pairs = numbers.iter().flat_map(|one| numbers.iter().map(|other| (*one, *other)));

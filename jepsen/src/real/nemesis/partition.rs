@@ -13,7 +13,10 @@
 use super::{Cluster, Nemesis, Observation, Outcome, count, details, pick_targets};
 use crate::{
     history::Value,
-    real::network::{End, Link, LinkStats, NetworkStats},
+    real::{
+        fault_error::FaultError,
+        network::{End, Link, LinkStats, NetworkStats},
+    },
 };
 use anyhow::Result;
 use futures::future::BoxFuture;
@@ -54,7 +57,7 @@ impl Partition {
         }
     }
 
-    fn links(&mut self, cluster: &Cluster) -> Result<Vec<Link>, String> {
+    fn links(&mut self, cluster: &Cluster) -> Result<Vec<Link>, FaultError> {
         let mut numbers = cluster.numbers();
         numbers.shuffle(&mut self.rng);
         match self.target.as_str() {
@@ -63,7 +66,7 @@ impl Partition {
                 self.isolated = few.to_vec();
                 Ok(both_ways(few, many))
             }
-            "ring" if numbers.len() < RING_NODES_MIN => Err(format!("a ring needs {RING_NODES_MIN} nodes")),
+            "ring" if numbers.len() < RING_NODES_MIN => Err(FaultError::RingTooSmall(RING_NODES_MIN)),
             "ring" => Ok(ring(&numbers)),
             "one-way" => {
                 let (one, others) = numbers.split_at(1);
@@ -158,7 +161,7 @@ impl Nemesis for Partition {
             self.leader = cluster.leader();
             self.cut = match self.links(cluster) {
                 Ok(links) => links,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             self.since = Instant::now();
             self.before = cluster.network.stats();

@@ -25,7 +25,7 @@ impl Nemesis for Pause {
         Box::pin(async move {
             let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             self.since = Instant::now();
             for number in nodes {

@@ -53,13 +53,13 @@ impl Nemesis for PowerLoss {
         Box::pin(async move {
             let nodes = match pick_targets(&self.target, cluster, &mut self.rng) {
                 Ok(nodes) => nodes,
-                Err(reason) => return Ok(Outcome::Skipped(reason)),
+                Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
             };
             let mut shims = Vec::new();
             for number in &nodes {
                 let shim = match cluster.node(*number).shim() {
                     Ok(shim) => shim.clone(),
-                    Err(reason) => return Ok(Outcome::Skipped(reason)),
+                    Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
                 };
                 if let Some(why) = shim.power_loss_blocker() {
                     return Ok(Outcome::Skipped(format!("n{number}: {why}")));
@@ -69,7 +69,7 @@ impl Nemesis for PowerLoss {
             let delay_ns = u64::try_from(self.delay.as_nanos())?;
             if delay_ns > 0 {
                 if let Err(reason) = cluster.lock_fault(&nodes, FaultLock::SlowSync) {
-                    return Ok(Outcome::Skipped(reason));
+                    return Ok(Outcome::Skipped(reason.to_string()));
                 }
                 shims.iter().try_for_each(|(_, shim)| shim.arm(Fault::SlowSync, ALL_PARTS, None, delay_ns))?;
             }

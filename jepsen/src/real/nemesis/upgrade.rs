@@ -28,7 +28,7 @@ impl Nemesis for Upgrade {
             let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
                 admin.upgrade_status(UpgradeStatusRequest {}).await
             });
-            let before = status.await.map_err(|why| anyhow!(why))?.behaviour;
+            let before = status.await?.behaviour;
             for program in [Some(new.as_path()), None, Some(new.as_path())] {
                 for number in &nodes {
                     restart(cluster, *number, program).await?;
