@@ -9,6 +9,10 @@
 pub mod version_vector;
 /// Alias of [`version_vector`], kept for compatibility.
 pub use version_vector as vector;
+#[doc(hidden)]
+pub mod backoff;
+#[doc(hidden)]
+pub mod byte_reader;
 pub mod capabilities;
 pub mod error;
 pub mod frame;
@@ -20,6 +24,8 @@ pub mod placement;
 pub mod receipt;
 mod row_cache;
 pub mod token;
+#[doc(hidden)]
+pub mod units;
 pub mod version;
 mod watch;
 

@@ -299,7 +299,7 @@ impl MapUpdate {
                 let revision = reader.u64()?;
                 let mut edits = Vec::new();
                 for _ in 0..reader.count(5)? {
-                    let (key, value) = (reader.bytes()?, option(&mut reader, Reader::bytes)?);
+                    let (key, value) = (reader.bytes()?, option(&mut reader, |reader| reader.bytes())?);
                     edits.extend(RowEdit::of_change(&key, value)?);
                 }
                 MapUpdate::Edits(revision, edits)
@@ -480,7 +480,7 @@ fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
         14 => {
             let id = recovery_id(reader)?;
             let (row, metadata) = (recovery(reader, id)?, addresses(reader)?);
-            let known = option(reader, Reader::bytes)?;
+            let known = option(reader, |reader| reader.bytes())?;
             MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }))
         }
         6 => {
@@ -593,14 +593,14 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
     Ok(KeyspaceSpec {
         mode: option(reader, mode)?,
         sharding: option(reader, sharding)?,
-        shards: option(reader, Reader::u32)?,
+        shards: option(reader, |reader| reader.u32())?,
         // Copied, so that a shard's range does not pin the message buffer.
         split_at: (0..reader.count(4)?)
             .map(|_| reader.bytes().map(|point| Bytes::copy_from_slice(&point)))
             .collect::<Result<_, _>>()?,
-        replicas: option(reader, Reader::u32)?,
+        replicas: option(reader, |reader| reader.u32())?,
         read_level: option(reader, level)?,
-        value_bytes_max: option(reader, Reader::u64)?,
+        value_bytes_max: option(reader, |reader| reader.u64())?,
         images: option(reader, images)?,
         has_leases: option(reader, |reader| Ok(reader.flags(1)? == 1))?,
         write_ack: None,
@@ -611,7 +611,7 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
 }
 
 fn spec_with_ap_fields(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    let (merge, interval_ms) = (option(reader, merge)?, option(reader, Reader::u32)?);
+    let (merge, interval_ms) = (option(reader, merge)?, option(reader, |reader| reader.u32())?);
     if merge.is_none() && interval_ms.is_none() {
         return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
     }
@@ -644,7 +644,7 @@ fn dry_run(reader: &mut Reader) -> Result<DryRun, StorageError> {
         moves.push(PlannedMove {
             shard: ShardId(reader.u64()?),
             spec: operator_spec(reader)?,
-            bytes: option(reader, Reader::u64)?,
+            bytes: option(reader, |reader| reader.u64())?,
             tolerance_before: reader.u32()?,
             tolerance_during: reader.u32()?,
         });

@@ -117,7 +117,7 @@ fn entry_digest(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError>
     }
 }
 
-fn vector(reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
+fn vector(mut reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
     let mut rest = reader.rest();
     let vector = VersionVector::decode_from(&mut rest);
     let invalid = || DecodeError::Invalid { what, why: "its vector is cut off or out of order".to_owned() };
@@ -160,9 +160,9 @@ impl ReadResponse {
         let mut reader = Reader::open_as(FORMAT_V2, bytes, Self::WHAT)?;
         let header = ReplyHeader::read(&mut reader)?;
         let is_same = reader.bool()?;
-        let entry = reader.option(Reader::bytes)?;
+        let entry = reader.option(|reader| reader.bytes())?;
         let newer = entry.map(Entry::decode).transpose().map_err(|error| reader.invalid(error))?;
-        let more = reader.option(Reader::bytes)?.map(decode_vector).transpose()?;
+        let more = reader.option(|reader| reader.bytes())?.map(decode_vector).transpose()?;
         let covers = Arc::new(vector(reader, Self::WHAT)?);
         Ok(ReadResponse { header, newer, is_same, shows: more.map_or_else(|| covers.clone(), Arc::new), covers })
     }
@@ -207,7 +207,7 @@ pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
 pub(super) fn decode_range_digests(bytes: Bytes) -> Result<Vec<RangeDigest>, DecodeError> {
     let mut reader = Reader::open(bytes, "range digests")?;
     let ranges = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
-        let range = PlacementRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? };
+        let range = PlacementRange { start: reader.bytes()?, end: reader.option(|reader| reader.bytes())? };
         Ok(RangeDigest { range, rows: reader.u32()?, digest: reader.u64()? })
     });
     let ranges = ranges.collect::<Result<_, _>>()?;
