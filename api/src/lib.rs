@@ -47,6 +47,9 @@ pub use watch::{KeyFilter, WatchPosition};
 pub mod proto {
     tonic::include_proto!("kv.v1");
 
+    /// The desired settings of a keyspace.
+    pub use KeyspaceWish as KeyspaceSpec;
+
     /// The compiled descriptors, for gRPC reflection.
     pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 }

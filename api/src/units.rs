@@ -75,6 +75,7 @@ pub fn size(text: &str) -> Result<u64, UnitError> {
 
 /// Reads a size on a command line: like [`size`], but a bare number means bytes, and 0 is rejected.
 pub fn positive_size(text: &str) -> Result<u64, UnitError> {
+    let text = text.trim().strip_prefix('+').unwrap_or(text.trim());
     Some(text.parse().or_else(|_| size(text))?).filter(|bytes| *bytes > 0).ok_or(UnitError::Zero("size"))
 }
 

@@ -8,7 +8,7 @@
 
 use kvorum_client::{
     Client, Options, ReadLevel,
-    admin::KeyspaceWish,
+    admin::KeyspaceSpec,
     cache::{CacheOptions, Lookup, Record, Strategy},
 };
 use std::{error::Error, time::Duration};
@@ -23,10 +23,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.admin().create_keyspace(KEYSPACE, KeyspaceWish::default()).await?;
+    client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
     let users = client.keyspace(KEYSPACE);
     let greetings = users.near_cache(CacheOptions::new(Strategy::CacheAside, Duration::from_secs(5))).await?;
-    let greet = async |user: &str| -> Result<_, Box<dyn Error>> {
+    let greeting_of = async |user: &str| -> Result<_, Box<dyn Error>> {
         let fill = match greetings.lookup(user)? {
             Lookup::Hit(reply) => return Ok(reply.value),
             Lookup::Miss(fill) => fill,
@@ -42,7 +42,7 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
         // Stores the name, then invalidates the greeting.
         greetings.put("user/1", name).await?;
         for _ in 0..3 {
-            let greeting = greet("user/1").await?;
+            let greeting = greeting_of("user/1").await?;
             assert_eq!(greeting, Some(format!("Hello, {name}").into()));
             println!("{greeting:?}");
         }

@@ -8,7 +8,7 @@
 
 use kvorum_client::{
     Client, Options,
-    admin::KeyspaceWish,
+    admin::KeyspaceSpec,
     cache::{CacheOptions, Strategy},
 };
 use std::{error::Error, time::Duration};
@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.admin().create_keyspace(KEYSPACE, KeyspaceWish::default()).await?;
+    client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
     let (settings, bound) = (client.keyspace(KEYSPACE), Duration::from_millis(500));
     settings.put("flags/theme", "light").await?;
     let options = CacheOptions::new(Strategy::ReadThrough, bound).refresh_ahead(true);

@@ -9,7 +9,7 @@
 //! documented examples are known to work.
 #![allow(clippy::print_stdout, reason = "an example prints its results")]
 
-use kvorum_client::{Client, ClientError, Condition, Options, Put, ReadLevel, Session, admin::KeyspaceWish};
+use kvorum_client::{Client, ClientError, Condition, Options, Put, ReadLevel, Session, admin::KeyspaceSpec};
 use std::time::Duration;
 
 const KEYSPACES: [&str; 3] = ["tour-orders", "tour-sessions", "tour-accounts"];
@@ -28,7 +28,7 @@ pub async fn tour(endpoints: Vec<String>) -> Result<(), ClientError> {
     let client = Client::connect(endpoints, Options { timeout: Duration::from_secs(30), ..Options::default() }).await?;
     let admin = client.admin();
     for name in KEYSPACES {
-        let spec = KeyspaceWish { shard_by: "range".to_owned(), ..KeyspaceWish::default() };
+        let spec = KeyspaceSpec { shard_by: "range".to_owned(), ..KeyspaceSpec::default() };
         let created = admin.create_keyspace(name, spec).await?;
         println!("{name}: {} shards, map revision {}", created.shards.len(), created.map_revision);
     }

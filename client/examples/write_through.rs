@@ -8,7 +8,7 @@
 
 use kvorum_client::{
     Client, Options,
-    admin::KeyspaceWish,
+    admin::KeyspaceSpec,
     cache::{CacheOptions, Source, Strategy},
 };
 use std::{error::Error, time::Duration};
@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    client.admin().create_keyspace(KEYSPACE, KeyspaceWish::default()).await?;
+    client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
     let options = CacheOptions::new(Strategy::WriteThrough, Duration::from_secs(5)).bytes_max(8 << 20);
     let sessions = client.keyspace(KEYSPACE).near_cache(options).await?;
 

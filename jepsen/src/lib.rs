@@ -23,5 +23,4 @@ pub mod model;
 pub mod planted;
 pub mod real;
 pub mod sim;
-mod spelling;
 pub mod workload;

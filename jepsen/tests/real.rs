@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
-use kvorum_client::{Client, Options, admin::KeyspaceWish};
+use kvorum_client::{Client, Options, admin::KeyspaceSpec};
 use kvorum_jepsen::real::{
     cluster::Cluster,
     directory::RunDirectory,
@@ -257,7 +257,7 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
     let largest = Bytes::from(vec![7; limits::VALUE_BYTES_CEILING]);
     let write = async |mode: &str| {
-        let spec = KeyspaceWish { mode: mode.to_owned(), value_bytes_max: largest.len() as u64, ..Default::default() };
+        let spec = KeyspaceSpec { mode: mode.to_owned(), value_bytes_max: largest.len() as u64, ..Default::default() };
         client.admin().create_keyspace(mode, spec).await.unwrap();
         let keyspace =
             client.keyspace(mode).with_level(if mode == "cp" { ReadLevel::Linearizable } else { ReadLevel::Quorum });

@@ -62,7 +62,7 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     }
     let client = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
     // The library and the server name the field of the request, not the flag.
-    print_stderr(&format!("error: {error:#}").replace("say full_scan", "pass --full-scan"));
+    print_stderr(&format!("error: {error:#}").replace("set full_scan", "pass --full-scan"));
     if let Some(id) = client.and_then(ClientError::request_id) {
         print_stderr(&format!(
             "hint: it may have happened, or may still. Repeat the command with --request-id {id} within ten minutes: \

@@ -146,7 +146,7 @@ fn differences_of(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::proto::{KeyspaceWish, NodeStatusReply, ShardReplica};
+    use kvorum_api::proto::{KeyspaceSpec, NodeStatusReply, ShardReplica};
 
     fn replica(role: &str, term: u64, leader: Option<u64>, applied: u64, hash: &str) -> ReplicaStatus {
         ReplicaStatus {
@@ -214,7 +214,7 @@ mod tests {
             ],
             ..ShardDescription::default()
         };
-        let spec = KeyspaceWish { changes: "keys".to_owned(), leases: Some(false), ..KeyspaceWish::default() };
+        let spec = KeyspaceSpec { changes: "keys".to_owned(), leases: Some(false), ..KeyspaceSpec::default() };
         let keyspace = KeyspaceDescription { wish: Some(spec), ..KeyspaceDescription::default() };
         let fine =
             [report(1, replica("leader", 4, Some(1), 9, "a")), report(2, replica("follower", 4, Some(1), 9, "a"))];

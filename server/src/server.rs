@@ -121,20 +121,14 @@ impl Server {
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         tasks.spawn(update_routing_table(frontend.clone()));
-        tasks.spawn(crate::row_cache::follow_policies(
-            env.engine.clone(),
-            env.blocking.clone(),
-            frontend.node.watch_map(),
-        ));
+        let maps = frontend.node.watch_map();
+        tasks.spawn(crate::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), maps));
         let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
+        let join_handler = JoinHandler::new(startup.key.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
         let context = Arc::new(AdminContext {
             queries,
-            join_handler: Arc::new(JoinHandler::new(
-                startup.key.clone(),
-                identity.cluster,
-                add_node_fn(frontend.node.clone()),
-            )),
+            join_handler: Arc::new(join_handler),
             gossip: gossip.state(),
             watches: crate::watch::Watches::new(frontend.clone()),
             frontend,
@@ -188,7 +182,7 @@ impl Server {
     ) {
         let drain_timeout = self.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;
-        tracing::info!(patience_ms = drain_timeout.as_millis() as u64, "draining");
+        tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
         self.context.frontend.drain();
         set_serving_status(health, false).await;
         // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.

@@ -2,7 +2,7 @@
 
 use super::status::broadcast;
 use crate::{
-    admin::{Admin, KeyspaceDescription, KeyspaceWish},
+    admin::{Admin, KeyspaceDescription, KeyspaceSpec},
     error::ClientError,
     failure::Failure,
     kv::write::with_timeout,
@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 ///
 /// ```no_run
 /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
-/// use kvorum_client::admin::{KeyspaceOptions, KeyspaceWish, RowCachePolicy};
+/// use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec, RowCachePolicy};
 ///
 /// let options = KeyspaceOptions::default().columnar(true).row_cache(RowCachePolicy::WriteAround);
-/// client.admin().create_keyspace_with("events", KeyspaceWish::default(), options).await?;
+/// client.admin().create_keyspace_with("events", KeyspaceSpec::default(), options).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -53,7 +53,7 @@ impl KeyspaceOptions {
         KeyspaceOptions { row_cache: Some(policy), ..self }
     }
 
-    fn into_request(self, name: &str, spec: KeyspaceWish) -> proto::ChangeKeyspaceRequest {
+    fn into_request(self, name: &str, spec: KeyspaceSpec) -> proto::ChangeKeyspaceRequest {
         let row_cache = self.row_cache.map(|policy| policy.to_string());
         let options = proto::KeyspaceOptions { columnar: self.columnar, schema: self.schema, row_cache };
         proto::ChangeKeyspaceRequest { name: name.to_owned(), spec: Some(spec), options: Some(options) }
@@ -111,7 +111,7 @@ impl Admin {
     pub async fn create_keyspace_with(
         &self,
         name: &str,
-        spec: KeyspaceWish,
+        spec: KeyspaceSpec,
         options: KeyspaceOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
         if options == KeyspaceOptions::default() {
@@ -130,7 +130,7 @@ impl Admin {
     pub async fn alter_keyspace_with(
         &self,
         name: &str,
-        spec: KeyspaceWish,
+        spec: KeyspaceSpec,
         options: KeyspaceOptions,
     ) -> Result<KeyspaceDescription, ClientError> {
         if options == KeyspaceOptions::default() {

@@ -32,17 +32,17 @@ use tonic::{Status, transport::Channel};
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
-    Capability, KeyspaceDescription, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
+    Capability, KeyspaceDescription, KeyspaceSpec, KeyspaceWish, NodeDescription, ShardDescription, ShardReplica,
 };
 
 /// Handle for administrative requests, from [`Client::admin`]. Cheap to clone.
 ///
 /// ```no_run
 /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
-/// use kvorum_client::admin::KeyspaceWish;
+/// use kvorum_client::admin::KeyspaceSpec;
 ///
 /// let admin = client.admin();
-/// let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceWish::default() };
+/// let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 8, replicas: 3, ..KeyspaceSpec::default() };
 /// let orders = admin.create_keyspace("orders", spec).await?;
 /// println!("{} shards, map revision {}", orders.shards.len(), orders.map_revision);
 /// # Ok(())
@@ -104,7 +104,7 @@ impl Admin {
     /// [`crate::FailureKind::Conflict`] if the name is taken, [`crate::FailureKind::Request`] if the spec is invalid,
     /// [`crate::FailureKind::Unavailable`] if the metadata group is unavailable. The effect shows whether the keyspace
     /// may have been created.
-    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+    pub async fn create_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         self.change(async |mut admin: Stub, budget| admin.create_keyspace(with_timeout(request.clone(), budget)).await)
             .await
@@ -114,7 +114,7 @@ impl Admin {
     ///
     /// # Errors
     /// As [`Admin::create_keyspace`]; also [`crate::FailureKind::Request`] if the keyspace does not exist.
-    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceWish) -> Result<KeyspaceDescription, ClientError> {
+    pub async fn alter_keyspace(&self, name: &str, spec: KeyspaceSpec) -> Result<KeyspaceDescription, ClientError> {
         let request = proto::AlterKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         self.change(async |mut admin: Stub, budget| admin.alter_keyspace(with_timeout(request.clone(), budget)).await)
             .await

@@ -116,7 +116,7 @@ impl Scan {
     async fn begin(&self) -> Result<ScanStream, ClientError> {
         let sharding = known_sharding(&self.context.inner, &self.context).await?;
         if sharding == Sharding::Hash && self.is_bounded() && !self.request.full_scan {
-            let problem = "a keyspace sharded by hash has no ranges of keys: say full_scan to read every shard for \
+            let problem = "a keyspace sharded by hash has no ranges of keys: set full_scan to read every shard for \
                            them, or scan without bounds";
             return Err(Refused::Malformed { field: "start", problem: problem.to_owned() }.into());
         }

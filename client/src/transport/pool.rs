@@ -241,7 +241,7 @@ impl ConnectionPool {
         Box::pin(race).await
     }
 
-    /// As [`ConnectionPool::greeted`], for a request that another node could forward. An advertised address may drop
+    /// As [`ConnectionPool::connect`], for a request that another node could forward. An advertised address may drop
     /// our packets, so its first handshake gets only a short wait and then continues in the background.
     pub(crate) async fn connect_fast(
         &self,

@@ -3,7 +3,7 @@
 use crate::fake::{Fake, Fault, ScriptedError};
 use kvorum_client::{
     Client, Effect, FailureKind, NodeId, NodeState, OperatorId, Options, ShardId,
-    admin::{KeyspaceWish, operators::ListOperatorsRequest, recovery::RecoverRequest},
+    admin::{KeyspaceSpec, operators::ListOperatorsRequest, recovery::RecoverRequest},
 };
 use std::time::Duration;
 use tonic::Code;
@@ -19,7 +19,7 @@ async fn keyspace_is_created_used_altered_and_dropped() {
     let fake = Fake::start(3);
     let client = connected(&fake).await;
     let admin = client.admin();
-    let spec = KeyspaceWish { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceWish::default() };
+    let spec = KeyspaceSpec { shards: 8, shard_by: "hash".to_owned(), ..KeyspaceSpec::default() };
     let created = admin.create_keyspace("carts", spec.clone()).await.unwrap();
     assert_eq!((created.name.as_str(), created.wish), ("carts", Some(spec.clone())));
     client.keyspace("carts").put("a", "1").await.unwrap();
@@ -46,7 +46,7 @@ async fn change_with_unknown_outcome_is_not_retried() {
     for node in 0..3 {
         fake.fault(node, Fault::Lose);
     }
-    let error = admin.create_keyspace("carts", KeyspaceWish::default()).await.unwrap_err();
+    let error = admin.create_keyspace("carts", KeyspaceSpec::default()).await.unwrap_err();
     assert_eq!((error.effect(), fake.world.lock().changes), (Effect::Unknown, 1), "{error}");
 }
 
@@ -56,7 +56,7 @@ async fn change_is_retried_while_metadata_is_unavailable() {
     let admin = connected(&fake).await.admin();
     let metadata = [("effect", "none"), ("retry", "later"), ("retry_after_ms", "5")];
     fake.fault(0, Fault::Refuse(ScriptedError::new(Code::Unavailable, "METADATA_UNAVAILABLE", &metadata)));
-    admin.create_keyspace("carts", KeyspaceWish::default()).await.unwrap();
+    admin.create_keyspace("carts", KeyspaceSpec::default()).await.unwrap();
     assert_eq!(fake.world.lock().changes, 2);
     fake.fault(0, Fault::Lose);
     assert_eq!(admin.keyspaces(&[]).await.unwrap().len(), 3, "a lookup may be repeated");

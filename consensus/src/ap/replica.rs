@@ -14,12 +14,12 @@ use super::{
 };
 use crate::{
     config::ShardConfig,
+    context::NodeContext,
     durability::poison_if_fatal,
+    error::StartError,
     feed::{Subscription, check_majority},
     metadata::{ClusterMap, MetadataService},
     net::message::Incoming,
-    error::StartError,
-    context::NodeContext,
     replicator::{MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
 };
 use bytes::Bytes;

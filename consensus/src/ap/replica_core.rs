@@ -12,14 +12,14 @@ use super::{
     write::lost_updates::LostUpdates,
 };
 use crate::{
-    dot_allocator::DotAllocator,
     config::ShardConfig,
+    context::NodeContext,
+    dot_allocator::DotAllocator,
     metadata::ReplicaState,
     net::{
         message::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
-    context::NodeContext,
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;

@@ -131,13 +131,13 @@ impl Liveness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{fencing::BootId as DirectoryLife, handshake::Handshake};
+    use crate::net::{fencing::BootId as DirectoryBoot, handshake::Handshake};
     use kvorum_storage::journal::BatchNumber;
 
     const NODE: NodeId = NodeId(2);
 
     fn seen(start: u64, responded_at: Option<Instant>) -> BTreeMap<NodeId, PeerState> {
-        let boot = DirectoryLife { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
+        let boot = DirectoryBoot { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
         let hello = responded_at.map(|at| (Handshake::default(), at));
         let mut seen = PeerState::default();
         (seen.boot, seen.hello) = (Some(boot), hello);

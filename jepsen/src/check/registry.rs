@@ -10,7 +10,6 @@ use super::{
 use crate::{
     history::History,
     model::{CounterModel, KvModel, SetModel},
-    spelling::distance,
 };
 use kvorum_api::Mode;
 
@@ -100,7 +99,8 @@ pub struct UnknownModel {
 pub fn find(name: &str) -> Result<&'static Check, UnknownModel> {
     REGISTRY.iter().find(|check| check.name == crate::real::names::resolve("check", name)).ok_or_else(|| {
         let mut nearest = names();
-        nearest.sort_by_key(|known| (!(known.contains(name) || name.contains(known)), distance(known, name)));
+        nearest
+            .sort_by_key(|known| (!(known.contains(name) || name.contains(known)), strsim::levenshtein(known, name)));
         nearest.truncate(3);
         UnknownModel { name: name.to_owned(), nearest }
     })

@@ -1,7 +1,5 @@
 //! Names of experiments, workloads, faults and checks: their old spellings, and errors for unknown ones.
 
-use crate::spelling::distance;
-
 /// Old spellings that are still accepted: kind, old name, name.
 const ALIASES: &[(&str, &str, &str)] = &[
     ("experiment", "astray", "packet-faults"),
@@ -31,7 +29,7 @@ pub fn resolve<'a>(what: &str, name: &'a str) -> &'a str {
 #[must_use]
 pub fn unknown<'a>(what: &str, name: &str, known: impl Iterator<Item = &'a str>) -> String {
     let known: Vec<&str> = known.collect();
-    let nearest = known.iter().min_by_key(|other| distance(other, name));
+    let nearest = known.iter().min_by_key(|other| strsim::levenshtein(other, name));
     let all = known.join(", ");
     match nearest {
         Some(nearest) => format!("unknown {what} {name:?}, did you mean {nearest}? There are: {all}"),

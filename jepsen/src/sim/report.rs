@@ -69,7 +69,7 @@ impl fmt::Display for Report {
             write!(f, "\n  vacuous: nothing was decided without a leader")?;
         }
         if self.changes == 0 {
-            write!(f, "\n  diary: vacuous: no change was read, so changelogs were not checked")?;
+            write!(f, "\n  changelog: vacuous: no change was read, so changelogs were not checked")?;
         }
         self.violations.iter().try_for_each(|violation| write!(f, "\n  {violation}"))
     }
@@ -104,7 +104,7 @@ mod tests {
         assert!(!report(1, 1, None).to_string().contains("vacuous"));
         assert!(!report(1, 1, Some(1)).to_string().contains("vacuous"));
         assert!(report(1, 1, Some(0)).to_string().contains("nothing was decided without a leader"));
-        assert!(report(1, 0, None).to_string().contains("diary: vacuous"));
+        assert!(report(1, 0, None).to_string().contains("changelog: vacuous"));
         assert!(report(0, 1, None).to_string().contains("no operation of a client"));
     }
 }

@@ -148,7 +148,7 @@ impl World {
             self.run_final_checks(&ctx).await;
         } else {
             self.report_violation(format!(
-                "{} whole nodes founded nothing within {CONVERGE_TIMEOUT:?}",
+                "{} healthy nodes did not bootstrap within {CONVERGE_TIMEOUT:?}",
                 self.machines.len()
             ));
         }

@@ -52,7 +52,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "jepsen",
-        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen-shim"],
+        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen-shim", "plot"],
         forbidden: &["rocksdb", "librocksdb-sys"],
     },
     CrateRule {
@@ -62,9 +62,10 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule {
         name: "benches",
-        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen"],
+        may_import: &["api", "storage", "consensus", "analytics", "server", "client", "jepsen", "plot"],
         forbidden: &[],
     },
+    CrateRule { name: "plot", may_import: &[], forbidden: &[] },
 ];
 
 /// One dependency in a manifest.

@@ -78,7 +78,7 @@ pub struct Create {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
     #[command(flatten)]
-    pub wish: KeyspaceFlags,
+    pub flags: KeyspaceFlags,
 }
 
 #[derive(Debug, Args)]
@@ -89,7 +89,7 @@ pub struct Alter {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub replicas: Option<u32>,
     #[command(flatten)]
-    pub wish: KeyspaceFlags,
+    pub flags: KeyspaceFlags,
 }
 
 #[derive(Debug, Args)]

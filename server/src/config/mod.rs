@@ -324,10 +324,8 @@ impl Config {
         }
         if self.leaderless.tombstone_retention < 4 * raft.clock_offset_max {
             // Otherwise a write from a slow clock could fall below the GC watermark and be rejected.
-            return invalid(
-                "leaderless.tombstone_retention",
-                "must be at least four times raft.clock_offset_max".into(),
-            );
+            let problem = "must be at least four times raft.clock_offset_max";
+            return invalid("leaderless.tombstone_retention", problem.into());
         }
         if raft.election_min >= raft.election_max {
             return invalid("raft.election_max", "must be longer than raft.election_min".into());
@@ -349,17 +347,11 @@ impl Config {
             return invalid("raft.snapshot_chunk", "must be between 4KiB and 8MiB".into());
         }
         // A node counts as down after two seconds without contact; a plain restart must not trigger replacement.
-        if self.balance.replace_after < REPLACE_AFTER_MIN {
-            return invalid(
-                "balance.replace_after",
-                "must be at least 2s: a restarting node must not count as lost".into(),
-            );
-        }
-        if self.balance.recover_after < REPLACE_AFTER_MIN {
-            return invalid(
-                "balance.recover_after",
-                "must be at least 2s: a restarting node must not count as lost".into(),
-            );
+        let Balance { replace_after, recover_after, .. } = self.balance;
+        for (field, after) in [("balance.replace_after", replace_after), ("balance.recover_after", recover_after)] {
+            if after < REPLACE_AFTER_MIN {
+                return invalid(field, "must be at least 2s: a restarting node must not count as lost".into());
+            }
         }
         if self.query.replica_timeout.is_zero() {
             return invalid("query.replica_timeout", "must be above 0".into());
@@ -377,10 +369,8 @@ impl Config {
         }
         // The largest request must fit, or it could never be admitted.
         if self.limits.request_bytes_in_flight_max < crate::grpc::REQUEST_BYTES_MAX as u64 {
-            return invalid(
-                "limits.request_bytes_in_flight_max",
-                format!("must be at least {}MiB, the largest request", crate::grpc::REQUEST_BYTES_MAX >> 20),
-            );
+            let problem = format!("must be at least {}MiB, the largest request", crate::grpc::REQUEST_BYTES_MAX >> 20);
+            return invalid("limits.request_bytes_in_flight_max", problem);
         }
         Ok(())
     }

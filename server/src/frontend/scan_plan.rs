@@ -55,7 +55,7 @@ impl ScanSpec {
                 return malformed(
                     "full_scan",
                     "is not set, and bounds on a keyspace sharded by hash touch every shard: leave start and end out, \
-                     or say full_scan",
+                     or set full_scan",
                 );
             }
             Sharding::Hash => ScanSpec { range: whole, filter: has_bounds.then_some((start, end)) },

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_client::{
     Client, Cp, Effect, Keyspace, Options, ReadLevel,
-    admin::KeyspaceWish,
+    admin::KeyspaceSpec,
     cache::{CacheError, CacheOptions, NearCache, Record, Source, Strategy, WriteBehind},
 };
 use rustix::process::Signal;
@@ -38,15 +38,15 @@ async fn start(nodes: u64) -> (Cluster, Client) {
     (cluster, client)
 }
 
-fn cp() -> KeyspaceWish {
-    KeyspaceWish { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceWish::default() }
+fn cp() -> KeyspaceSpec {
+    KeyspaceSpec { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceSpec::default() }
 }
 
-fn ap() -> KeyspaceWish {
-    KeyspaceWish { mode: "ap".to_owned(), changes: "keys".to_owned(), ..cp() }
+fn ap() -> KeyspaceSpec {
+    KeyspaceSpec { mode: "ap".to_owned(), changes: "keys".to_owned(), ..cp() }
 }
 
-async fn create(client: &Client, name: &str, spec: KeyspaceWish) -> Keyspace<Cp> {
+async fn create(client: &Client, name: &str, spec: KeyspaceSpec) -> Keyspace<Cp> {
     client.admin().create_keyspace(name, spec).await.unwrap();
     client.keyspace(name)
 }
@@ -220,14 +220,14 @@ async fn bad_input_is_refused_with_its_cause() {
     let (_cluster, client) = start(1).await;
     let options = || CacheOptions::new(Strategy::WriteBehind(WriteBehind::default()), BOUND);
     assert_refused(client.keyspace("nowhere").near_cache(options()).await, "nowhere");
-    let silent = create(&client, "silent", KeyspaceWish { changes: String::new(), ..ap() }).await;
+    let silent = create(&client, "silent", KeyspaceSpec { changes: String::new(), ..ap() }).await;
     assert_refused(silent.leaderless().near_cache(options()).await, "--changes");
     for merge in ["counter", "set", "siblings"] {
-        let keyspace = create(&client, merge, KeyspaceWish { merge: merge.to_owned(), ..ap() }).await;
+        let keyspace = create(&client, merge, KeyspaceSpec { merge: merge.to_owned(), ..ap() }).await;
         assert_refused(keyspace.near_cache(options()).await, &format!("merges by {merge}"));
     }
 
-    let keyspace = create(&client, "k", KeyspaceWish { value_bytes_max: 1_024, ..cp() }).await;
+    let keyspace = create(&client, "k", KeyspaceSpec { value_bytes_max: 1_024, ..cp() }).await;
     assert_refused(keyspace.clone().with_level(ReadLevel::Linearizable).near_cache(options()).await, "linearizable");
     assert_refused(keyspace.session().near_cache(options()).await, "session");
     assert_refused(Record::try_from(keyspace.get("a").level(ReadLevel::Local).await.unwrap()), "may be stale");

@@ -6,7 +6,7 @@ mod tour;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT, calls, wait_until};
 use kvorum_api::proto::{self, read_level::Kind};
-use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, admin::KeyspaceWish};
+use kvorum_client::{Client, Cp, Keyspace, Options, ReadLevel, admin::KeyspaceSpec};
 use rustix::process::Signal;
 use std::{
     sync::{
@@ -37,7 +37,7 @@ async fn tour_example_runs() {
 async fn live_client_follows_a_recreated_keyspace() {
     let cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let admin = client_of(&cluster).await.admin();
-    let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceWish::default() };
+    let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 2, ..KeyspaceSpec::default() };
     admin.create_keyspace("orders", spec.clone()).await.unwrap();
     let live = client_of(&cluster).await;
     let orders = live.keyspace("orders");

@@ -9,7 +9,7 @@ use kvorum_api::{
     Effect,
     proto::{self, read_level::Kind},
 };
-use kvorum_client::{Client, ClientError, Cp, Keyspace, Options, Written, admin::KeyspaceWish};
+use kvorum_client::{Client, ClientError, Cp, Keyspace, Options, Written, admin::KeyspaceSpec};
 use std::{
     collections::BTreeMap,
     fs,
@@ -170,7 +170,7 @@ async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     let keyspace = keyspace_of(&cluster, "spread", WRITER_TIMEOUT);
     let admin = Client::new(cluster.endpoints(), Options::default()).unwrap().admin();
-    let spec = KeyspaceWish { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceWish::default() };
+    let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, replicas: 3, ..KeyspaceSpec::default() };
     wait_until("the keyspace to be made", || async {
         let created = admin.create_keyspace("spread", spec.clone()).await;
         // After an attempt with an unknown outcome, the keyspace may already exist.

@@ -36,7 +36,7 @@ async fn create(
     cluster: &mut Cluster,
     node: u64,
     name: &str,
-    spec: Option<proto::KeyspaceWish>,
+    spec: Option<proto::KeyspaceSpec>,
 ) -> proto::KeyspaceDescription {
     let request = proto::CreateKeyspaceRequest { name: name.into(), wish: spec };
     cluster.node(node).admin().create_keyspace(request).await.unwrap().into_inner()
@@ -202,7 +202,7 @@ async fn node_catches_up_after_missing_five_hundred_map_changes() {
         create(&mut cluster, 1, &format!("one-{round}"), None).await;
         for number in 0..8 {
             let read_level = ["local", "linearizable"][number % 2].to_owned();
-            let spec = Some(proto::KeyspaceWish { read_level, ..proto::KeyspaceWish::default() });
+            let spec = Some(proto::KeyspaceSpec { read_level, ..proto::KeyspaceSpec::default() });
             let request = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
             cluster.node(1).admin().alter_keyspace(request).await.unwrap();
         }

@@ -20,7 +20,7 @@ async fn until_replicas(cluster: &Cluster, keyspace: &str, count: usize) {
 async fn majority_creates_a_keyspace_and_its_lost_member_is_replaced() {
     let mut cluster = Cluster::start(3).await;
     cluster.node(1).kill();
-    // At once: the dead node is still believed to live, and is the first founder of some shards.
+    // At once: the dead node is still considered live, and bootstraps some shards.
     wait_until("the keyspace", || async {
         let created = kvctl(&cluster, &["keyspace", "create", "late", "--shard-by", "hash:6"]).await;
         (created.code == 0 || created.err.contains("exists")).then_some(())

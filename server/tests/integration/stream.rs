@@ -183,11 +183,11 @@ async fn admin(node: &Kvd) -> AdminClient<Channel> {
     AdminClient::new(node.channel())
 }
 
-fn hashed(shards: u32) -> Option<proto::KeyspaceWish> {
-    Some(proto::KeyspaceWish { shard_by: "hash".into(), shards, ..proto::KeyspaceWish::default() })
+fn hashed(shards: u32) -> Option<proto::KeyspaceSpec> {
+    Some(proto::KeyspaceSpec { shard_by: "hash".into(), shards, ..proto::KeyspaceSpec::default() })
 }
 
-async fn create(node: &Kvd, name: &str, spec: Option<proto::KeyspaceWish>) -> proto::KeyspaceDescription {
+async fn create(node: &Kvd, name: &str, spec: Option<proto::KeyspaceSpec>) -> proto::KeyspaceDescription {
     let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: spec };
     admin(node).await.create_keyspace(request).await.unwrap().into_inner()
 }
@@ -264,7 +264,7 @@ async fn sharded_keyspace_lifecycle_works_through_any_node() {
     let error = refusal(cluster.nodes[0].kv().scan(bounded).await.map(drop));
     assert_eq!((error.reason.as_str(), error.metadata["field"].as_str()), ("MALFORMED", "full_scan"));
 
-    let spec = Some(proto::KeyspaceWish { value_bytes_max: 5, ..proto::KeyspaceWish::default() });
+    let spec = Some(proto::KeyspaceSpec { value_bytes_max: 5, ..proto::KeyspaceSpec::default() });
     let alter = proto::AlterKeyspaceRequest { name: "orders".into(), wish: spec };
     let altered = admin(&cluster.nodes[2]).await.alter_keyspace(alter).await.unwrap().into_inner();
     assert_eq!(altered.wish.unwrap().value_bytes_max, 5);
@@ -283,21 +283,21 @@ async fn sharded_keyspace_lifecycle_works_through_any_node() {
 async fn invalid_keyspace_spec_is_rejected_with_the_field() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
-    let create_error = async |name: &str, spec: proto::KeyspaceWish| {
+    let create_error = async |name: &str, spec: proto::KeyspaceSpec| {
         let request = proto::CreateKeyspaceRequest { name: name.to_owned(), wish: Some(spec) };
         refusal(admin(node).await.create_keyspace(request).await)
     };
-    let spec = proto::KeyspaceWish::default;
-    let range = || proto::KeyspaceWish { shard_by: "range".into(), ..spec() };
+    let spec = proto::KeyspaceSpec::default;
+    let range = || proto::KeyspaceSpec { shard_by: "range".into(), ..spec() };
     for (name, requested, field) in [
         ("Orders!", spec(), "name"),
-        ("k", proto::KeyspaceWish { mode: "eventual".into(), ..spec() }, "mode"),
-        ("k", proto::KeyspaceWish { write_ack: "one".into(), ..spec() }, "write_ack"),
-        ("k", proto::KeyspaceWish { mode: "ap".into(), leases: Some(true), ..spec() }, "leases"),
-        ("k", proto::KeyspaceWish { replicas: 3, ..spec() }, "replicas"),
-        ("k", proto::KeyspaceWish { split_at: vec!["m".into(), "c".into()], ..range() }, "split_at"),
-        ("k", proto::KeyspaceWish { read_level: "quorum".into(), ..spec() }, "read_level"),
-        ("k", proto::KeyspaceWish { shard_by: "geo".into(), ..spec() }, "shard_by"),
+        ("k", proto::KeyspaceSpec { mode: "eventual".into(), ..spec() }, "mode"),
+        ("k", proto::KeyspaceSpec { write_ack: "one".into(), ..spec() }, "write_ack"),
+        ("k", proto::KeyspaceSpec { mode: "ap".into(), leases: Some(true), ..spec() }, "leases"),
+        ("k", proto::KeyspaceSpec { replicas: 3, ..spec() }, "replicas"),
+        ("k", proto::KeyspaceSpec { split_at: vec!["m".into(), "c".into()], ..range() }, "split_at"),
+        ("k", proto::KeyspaceSpec { read_level: "quorum".into(), ..spec() }, "read_level"),
+        ("k", proto::KeyspaceSpec { shard_by: "geo".into(), ..spec() }, "shard_by"),
     ] {
         let error = create_error(name, requested).await;
         assert_eq!((error.code, error.effect()), (Code::InvalidArgument, "none"), "{}", error.message);

@@ -191,7 +191,7 @@ async fn get(keyspace: &Keyspace<Cp>, key: Bytes) -> Result<()> {
 
 /// Creates a keyspace with `shards` shards and returns one key in each.
 async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> {
-    let spec = proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() };
+    let spec = proto::KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceSpec::default() };
     let admin = client.admin().with_timeout(TIMEOUT);
     admin.create_keyspace(name, spec).await?;
     let until = Instant::now() + TIMEOUT;

@@ -62,7 +62,7 @@ pub struct WatchArguments {
     directory: Option<PathBuf>,
 }
 
-/// Counts of delivered events, and how many the stream owes for each put.
+/// Counts of delivered events, and how many the stream must deliver for each put.
 type Deliveries = (BoxStream<'static, Result<usize>>, usize);
 
 pub async fn run(arguments: WatchArguments) -> Result<()> {

@@ -24,11 +24,11 @@ use crate::{
         error::ApError,
         replica_core::ReplicaCore,
     },
+    metadata::report_operator_result,
     metadata::{
         ClusterMap, MetadataService, NodeState, OperatorResult, OperatorRow, OperatorState, Origin, ReplicaState, Task,
     },
     net::{message::MessageKind, transport::Lane},
-    metadata::report_operator_result,
 };
 use bytes::Bytes;
 use futures::future::join_all;

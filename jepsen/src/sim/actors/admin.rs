@@ -60,7 +60,7 @@ impl AdminActor {
                     7 => OperatorSpec::Remove(holder),
                     _ => OperatorSpec::Lead(holder),
                 };
-                let cause = "somebody wants it".to_owned();
+                let cause = "requested by the simulation".to_owned();
                 MetadataCommand::Operate { shard, spec: command, origin: Origin::User, cause }
             }
             10..=12 => {
@@ -97,19 +97,21 @@ impl AdminActor {
 
     async fn submit(&mut self, node: &Arc<Node>, boot: &Boot, command: MetadataCommand) {
         let is_new = matches!(command, MetadataCommand::Operate { .. });
-        self.ctx.trace.event(format_args!("the crew asks for {command:?}"));
+        self.ctx.trace.event(format_args!("the admin requests {command:?}"));
         let result: Option<Result<MetadataReply, AdminError>> = tokio::select! {
             biased;
             () = boot.ended() => None,
             result = node.change_metadata(command, COMMAND_TIMEOUT) => Some(result),
         };
-        self.ctx.trace.event(format_args!("the crew is told {result:?}"));
+        self.ctx.trace.event(format_args!("the admin gets {result:?}"));
         let Some(Ok(MetadataReply { operator, .. })) = result else { return };
         match operator {
             Some(operator) if is_new && !self.operator_ids.insert(operator) => {
                 self.ctx.report_violation(format!("operator {operator} was given twice"));
             }
-            None if is_new => self.ctx.report_violation("an operator was made, and nobody says which".to_owned()),
+            None if is_new => {
+                self.ctx.report_violation("an operator was created, but the reply does not name it".to_owned())
+            }
             _ => {}
         }
     }

@@ -112,7 +112,7 @@ impl ApClient {
         client.sequence += 1;
         let key = Key { keyspace: self.keyspace, name: name.clone() };
         let (session_version, began, began_at) = (client.session_version(&key), client.ctx.tick(), Instant::now());
-        client.ctx.trace.event(format_args!("guest {} asks {op:?} of {key}", client.id));
+        client.ctx.trace.event(format_args!("AP client {} invokes {op:?} of {key}", client.id));
         let target = client.pick_target(&key, false).await;
         // A stamp from a clock too far ahead is not propagated, so such a write may win over later ones.
         let is_above = |session_version: &Version| {
@@ -125,7 +125,7 @@ impl ApClient {
             None => ApCompletion::Nothing,
         };
         let client = &mut self.client;
-        client.ctx.trace.event(format_args!("guest {} is told {result:?}", client.id));
+        client.ctx.trace.event(format_args!("AP client {} gets {result:?}", client.id));
         let ticks = (began, client.ctx.tick());
         let times = (began_at - client.ctx.began, client.ctx.began.elapsed());
         let record = ApOpRecord { client: client.id, name, op, ticks, times, result: result.clone(), session_version };
@@ -165,7 +165,7 @@ impl ApClient {
                         ApCompletion::Found(found.entry.and_then(|entry| Some((entry.version, entry.value?))))
                     }
                     Err(error) => {
-                        client.ctx.trace.event(format_args!("guest {} read error: {error}", client.id));
+                        client.ctx.trace.event(format_args!("AP client {} read error: {error}", client.id));
                         ApCompletion::Nothing
                     }
                 };
@@ -210,7 +210,7 @@ impl ApClient {
                 ApCompletion::Written(version_of(&written.outcome), durable)
             }
             Err(error) => {
-                client.ctx.trace.event(format_args!("guest {} write error: {error}", client.id));
+                client.ctx.trace.event(format_args!("AP client {} write error: {error}", client.id));
                 match error.effect() {
                     Effect::None => ApCompletion::Nothing,
                     Effect::Unknown => ApCompletion::Unknown,

@@ -120,7 +120,7 @@ impl ChangelogReader {
     /// A description of the violation.
     pub async fn finish(&mut self) -> Result<(), String> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        let mut differs = "nobody holds it".to_owned();
+        let mut differs = "no replica holds it".to_owned();
         while Instant::now() < deadline {
             if let Some(conn) = self.connect() {
                 match self.compare(&conn).await {
@@ -244,7 +244,7 @@ impl ChangelogReader {
                 let (id, shard) = (self.id, self.shard.expect("the shard is chosen before the first read"));
                 let key = key.escape_ascii();
                 self.ctx.report_violation(format!(
-                    "reader {id} of shard {shard} is told {kind:?} of {key} at seq {seq}, and {key} is there: {exists}"
+                    "reader {id} of shard {shard} gets {kind:?} of {key} at seq {seq}, and {key} is there: {exists}"
                 ));
             }
             match kind {

@@ -40,7 +40,7 @@ impl ChangelogTrimmer {
                 let replica = node.replica(status.shard).filter(|_| self.rng.hits(500));
                 let Some(replica) = replica else { continue };
                 let trimmed = replica.shard().trim_changelog(u64::MAX, bytes_max);
-                self.ctx.trace.event(format_args!("node {id}: diary of shard {}: {trimmed:?}", status.shard));
+                self.ctx.trace.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
             }
         }
     }

@@ -272,7 +272,7 @@ impl Client {
         let began = Instant::now();
         self.sequence += 1;
         self.first_sent = Stamp::default();
-        self.ctx.trace.event(format_args!("client {} asks {op:?} of {key}", self.id));
+        self.ctx.trace.event(format_args!("client {} invokes {op:?} of {key}", self.id));
         let (mut is_indeterminate, mut staleness, mut session_version, mut receipt) = (false, None, None, None);
         let result = loop {
             let attempt = match &op {
@@ -311,7 +311,7 @@ impl Client {
         {
             self.seen = Some((key.clone(), found.clone()));
         }
-        self.ctx.trace.event(format_args!("client {} is told {result:?}", self.id));
+        self.ctx.trace.event(format_args!("client {} gets {result:?}", self.id));
         let (completed, at) = (self.ctx.tick(), (began_at, self.ctx.began.elapsed()));
         let session = self.sessions.get(&key.keyspace).map(|session| session.name.clone());
         let record = Record::new((self.id, key, op), (invoked, completed), at, (result, receipt));

@@ -90,12 +90,12 @@ impl CrdtClient {
     async fn perform(&mut self, name: Bytes, op: CrdtInvocation) {
         let key = Key { keyspace: self.keyspace, name: name.clone() };
         let began = self.client.ctx.tick();
-        self.client.ctx.trace.event(format_args!("clerk {} asks {op:?} of {key}", self.client.id));
+        self.client.ctx.trace.event(format_args!("CRDT client {} invokes {op:?} of {key}", self.client.id));
         let result = match self.client.pick_target(&key, false).await {
             Some(target) => self.send(&key, &op, target).await,
             None => CrdtCompletion::Nothing,
         };
-        self.client.ctx.trace.event(format_args!("clerk {} is told {result:?}", self.client.id));
+        self.client.ctx.trace.event(format_args!("CRDT client {} gets {result:?}", self.client.id));
         let ticks = (began, self.client.ctx.tick());
         self.client.ctx.crdt_history.lock().push(CrdtOpRecord { name, op, result, ticks });
     }
@@ -114,7 +114,7 @@ impl CrdtClient {
                 Ok(found) if self.client.response_arrives(node, &boot).await => self.on_read(key, found),
                 Ok(_) => CrdtCompletion::Nothing,
                 Err(error) => {
-                    self.client.ctx.trace.event(format_args!("clerk {} read error: {error}", self.client.id));
+                    self.client.ctx.trace.event(format_args!("CRDT client {} read error: {error}", self.client.id));
                     CrdtCompletion::Nothing
                 }
             };
@@ -134,7 +134,7 @@ impl CrdtClient {
                 CrdtCompletion::Written
             }
             Err(error) => {
-                self.client.ctx.trace.event(format_args!("clerk {} write error: {error}", self.client.id));
+                self.client.ctx.trace.event(format_args!("CRDT client {} write error: {error}", self.client.id));
                 if error.effect() == Effect::None { CrdtCompletion::Nothing } else { CrdtCompletion::Unknown }
             }
         }

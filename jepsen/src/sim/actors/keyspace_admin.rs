@@ -201,13 +201,13 @@ impl KeyspaceAdmin {
         boot: &Boot,
         command: MetadataCommand,
     ) -> (Outcome, Option<AdminError>) {
-        self.ctx.trace.event(format_args!("the steward asks for {command:?}"));
+        self.ctx.trace.event(format_args!("the keyspace admin requests {command:?}"));
         let result = tokio::select! {
             biased;
             () = boot.ended() => None,
             result = node.change_metadata(command, COMMAND_TIMEOUT) => Some(result),
         };
-        self.ctx.trace.event(format_args!("the steward is told {result:?}"));
+        self.ctx.trace.event(format_args!("the keyspace admin gets {result:?}"));
         match result {
             None => (Outcome::Unknown, None),
             Some(Ok(_)) => (Outcome::Done, None),

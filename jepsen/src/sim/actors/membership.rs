@@ -197,7 +197,7 @@ impl World {
     fn add_machine(&mut self) {
         self.members.directories += 1;
         let directory = self.members.directories;
-        let task = self.new_admin_task(format!("machine {directory} asks to be let in"));
+        let task = self.new_admin_task(format!("machine {directory} requests to join"));
         self.background.spawn(task.join(directory));
     }
 
@@ -211,7 +211,7 @@ impl World {
                 if let Some(image) = self.members.images.remove(&node) {
                     if !image.is_outdated(self.network.progress_seen_by_peers(node)) {
                         self.trace
-                            .event(format_args!("perhaps nobody has heard of node {node} since its disk was copied"));
+                            .event(format_args!("perhaps no peer has seen node {node} since its disk was copied"));
                         self.members.undetectable.insert(node);
                     }
                     self.machine(node).restore(image);
@@ -233,7 +233,7 @@ impl World {
 
     fn new_admin_task(&mut self, name: String) -> AdminTask {
         let members = &mut self.members;
-        members.tasks.lock().open.insert(name.clone(), "nobody was asked yet".to_owned());
+        members.tasks.lock().open.insert(name.clone(), "not requested yet".to_owned());
         AdminTask {
             name,
             rng: SimRng::new(members.rng.any(), "errand"),

@@ -243,7 +243,7 @@ impl SimDisk {
         let synced = journal.status().last_synced;
         if synced < self.last_durable {
             violations.push(format!(
-                "batch {} was told to be durable, and the journal ends at {}",
+                "batch {} was reported durable, and the journal ends at {}",
                 self.last_durable.0, synced.0
             ));
         }
@@ -310,7 +310,7 @@ impl SimDisk {
                 match lost.next() {
                     // Corruption is indistinguishable from a torn tail only in the last synced batch.
                     Some((batch, groups)) if batch < self.last_durable => CorruptionOutcome::Undetected(format!(
-                        "batch {} is gone with what it held of groups {groups:?}, of {} that were told to be durable",
+                        "batch {} is gone with what it held of groups {groups:?}, of {} that were reported durable",
                         batch.0, self.last_durable.0
                     )),
                     Some((batch, _)) => CorruptionOutcome::Repaired(format!("it was cut in batch {}", batch.0)),

@@ -75,12 +75,12 @@ pub struct Running {
 }
 
 /// Starts the clients of every workload that was drawn.
-pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &WorkloadContext) -> Vec<Running> {
+pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec<Running> {
     let start = |spec: &&'static Spec| {
         let mut rng = SimRng::new(seed, spec.name);
         let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { ap::NAME };
-        let workload = (spec.make)(SimStore::new(desk, keyspace, rng.any())?);
-        let recorder = Arc::new(Recorder::in_memory(desk.began));
+        let workload = (spec.make)(SimStore::new(ctx, keyspace, rng.any())?);
+        let recorder = Arc::new(Recorder::in_memory(ctx.began));
         let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
         let setting = CallerConfig {
             endpoints,
@@ -94,11 +94,11 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, desk: &WorkloadContext) -> Ve
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
         for number in 0..CLIENTS {
             let rng = SimRng::new(seed, &format!("{} {number}", spec.name));
-            clients.spawn(work(workload.clone(), caller(number)?, rng, think_ms, desk.until));
+            clients.spawn(work(workload.clone(), caller(number)?, rng, think_ms, ctx.until));
         }
         Some(Running { spec, workload, recorder, last: caller(CLIENTS)? })
     };
-    desk.scenario.feed.iter().filter_map(start).collect()
+    ctx.scenario.feed.iter().filter_map(start).collect()
 }
 
 async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: SimRng, think_ms: u64, until: Instant) {

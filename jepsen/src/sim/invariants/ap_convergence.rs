@@ -41,13 +41,13 @@ impl World {
             None => false,
         };
         if !crdt_client::write_to_all(self.seed, ctx, SETTLE_TIMEOUT).await || !is_written {
-            self.report_violation(format!("no write without a leader reaches everybody within {SETTLE_TIMEOUT:?}"));
+            self.report_violation(format!("no AP write reaches all replicas within {SETTLE_TIMEOUT:?}"));
         }
         if !self.wait_until(CONVERGE_TIMEOUT, World::ap_has_converged).await {
             let states = self.ap_replicas(NAME).chain(self.ap_replicas(crdt::NAME)).map(|(id, replica)| {
                 let hints = replica.shard().state().hints;
                 let (shard, covers) = (replica.shard_id(), replica.shard().vector());
-                format!("node {id}, shard {shard} covers {covers}, owes {hints:?}, holds {:?}", rows(&replica))
+                format!("node {id}, shard {shard} covers {covers}, has hints {hints:?}, holds {:?}", rows(&replica))
             });
             let states: Vec<String> = states.collect();
             self.report_violation(format!(

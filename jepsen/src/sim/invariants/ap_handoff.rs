@@ -51,7 +51,7 @@ impl Handoff {
                 *index <= hints.acked_index && !pending.iter().any(|pending| pending.0 == *key)
             };
             violations.extend(writes.extract_if(.., is_dropped).map(|(_, key, version)| {
-                format!("replica {from} does not owe {key:?} to replica {to}, which lacks {version:?}")
+                format!("replica {from} has no hint of {key:?} for replica {to}, which lacks {version:?}")
             }));
         }
         violations

@@ -70,7 +70,7 @@ pub struct ApOpRecord {
 impl fmt::Display for ApOpRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ApOpRecord { client, name, op, ticks: (began, ended), result, .. } = self;
-        write!(f, "guest {client} [{began}..{ended}] {} {op:?} ─▶ {result:?}", String::from_utf8_lossy(name))
+        write!(f, "AP client {client} [{began}..{ended}] {} {op:?} ─▶ {result:?}", String::from_utf8_lossy(name))
     }
 }
 

@@ -48,13 +48,13 @@ fn check_staleness_bounds(records: &[&Record], violations: &mut Vec<String>) {
         if let Invocation::Read(ReadLevel::Bounded(bound)) = record.op
             && record.staleness.is_none_or(|within| within > bound)
         {
-            violations.push(format!("weaker than asked, within {:?}: {record}", record.staleness));
+            violations.push(format!("weaker than requested, within {:?}: {record}", record.staleness));
         }
         let Some(within) = record.staleness else { continue };
         let known = newest.partition_point(|(proof, _)| proof.at.1 + within < record.at.0);
         let Some((proof, version)) = known.checked_sub(1).map(|at| newest[at]) else { continue };
         if record.observed_version() < Some(version) {
-            violations.push(format!("older than said, within {within:?}: {record} misses {proof}"));
+            violations.push(format!("staler than reported, within {within:?}: {record} misses {proof}"));
         }
     }
 }
@@ -97,8 +97,8 @@ mod tests {
     fn read_older_than_its_bound_is_detected() {
         let (first, second) = (put((1, 10), 5), put((20, 30), 6));
         assert_eq!(run_check(&[&first, &second, &bounded((100, 105), 70, Some(5))]), "", "30 was not before 100 - 70");
-        assert!(run_check(&[&first, &second, &bounded((101, 105), 70, Some(5))]).contains("older than said"));
-        assert!(run_check(&[&first, &bounded((101, 105), 70, None)]).contains("older than said"));
+        assert!(run_check(&[&first, &second, &bounded((101, 105), 70, Some(5))]).contains("staler than reported"));
+        assert!(run_check(&[&first, &bounded((101, 105), 70, None)]).contains("staler than reported"));
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl ApScenario {
 impl fmt::Display for ApScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ApScenario { replicas, clients, keys, think_ms_max, gc_delay, has_nemesis, zones, interval_ms } = self;
-        write!(f, "{keys} keys without a leader on {replicas} nodes for {clients} guests who think {think_ms_max} ms")?;
+        write!(f, "{keys} AP keys on {replicas} nodes for {clients} clients that think {think_ms_max} ms")?;
         write!(f, ", deletes are remembered {gc_delay:?}, {} zones", zones.len())?;
         interval_ms.iter().try_for_each(|interval_ms| write!(f, ", durable within {interval_ms} ms"))?;
         f.write_str(if *has_nemesis { ", with a nemesis" } else { "" })

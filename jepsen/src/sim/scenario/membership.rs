@@ -120,10 +120,13 @@ impl fmt::Display for MembershipScenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MembershipScenario { initial_members, joins, balancer, move_bytes_per_second, admin_interval_ms, .. } =
             self;
-        write!(f, "{initial_members} found it and {joins} join, people ask every {admin_interval_ms} ms at most")?;
+        write!(
+            f,
+            "{initial_members} initial members, {joins} join, admin requests every {admin_interval_ms} ms at most"
+        )?;
         match balancer.is_enabled {
             true => write!(f, ", replaced after {:?}, {} at a time", balancer.replace_after, balancer.moves_max)?,
-            false => write!(f, ", nobody is replaced unasked")?,
+            false => write!(f, ", no automatic replacement")?,
         }
         write!(f, ", {move_bytes_per_second} bytes/s")?;
         if self.has_targeted_faults {

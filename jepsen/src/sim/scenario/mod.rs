@@ -175,13 +175,13 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} bytes of log, groups close after {:?}",
+            "{} nodes, {} bytes of log, groups hibernate after {:?}",
             self.nodes, self.log_bytes, self.hibernate_after
         )?;
         write!(f, ", clients think {} ms and stay {} ms", self.think_ms_max, self.phase_ms)?;
         write!(f, ", {} of them read, segments of {} bytes", self.readers, self.journal.segment_bytes)?;
         write!(f, ", {} cached, clocks at {:?} ‰", self.journal.cache_bytes_max, self.rates_per_mille)?;
-        write!(f, ", {} readers of diaries, which are ", self.changelog_readers)?;
+        write!(f, ", {} changelog readers, changelogs ", self.changelog_readers)?;
         match self.changelog_bytes {
             None => write!(f, "not trimmed")?,
             Some(bytes) => write!(f, "trimmed to {bytes} bytes")?,

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use kvorum_api::{Effect, Mode, ReadLevel, Receipt};
 use kvorum_client::{
     Cp, Keyspace,
-    admin::{KeyspaceOptions, KeyspaceWish},
+    admin::{KeyspaceOptions, KeyspaceSpec},
     cache::{CacheOptions, KeyspaceBackend, NearCache},
     query::Value,
     watch::{self, Start, WatchError, WatchStream},
@@ -63,7 +63,7 @@ impl Store for ClusterStore {
         let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
         if !admin.keyspace_options().await?.contains_key(self.name) {
             let (mode, shard_by, changes) = (self.mode.to_string(), "hash".to_owned(), "keys".to_owned());
-            let spec = KeyspaceWish { mode, shard_by, shards: SHARDS, changes, ..KeyspaceWish::default() };
+            let spec = KeyspaceSpec { mode, shard_by, shards: SHARDS, changes, ..KeyspaceSpec::default() };
             admin.create_keyspace_with(self.name, spec, KeyspaceOptions::default().columnar(true)).await?;
         }
         // Waits until every shard serves.
@@ -128,7 +128,7 @@ impl Store for ClusterStore {
         async move {
             if count.is_multiple_of(AGGREGATES_PER_PHASE) {
                 let options = KeyspaceOptions::default().columnar((count / AGGREGATES_PER_PHASE).is_multiple_of(2));
-                admin.alter_keyspace_with(name, KeyspaceWish::default(), options).await?;
+                admin.alter_keyspace_with(name, KeyspaceSpec::default(), options).await?;
             }
             let answer = query.await?;
             let group = |row: &Vec<Value>| match &row[..] {

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
     use kvorum_api::{
         PlacementRange,
-        proto::{KeyspaceWish, ShardDescription},
+        proto::{KeyspaceSpec, ShardDescription},
     };
 
     #[test]
@@ -49,7 +49,7 @@ mod tests {
         let shards = PlacementRange::of_hashes(8).into_iter();
         let shards = shards.map(|range| ShardDescription { start: range.start, ..ShardDescription::default() });
         let keyspace = KeyspaceDescription {
-            wish: Some(KeyspaceWish { shard_by: "hash".to_owned(), ..KeyspaceWish::default() }),
+            wish: Some(KeyspaceSpec { shard_by: "hash".to_owned(), ..KeyspaceSpec::default() }),
             shards: shards.collect(),
             ..KeyspaceDescription::default()
         };

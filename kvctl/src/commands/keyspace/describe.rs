@@ -12,7 +12,7 @@ use crate::{
     },
     shard_status::ShardStatuses,
 };
-use kvorum_api::proto::{KeyspaceDescription, KeyspaceWish, ShardDescription, ShardReplica};
+use kvorum_api::proto::{KeyspaceDescription, KeyspaceSpec, ShardDescription, ShardReplica};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -63,7 +63,7 @@ fn is_last_writer_wins(keyspace: &KeyspaceDescription) -> bool {
 }
 
 /// The read level in command-line syntax.
-pub fn level_text(spec: &KeyspaceWish) -> String {
+pub fn level_text(spec: &KeyspaceSpec) -> String {
     match spec.staleness_ms_max {
         0 => spec.read_level.clone(),
         bound_ms => format!("{}:{bound_ms}ms", spec.read_level),
@@ -71,7 +71,7 @@ pub fn level_text(spec: &KeyspaceWish) -> String {
 }
 
 /// The default acknowledgement level.
-pub fn write_ack(spec: &KeyspaceWish) -> &str {
+pub fn write_ack(spec: &KeyspaceSpec) -> &str {
     if spec.write_ack.is_empty() { "majority" } else { &spec.write_ack }
 }
 
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn ranges_are_keys_or_hashes() {
         let keyspace = |shard_by: &str| KeyspaceDescription {
-            wish: Some(KeyspaceWish { shard_by: shard_by.to_owned(), ..KeyspaceWish::default() }),
+            wish: Some(KeyspaceSpec { shard_by: shard_by.to_owned(), ..KeyspaceSpec::default() }),
             ..KeyspaceDescription::default()
         };
         let shard = |start: &'static [u8], end: Option<&'static [u8]>| ShardDescription {

@@ -65,7 +65,7 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
 
 async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
     let name = create.keyspace.name.clone();
-    let options = create.wish.options.to_options();
+    let options = create.flags.options.to_options();
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
@@ -84,8 +84,8 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
 }
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
-    let options = alter.wish.options.to_options();
-    let spec = spec::of_alter(alter.wish, alter.replicas).map_err(Usage)?;
+    let options = alter.flags.options.to_options();
+    let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let altered = admin.alter_keyspace_with(&alter.keyspace.name, spec, options.clone()).await?;
     // The change is made: a failure to read the other options back must not hide that.

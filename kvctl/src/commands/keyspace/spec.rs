@@ -4,11 +4,11 @@
 //! what depends on the cluster.
 
 use crate::args::{Create, KeyspaceFlags};
-use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceWish};
+use kvorum_api::{MergeRule, Mode, capabilities::offer_of_level, placement::SHARDS_MAX, proto::KeyspaceSpec};
 use kvorum_client::ReadLevel;
 use std::os::unix::ffi::OsStringExt;
 
-pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
+pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
     check_mode(&create)?;
     let (shard_by, counted) = sharding(create.shard_by.as_deref())?;
     let split_at: Vec<Vec<u8>> = create.split_at.into_iter().map(OsStringExt::into_vec).collect();
@@ -30,7 +30,7 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
     } else {
         check_splits(&split_at, shards)?;
     }
-    let mut spec = common(create.wish)?;
+    let mut spec = common(create.flags)?;
     spec.replicas = create.replicas.unwrap_or(0);
     spec.mode = create.mode;
     spec.merge = create.merge.unwrap_or_default();
@@ -41,10 +41,10 @@ pub fn of_create(create: Create) -> Result<KeyspaceWish, String> {
     Ok(spec)
 }
 
-pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceWish, String> {
+pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceSpec, String> {
     let has_options = flags.options.to_options() != Default::default();
-    let flags = KeyspaceWish { replicas: replicas.unwrap_or(0), ..common(flags)? };
-    if flags == KeyspaceWish::default() && !has_options {
+    let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
+    if flags == KeyspaceSpec::default() && !has_options {
         let flag_names =
             "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
         return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
@@ -52,7 +52,7 @@ pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceW
     Ok(flags)
 }
 
-fn common(flags: KeyspaceFlags) -> Result<KeyspaceWish, String> {
+fn common(flags: KeyspaceFlags) -> Result<KeyspaceSpec, String> {
     let (read_level, staleness_ms_max) = match flags.read_level {
         None => ("", 0),
         Some(ReadLevel::Bounded(bound)) => {
@@ -67,14 +67,14 @@ fn common(flags: KeyspaceFlags) -> Result<KeyspaceWish, String> {
     if !["", "keys", "new", "new_and_old", "off"].contains(&changes.as_str()) {
         return Err(format!("--changes {changes:?} is invalid: use keys, new or new_and_old; in ap also off"));
     }
-    Ok(KeyspaceWish {
+    Ok(KeyspaceSpec {
         read_level: read_level.to_owned(),
         staleness_ms_max,
         value_bytes_max: flags.value_bytes_max.unwrap_or(0),
         changes,
         leases: flags.leases,
         write_ack: flags.write_ack.map(|ack| ack.to_string()).unwrap_or_default(),
-        ..KeyspaceWish::default()
+        ..KeyspaceSpec::default()
     })
 }
 
@@ -86,7 +86,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
             create.mode
         ));
     };
-    if let Some(ack) = create.wish.write_ack.filter(|_| mode == Mode::Cp) {
+    if let Some(ack) = create.flags.write_ack.filter(|_| mode == Mode::Cp) {
         return Err(format!(
             "--write-ack {ack}: a cp keyspace acknowledges what a majority has made durable, always: leave it out, or \
              use --mode ap"
@@ -108,7 +108,7 @@ fn check_mode(create: &Create) -> Result<(), String> {
             Some(_) => {}
         }
     }
-    match create.wish.read_level.filter(|level| !offer_of_level(*level, mode).is_served()) {
+    match create.flags.read_level.filter(|level| !offer_of_level(*level, mode).is_served()) {
         None => Ok(()),
         Some(level) => {
             let nearest = match (mode, level) {
@@ -162,7 +162,7 @@ mod tests {
     use crate::args::{Cli, Command, Keyspace};
     use clap::Parser as _;
 
-    fn created(line: &str) -> Result<KeyspaceWish, String> {
+    fn created(line: &str) -> Result<KeyspaceSpec, String> {
         let line = format!("kvctl keyspace create orders {line}");
         match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
             Command::Keyspace(Keyspace::Create(create)) => of_create(create),

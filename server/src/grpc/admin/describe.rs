@@ -100,13 +100,13 @@ pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace
     }
 }
 
-fn spec(keyspace: &Keyspace) -> proto::KeyspaceWish {
+fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
     let KeyspaceRow {
         mode, sharding, replicas, read_level, write_ack, limits, images, has_leases, interval_ms, ..
     } = &keyspace.row;
     let is_cp = *mode == Mode::Cp;
     let split_keys = keyspace.shards().iter().skip(1).map(|route| route.row.range.start.clone());
-    proto::KeyspaceWish {
+    proto::KeyspaceSpec {
         mode: mode.to_string(),
         shard_by: sharding.to_string(),
         shards: keyspace.shards().len() as u32,

@@ -31,7 +31,7 @@ fn parse_name<T>(
 ///
 /// # Errors
 /// An unknown name, or a staleness bound without the `bounded` level or the reverse.
-pub fn parsed(spec: proto::KeyspaceWish) -> Result<KeyspaceSpec, AdminError> {
+pub fn parsed(spec: proto::KeyspaceSpec) -> Result<KeyspaceSpec, AdminError> {
     let number = |number: u32| (number > 0).then_some(number);
     let drop_changelog = spec.changes == "off";
     let changes = if drop_changelog { "" } else { &spec.changes };
@@ -83,7 +83,7 @@ fn read_level(text: &str, staleness_ms_max: u32) -> Result<Option<ReadLevel>, Ad
 mod tests {
     use super::*;
 
-    fn field(spec: proto::KeyspaceWish) -> (&'static str, String) {
+    fn field(spec: proto::KeyspaceSpec) -> (&'static str, String) {
         match parsed(spec).unwrap_err() {
             AdminError::Invalid { field, problem } => (field, problem),
             other => panic!("expected a field, got {other}"),
@@ -92,12 +92,12 @@ mod tests {
 
     #[test]
     fn empty_fields_are_left_unset() {
-        assert_eq!(parsed(proto::KeyspaceWish::default()).unwrap(), KeyspaceSpec::default());
+        assert_eq!(parsed(proto::KeyspaceSpec::default()).unwrap(), KeyspaceSpec::default());
     }
 
     #[test]
     fn spec_fields_are_parsed() {
-        let spec = proto::KeyspaceWish {
+        let spec = proto::KeyspaceSpec {
             mode: "cp".into(),
             shard_by: "hash".into(),
             shards: 8,
@@ -106,7 +106,7 @@ mod tests {
             staleness_ms_max: 200,
             changes: "new_and_old".into(),
             leases: Some(true),
-            ..proto::KeyspaceWish::default()
+            ..proto::KeyspaceSpec::default()
         };
         let parsed = parsed(spec).unwrap();
         assert_eq!((parsed.mode, parsed.sharding, parsed.shards), (Some(Mode::Cp), Some(Sharding::Hash), Some(8)));
@@ -116,13 +116,13 @@ mod tests {
 
     #[test]
     fn invalid_field_is_rejected_with_valid_choices() {
-        let (field_name, problem) = field(proto::KeyspaceWish { mode: "eventual".into(), ..Default::default() });
+        let (field_name, problem) = field(proto::KeyspaceSpec { mode: "eventual".into(), ..Default::default() });
         assert_eq!((field_name, problem.as_str()), ("mode", "\"eventual\" is unknown: use cp or ap"));
-        let level = field(proto::KeyspaceWish { read_level: "fresh".into(), ..Default::default() });
+        let level = field(proto::KeyspaceSpec { read_level: "fresh".into(), ..Default::default() });
         assert_eq!(level.0, "read_level");
-        let without_bound = field(proto::KeyspaceWish { read_level: "bounded".into(), ..Default::default() });
+        let without_bound = field(proto::KeyspaceSpec { read_level: "bounded".into(), ..Default::default() });
         assert_eq!(without_bound.0, "staleness_ms_max");
-        let bound = field(proto::KeyspaceWish { staleness_ms_max: 5, ..Default::default() });
+        let bound = field(proto::KeyspaceSpec { staleness_ms_max: 5, ..Default::default() });
         assert_eq!(bound.0, "staleness_ms_max");
     }
 }

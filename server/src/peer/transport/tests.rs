@@ -9,7 +9,7 @@ use crate::peer::{
 use futures::{FutureExt, StreamExt as _, future::join_all};
 use kvorum_api::proto::{
     JoinReply, JoinRequest, LaneFrame,
-    peer_server::{Peer as PeerDoor, PeerServer},
+    peer_server::{Peer as PeerRpc, PeerServer},
 };
 use parking_lot::Mutex;
 use std::{
@@ -41,7 +41,7 @@ struct TestPeerService {
 }
 
 #[tonic::async_trait]
-impl PeerDoor for TestPeerService {
+impl PeerRpc for TestPeerService {
     type LaneStream = futures::stream::BoxStream<'static, Result<LaneFrame, Status>>;
 
     async fn lane(&self, request: Request<Streaming<LaneFrame>>) -> Result<Response<Self::LaneStream>, Status> {

@@ -64,8 +64,8 @@ pub fn get_from(keyspace: &str, key: impl AsRef<[u8]>) -> proto::GetRequest {
 }
 
 /// The spec of a hash-sharded keyspace.
-pub fn hash(shards: u32) -> Option<proto::KeyspaceWish> {
-    Some(proto::KeyspaceWish { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceWish::default() })
+pub fn hash(shards: u32) -> Option<proto::KeyspaceSpec> {
+    Some(proto::KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..proto::KeyspaceSpec::default() })
 }
 
 /// A gRPC error with its `ErrorInfo` decoded.

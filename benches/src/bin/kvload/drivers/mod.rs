@@ -20,7 +20,7 @@ mod values;
 mod zookeeper;
 
 pub use values::Values;
-pub use zookeeper::four_letter_command as zookeeper_says;
+pub use zookeeper::four_letter_command;
 
 use crate::{
     targets::System,

@@ -11,7 +11,7 @@ mod others;
 pub use kvorum::{ap_keyspace_config, range_keyspace_config};
 
 use crate::{
-    drivers::{Driver, Target, zookeeper_says},
+    drivers::{Driver, Target, four_letter_command},
     find_program,
     process_stats::metric,
 };
@@ -113,7 +113,7 @@ impl System {
                 }
                 System::Redis => return Ok(None),
                 System::Zookeeper => {
-                    let reply = zookeeper_says(address, "mntr").await?;
+                    let reply = four_letter_command(address, "mntr").await?;
                     let syncs = reply.lines().find_map(|line| line.strip_prefix("zk_cnt_fsynctime"));
                     syncs.context("no zk_cnt_fsynctime")?.trim().parse()?
                 }
