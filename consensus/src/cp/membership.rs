@@ -201,7 +201,7 @@ async fn change(
         changed.map(drop).map_err(|error| MembershipError::Raft(error.to_string()))
     });
     // The change may still commit after the timeout.
-    timeout(time_limit, changed).await.unwrap_or_else(|_| Err(MembershipError::CommitTimeout))
+    timeout(time_limit, changed).await.unwrap_or(Err(MembershipError::CommitTimeout))
 }
 
 /// Whether the applied membership has this replica on this node. Works while the group is hibernated.

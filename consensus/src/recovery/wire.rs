@@ -143,6 +143,7 @@ fn replica_report(reader: &mut Reader) -> Result<ReplicaReport, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hard_state::FencedNodes;
     use kvorum_api::{LogPosition, Stamp};
     use kvorum_storage::mutate::raw_and_mutated;
     use proptest::{

@@ -343,6 +343,11 @@ impl CpReplica {
         Some((node, self.context.liveness.of(node)))
     }
 
+    /// The nodes of the group's members, with their liveness.
+    pub(crate) fn members(&self) -> Vec<(NodeId, NodeLiveness)> {
+        self.assignment().config.holders().map(|node| (node, self.context.liveness.of(node))).collect()
+    }
+
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         self.assignment.load().config.node_of(replica)
     }
@@ -471,7 +476,7 @@ impl CpReplica {
     pub(crate) fn spawn_restart(&self) {
         self.spawn_transition(|me| async move {
             let _gate_guard = me.gate.try_shut();
-            if let Some(group) = me.group().filter(|group| leadership::is_stuck_in_transfer(&group)) {
+            if let Some(group) = me.group().filter(|group| leadership::is_stuck_in_transfer(group)) {
                 let why = "a leader transfer failed";
                 tracing::warn!(shard = %me.shard_id(), why, "restarting the Raft instance to campaign");
                 me.stop_instance(&group, why, Vec::new()).await;

@@ -15,7 +15,6 @@ use crate::{
     cp::{Group, leadership},
     feed::{Subscription, check_majority},
     net::{
-        liveness::NodeLiveness,
         peers::{MessageKind, Outgoing},
         transport::Lane,
     },
@@ -168,15 +167,6 @@ impl CpReplica {
     }
 }
 
-impl CpReplica {
-    fn blocked_reason(&self) -> Option<String> {
-        let assignment = self.assignment();
-        let members: Vec<(NodeId, NodeLiveness)> =
-            assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
-        blocked_reason(&members)
-    }
-}
-
 /// Deducts the elapsed time from the request's timeout.
 fn with_remaining_timeout(context: RequestContext, start: Instant) -> RequestContext {
     RequestContext { timeout: context.timeout.saturating_sub(start.elapsed()), ..context }
@@ -269,7 +259,7 @@ impl Replicator for CpReplica {
     fn status(&self) -> ReplicaStatus {
         if let Some(group) = self.group() {
             let status = group.status();
-            let blocked_reason = if status.leader.is_none() { self.blocked_reason() } else { None };
+            let blocked_reason = if status.leader.is_none() { blocked_reason(&self.members()) } else { None };
             return ReplicaStatus { blocked_reason, ..status };
         }
         let saved = self.hibernated_state();

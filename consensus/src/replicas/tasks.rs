@@ -149,10 +149,7 @@ impl ReplicaRegistry {
     fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
         let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
         if is_due {
-            let assignment = replica.assignment();
-            let members: Vec<(NodeId, NodeLiveness)> =
-                assignment.config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
-            let is_mine = wakes_for_expiry(replica.last_known_leader(), &members, self.context.me());
+            let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), self.context.me());
             let waker = replica.waker();
             return match waker {
                 Waker::Here(mode) if is_mine => Some(mode),

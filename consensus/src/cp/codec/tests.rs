@@ -1,11 +1,8 @@
 //! Round-trip, golden-byte and fuzz tests of the Raft codecs.
 
 use super::{message::*, raft::*, snapshot::*};
-use crate::{
-    codec::{DecodeError, FORMAT, Reader, begin, put_bytes, put_option},
-    cp::types::{Entry, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote},
-};
-use bytes::{BufMut, Bytes, BytesMut};
+use crate::cp::types::{Entry, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Types, Vote};
+use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 use kvorum_storage::{
     command::{Command, Proposal},

@@ -64,10 +64,10 @@ impl CpReplica {
         let live: Vec<ReplicaId> = live.into_iter().map(|voter| voter.replica).collect();
         let skipped = skipped.into_iter().map(|voter| voter.replica).collect();
         hibernate::pause_raft(&group);
-        let rpc_timeout = self.context.timing.election_min;
+        let (request, rpc_timeout) = (HibernateRequest { term, index }, self.context.timing.election_min);
         let agreed = tokio::select! {
             biased;
-            agreed = hibernate::request_hibernate(&group, HibernateRequest { term, index }, &live, rpc_timeout) => agreed,
+            agreed = hibernate::request_hibernate(&group, request, &live, rpc_timeout) => agreed,
             // Do not make a new request wait for unresponsive followers.
             () = self.gate.wait_for_waiter() => Err(StayAwakeReason::RequestArrived),
         };
@@ -86,12 +86,12 @@ impl CpReplica {
     }
 
     async fn hibernate_inputs(&self, group: &Group) -> HibernateInputs {
-        let collect = || hibernate::hibernate_inputs(&group, |node| self.context.liveness.is_lost(node));
+        let collect = || hibernate::hibernate_inputs(group, |node| self.context.liveness.is_lost(node));
         let inputs = collect();
         if may_hibernate(&inputs) != Err(StayAwakeReason::NotFlushed) {
             return inputs;
         }
-        hibernate::refresh_flushed(&group).await;
+        hibernate::refresh_flushed(group).await;
         collect()
     }
 
@@ -100,7 +100,7 @@ impl CpReplica {
         if self.gate.has_waiters() {
             return Err(StayAwakeReason::RequestArrived);
         }
-        let now = hibernate::hibernate_inputs(&group, |node| self.context.liveness.is_lost(node));
+        let now = hibernate::hibernate_inputs(group, |node| self.context.liveness.is_lost(node));
         if now.leader_term != before.leader_term {
             return Err(StayAwakeReason::NotLeading);
         }

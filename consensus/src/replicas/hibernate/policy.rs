@@ -155,6 +155,7 @@ pub fn blocked_reason(members: &[(NodeId, NodeLiveness)]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cp::hibernate::Voter;
     use tokio::time::Instant;
 
     const ME: NodeId = NodeId(1);

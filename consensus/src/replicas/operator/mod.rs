@@ -182,14 +182,14 @@ impl CpReplica {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
                 let is_lost = |node| self.context.liveness.is_lost(node);
-                maintenance::purge_log_for_new_replica(&group, is_lost).await?;
-                Ok(membership::add_learner(&group, member, precondition, STEP_TIMEOUT).await?)
+                maintenance::purge_log_for_new_replica(group, is_lost).await?;
+                Ok(membership::add_learner(group, member, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::RemoveLearner(learner), _) => {
-                Ok(membership::remove_learner(&group, learner, precondition, STEP_TIMEOUT).await?)
+                Ok(membership::remove_learner(group, learner, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::ChangeVoters(voters), _) => {
-                Ok(membership::change_voters(&group, &voters, precondition, STEP_TIMEOUT).await?)
+                Ok(membership::change_voters(group, &voters, precondition, STEP_TIMEOUT).await?)
             }
             (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
                 true => Ok(()),
@@ -198,7 +198,7 @@ impl CpReplica {
             (OperatorStep::TransferLeader(node), _) => {
                 let transferee = self.assignment().config.replica_on(node);
                 let transferee = transferee.ok_or(StepBlocked::NoReplica(node))?;
-                match leadership::transfer_leader_to(&group, transferee).await {
+                match leadership::transfer_leader_to(group, transferee).await {
                     true => Ok(()),
                     false => Err(StepBlocked::NotReady(node)),
                 }
@@ -209,9 +209,7 @@ impl CpReplica {
 
     /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
     fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), StepBlocked> {
-        let members: Vec<_> =
-            self.assignment().config.holders().map(|node| (node, self.context.liveness.of(node))).collect();
-        let is_mine = wakes_for_expiry(self.last_known_leader(), &members, self.context.me());
+        let is_mine = wakes_for_expiry(self.last_known_leader(), &self.members(), self.context.me());
         if let (true, Waker::Here(mode)) = (is_mine, self.waker()) {
             self.spawn_wake(mode);
             return Ok(());
