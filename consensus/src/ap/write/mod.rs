@@ -1,4 +1,4 @@
-//! The AP write path: the coordinator, dot allocation and quorum acknowledgements.
+//! The AP write path: the coordinator and quorum acknowledgements.
 
 mod ack_tracker;
 pub(crate) mod coordinator;
