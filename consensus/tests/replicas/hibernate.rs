@@ -94,7 +94,8 @@ async fn waiting_request_aborts_hibernation() {
             written = &mut writing => break written.unwrap(),
             () = sleep(Duration::from_millis(1)) => {
                 // A restarted Raft instance would have no quorum acknowledgement yet.
-                assert!(cluster.status(leader, SHARD).staleness.is_some(), "it hibernated although a request was waiting");
+                let staleness = cluster.status(leader, SHARD).staleness;
+                assert!(staleness.is_some(), "it hibernated although a request was waiting");
             }
         }
     };
