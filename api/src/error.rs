@@ -54,7 +54,7 @@ pub struct LeaderHint {
 /// A request that was rejected before execution.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refused {
-    /// A malformed request; `field` says where.
+    /// A malformed request; `field` names the invalid part.
     #[error("{field}: {problem}")]
     Malformed {
         /// The field at fault.

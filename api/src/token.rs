@@ -6,7 +6,7 @@
 //!   version 2, AP, per shard: id (8) │ incarnation (4) │ vector
 //! ```
 //!
-//! **Invariant.** Merging two tokens covers what either covers. A token says nothing about another keyspace, and a
+//! **Invariant.** Merging two tokens covers what either covers. A token implies nothing about another keyspace, and a
 //! shard's position means something only in its incarnation.
 
 use crate::{

@@ -12,7 +12,7 @@
 //!
 //! **Invariant.** Joining is set union: commutative, associative and idempotent. Equal sets have identical encodings.
 //!
-//! A vector says nothing about what was written. A replica *covers* a dot if it holds that entry or a newer one for the
+//! A vector does not record what was written. A replica *covers* a dot if it holds that entry or a newer one for the
 //! key.
 
 use crate::ids::{Actor, NodeId, StartCount};

@@ -30,7 +30,7 @@ pub use crate::watch::relay::ShardRelay;
 pub struct Header {
     /// The keyspace's name.
     pub keyspace: Arc<str>,
-    /// Its number, which tells it from a dropped keyspace of that name.
+    /// Its number, which distinguishes it from a dropped keyspace of that name.
     pub keyspace_id: KeyspaceId,
     /// The highest stamp in the request.
     pub stamp: Stamp,

@@ -18,7 +18,7 @@ pub enum Transport {
 #[non_exhaustive]
 pub enum Routing {
     /// Each request goes to a node that can serve it. If none of those can be reached at its advertised address,
-    /// another node is asked to forward it.
+    /// another node forwards it.
     #[default]
     Auto,
     /// Each request goes to a node that can serve it, and is never forwarded.
@@ -30,7 +30,7 @@ pub enum Routing {
 /// How a [`crate::Client`] behaves. Start from [`Options::default`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Total time of one call over all its attempts, unless the call says otherwise. For a scan: the time to its first
+    /// Total time of one call over all its attempts, unless the call overrides it. For a scan: the time to its first
     /// message, and the longest silence after it.
     pub timeout: Duration,
     /// Timeout of one attempt, also sent as the request's deadline. After it the request goes to another node (a write

@@ -1,7 +1,6 @@
 //! The node's hard state: HLC bound, boot history, peer boot ids and fenced nodes.
 //!
-//! Kept as the newest [`Mark::Note`](kvorum_storage::journal::Mark) of
-//! [`NODE_GROUP`](kvorum_storage::journal::NODE_GROUP). Version 4, integers big-endian:
+//! Kept as the newest [`MetaRecord::NodeState`] of [`NODE_GROUP`]. Version 4, integers big-endian:
 //!
 //! ```text
 //!   version 4 (1) │ bound of the clock (8) │ peers (2) │ per peer: node, start count, boot nonce, last synced (8 each)
@@ -182,7 +181,7 @@ pub struct HardStateWriter {
     durable_erased_serial: AtomicU64,
     /// The nodes that this node has fenced off, or is about to.
     fenced_nodes: parking_lot::Mutex<FencedNodes>,
-    /// The revision of [`Peers::lives`] up to which the state is durable.
+    /// The revision of [`Peers::boots`] up to which the state is durable.
     revision: watch::Sender<u64>,
     wake: Arc<Notify>,
 }

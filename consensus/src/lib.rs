@@ -6,11 +6,12 @@
 //! - `ap`: leaderless replication with quorums and anti-entropy.
 //! - `metadata`: the cluster map and the service that changes it.
 //! - `recovery`: unsafe recovery after the loss of a majority.
+//! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! Imports point one way: `node`, then `recovery` and `replicas`, then `cp`, `ap` and `metadata`, then `context`,
-//! `net`, `clock` and the other shared modules. The tidy test checks this.
+//! Imports point one way: `node`, then `recovery` and `replicas`, then `cp`, `ap`, `metadata` and `hard_state`, then
+//! `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
 //!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].

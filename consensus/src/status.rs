@@ -28,7 +28,7 @@ pub struct NodeStatus {
 pub struct PeerStatus {
     /// Its id.
     pub node: NodeId,
-    /// Its highest start count seen; `None` if this node has never heard from it.
+    /// Its highest start count seen; `None` if this node has never had contact with it.
     pub start: Option<StartCount>,
     /// Time since its last message.
     pub heard_ago: Option<Duration>,

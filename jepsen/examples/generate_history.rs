@@ -1,7 +1,7 @@
 //! Writes a synthetic linearizable register history to a file: 8 clients, 100 keys and by default 100,000 operations.
 //!
 //! ```text
-//!   cargo run -p kvorum-jepsen --example invent_history -- FILE [OPERATIONS [SWAPS_PERCENT]]
+//!   cargo run -p kvorum-jepsen --example generate_history -- FILE [OPERATIONS [SWAPS_PERCENT]]
 //! ```
 
 use anyhow::{Context, Result};

@@ -4,13 +4,14 @@
 //!   main ──▶ config ──▶ run ──▶ startup · server ─┬─ datadir · peer ──▶ consensus::Node
 //!                                                 ├─ grpc           client and admin services
 //!                                                 ├─ frontend       admission, routing, dispatch
+//!                                                 ├─ watch · query  change streams, aggregates, mirrors
 //!                                                 ├─ observability  /metrics /healthz /readyz
 //!                                                 └─ gossip         advisory liveness
 //! ```
 //!
 //! Start reading at `run`.
 //!
-//! **Invariant.** Every error returned to a client says whether the write may have been applied.
+//! **Invariant.** Every error returned to a client states whether the write may have been applied.
 //!
 //! This crate only wires, converts and serves; the semantics of writes and read levels are in `consensus` and
 //! `storage`.

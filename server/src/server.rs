@@ -69,7 +69,7 @@ impl Server {
     /// Opens storage, starts the node and builds the routing table. The caller starts the listeners.
     ///
     /// # Errors
-    /// A message that says what to correct.
+    /// A message that states what to correct.
     pub async fn build(
         config: Config,
         directory: &DataDirectory,

@@ -4,7 +4,7 @@
 //!   cp_shard   the Raft state machine: apply(position, commands) makes every write
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
-//!   engine     the ordered key-value store: rocks │ mem
+//!   engine     the ordered key-value store: rocks or mem, and a write buffer in front of either
 //!   changelog  each shard's changes in order; readers keep their own position
 //! ```
 //!

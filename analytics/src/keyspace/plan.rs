@@ -54,7 +54,7 @@ pub struct Plan {
     options: CompileOptions,
     columns: Vec<PlanColumn>,
     selected: Vec<usize>,
-    /// The last result of [`Plan::bind`]: all shards of a node usually ask for the same types.
+    /// The last result of [`Plan::bind`]: all shards of a node usually request the same types.
     bound: Mutex<Option<Arc<BoundQuery>>>,
 }
 

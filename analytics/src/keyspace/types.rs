@@ -65,7 +65,7 @@ impl TypeCounts {
         TypeCounts { integers, floats, booleans, timestamps, texts, others, nulls, numeric_texts, float_texts, codes }
     }
 
-    /// The counts of `texts` strings, of which `count` tells how many lie in each of [`TextClasses`].
+    /// The counts of `texts` strings, of which `count` returns how many lie in each of [`TextClasses`].
     pub(crate) fn of_texts(texts: u64, classes: &TextClasses, count: impl Fn(&Selection) -> u64) -> TypeCounts {
         let [timestamps, numeric_texts, float_texts, codes] =
             classes.each_ref().map(|it| it.as_ref().map_or(0, &count));

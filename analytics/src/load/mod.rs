@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   reader ─▶ dictionaries of cells ─▶ types, from all rows ─▶ Dataset ─▶ run a statement
-//!   keyspace rows ─▶ cells (`keyed`) ─▶ store
+//!   keyspace rows ─▶ cells (`key_value`) ─▶ store
 //! ```
 //!
 //! **Invariant.** An inferred type fits every cell of its column. A cell that does not parse as its declared type

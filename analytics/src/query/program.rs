@@ -1,7 +1,7 @@
 //! Program: a compiled statement, in the three steps in which it runs.
 //!
 //! ```text
-//!   chunks ─prepare─▶ chunks with computed columns ─kernel─▶ Partial ─finish─▶ having, order, limit ─▶ Answer
+//!   chunks ─prepare─▶ chunks with computed columns ─kernel─▶ Partial ─finish─▶ having, order, limit ─▶ ResultSet
 //! ```
 //!
 //! The first two steps run next to the data; partials merge before the last. A query without aggregates makes each
@@ -152,7 +152,7 @@ impl Program {
         self.order.iter().zip(one.iter().zip(other)).map(order).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
     }
 
-    /// The result, from the merged partial of all rows. Rows that the order does not tell apart ascend by group.
+    /// The result, from the merged partial of all rows. Rows that tie in the order ascend by group.
     ///
     /// # Errors
     /// An expression fails for one of the groups.

@@ -97,7 +97,7 @@ impl Collector<'_> {
     }
 }
 
-/// The context of each operand of `syntax`, which itself stands in `outer`.
+/// The context of each operand of `syntax`, whose own context is `outer`.
 fn contexts(syntax: &Syntax, operands: &[&Syntax], outer: Context) -> Vec<Context> {
     use BinaryOperator::{And, Eq, Gt, GtEq, Lt, LtEq, NotEq, Or, StringConcat};
     let like_literals = |among: &[&Syntax], default| among.iter().find_map(|it| literal_context(it)).unwrap_or(default);

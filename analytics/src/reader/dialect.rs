@@ -188,7 +188,7 @@ fn first_row(buffer: &mut Buffer, delimiter: u8, is_data: bool) -> Result<(u64, 
     }
 }
 
-/// Names unnamed columns by their position. With a header, [`is_unnamed`] tells them from the others.
+/// Names unnamed columns by their position. With a header, [`is_unnamed`] distinguishes them from the others.
 fn name_columns(columns: &mut [String], no_header: bool) -> Result<(), LoadError> {
     let mut seen = BTreeSet::new();
     for (position, name) in (1..).zip(columns) {

@@ -50,7 +50,7 @@ const DATE_FORMATS: [&str; 12] = [
 ];
 const UNPADDED_ISO: Readings = 1 << FIRST_DATE;
 
-/// What programs write for null. In a column of another type they are null, unless `--null` says otherwise.
+/// What programs write for null. In a column of another type they are null, unless `--null` overrides it.
 pub const NULL_MARKERS: [&str; 13] =
     ["NA", "\\N", "NULL", "null", "N/A", "n/a", "#N/A", "na", "Null", "None", "NaN", "nan", "-"];
 
@@ -216,7 +216,7 @@ impl Profile {
         for (reading, kind) in [(BOOL, ValueType::Bool), (ISO, ValueType::Timestamp)] {
             fits |= Readings::from(self.fits & reading != 0 && cells::read(kind, cell).is_some()) * reading;
         }
-        // An ISO timestamp fits no other known format, but may stand among dates like 2024-1-6.
+        // An ISO timestamp fits no other known format, but may appear among dates like 2024-1-6.
         let dates = if fits & ISO != 0 { self.fits & GIVEN_DATE } else { self.fits };
         fits |= if fits & ISO != 0 { UNPADDED_ISO } else { 0 };
         for (reading, format) in self.date_formats(dates) {

@@ -104,7 +104,7 @@ pub struct Entry {
     pub values: Vec<Bytes>,
     /// The entry's version.
     pub version: Version,
-    /// In the shard's logged time, Unix milliseconds. The entry lives at least until then.
+    /// In the shard's logged time, Unix milliseconds. The entry is kept at least until then.
     pub expires_ms: Option<u64>,
 }
 

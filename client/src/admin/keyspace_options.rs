@@ -161,7 +161,7 @@ impl Admin {
         Ok(reply.keyspaces.into_iter().map(read).collect())
     }
 
-    /// The row cache of every node, asked all at once. An unreachable node is in the list with its failure.
+    /// The row cache of every node, queried concurrently. An unreachable node is in the list with its failure.
     pub async fn row_cache_stats(&self) -> Vec<Result<RowCacheStats, Failure>> {
         let send = async |channel, budget| {
             KeyspacesClient::new(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await

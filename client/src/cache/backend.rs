@@ -78,7 +78,7 @@ impl Record {
 pub enum Stored {
     /// The write was the key's newest at some moment during the call, with this version. The cache may keep its value.
     Newest(Option<Version>),
-    /// It may have lost against an earlier write, as under last-writer-wins. Only a load tells what the key holds.
+    /// It may have lost against an earlier write, as under last-writer-wins. Only a load shows what the key holds.
     Unordered,
 }
 
@@ -99,7 +99,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// `mark` asks for an [`Invalidation::Progress`] of the moment it is called, and must not block; a mark may be
+    /// `mark` requests an [`Invalidation::Progress`] of the moment it is called, and must not block; a mark may be
     /// lost. When `events` ends, the cache drops its entries and subscribes again.
     pub fn new(events: impl Stream<Item = Invalidation> + Send + 'static, mark: impl FnMut() + Send + 'static) -> Self {
         Subscription { events: events.boxed(), mark: Box::new(mark) }

@@ -19,7 +19,7 @@ pub enum CacheError {
         /// What is wrong.
         problem: &'static str,
     },
-    /// A read level other than `bounded` was asked of the cache.
+    /// A read level other than `bounded` was requested from the cache.
     #[error("a cache serves bounded reads only: for level {0}, read the keyspace directly")]
     Level(ReadLevel),
     /// A reply that may be stale was offered as a fill.

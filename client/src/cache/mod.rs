@@ -108,7 +108,7 @@ pub struct Stats {
     pub loads: u64,
     /// Loads that failed.
     pub failed_loads: u64,
-    /// Loads that no reader asked for.
+    /// Loads that no reader requested.
     pub refreshes: u64,
     /// Entries that were removed because their key was written.
     pub invalidations: u64,

@@ -19,7 +19,7 @@ pub type NearCache = Cache<KeyspaceBackend>;
 /// A keyspace, or its keys with one prefix, as a [`Backend`].
 #[derive(Debug)]
 pub struct KeyspaceBackend {
-    /// Puts, deletes and gets are the same calls in both modes; the map says which mode it is.
+    /// Puts, deletes and gets are the same calls in both modes; the mode comes from the map.
     keyspace: Keyspace<Cp>,
     prefix: Bytes,
     write_timeout: Duration,

@@ -21,7 +21,7 @@ pub(super) struct Shared<B> {
 /// An acknowledged write whose value can still be cached.
 pub(super) struct Written {
     fill: Fill,
-    /// `None` = only a load tells what the key holds.
+    /// `None` = only a load shows what the key holds.
     record: Option<Record>,
     pub(super) was_hot: bool,
 }

@@ -126,7 +126,7 @@ async fn open(strategy: Strategy) -> (Scripted, Cache<Scripted>) {
     open_with(CacheOptions::new(strategy, BOUND)).await
 }
 
-/// Write-behind that flushes only when asked.
+/// Write-behind that flushes only on request.
 fn manual() -> WriteBehind {
     WriteBehind::default().flush_interval(Duration::from_secs(3_600))
 }

@@ -35,7 +35,7 @@ pub struct FailedWrite {
     pub value: Option<Bytes>,
     /// Its time to live.
     pub ttl: Option<Duration>,
-    /// Why it failed; its effect says whether it may have been stored.
+    /// Why it failed; its effect states whether it may have been stored.
     pub error: BackendError,
     /// Whether the cache has accepted a later write of the key. Repeating this one would overwrite that.
     pub is_superseded: bool,

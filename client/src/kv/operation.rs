@@ -53,7 +53,7 @@ impl Put {
         Put(proto::Put { key: key.into_bytes(), value: value.into_bytes(), ..proto::Put::default() })
     }
 
-    /// Sets the time to live: the entry lives at least this long. The minimum is 1 ms.
+    /// Sets the time to live: the entry is kept at least this long. The minimum is 1 ms.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));

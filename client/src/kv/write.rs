@@ -103,7 +103,7 @@ impl<O> Write<O> {
 }
 
 impl<M> Write<Put, M> {
-    /// Sets the time to live: the entry lives at least this long.
+    /// Sets the time to live: the entry is kept at least this long.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.map(|put| put.ttl(ttl))
     }

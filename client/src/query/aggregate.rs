@@ -25,7 +25,7 @@ pub enum Executor {
     /// The one that is expected to be fastest.
     #[default]
     Auto,
-    /// The GPU. Where that fails the CPU answers, and [`ShardReport::fallbacks`] says why.
+    /// The GPU. Where that fails the CPU answers, and [`ShardReport::fallbacks`] gives the reason.
     Cuda,
     /// The CPU.
     Cpu,

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub struct Aggregated {
     /// The names of the group columns, then those of the aggregates.
     pub columns: Vec<String>,
-    /// One row for each group, in the order that was asked for, else ascending by group; null comes last.
+    /// One row for each group, in the requested order, else ascending by group; null comes last.
     pub rows: Vec<Vec<Value>>,
     /// The medians, quantiles and distinct counts that are estimates, because exact ones exceeded the nodes' memory
     /// limit for queries.

@@ -154,7 +154,7 @@ impl<Q: QueryRequest> QueryCall<Q> {
     pub(super) async fn collect(mut self) -> Result<(Vec<Q::Reply>, Address), Failure> {
         let started = Instant::now();
         let Some(deadline) = self.deadline else { return self.collect_with_restarts(started).await };
-        // A little later than the other timers, whose errors say more.
+        // A little later than the other timers, whose errors are more specific.
         let outcome = timeout_at(deadline + Duration::from_millis(100), self.collect_with_restarts(started)).await;
         let message = format!("the query did not finish within {:?}: raise its timeout", self.reading.timeout);
         match outcome {

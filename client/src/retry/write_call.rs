@@ -5,7 +5,7 @@
 //!                       └─▶ UnknownWrite { call }        retry() keeps the id
 //! ```
 //!
-//! **Invariant.** The ticket lives as long as the write may be retried: first in the future, then in the handle.
+//! **Invariant.** The ticket is held as long as the write may be retried: first in the future, then in the handle.
 
 use super::{
     inflight::{OUTCOMES_AHEAD_LIMIT, OUTCOMES_AHEAD_MAX, Ticket, WindowFull},

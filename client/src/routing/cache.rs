@@ -80,7 +80,7 @@ impl RoutingCache {
         }
     }
 
-    /// As [`RoutingCache::aim`], and assigns the write's ticket to the shard.
+    /// As [`RoutingCache::route`], and assigns the write's ticket to the shard.
     pub(crate) fn route_write(&self, keyspace: &Arc<str>, target: &Target, ticket: &Ticket) -> Option<ShardRoute> {
         let known = self.known.lock();
         let route = find_route(&known, keyspace, target);

@@ -48,7 +48,7 @@ pub(super) struct Follower {
     /// After the last update that was handed on; `None` before the first.
     pub(super) position: Option<proto::ShardPosition>,
     subscription: Option<Subscription>,
-    /// The node whose subscription failed last, which is asked after the others.
+    /// The node whose subscription failed last, which is tried after the others.
     avoid: Option<Address>,
     marks: watch::Receiver<u64>,
 }
@@ -87,7 +87,7 @@ impl Follower {
     }
 
     /// Finds a replica that continues from the position, and returns its first update. With `wait_for_all`, a position
-    /// counts as truncated only once every replica has said so or the timeout has passed.
+    /// counts as truncated only once every replica has reported it or the timeout has passed.
     pub(super) async fn subscribe(&mut self, wait_for_all: bool) -> Result<proto::ShardUpdate, Interruption> {
         let shared = self.shared.clone();
         let (inner, name, target) =
@@ -117,7 +117,7 @@ impl Follower {
                     Err(Interruption::Unavailable(failure)) => {
                         inner.pool.record_failure(&address, &failure, request);
                         inner.pool.reset_handshake(&address);
-                        // What a replica says explains more than a node that is down or holds none.
+                        // A replica's error is more useful than that of a node that is down or holds no replica.
                         let is_vague = failure.breaker_failure().is_some() || failure.is(crate::failure::NOT_LEADER);
                         reason = reason.filter(|_| is_vague).or(Some(*failure));
                     }

@@ -138,7 +138,7 @@ pub enum Image {
     Absent,
     /// The change was replayed from the changelog, and the keyspace's `changes` setting does not keep this side.
     NotKept,
-    /// The watch did not ask for it.
+    /// The watch did not request it.
     NotRequested,
 }
 

@@ -72,7 +72,7 @@ pub struct Marker {
 }
 
 impl Marker {
-    /// Asks for an [`Event::Progress`] of this moment or a later one. The stream must be polled for the mark to leave.
+    /// Requests an [`Event::Progress`] of this moment or a later one. The stream must be polled for the mark to leave.
     /// Each mark costs a read index in every shard (AP: a round to all replicas) and keeps the shards awake. A mark
     /// that cannot be confirmed is dropped, so repeat it while you wait.
     pub fn mark(&self) {
@@ -147,7 +147,7 @@ impl WatchStream {
         while let Some((shard, (follower, first, was_trimmed))) = opened.next().await {
             let position = match first {
                 Ok(first) => position_of(first.position.as_ref())?,
-                // The oldest cursor must skip the gap in every shard, so the others are still asked.
+                // The oldest cursor must skip the gap in every shard, so the others are still queried.
                 Err(Interruption::Truncated(oldest)) => {
                     truncated = truncated.or(Some(self.cursor.scope.shards[shard].id));
                     position_of(Some(&oldest))?

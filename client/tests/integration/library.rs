@@ -46,7 +46,7 @@ async fn every_operation_returns_a_receipt() {
     assert_eq!(scan.receipts().len(), 1);
     assert_eq!(&scan.next().await.unwrap().unwrap().key[..], b"c");
     assert!(scan.next().await.unwrap().is_none());
-    // A scan lives as long as its reader: a deadline on the wire would end the stream half way.
+    // A scan lasts as long as its reader: a deadline on the wire would end the stream half way.
     let seen = fake.world.lock().seen.clone();
     assert!(
         seen.iter().all(|seen| seen.deadline_sent == (seen.method != "scan")),

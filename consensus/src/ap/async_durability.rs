@@ -1,8 +1,8 @@
 //! Interval durability: writes are acknowledged before fsync, and a replica is repaired after an unclean shutdown.
 //!
 //! Each boot persists a start marker, and a clean-shutdown marker when it stops. A boot that finds no shutdown marker
-//! may have lost acknowledged writes. It asks every other replica for a full repair, and until these finish it neither
-//! coordinates nor counts towards a quorum.
+//! may have lost acknowledged writes. It requests a full repair from every other replica, and until these finish it
+//! neither coordinates nor counts towards a quorum.
 //!
 //! Peers assume that it still has what it acknowledged, and would hand it the dots of writes it lost. So a version
 //! vector handover names the boot it was repaired against, and an unrepaired replica rejects handovers for any other
@@ -116,7 +116,7 @@ impl RestartRecovery {
         }
     }
 
-    /// Asks each live peer for a full repair, repeatedly until it has completed one.
+    /// Requests a full repair from each live peer, repeatedly until it has completed one.
     pub(super) fn request_repairs(self: &Arc<Self>) {
         let abandoned = self.abandoned();
         let mut others = self.core.others().into_iter();

@@ -1,4 +1,4 @@
-//! Keeps the changelog of an AP replica as its keyspace asks, and within the node's retention limits.
+//! Keeps the changelog of an AP replica as configured for its keyspace, and within the node's retention limits.
 
 use super::replica_core::ReplicaCore;
 use crate::{config::ShardConfig, metadata::ReplicaState};

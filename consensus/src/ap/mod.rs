@@ -4,7 +4,7 @@
 //! - `read`: local reads, and quorum reads with read repair.
 //! - `repair`: hinted handoff, anti-entropy and tombstone garbage collection.
 //! - `membership`: bootstrap of new replicas, and joint quorums.
-//! - `async_durability`: acknowledging before fsync, for keyspaces that ask for it.
+//! - `async_durability`: acknowledging before fsync, for keyspaces that enable it.
 //! - `handler`, `codec`: inbound RPCs and their wire format.
 //!
 //! [`ApReplica`] owns these parts, which share a `ReplicaCore`; `startup` replays the log. The design is in

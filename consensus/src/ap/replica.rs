@@ -175,7 +175,7 @@ impl ApReplica {
         self.reconfig.drive(metadata, map).await;
     }
 
-    /// Asks for the repairs that this replica needs, and starts those that its peers need.
+    /// Requests the repairs that this replica needs, and starts those that its peers need.
     pub(crate) fn run_repair_round(&self) {
         self.restart.request_repairs();
         self.repairer.start_rounds();

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The **ceiling** is an upper bound persisted ahead of time. The next boot starts above it, so it never repeats a
-//! stamp, whatever its physical clock says. A background task persists a new bound and calls [`Hlc::extend`] long
+//! stamp, regardless of its physical clock. A background task persists a new bound and calls [`Hlc::extend`] long
 //! before the old one is reached. If that stalls, the clock advances in counter steps and stops at the ceiling. A
 //! stopped clock is harmless: such a stall costs the node its leadership, a failed disk poisons it, and CP versions
 //! increase on their own.

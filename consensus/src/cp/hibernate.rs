@@ -215,7 +215,7 @@ pub(crate) async fn resume_raft(group: &Group) {
     let _ = group.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
 }
 
-/// Asks each other replica in `voters` to hibernate. Returns the first rejection.
+/// Sends a hibernation request to each other replica in `voters`. Returns the first rejection.
 pub(crate) async fn request_hibernate(
     group: &Group,
     request: HibernateRequest,

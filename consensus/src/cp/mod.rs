@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   write ─▶ queue ─▶ proposer ─▶ openraft ─▶ log_store ─▶ journal
-//!                     (batcher)      │  ▲
+//!                                    │  ▲
 //!                         network ◀──┘  └── handler     (other replicas, through the node's peers)
 //!                                    ▼
 //!                              state_machine ─▶ shard
-//!   read  ─▶ level ─▶ lease, read_index, staleness ─▶ shard
+//!   read  ─▶ lease, read_index, staleness ─▶ shard
 //! ```
 //!
 //! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `membership`,

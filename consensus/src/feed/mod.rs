@@ -73,7 +73,7 @@ impl Subscription {
         self.reader.next_seq()
     }
 
-    /// Where the replica stands now. After a read barrier, a subscriber that has read up to here satisfies its level.
+    /// The replica's current position. After a read barrier, a subscriber that has read up to here satisfies its level.
     #[must_use]
     pub fn head(&self) -> Point {
         self.reader.head()

@@ -93,7 +93,7 @@ pub enum IdentityCheck {
     Known(BootId),
     /// A new boot, or the first one seen. It must be persisted.
     NewBoot(BootId),
-    /// A new boot that has not shown its history. It is neither served nor recorded; the text asks for a handshake.
+    /// A new boot that has not shown its history. It is neither served nor recorded; the text requests a handshake.
     Unproven(String),
     /// The check failed; the text names the node.
     Refused(String),

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Payload, version 2, integers big-endian: `format = 2 (1) │ flags (1): 1 disk full, 2 poisoned │ groups (2) │ per
-//! group: group (8), replica (8), flags (1): 1 pristine │ per past_boots boot of the directory, oldest first, to the
+//! group: group (8), replica (8), flags (1): 1 pristine │ per past boot of the directory, oldest first, to the
 //! end: start count, boot nonce, last batch recovered (8 each)`. Request and response have the same format. The boot
 //! history proves the sender's identity (see `fencing`).
 //!

@@ -30,7 +30,7 @@ pub enum NodeLiveness {
     },
     /// It is silent, poisoned, or has just restarted.
     Lost,
-    /// This process has not run long enough to tell.
+    /// This process has not run long enough to decide.
     Unknown,
 }
 

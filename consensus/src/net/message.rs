@@ -18,7 +18,7 @@ pub enum MessageKind {
     Vote = 3,
     /// Raft PreVote.
     PreVote = 4,
-    /// Tells the receiver to campaign now.
+    /// Makes the receiver campaign now.
     TransferLeader = 5,
     /// Starts a snapshot transfer; carries the vote and the snapshot's metadata.
     SnapshotBegin = 6,
@@ -48,11 +48,11 @@ pub enum MessageKind {
     Read = 21,
     /// AP: requests the version vector.
     GetVector = 22,
-    /// AP: asks which of these range digests differ.
+    /// AP: finds which of these range digests differ.
     Digest = 23,
-    /// AP: asks which of these entries the replica lacks.
+    /// AP: finds which of these entries the replica lacks.
     Versions = 24,
-    /// AP, from a joining replica: asks to enter the joint quorum.
+    /// AP, from a joining replica: a request to enter the joint quorum.
     EnterJoint = 25,
     /// AP: rejects newly coordinated writes at or below a stamp from now on.
     GcFence = 26,

@@ -45,7 +45,7 @@ pub(super) struct PeerTable {
     pub(super) holders: BTreeSet<NodeId>,
     /// Ids below this were allocated. A non-member with such an id was removed.
     pub(super) next_node: NodeId,
-    /// Nodes that are permanently excluded, whatever the map says.
+    /// Nodes that are permanently excluded, regardless of the map.
     fenced: BTreeSet<NodeId>,
     /// The last boots of nodes that are not members now.
     departed: BTreeMap<NodeId, BootId>,
@@ -147,7 +147,7 @@ impl PeerTable {
             }
             IdentityCheck::NewBoot(boot) => {
                 peer.boot = Some(boot);
-                // The handshake of an earlier boot says nothing about this one.
+                // The handshake of an earlier boot proves nothing about this one.
                 peer.hello = None;
                 is_new = true;
             }
@@ -254,7 +254,7 @@ mod tests {
         assert!(matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Unknown(_))));
     }
 
-    /// Ids are never reused, so a removed node is told so and accepts it from a single peer.
+    /// Ids are never reused, so a removed node is notified and accepts the notice from a single peer.
     #[tokio::test(start_paused = true)]
     async fn removed_node_is_rejected_at_once() {
         let mut table = PeerTable::new(&nodes(&[2]), &BTreeMap::new());

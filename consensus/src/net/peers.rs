@@ -134,7 +134,7 @@ impl Peers {
         table.holders = holders;
     }
 
-    /// Permanently fences off these nodes, whatever the map says: they are told that they were removed, and nothing is
+    /// Permanently fences off these nodes, regardless of the map: they are notified of their removal, and nothing is
     /// sent to them.
     pub fn fence(&self, lost: &BTreeSet<NodeId>) {
         self.table.lock().fence(lost);

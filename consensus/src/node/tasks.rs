@@ -4,7 +4,7 @@
 //!   note         250 ms   persists the HLC bound and the peers' boot ids
 //!   hello        250 ms   handshakes with new peers, then with each every 500 ms (liveness, clocks)
 //!   liveness     100 ms   reacts to peers going down or coming back
-//!   founding     250 ms   the first initial member bootstraps a new group
+//!   `founding`   250 ms   the first initial member bootstraps a new group
 //!   watch        100 ms   checks leader eligibility: poison, clock skew, overdue sync
 //!   fitness      100 ms   enables elections or transfers leadership accordingly
 //!   expiry       250 ms   leaders propose the expiry of due keys

@@ -16,7 +16,7 @@ pub struct NodeReport {
     pub nodes: BTreeSet<NodeId>,
     /// The revision of its map.
     pub revision: u64,
-    /// How long it has not heard from each node declared lost; at most its own uptime.
+    /// The time since its last contact with each node declared lost; at most its own uptime.
     pub unreachable_for: BTreeMap<NodeId, Duration>,
     /// The replicas it holds.
     pub replicas: Vec<ReplicaReport>,

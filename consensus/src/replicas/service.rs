@@ -106,7 +106,7 @@ impl CpReplica {
         self.wake(mode).await.map_err(|error| AcquireError::Stopped(error.to_string()))
     }
 
-    /// Asks the leader's node to wake the group first, since a follower alone could only wait.
+    /// Requests that the leader's node wake the group first, since a follower alone could only wait.
     async fn request_wake(&self, node: NodeId) {
         let Some(leader) = self.hibernated_state().leader else { return };
         let call = self.context.peers.call(Outgoing {

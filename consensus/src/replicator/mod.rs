@@ -213,9 +213,10 @@ pub trait Replicator: Send + Sync {
         context: RequestContext,
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>>;
 
-    /// Waits until the local rows satisfy `level`, on any replica: a CP follower asks the leader for a read index, an
-    /// AP replica asks the others for their version vectors. Afterwards a scan at `Local` or `One`, or a subscription
-    /// read up to its head, is as fresh as that level. An AP replica that needs repair fails within half a second.
+    /// Waits until the local rows satisfy `level`, on any replica: a CP follower queries the leader for a read index,
+    /// an AP replica queries the others for their version vectors. Afterwards a scan at `Local` or `One`, or a
+    /// subscription read up to its head, is as fresh as that level. An AP replica that needs repair fails within half a
+    /// second.
     fn read_barrier(&self, _level: ReadLevel, _context: RequestContext) -> BoxFuture<'_, Result<Receipt, ReadError>> {
         Box::pin(async { Err(no_feed(self.status().shard)) })
     }
@@ -225,7 +226,7 @@ pub trait Replicator: Send + Sync {
         Box::pin(async { Err(no_feed(self.status().shard)) })
     }
 
-    /// Checks that changes made elsewhere still reach this replica, as far as it can tell without sending anything.
+    /// Checks that changes made elsewhere still reach this replica, as far as is known without sending anything.
     ///
     /// # Errors
     /// `Stopped` if it has ended; `NoQuorum` if it seems cut off, which an election also causes for a moment.

@@ -87,7 +87,7 @@ async fn write_reaches_all_replicas_after_coordinator_crash() {
     cluster.wait_converged().await;
 }
 
-/// A failed acknowledgement changes only what the client is told; the write still spreads.
+/// A failed acknowledgement changes only the response to the client; the write still spreads.
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_write_has_unknown_effect_and_spreads() {
     let cluster = ApCluster::start_lww().await;

@@ -41,7 +41,7 @@ pub enum Mode {
     Absent,
 }
 
-/// One replica. All its state is durable, except where a crash step says otherwise.
+/// One replica. All its state is durable, except where a crash step discards it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     pub mode: Mode,

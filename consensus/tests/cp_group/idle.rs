@@ -59,7 +59,8 @@ impl Visit for Ticks {
 #[tokio::test(start_paused = true)]
 async fn replicas_do_not_tick_while_the_leader_is_active() {
     let ticks = Ticks::default();
-    // With a single dispatcher, tracing asks only the first thread to reach an event, which may belong to another test.
+    // With a single dispatcher, tracing consults only the first thread to reach an event, which may belong to another
+    // test.
     let _second = Dispatch::new(ticks.clone());
     let _guard = tracing::subscriber::set_default(ticks.clone());
     let mut cluster = GroupCluster::bootstrapped().await;

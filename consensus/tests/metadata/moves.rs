@@ -650,7 +650,7 @@ async fn change_spreads_at_once_after_long_loss_of_quorum() {
     assert_eq!(behind.map(|(id, _)| *id).collect::<Vec<_>>(), Vec::<u64>::new());
 }
 
-/// Even if the first node it asks is down.
+/// Even if the first node it queries is down.
 #[tokio::test(start_paused = true)]
 async fn removed_metadata_replica_learns_so_from_any_live_node() {
     let mut cluster = TestCluster::bootstrapped(Setup::Metadata(3)).await;

@@ -28,7 +28,7 @@ async fn joined_node_syncs_map_and_gets_shards() {
     cluster.saved_maps.insert(4, ClusterMap::clone(&cluster.nodes[&1].map()));
     let own = cluster.saved_maps[&4].nodes[&joined.node.unwrap()].clone();
     cluster.start_with_bootstrap(4, BootstrapConfig { nodes: vec![own], keyspaces: Vec::new() }).await;
-    // Handshakes tell the others that it is up.
+    // The others detect from handshakes that it is up.
     wait_until("node 1 has heard from the new node", || {
         cluster.nodes[&1].status().peers.iter().any(|peer| peer.node == NodeId(4) && peer.heard_ago.is_some())
     })

@@ -115,7 +115,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
     let name = match () {
         () if history.operations.is_empty() => "register",
         () if has("aggregate") => "aggregate",
-        // The operations do not say which mode a watch had, or that gets went through a cache.
+        // The operations do not record which mode a watch had, or that gets went through a cache.
         () if has("poll") || has("buffer") || has("flush") => return None,
         () if has("append") => "kv",
         () if has("generate") => "unique-ids",

@@ -175,7 +175,7 @@ impl Cluster {
     /// Acquires a fault lock on all of these nodes, or on none.
     ///
     /// # Errors
-    /// Says which node already has the fault.
+    /// Names the node that already has the fault.
     pub fn lock_fault(&mut self, numbers: &[u64], fault: FaultLock) -> Result<(), FaultError> {
         for number in numbers {
             self.node(*number).check_fault_lock(fault)?;

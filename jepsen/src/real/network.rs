@@ -176,7 +176,7 @@ pub trait Network: Send + Sync {
     fn stats(&self) -> NetworkStats;
 }
 
-/// Which network an experiment asks for.
+/// Which network an experiment requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum NetworkKind {
     /// Use namespaces if this machine allows it, otherwise proxies; the report gives the reason.
@@ -198,7 +198,7 @@ pub struct CreatedNetwork {
 /// Creates a network for nodes numbered from 1.
 ///
 /// # Errors
-/// The requested kind is unavailable. The message says what is missing.
+/// The requested kind is unavailable. The message states what is missing.
 pub async fn create(choice: NetworkKind, nodes: u64, seed: u64) -> Result<CreatedNetwork> {
     create_on(&Host::here(), choice, nodes, seed).await
 }

@@ -36,7 +36,7 @@ const LIBRARY: &str = "libkvorum_jepsen_shim.so";
 pub enum Preload {
     /// No fault needs the shim.
     NotWanted,
-    /// The shim is needed but unavailable. The message says why and what to do.
+    /// The shim is needed but unavailable. The message explains why and what to do.
     Missing(String),
     /// Preload this library.
     Library {

@@ -75,7 +75,7 @@ impl Recorder {
     fn put(&self, record: Record, sample: impl FnOnce(u64) -> Option<Sample>) -> u64 {
         let mut state = self.state.lock();
         let time_ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        // Simulated time stands still between events, and the checks need their order.
+        // Simulated time does not advance between events, and the checks need their order.
         let time_ns = state.records.last().map_or(time_ns, |last| time_ns.max(last.time_ns + 1));
         let record = Record { time_ns, ..record };
         if let Err(error) = writeln!(state.file, "{}", to_json(&record)) {

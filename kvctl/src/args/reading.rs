@@ -1,4 +1,4 @@
-//! The flags that say how a file is read, the same for `import`, `aggregate`, `query` and `correlate`.
+//! The flags that control how a file is read, the same for `import`, `aggregate`, `query` and `correlate`.
 
 use crate::exit::Usage;
 use clap::{Args, ValueEnum};

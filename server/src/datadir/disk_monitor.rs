@@ -2,7 +2,7 @@
 //! full.
 //!
 //! ```text
-//!   free ──── low_water ────────── ballast_low ───────── 0
+//!   free ──── low_water ─── min(low_water, ballast) ──── 0
 //!    normal       │  new data refused  │  ballast deleted: room for votes, deletes, compaction
 //! ```
 //!

@@ -28,7 +28,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
 
-/// Clients tell a slow query from a dead node by these.
+/// Clients distinguish a slow query from a dead node by these.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The only aggregate of a filtered scan, which computes none.

@@ -59,7 +59,7 @@ impl Skipped {
 pub struct Aggregated {
     /// The rows.
     pub answer: ResultSet,
-    /// The aggregates that come from sketches although exact ones were asked for.
+    /// The aggregates that come from sketches although exact ones were requested.
     pub estimates: Vec<String>,
     /// For each shard: its receipt, how it answered, and its live rows.
     pub shards: Vec<(Receipt, ShardStats, u64)>,

@@ -112,7 +112,7 @@ impl Prepared {
         let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, &task), &self.queries().runner);
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
         let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
-        // Any replica can prove any level with a read barrier, so this does not ask for the leader.
+        // Any replica can prove any level with a read barrier, so this does not need the leader.
         let replicator = self.facts.frontend.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
         let shard = LocalShard {
             id,
@@ -158,7 +158,7 @@ impl Prepared {
         wire::read_output(replies, shard, task, runner)
     }
 
-    /// The shards within the bounds, each with the replica to ask first.
+    /// The shards within the bounds, each with the replica to try first.
     pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
         let (keyspace, frontend) = (&self.entered.keyspace, &self.facts.frontend);
         let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };

@@ -1,4 +1,4 @@
-//! Replica choice: which node is asked first for each shard of a query.
+//! Replica choice: which node is tried first for each shard of a query.
 
 use kvorum_api::{NodeId, proto::QueryDistribution};
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@
 //!   snapshot ─▶ ready: apply changes, compact, hand out views ─▶ fell off the feed, or over budget ─▶ snapshot …
 //! ```
 //!
-//! One task owns the table. A query asks it for a view, which first applies every change the replica has by then.
+//! One task owns the table. A query requests a view from it, which first applies every change the replica has by then.
 //!
 //! **Invariant.** A view holds exactly the replica's live rows at its point. The mirror is never the only copy of
 //! anything, and it sends the replica no request that would keep it from hibernating.

@@ -14,7 +14,7 @@ use tokio::{
     time::sleep,
 };
 
-/// A replica is created some time after the map names it, so the map alone does not say when to look again.
+/// A replica is created some time after the map names it, so the map alone does not determine when to look again.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Mirrors {

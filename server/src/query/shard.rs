@@ -56,7 +56,7 @@ pub enum Job {
     },
 }
 
-/// What every shard of a query is asked.
+/// The request that every shard of a query receives.
 #[derive(Clone, Debug)]
 pub struct Task {
     /// The query.
@@ -108,7 +108,7 @@ pub struct ShardStats {
     pub fallbacks: Vec<String>,
     /// Time on the shard's node.
     pub elapsed: Duration,
-    /// How often the coordinator asked the shard.
+    /// How often the coordinator queried the shard.
     pub rounds: u32,
 }
 

@@ -51,7 +51,7 @@ pub struct Fold {
     /// Made by the first rows of a scan.
     batch: Option<Box<Batch>>,
     profile: Profile,
-    /// Fixed by the first rows. The coordinator asks again if they turn out to be wrong.
+    /// Fixed by the first rows. The coordinator repeats the request if they turn out to be wrong.
     kinds: Vec<ValueType>,
     limits: Limits,
     merger: Merger,

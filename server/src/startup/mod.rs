@@ -76,7 +76,7 @@ pub struct StartupInfo {
 /// Resolves the node's identity, joining a cluster if `--join` is given.
 ///
 /// # Errors
-/// A one-line message that says what to correct.
+/// A one-line message that states what to correct.
 pub async fn resolve(
     config: &Config,
     options: &Options,

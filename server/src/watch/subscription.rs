@@ -42,7 +42,7 @@ const WINDOW_BYTES_DEFAULT: u32 = 1 << 20;
 /// What an entry or an update costs a client in memory, besides keys and values.
 const ENTRY_BYTES: usize = 160;
 
-/// What the stream and the dispatcher tell a subscription.
+/// Signals from the stream and the dispatcher to a subscription.
 pub(super) struct Control {
     credit_bytes: AtomicI64,
     /// The newest progress mark that was not taken yet; 0 = none.

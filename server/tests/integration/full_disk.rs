@@ -107,7 +107,7 @@ async fn node_starts_on_full_disk_and_serves_reads_and_deletes() {
     assert_eq!(value(&node, "deleted").await, None);
     assert_eq!(node.log_count("trying a shorter one"), 3, "34 MiB, 17 MiB and 8.5 MiB are too many");
 
-    // With the ballast gone the node cannot start, and the error says why.
+    // With the ballast gone the node cannot start, and the error gives the reason.
     node.kill();
     let filler = disk.fill();
     node.start();

@@ -1,7 +1,7 @@
 //! Aggregates, filtered scans and columnar mirrors on real nodes, through the client library, plain gRPC and `kvctl`.
 //!
 //! The flights are the sample in `data/`, and the answers are DuckDB's, stored in `analytics/tests/flights`. If
-//! `KVORUM_FLIGHTS` names another flights file, DuckDB is asked anew (`KVORUM_PYTHON` names a Python that has it).
+//! `KVORUM_FLIGHTS` names another flights file, DuckDB is run again (`KVORUM_PYTHON` names a Python that has it).
 
 use crate::cluster;
 use crate::cluster::{
@@ -105,7 +105,7 @@ fn equals(value: &Value, expected: &Json, tolerance: f64) -> bool {
     }
 }
 
-/// Asks every question, under each distribution in turn. Returns the sources that answered.
+/// Runs every query, under each distribution in turn. Returns the sources that answered.
 async fn check_flights(client: &Client, questions: &[(Json, Json)]) -> BTreeSet<String> {
     let rules = [Distribution::Dynamic, Distribution::RoundRobin, Distribution::LoadBalanced, Distribution::Affinity];
     let mut sources = BTreeSet::new();

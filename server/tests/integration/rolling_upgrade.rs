@@ -126,7 +126,7 @@ async fn rolling_restart_loses_no_writes_and_fails_few() {
     drop(services);
 }
 
-/// With a command that restarts nothing, kvctl stops at the first node and says how to continue.
+/// With a command that restarts nothing, kvctl stops at the first node and prints how to continue.
 #[tokio::test]
 async fn rolling_restart_stops_at_a_node_that_does_not_restart() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;

@@ -1,7 +1,7 @@
 //! `kvctl query` and `import` against real nodes: a file and a keyspace give the same answers, and those are DuckDB's.
 //!
-//! `analytics/tests/flights/statements.json` holds what DuckDB 2.0.1 says about the sample in `data/`. If
-//! `KVORUM_FLIGHTS` names another flights file, DuckDB is asked anew (`KVORUM_PYTHON` names a Python that has it).
+//! `analytics/tests/flights/statements.json` holds the results of DuckDB 2.0.1 on the sample in `data/`. If
+//! `KVORUM_FLIGHTS` names another flights file, DuckDB is run again (`KVORUM_PYTHON` names a Python that has it).
 
 use crate::cluster::{
     Cluster,

@@ -3,7 +3,7 @@
 //! ```text
 //!   one replica      a b c d │ e f g h │ i j          next_range_digest(start, 4): its end and its digest
 //!   the other one    a b c d │ e   g h │ i j          digest(range): the same over its own rows
-//!                                 ▲ versions(range) on both sides say which rows differ
+//!                                 ▲ versions(range) on both sides shows which rows differ
 //! ```
 //!
 //! **Invariant.** Replicas that hold the same entries in a range compute the same digest. It includes tombstones and

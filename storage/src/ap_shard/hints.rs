@@ -178,7 +178,7 @@ impl ApShard {
         if batch.is_empty() { Ok(()) } else { self.write_peer(batch, replica, pending) }
     }
 
-    /// Requires a full repair with the peer, whatever its hints say.
+    /// Requires a full repair with the peer, regardless of its hints.
     ///
     /// # Errors
     /// An engine error, or `Installing`.

@@ -10,13 +10,14 @@
 //!                              ┌─────────────────────────────────────────────────────┐
 //!    reads ──▶ entry, scan ───▶│ data     rows, tombstones among them                │
 //!    repair ─▶ digests ───────▶│ meta     state: merged │ vector │ highest │ peers   │
-//!    peers ──▶ hints ─────────▶│          hint keys                                │
+//!    peers ──▶ hints ─────────▶│          hint keys                                  │
 //!                              └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! **Write path.** The coordinator assigns a version and a dot and logs a [`ApRecord`]; the other replicas log the same
-//! bytes. Durable records are merged here in log order: [`Entry::merge`] resolves the stored entry against the incoming
-//! one, and the dot joins the version vector. Replicas that merged the same records in any order hold the same rows.
+//! **Write path.** The coordinator assigns a version and a dot and logs an [`ApRecord`]; the other replicas log the
+//! same bytes. Durable records are merged here in log order: [`Entry::merge`] resolves the stored entry against the
+//! incoming one, and the dot joins the version vector. Replicas that merged the same records in any order hold the same
+//! rows.
 //!
 //! **Crash recovery.** The engine returns to its last flush, where rows and state agree because they are written in one
 //! batch. The log is replayed from `merged + 1`. It must retain everything after [`ApShard::flushed`], which also

@@ -31,7 +31,7 @@ pub struct ChangeBatch {
     pub changes: Vec<Change>,
     /// AP with last-writer-wins: the write behind each change. Otherwise empty.
     pub dots: Vec<Dot>,
-    /// Where the replica stood afterwards.
+    /// The replica's position afterwards.
     pub end: Point,
 }
 
@@ -52,7 +52,7 @@ pub struct Changes {
     pub first_seq: u64,
     /// The batches; empty if there was nothing new.
     pub batches: Vec<Arc<ChangeBatch>>,
-    /// Where the replica stood after the last of them.
+    /// The replica's position after the last of them.
     pub end: Point,
 }
 
@@ -216,7 +216,7 @@ impl RingReader {
         self.next_seq
     }
 
-    /// Where the replica stands now.
+    /// The replica's current position.
     #[must_use]
     pub fn head(&self) -> Point {
         self.ring.state.lock().head.clone()
@@ -230,7 +230,7 @@ impl RingReader {
 
     /// Waits until [`RingReader::has_more`]. Cancel-safe.
     pub async fn wait(&self) {
-        // The sender lives in the ring that this reader holds.
+        // The sender is owned by the ring that this reader holds.
         let _ = self.ring.tail.subscribe().wait_for(|tail| *tail > self.next_seq).await;
     }
 

@@ -12,7 +12,7 @@ use crate::{
 use kvorum_api::{LogPosition, VersionVector};
 use std::sync::Arc;
 
-/// Where a replica stands between two batches of changes.
+/// A replica's position between two batches of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Point {
     /// The seq of the next change. In CP it is the same on every replica. In AP it is local to one replica and one run

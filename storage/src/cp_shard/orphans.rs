@@ -12,7 +12,7 @@
 //! their whole keyspace. Idempotent, and durable with the engine's next flush.
 //!
 //! The caller decides from the cluster map what was dropped. A shard that still has a replica is removed by
-//! [`Shard::remove`](super::Shard::remove), which also blocks access to it.
+//! [`CpShard::remove`](super::CpShard::remove), which also blocks access to it.
 
 use crate::{
     engine::{Batch, ColumnFamily, Direction, Engine, KeyRange, View},

@@ -76,7 +76,7 @@ impl Scan {
     }
 
     /// The seq of the first change that these rows do not include. Continue from it with
-    /// [`Shard::changes`](super::Shard::changes).
+    /// [`CpShard::changes`](super::CpShard::changes).
     #[must_use]
     pub fn change_next_seq(&self) -> u64 {
         self.change_next_seq

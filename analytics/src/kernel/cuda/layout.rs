@@ -41,7 +41,7 @@ impl Signature {
     }
 }
 
-/// Where group state lives on the device.
+/// Where group state is stored on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupMemory {
     Registers,

@@ -52,7 +52,7 @@ pub struct Output {
 }
 
 impl Plan {
-    /// Plans a scan, or says what the device has no kernel for.
+    /// Plans a scan, or reports what the device has no kernel for.
     pub fn new(query: &Query, chunks: &[&Arc<Chunk>], has_compiler: bool) -> Result<Plan, Unsupported> {
         let shape = GroupLayout::new(query, chunks)?;
         if chunks.iter().map(|chunk| chunk.rows() as u64).sum::<u64>() > ROWS_MAX {

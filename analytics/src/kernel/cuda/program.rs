@@ -5,7 +5,7 @@
 //! ```
 //!
 //! **Invariant.** The arithmetic, group layout, overflow locations and set of supported queries are the same as those
-//! of [`super::source::Writer`].
+//! of [`super::source::KernelGenerator`].
 
 use super::{
     layout::{Layout, Signature, table_words},

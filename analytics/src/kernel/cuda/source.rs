@@ -1,8 +1,8 @@
 //! CUDA code generation: a kernel specialized for one query and one column layout.
 //!
 //! Blocks take tiles of 8,192 rows round-robin. Each thread handles one, two or four rows at a time, as registers
-//! allow: load, decode, filter (branch-free), compute the group, update its words. Group state lives in registers (one
-//! group), a shared-memory copy per warp (few), shared memory (more) or global memory (many).
+//! allow: load, decode, filter (branch-free), compute the group, update its words. Group state is kept in registers
+//! (one group), a shared-memory copy per warp (few), shared memory (more) or global memory (many).
 //!
 //! **Invariant.** The arithmetic matches [`Expr::value`]: three-valued logic, with overflows reported instead of
 //! wrapped. Fused multiply-add is disabled.

@@ -1,4 +1,4 @@
-//! Multi-key digest read: asks a replica in one message which of several keys differ.
+//! Multi-key digest read: finds in one message which of several keys differ on a replica.
 //!
 //! ```text
 //!   request    │ 1 │ epoch 8 │ keys and digests, as in `versions`; an absent key has digest 0 │

@@ -269,7 +269,7 @@ impl ReplicateResponse {
     }
 }
 
-/// Asks a replica to enter the joint quorum in `epoch`. Without `commit` it only reports whether it could.
+/// Requests that a replica enter the joint quorum in `epoch`. Without `commit` it only reports whether it could.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EnterJoint {
     pub(super) epoch: u64,
@@ -292,7 +292,7 @@ impl EnterJoint {
     }
 }
 
-/// Asks a replica to reject newly coordinated writes at or below `stamp`. Valid only in `epoch`.
+/// Requests that a replica reject newly coordinated writes at or below `stamp`. Valid only in `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GcFenceRequest {
     pub(super) epoch: u64,

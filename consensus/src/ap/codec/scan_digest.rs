@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes};
 use kvorum_api::PlacementRange;
 use kvorum_storage::EntryDigest;
 
-/// Asks whether a replica has the same rows in a range.
+/// Checks whether a replica has the same rows in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ScanDigestRequest {
     /// The sender's epoch. A receiver with an older map waits for it before responding.

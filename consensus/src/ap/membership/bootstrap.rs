@@ -2,7 +2,7 @@
 //!
 //! Adding a replica:
 //! - Once the map lists it, members send it all new writes and, one member at a time, their existing data.
-//! - It checks that enough members are ready, then asks them to enter the joint quorum.
+//! - It checks that enough members are ready, then requests that they enter the joint quorum.
 //! - It waits until it covers the version vectors they had at that point, and reports the operator done.
 //!
 //! Removing without a replacement: the replica stops coordinating, waits until all others cover its version vector, and
@@ -234,8 +234,8 @@ impl Reconfiguration {
         Ok(())
     }
 
-    /// Asks every current replica to enter the joint quorum, or (without `commit`) whether it could. Returns each one's
-    /// version vector or error.
+    /// Requests that every current replica enter the joint quorum, or (without `commit`) checks whether it could.
+    /// Returns each one's version vector or error.
     async fn request_enter_joint(
         &self,
         quorum: &JointQuorum,

@@ -55,7 +55,7 @@ async fn gather(
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
     let (quorum, mut is_joint) = (JointQuorum::of(&reads.core.config(), reads.core.id), reads.core.is_joint());
-    // Any key will do: the answer to a read carries the vector and says whether it counts.
+    // Any key will do: the answer to a read carries the vector and shows whether it counts.
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
     let mut answers = reads.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);

@@ -1,9 +1,10 @@
 //! Single-key reads on an AP shard: local reads, and quorum reads with read repair.
 //!
 //! - `one`: the local entry.
-//! - `session`: the local entry if the local version vector covers the session; otherwise peers are asked until
+//! - `session`: the local entry if the local version vector covers the session; otherwise peers are queried until
 //!   together they do.
-//! - `quorum`, `all`, `bounded`: asks the peers, picks the newest entry and repairs stale responders before returning.
+//! - `quorum`, `all`, `bounded`: queries the peers, picks the newest entry and repairs stale responders before
+//!   returning.
 //!
 //! The request carries the local digest, so a peer with the same entry does not send the value.
 //!

@@ -145,7 +145,7 @@ impl TombstoneGc {
             Some(round) => round,
             None => self.begin_round(epoch, self.next_watermark()).await?,
         };
-        // Ask every replica again, in the same epoch. A replica that joins later receives only the current rows,
+        // Query every replica again, in the same epoch. A replica that joins later receives only the current rows,
         // nothing older.
         let peers = self.core.others();
         for peer in peers.iter().copied() {

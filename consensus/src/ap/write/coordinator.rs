@@ -11,7 +11,7 @@
 //! newer one, the round is counted again with the newer map.
 //!
 //! **Invariant.** A write rejected before its round started never takes effect. A write that was sent is never rolled
-//! back: replicas that missed it get a hint, whatever the client was told.
+//! back: replicas that missed it get a hint, whatever the response to the client.
 
 use super::{
     ack_tracker::{AckStatus, AckTracker},

@@ -1,8 +1,8 @@
 //! Staleness bound of follower reads, computed without comparing clocks of different machines.
 //!
 //! ```text
-//!   follower   ──reply, stamped "my clock says m"──▶ leader
-//!              ◀──append: echo m, "a majority acknowledged me a ago", commit c──
+//!   follower   ──reply, stamped with its clock time m──────────────────────────▶ leader
+//!              ◀──append: echo m, age a of the majority's last ack, commit c───
 //! ```
 //!
 //! The append was sent after `m`, so a majority acknowledged the leader after `m - a` on the follower's own clock. No

@@ -288,7 +288,7 @@ mod tests {
         }
     }
 
-    /// The leader has acknowledged writes that the follower is not told about.
+    /// The leader has acknowledged writes that the follower is not notified of.
     #[test]
     fn outdated_commit_index_gives_no_staleness_bound() {
         assert!(carries_current_commit(&append(3, Some((3, 7))), Some(7)));

@@ -33,7 +33,7 @@ const SLOTS: u64 = 5;
 /// Followers are assumed to process a heartbeat within the interval divided by this.
 const PROCESSING_DIVISOR: u32 = 8;
 
-/// Pauses a leader's heartbeats while it asks its followers to hibernate.
+/// Pauses a leader's heartbeats while its hibernation requests are in flight.
 #[derive(Default)]
 pub(crate) struct HeartbeatSwitch(Mutex<SwitchState>);
 

@@ -1,7 +1,7 @@
 //! Crash-safe snapshot install, with redo records in the journal.
 //!
 //! ```text
-//!   InstallBegin durable ─▶ Shard::install ─▶ Purged + InstallDone durable ─▶ staged files are deleted
+//!   InstallBegin durable ─▶ CpShard::install ─▶ Purged + InstallDone durable ─▶ staged files are deleted
 //! ```
 //!
 //! If startup finds `InstallBegin` without `InstallDone`, it redoes the install from the verified files before the

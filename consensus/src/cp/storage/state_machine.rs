@@ -64,7 +64,7 @@ pub struct StateMachine {
     token: FenceToken,
 }
 
-/// Builds a metadata-only snapshot, which tells openraft how far the log may be purged.
+/// Builds a metadata-only snapshot, from which openraft derives how far the log may be purged.
 pub struct SnapshotBuilder {
     applied: Applied,
 }

@@ -1,6 +1,6 @@
 //! Runs the balancer on the metadata leader, collects the shard sizes that it needs, and serves its dry runs.
 //!
-//! Every 10 s the leader asks each live node for the sizes of its replicas. A shard's size is that of its largest
+//! Every 10 s the leader queries each live node for the sizes of its replicas. A shard's size is that of its largest
 //! replica. Sizes are estimates for the balancer and for display; no guarantee depends on them.
 //!
 //! **Invariant.** A dry run fails for the same reasons as the command itself.
@@ -127,7 +127,7 @@ impl MetadataService {
         }
     }
 
-    /// Asks the metadata leader which moves a command would cause, without changing anything.
+    /// Queries the metadata leader for the moves that a command would cause, without changing anything.
     ///
     /// # Errors
     /// As for the command itself; `Unavailable` never has an effect.

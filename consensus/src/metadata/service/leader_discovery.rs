@@ -21,7 +21,7 @@ use kvorum_storage::journal::NODE_GROUP;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
-/// Timeout for asking one node for the leader.
+/// Timeout for querying one node for the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for confirming that the local map is current.
@@ -31,7 +31,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// delayed.
 const CONFIRM_BACKOFF: Duration = Duration::from_secs(2);
 
-/// How many nodes without a metadata replica are asked for the leader.
+/// How many nodes without a metadata replica are queried for the leader.
 const NON_HOLDER_PROBES_MAX: usize = 8;
 
 /// The result of the last check that the local map is current.

@@ -5,7 +5,7 @@
 //! serial, and receives edits or the whole map in pages.
 //!
 //! A node that was down while the metadata group moved knows only former holders. So after each round of holders it
-//! also asks one other node, which returns its map if that is newer.
+//! also queries one other node, which returns its map if that is newer.
 //!
 //! **Invariant.** A map is published only at the end of a change, never in the middle. Edits are sent only to a node
 //! with the same history: the change before its revision must have its serial.
@@ -148,7 +148,7 @@ impl MetadataService {
             sleep(RETRY_DELAY).await;
             return Ok(());
         };
-        // Advance first, so that a different node is asked next even if this future is dropped.
+        // Advance first, so that a different node is queried next even if this future is dropped.
         self.sync_turn.fetch_add(1, Ordering::Relaxed);
         let result =
             self.fetch_map(node, &map, if is_holder { LONG_POLL + NETWORK_ALLOWANCE } else { NETWORK_ALLOWANCE }).await;
@@ -410,7 +410,7 @@ mod tests {
         Row::Node(NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0))
     }
 
-    /// Metadata holders are asked first and most often.
+    /// Metadata holders are queried first and most often.
     #[test]
     fn sync_source_eventually_covers_every_node() {
         let mut map = ClusterMap::default();

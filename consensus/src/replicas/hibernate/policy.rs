@@ -91,7 +91,7 @@ pub fn vote_action(
     }
 }
 
-/// Checks whether a leader may ask its followers to hibernate.
+/// Checks whether a leader may request that its followers hibernate.
 ///
 /// # Errors
 /// The reason it must stay active.

@@ -134,7 +134,7 @@ impl CpReplica {
             Some(OperatorStep::Wait(why)) => return Err(StepBlocked::Wait(why)),
             Some(_) => {}
         }
-        // A joint configuration is completed whatever the map says, even if the metadata group is unavailable.
+        // A joint configuration is completed regardless of the map, even if the metadata group is unavailable.
         let fresh = if view.voters.len() == 1 { Some(metadata.fresh_map(CONFIRM_TIMEOUT).await?) } else { None };
         let map = fresh.as_deref().unwrap_or(map);
         let operator = map.operator_of(shard);

@@ -1,6 +1,6 @@
 //! Host requirements for network namespaces, and a wrapper of the `ip` program.
 //!
-//! Every error says what is missing and how to get it.
+//! Every error states what is missing and how to get it.
 
 use anyhow::{Context, Result, bail};
 use std::{

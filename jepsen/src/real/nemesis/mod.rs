@@ -3,7 +3,8 @@
 //! An experiment names a fault kind from [`KINDS`], which builds a [`Nemesis`]. To add a fault, implement that trait in
 //! a new file and add a row to the table. [`super::schedule`] decides when faults run.
 //!
-//! **Invariant.** A nemesis reports what it observed, not what it attempted: a fault that had no effect says so.
+//! **Invariant.** A nemesis reports what it observed, not what it attempted: a fault that had no effect is reported as
+//! such.
 
 mod clock;
 mod corrupt_engine;

@@ -60,7 +60,7 @@ impl Client {
         };
         let command = WriteCommand { request: Some(request), operations: vec![operation] };
         if self.rng.hits(10) {
-            // Simulates a lost request, which the client cannot tell from a lost response.
+            // Simulates a lost request, which the client cannot distinguish from a lost response.
             return Attempt::Indeterminate;
         }
         let outcome = tokio::select! {

@@ -1,8 +1,8 @@
 //! Invariants of hinted handoff and of moves, checked on all AP replicas after every step. A history shows their
 //! violation only if the right read comes in the right millisecond.
 //!
-//! - A write that its coordinator counts as settled with another replica is on that replica, or is owed to it.
-//! - A new replica that is ready covers what a majority of the old ones covered before they began to ask it.
+//! - A write that its coordinator counts as settled with another replica is on that replica, or has a pending hint.
+//! - A new replica that is ready covers what a majority of the old ones covered before they began to query it.
 
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, Version, VersionVector};
@@ -77,7 +77,7 @@ impl Handoff {
     }
 }
 
-/// Whether a replica has this version of a key or a newer one; also if its disk cannot tell.
+/// Whether a replica has this version of a key or a newer one; also if its disk gives no result.
 pub fn holds(replica: &ApReplica, key: &Bytes, version: Version) -> bool {
     replica.shard().entry(key).map_or(true, |entry| entry.is_some_and(|entry| entry.version >= version))
 }

@@ -5,7 +5,7 @@
 //! - `read-changes` returns `[[seq, key, version], [seq, key, version, "expire"], …]`.
 //! - `resync` returns the seq of the first change that its snapshot does not contain.
 //!
-//! **Invariant.** The verdict equals that of `jepsen check --model diary` on the written file.
+//! **Invariant.** The verdict equals that of `jepsen check --model changelog` on the written file.
 
 use crate::{
     history::{self, Process, RecordKind, Value},

@@ -1,5 +1,5 @@
-//! The `likes` workload: CRDT counters incremented through several nodes at once. Every increment must count exactly
-//! once.
+//! The `ap-counter` workload: CRDT counters incremented through several nodes at once. Every increment must count
+//! exactly once.
 
 use super::super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::LIKES};

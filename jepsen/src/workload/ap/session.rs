@@ -1,4 +1,4 @@
-//! The `roam` workload: read-your-writes sessions on an AP keyspace that move from node to node.
+//! The `ap-sessions` workload: read-your-writes sessions on an AP keyspace that move from node to node.
 
 use super::super::{
     Call, Caller, Workload,

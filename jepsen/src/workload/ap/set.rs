@@ -1,4 +1,4 @@
-//! The `gather` workload: grow-only CRDT sets, written on all sides of a partition. In the end every replica must have
+//! The `ap-set` workload: grow-only CRDT sets, written on all sides of a partition. In the end every replica must have
 //! all elements without read repair.
 
 use super::super::{

@@ -78,7 +78,7 @@ pub type Aggregated = (Vec<(String, i64, i64)>, Vec<Receipt>);
 
 /// A running watch.
 pub trait Watch: Send + 'static {
-    /// Asks for an [`Event::Progress`].
+    /// Requests an [`Event::Progress`].
     fn mark(&mut self);
 
     /// The next event. Cancel-safe; an error ends the watch.

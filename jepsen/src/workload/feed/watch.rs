@@ -63,7 +63,7 @@ impl<W: Watch> Watcher<W> {
         let made = async {
             let (began, mut events, mut has_failed) = (Instant::now(), Vec::new(), false);
             if events_max.is_none() {
-                // Marks are rounded down, and simulated time may stand still.
+                // Marks are rounded down, and simulated time may not advance.
                 sleep(Duration::from_millis(1)).await;
                 watch.mark();
             }

@@ -130,7 +130,7 @@ fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(
     Ok(columns)
 }
 
-/// The name and values of the first column of timestamps, which says when a row is.
+/// The name and values of the first column of timestamps, which gives each row's time.
 fn labels(store: &Store) -> Option<(String, Vec<Value>)> {
     let column = store.schema().fields().iter().position(|field| field.kind == ValueType::Timestamp)?;
     let chunks = store.chunks();

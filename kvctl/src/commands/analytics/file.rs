@@ -31,7 +31,7 @@ const TERMS_MAX: usize = 2_048;
 /// Enough for the recursion over an expression of that many terms.
 pub const STACK_BYTES: usize = 64 << 20;
 
-/// Bytes for exact quantiles and distinct counts, unless `--memory-max` says otherwise.
+/// Bytes for exact quantiles and distinct counts, unless `--memory-max` is given.
 const MEMORY_DEFAULT: u64 = 1 << 30;
 
 /// How a chunk file begins.

@@ -1,7 +1,7 @@
 //! `aggregate`, `query` and `correlate`, over a file or a keyspace.
 //!
 //! **Invariant.** What is wrong with the request or its data ends with 2 and one line that names the place; a file that
-//! cannot be opened or written is trouble on this side and ends with 1. Warnings are printed with `--quiet` too.
+//! cannot be opened or written is a local error and exits with 1. Warnings are printed with `--quiet` too.
 
 pub(crate) mod correlate;
 mod file;

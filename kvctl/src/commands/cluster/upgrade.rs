@@ -20,7 +20,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Upgrade) -> anyhow
         Upgrade::Status => admin.upgrade_status().await?,
         Upgrade::Finalize => admin.finalize_upgrade().await?,
     };
-    // A shard switches to the new version when its own log applies the change, so ask each node about its replicas.
+    // A shard switches to the new version when its own log applies the change, so query each node about its replicas.
     let reports = admin.node_status().await;
     let statuses = reports.iter().filter_map(|report| report.status.as_ref().ok());
     let is_outdated = |version: u32| version > 0 && version < reply.behaviour;

@@ -1,7 +1,7 @@
 //! Rows: from the records of a file to keys and JSON values, a chunk at a time.
 //!
 //! **Invariant.** A row that cannot be read is a [`Bad`] row with its line number; the rows after it are read. Only an
-//! input that cannot be read on (a broken disk, a cut gzip, a quote left open) ends the import, and says where.
+//! input that cannot be read on (a broken disk, a cut gzip, a quote left open) ends the import, and reports where.
 
 use super::template::Template;
 use crate::{

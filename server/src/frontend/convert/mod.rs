@@ -1,10 +1,10 @@
 //! Pure conversions between the three forms of requests and responses: protobuf, frame and storage types.
 //!
 //! ```text
-//!   unary   proto ──asked──▶ frame::Operation ──command──▶ storage::WriteCommand (checked, placement keys)
-//!   stream  bytes ─────────▶
-//!   unary   proto ◀──proto_out── frame::Outcome ◀──answer── storage::Outcome + receipt
-//!   stream  bytes ◀─────────────
+//!   unary   proto ──from_proto──▶ frame::Operation ──validate──▶ storage::WriteCommand (checked, placement keys)
+//!   stream  bytes ──────────────▶
+//!   unary   proto ◀──to_proto──── frame::Outcome ◀──response── storage::Outcome + receipt
+//!   stream  bytes ◀──────────────
 //! ```
 //!
 //! Unary and streamed calls share the same validation and response code.

@@ -4,7 +4,7 @@
 //!   frames ──▶ Exchange ─┬─ gets, one by one ────────────────────┐
 //!      ▲                 └─ writes of a frame, shard by shard ───┤
 //!      │ not read while too much is in flight                    ▼
-//!      └───────────────────────── batched ready responses ◀── Running
+//!      └───────────────────────── batched ready responses ◀── calls in flight
 //! ```
 //!
 //! One task per stream reads frames, drives the calls in flight and writes responses. Responses that complete while a

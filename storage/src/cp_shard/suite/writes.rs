@@ -61,7 +61,7 @@ fn a_condition_decides_whether_a_put_happens(fixture: &mut dyn Fixture) {
     ];
     for (condition, if_there, if_absent) in table {
         for (key, expected) in [("there", if_there), ("absent", if_absent)] {
-            // The second operation always fails, so the row stays as it is whatever the condition says.
+            // The second operation always fails, so the row stays as it is regardless of the condition.
             let tried = put_if(key, "v", condition.clone());
             let outcome = replica.write(vec![tried, put_if("never", "", Condition::Present)]);
             let Outcome::Written { applied: false, results, .. } = outcome else { panic!("{outcome:?}") };

@@ -173,7 +173,7 @@ fn repeated_read_is_served_from_the_row_cache() {
     let (engine, buffer) = engine_and_buffer();
     engine.write(&put("a", "1")).unwrap();
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
-    // Bypass the buffer to tell cached reads from engine reads.
+    // Bypass the buffer to distinguish cached reads from engine reads.
     engine.write(&put("a", "2")).unwrap();
     assert_eq!(buffer.get(ColumnFamily::Data, b"a").unwrap(), Some("1".into()));
     let mut batch = Batch::new();

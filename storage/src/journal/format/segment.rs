@@ -156,8 +156,8 @@ pub(crate) struct BatchHeader {
     pub(crate) number: BatchNumber,
     /// The previous batch. Numbers may jump: recovery resumes above the highest it found.
     pub(crate) previous: BatchNumber,
-    /// The last batch known to be synced when this one was written. Recovery uses it to tell corruption from a torn
-    /// tail.
+    /// The last batch known to be synced when this one was written. Recovery uses it to distinguish corruption from a
+    /// torn tail.
     pub(crate) synced: BatchNumber,
     /// This header's offset in its segment.
     pub(crate) offset: u64,

@@ -57,7 +57,7 @@ impl<'a> SegmentScanner<'a> {
         SegmentScanner { segment, path, window: Window::new(segment), result }
     }
 
-    /// The batch before this segment, as its header says.
+    /// The batch before this segment, according to its header.
     pub(crate) fn previous(mut self) -> Result<Option<BatchNumber>, StorageError> {
         let bytes = self.read(0, SEGMENT_HEADER_BYTES)?;
         Ok(SegmentHeader::decode(&bytes, self.segment.epoch, self.path)?.map(|header| header.previous))
