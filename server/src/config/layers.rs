@@ -75,33 +75,26 @@ pub fn effective(
     Ok(table)
 }
 
-/// Renames keys that are given under their old spelling. `--print-config` prints both spellings, so both may be given:
-/// then the one that was changed from the default counts.
+/// Renames keys that are given under their old spelling.
 fn resolve_aliases(table: &mut Table) -> Result<(), ConfigError> {
     for &(section, name, old_name) in ALIASES {
         let Some(keys) = table.get_mut(section).and_then(Value::as_table_mut) else { continue };
-        let Some(old) = keys.remove(old_name) else { continue };
-        let field = fields::find(section, name).expect("an alias names a field");
-        field.check(&old).map_err(|problem| ConfigError::invalid(format!("{section}.{old_name}"), problem))?;
-        match keys.get(name) {
-            Some(new) if *new == old || old.as_str() == field.default => {}
-            Some(new) if new.as_str() != field.default => {
-                let problem = format!("is {old}, but {} is {new}: they are the same key, remove one", field.path());
-                return Err(ConfigError::invalid(format!("{section}.{old_name}"), problem));
-            }
-            _ => drop(keys.insert(name.to_owned(), old)),
+        let Some(value) = keys.remove(old_name) else { continue };
+        let invalid = |problem| ConfigError::invalid(format!("{section}.{old_name}"), problem);
+        fields::find(section, name).expect("an alias names a field").check(&value).map_err(invalid)?;
+        if keys.insert(name.to_owned(), value).is_some() {
+            return Err(invalid(format!("is the old spelling of {section}.{name}, which is also set: remove one")));
         }
     }
     Ok(())
 }
 
-/// Adds the old spelling of each renamed key, for programs that read `--print-config`.
-pub fn with_aliases(mut effective: Table) -> Table {
-    for &(section, name, old_name) in ALIASES {
-        let keys = section_mut(&mut effective, section);
-        keys.extend(keys.get(name).cloned().map(|value| (old_name.to_owned(), value)));
-    }
-    effective
+/// Prints the effective configuration. Renamed keys keep their old spelling, because programs read this output.
+pub fn print(effective: &Table) -> String {
+    let text = toml::to_string(effective).expect("a parsed table can be serialized");
+    ALIASES.iter().fold(text, |text, (_, name, old_name)| {
+        text.replace(&format!("\n{name} = "), &format!("\n# the old spelling of {name}\n{old_name} = "))
+    })
 }
 
 /// Checks that every name is known and every value has the right type.

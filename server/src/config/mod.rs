@@ -268,7 +268,7 @@ impl Config {
     /// The effective configuration as TOML, every default written out.
     #[must_use]
     pub fn to_toml(&self) -> String {
-        toml::to_string(&layers::with_aliases(self.effective.clone())).expect("a parsed table can be serialized")
+        layers::print(&self.effective)
     }
 
     /// The keys whose values differ in another configuration, as `section.field`.

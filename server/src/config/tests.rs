@@ -44,14 +44,11 @@ fn old_spellings_of_keys_are_accepted() {
     let config = Config::parse(Some("[raft]\nhibernate_after = \"3s\"\n"), variable).unwrap();
     assert_eq!(config.raft.hibernate_after.unwrap().as_secs(), 4);
     assert!(error_of("[raft]\nidle_close_after = 3\n").starts_with("raft.idle_close_after "));
+    assert!(error_of("[raft]\nidle_close_after = \"3s\"\nhibernate_after = \"4s\"\n").ends_with("remove one"));
 
-    // The printed configuration has both spellings, and either may be edited.
-    let printed = parse("").unwrap().to_toml();
-    let edit =
-        |text: &str, key: &str, value: &str| text.replace(&format!("{key} = \"10s"), &format!("{key} = \"{value}"));
-    let edited = edit(&printed, "hibernate_after", "5s");
-    assert_eq!((after(&edited), after(&edit(&printed, "idle_close_after", "6s"))), (5, 6));
-    assert!(error_of(&edit(&edited, "idle_close_after", "6s")).ends_with("they are the same key, remove one"));
+    let printed = config.to_toml();
+    assert!(printed.contains("\nidle_close_after = \"4s\"\n"), "{printed}");
+    assert_eq!(after(&printed), 4);
 }
 
 #[test]

@@ -56,7 +56,7 @@ pub struct SuiteArguments {
     /// Output directory for cells.jsonl, report.md and the plots.
     #[arg(long, default_value = "kvload-results")]
     output: PathBuf,
-    /// Replace the suite's section of this document, and write the plots to the folder `plots` beside it.
+    /// Replace the suite's section of this document, and write the plots to benches/plots in this checkout.
     #[arg(long)]
     document: Option<PathBuf>,
     /// Run only the cells with these names.
@@ -151,7 +151,7 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
     println!("written to {}", output.display());
     if let Some(path) = &arguments.document {
-        let part = page(&records, &path.with_file_name("plots"), "plots/")?;
+        let part = page(&records, Path::new("benches/plots"), "../benches/plots/")?;
         fs::write(path, document::replace_section(&fs::read_to_string(path)?, &suite.name, &part)?)?;
     }
     Ok(())
