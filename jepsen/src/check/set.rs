@@ -133,10 +133,7 @@ mod tests {
     #[test]
     fn acknowledged_adds_are_present_and_indeterminate_ones_optional() {
         assert!(findings_of("1-2 c1 add 1 ok\n3-4 c1 add 2 ?\n5-6 c2 read - [1]\n7-8 c2 read - [1,2]").is_empty());
-        assert!(
-            findings_of("a read concurrent with an add may miss it").is_empty(),
-            "a read beside an add may miss it"
-        );
+        assert!(findings_of("1-9 c1 add 1 ok\n3-4 c2 read - []").is_empty(), "a concurrent read may miss an add");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub fn forecast(lost: &[u64]) -> proto::RecoveryForecast {
     };
     proto::RecoveryForecast {
         survivors: vec![1],
-        in_the_way: vec!["node 1 cannot say yet that node 2 is gone".to_owned()],
+        in_the_way: vec!["node 1 cannot declare node 2 lost yet".to_owned()],
         shards: vec![shard(1, "lost", vec![survivor]), shard(2, "gone", Vec::new())],
         silence_ms: 60_000,
     }

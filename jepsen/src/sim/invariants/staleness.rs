@@ -104,9 +104,9 @@ mod tests {
     #[test]
     fn missing_or_wider_reported_bound_is_detected() {
         let claims_more = Record { staleness: Some(Duration::from_millis(71)), ..bounded((1, 2), 70, None) };
-        assert!(run_check(&[&claims_more]).contains("weaker than asked"));
+        assert!(run_check(&[&claims_more]).contains("weaker than requested"));
         let claims_nothing = Record { staleness: None, ..bounded((1, 2), 70, None) };
-        assert!(run_check(&[&claims_nothing]).contains("weaker than asked"));
+        assert!(run_check(&[&claims_nothing]).contains("weaker than requested"));
     }
 
     #[test]

@@ -244,7 +244,7 @@ mod tests {
         let scenario: Vec<String> = (0..40).map(|seed| Scenario::new(seed).to_string()).collect();
         let again: Vec<String> = (0..40).map(|seed| Scenario::new(seed).to_string()).collect();
         assert_eq!(scenario, again);
-        for word in ["of 1", "of 2", "of 3", "of 4", "leases", "close after 0ns", "16384 bytes", "on 5 nodes"] {
+        for word in ["of 1", "of 2", "of 3", "of 4", "leases", "hibernate after 0ns", "16384 bytes", "on 5 nodes"] {
             assert!(scenario.iter().any(|scenario| scenario.contains(word)), "no world with {word:?}");
         }
         for word in ["1 readers", "3 readers", "not trimmed", "trimmed to 0", "crowded"] {
