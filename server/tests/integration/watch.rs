@@ -190,11 +190,17 @@ async fn initial_rows_and_changes_add_up_to_the_keyspace(flags: &[&str], is_cp: 
     let (mut cluster, keyspace) = start(3, "", flags).await;
     let (key, mut expected) = (|number: usize| Bytes::from(format!("r{number:04}")), BTreeMap::new());
     let mut put = async |numbers: Vec<usize>, text: String| {
-        let puts = numbers.iter().map(|number| match is_cp {
+        let write = |number: &usize| match is_cp {
             true => keyspace.put(key(*number), text.clone()).into_future(),
             false => keyspace.leaderless().put(key(*number), text.clone()).ack(WriteAck::Quorum).into_future(),
-        });
-        futures::future::try_join_all(puts).await.unwrap();
+        };
+        // An AP coordinator misses its quorum until it has noticed that the previously killed node is back.
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while let Some(error) =
+            futures::future::join_all(numbers.iter().map(write)).await.into_iter().find_map(Result::err)
+        {
+            assert!(!is_cp && Instant::now() < deadline, "{error}");
+        }
         expected.extend(numbers.into_iter().map(|number| (key(number), Bytes::from(text.clone()))));
     };
     for first in (0..3_000).step_by(500) {
