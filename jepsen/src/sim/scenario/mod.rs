@@ -247,7 +247,7 @@ mod tests {
         for word in ["of 1", "of 2", "of 3", "of 4", "leases", "hibernate after 0ns", "16384 bytes", "on 5 nodes"] {
             assert!(scenario.iter().any(|scenario| scenario.contains(word)), "no world with {word:?}");
         }
-        for word in ["1 readers", "3 readers", "not trimmed", "trimmed to 0", "crowded"] {
+        for word in ["1 changelog readers", "3 changelog readers", "not trimmed", "trimmed to 0", "crowded"] {
             assert!(scenario.iter().any(|scenario| scenario.contains(word)), "no world with {word:?}");
         }
     }
