@@ -135,8 +135,9 @@ impl Executor {
         executor
     }
 
-    /// With a CPU and a device that `open` opens, at most once: for [`KernelChoice::Cuda`], or when [`KernelChoice::Auto`] expects
-    /// it to repay opening, compiling and uploading. A process that runs one small query never loads the driver.
+    /// With a CPU and a device that `open` opens, at most once: for [`KernelChoice::Cuda`], or when
+    /// [`KernelChoice::Auto`] expects it to repay opening, compiling and uploading. A process that runs one small query
+    /// never loads the driver.
     ///
     /// ```
     /// use kvorum_analytics::{executor::{Executor, open_device}, kernel::Cpu};

@@ -258,7 +258,9 @@ mod tests {
             // The server proves a state as of this moment, on the caller's clock.
             let proven = first_sent + elapsed - requested(elapsed);
             prop_assert!(proven >= first_sent - bound);
-            prop_assert!(proven < first_sent - bound + Duration::from_millis(1), "the bound is no stricter than needed");
+            prop_assert!(
+                proven < first_sent - bound + Duration::from_millis(1), "the bound is no stricter than needed"
+            );
             prop_assert!(requested(elapsed + Duration::from_micros(more_micros)) >= requested(elapsed));
         }
     }

@@ -262,7 +262,8 @@ mod tests {
             watermarks in prop::collection::btree_map(0..6_u64, (1..20_u64, 0..20_u64), 1..6),
         ) {
             let watermarks: BTreeMap<Option<ShardId>, AckWatermark> = watermarks.into_iter()
-                .map(|(shard, (lowest, abandoned))| (Some(ShardId(shard)), AckWatermark { lowest, abandoned })).collect();
+                .map(|(shard, (lowest, abandoned))| (Some(ShardId(shard)), AckWatermark { lowest, abandoned }))
+                    .collect();
             for first in watermarks.keys() {
                 let (shards, lowest) = select_shards(Some(*first), &watermarks);
                 prop_assert!(shards.contains(first));

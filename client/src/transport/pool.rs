@@ -204,8 +204,8 @@ impl ConnectionPool {
         self.reset_handshakes();
     }
 
-    /// As [`ConnectionPool::connect_single`]. Before the first contact with the cluster, a slow node is raced against the other
-    /// endpoints, and fails if one of them answers first.
+    /// As [`ConnectionPool::connect_single`]. Before the first contact with the cluster, a slow node is raced against
+    /// the other endpoints, and fails if one of them answers first.
     pub(crate) async fn connect(
         &self,
         address: &str,

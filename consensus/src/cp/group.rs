@@ -390,7 +390,9 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
                     return;
                 }
                 RaftRole::Stopped { why } => {
-                    tracing::error!(shard = %core.shard_id(), replica = %core.replica, why, "replica stopped after a failure");
+                    tracing::error!(
+                        shard = %core.shard_id(), replica = %core.replica, why, "replica stopped after a failure"
+                    );
                     return;
                 }
             }

@@ -57,7 +57,9 @@ pub(crate) async fn transfer_leader_to(group: &Group, transferee: ReplicaId) -> 
     if !group.core.is_leading() || !is_ready {
         return false;
     }
-    tracing::info!(shard = %group.core.shard_id(), %transferee, "transferring leadership to the replica named in the cluster map");
+    tracing::info!(
+        shard = %group.core.shard_id(), %transferee, "transferring leadership to the replica named in the cluster map"
+    );
     metrics::leader_transferred();
     group.core.start_transfer();
     matches!(

@@ -259,9 +259,9 @@ mod tests {
     async fn removed_node_is_rejected_at_once() {
         let mut table = PeerTable::new(&nodes(&[2]), &BTreeMap::new());
         table.next_node = NodeId(4);
-        assert!(
-            matches!(table.verify(&append_of(3, 1)), Err(RejectReason::Removed(why)) if why.contains("node 3 was forgotten"))
-        );
+        assert!(matches!(
+            table.verify(&append_of(3, 1)), Err(RejectReason::Removed(why)) if why.contains("node 3 was forgotten")
+        ));
         assert!(matches!(table.verify(&append_of(4, 1)), Err(RejectReason::Unknown(_))), "it may be about to join");
         let health = Health::default();
         table.on_membership_rejection(NodeId(2), Refusal::Forgotten, "forgotten".to_owned(), &health);

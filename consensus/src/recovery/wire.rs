@@ -221,7 +221,11 @@ mod tests {
             fenced in any_fenced_nodes(),
             report in any_node_report(),
         ) {
-            for request in [RecoveryRequest::Report(lost.clone()), RecoveryRequest::Fence(id, lost), RecoveryRequest::ForceNewGroup(id, recovered)] {
+            for request in [
+                RecoveryRequest::Report(lost.clone()),
+                RecoveryRequest::Fence(id, lost),
+                RecoveryRequest::ForceNewGroup(id, recovered),
+            ] {
                 prop_assert_eq!(RecoveryRequest::decode(request.encode()).unwrap(), request);
             }
             prop_assert_eq!(FencedNodes::decode(fenced.encode()).unwrap(), fenced);

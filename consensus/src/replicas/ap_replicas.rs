@@ -66,7 +66,9 @@ impl ReplicaRegistry {
             dropped.map(|(_, replica)| replica).collect()
         };
         for replica in &dropped {
-            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map");
+            tracing::info!(
+                shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map"
+            );
             replica.stop("it was removed from the cluster map");
         }
         let (mut erased, mut first_failure) = (Vec::new(), Ok(()));

@@ -46,7 +46,9 @@ impl ReplicaRegistry {
         let dropped = held.extract_if(.., |group, replica| map.has_dropped((*group).into(), replica.id()));
         for (group, replica) in dropped {
             self.creating.lock().remove(&group);
-            tracing::info!(shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map");
+            tracing::info!(
+                shard = %replica.shard_id(), replica = %replica.id(), "the replica was removed from the cluster map"
+            );
             leaving.insert(group, replica);
         }
     }

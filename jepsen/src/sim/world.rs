@@ -384,7 +384,8 @@ impl World {
                     Err(error) if may_fail() || has_lost_data => {
                         trace.event(format_args!("node {id} does not start: {error}"));
                     }
-                    Err(error) => report_violation(&trace, &violations, format!("honest node {id} does not start: {error}")),
+                    Err(error)
+                        => report_violation(&trace, &violations, format!("honest node {id} does not start: {error}")),
                 },
             }
         });

@@ -357,8 +357,8 @@ mod tests {
         assert_eq!((metadata["retry"].as_str(), metadata["retry_after_ms"].as_str()), ("later", "50"));
     }
 
-    /// One value of each variant. The exhaustive matches below fail to compile when a variant is added, as a reminder to
-    /// list it.
+    /// One value of each variant. The exhaustive matches below fail to compile when a variant is added, as a reminder
+    /// to list it.
     fn every_refused() -> Vec<Refused> {
         let all = vec![
             Refused::Malformed { field: "f", problem: "p".into() },

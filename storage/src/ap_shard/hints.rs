@@ -1,7 +1,7 @@
 //! Hinted handoff: tracks which locally coordinated writes each peer may lack.
 //!
 //! ```text
-//!                     ack_up_to                     add_hints                    begin_full_repair … finish_full_repair
+//!                     ack_up_to                     add_hints                 begin_full_repair … finish_full_repair
 //!   acked ──▶ an index in memory        missed ──▶ hint keys ──too many──▶ full repair ─────────▶ done
 //!                                                      └──ack_hints──▶ done
 //! ```

@@ -6,8 +6,8 @@
 //!   tombstone_gc   garbage collection without resurrection
 //! ```
 //!
-//! As in [`crate::cp_shard::suite`], a case can only restart the engine on its disk. There are no other replicas: the rows
-//! do not depend on who sent the records.
+//! As in [`crate::cp_shard::suite`], a case can only restart the engine on its disk. There are no other replicas: the
+//! rows do not depend on who sent the records.
 
 #![expect(clippy::unwrap_used, reason = "a suite is test code that other crates compile")]
 

@@ -144,7 +144,8 @@ proptest! {
             replica.apply(commands);
         }
         let stored = play_back(&replica.changes(1));
-        let rows: BTreeMap<_, _> = dump(&*replica.engine, &replica.shard).into_iter().filter_map(|(column, key, value)| {
+        let rows: BTreeMap<_, _>
+            = dump(&*replica.engine, &replica.shard).into_iter().filter_map(|(column, key, value)| {
             (column == ColumnFamily::Data).then(|| (keys::placement_key(&key), Entry::decode(value).unwrap()))
         }).collect();
         prop_assert_eq!(&stored, &rows);
@@ -159,7 +160,9 @@ proptest! {
         prop_assert_eq!(replica.state().next_expiry_ms, due.first().map(|(expires_ms, _)| *expires_ms));
         for (key, entry) in &rows {
             let found = replica.shard.get(key).unwrap().entry;
-            prop_assert_eq!(found.as_ref(), Some(entry).filter(|entry| !entry.is_expired_at(replica.state().logged_time_ms)));
+            prop_assert_eq!(
+                found.as_ref(), Some(entry).filter(|entry| !entry.is_expired_at(replica.state().logged_time_ms))
+            );
         }
     }
 

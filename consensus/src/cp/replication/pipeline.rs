@@ -147,7 +147,8 @@ where
                         self.release();
                     }
                 },
-                () = wait_for_hold(self.held.as_ref(), batched_stream), if has_room && self.held.is_some() => self.release(),
+                () = wait_for_hold(self.held.as_ref(), batched_stream),
+                    if has_room && self.held.is_some() => self.release(),
                 else => return None,
             }
         }
@@ -357,8 +358,8 @@ mod tests {
         (requests, taken)
     }
 
-    /// Runs a stream to its end against a peer that responds after one round trip. Returns the results, the requests taken
-    /// and the most in flight.
+    /// Runs a stream to its end against a peer that responds after one round trip. Returns the results, the requests
+    /// taken and the most in flight.
     async fn run(
         count: u64,
         is_responsive: &mut bool,

@@ -661,7 +661,11 @@ pub(super) mod tests {
             }
             let bytes: BTreeMap<ShardId, u64> =
                 map.shards.keys().zip(&weights).map(|(shard, weight)| (*shard, weight * MIB)).collect();
-            let by_counts = { let mut map = map.clone(); run_to_completion(&mut map, &ClusterStats::default(), ENABLED); map };
+            let by_counts = {
+                let mut map = map.clone();
+                run_to_completion(&mut map, &ClusterStats::default(), ENABLED);
+                map
+            };
             let spread = |map: &ClusterMap| {
                 let on = loads(map);
                 on.values().max().unwrap() - on.values().min().unwrap()

@@ -319,8 +319,8 @@ mod tests {
     }
 
     proptest! {
-        /// With changing leaders, half-finished steps and cancellation, the operator ends in the old or the new membership,
-        /// and no step changes more than one voter.
+        /// With changing leaders, half-finished steps and cancellation, the operator ends in the old or the new
+        /// membership, and no step changes more than one voter.
         #[test]
         fn every_operator_ends_under_any_leaders(
             replicas in 1..6_u64, has_add in any::<bool>(), has_remove in any::<bool>(),
@@ -430,8 +430,8 @@ mod tests {
         Cancel,
         /// Another voter becomes leader. The previous leader may not notice.
         Elect(Index),
-        /// A current or deposed leader advances its step: it reads the map, decides with only some replicas responding, or
-        /// executes. It may crash before or during the step, or before its report arrives.
+        /// A current or deposed leader advances its step: it reads the map, decides with only some replicas responding,
+        /// or executes. It may crash before or during the step, or before its report arrives.
         Drive { leader: Index, map: Index, responsive: u64, fault: u8 },
         /// A delayed report arrives, and a timed-out step takes effect.
         Deliver(Index),
@@ -440,7 +440,8 @@ mod tests {
     fn event() -> impl Strategy<Value = Event> {
         let drive = (any::<Index>(), any::<Index>(), any::<u64>(), 0..8_u8);
         prop_oneof![
-            2 => (1..=NODES, 1..=NODES, 0..4_u8).prop_map(|(from, to, lead)| Event::Request { from, to, is_lead: lead == 0 }),
+            2 => (1..=NODES, 1..=NODES, 0..4_u8).prop_map(|(from, to, lead)|
+                Event::Request { from, to, is_lead: lead == 0 }),
             1 => Just(Event::Cancel),
             2 => any::<Index>().prop_map(Event::Elect),
             20 => drive.prop_map(|(leader, map, responsive, fault)| Event::Drive { leader, map, responsive, fault }),
@@ -567,7 +568,8 @@ mod tests {
             }
         }
 
-        /// Applies a step if it was decided under the current term and membership. A deposed leader's entries never commit.
+        /// Applies a step if it was decided under the current term and membership. A deposed leader's entries never
+        /// commit.
         fn take(&mut self, step: &OperatorStep, (term, version): (u64, u64), is_half: bool) {
             if term == self.term() && (version == self.version || !self.guards.is_membership_compared) {
                 let before = self.group.clone();
@@ -629,8 +631,9 @@ mod tests {
     }
 
     proptest! {
-        /// Operators are requested and cancelled. Leaders crash in any step, continue after being deposed, reach only some
-        /// replicas and report late. Every voter is always in the map, and in the end the voters equal the map's replicas.
+        /// Operators are requested and cancelled. Leaders crash in any step, continue after being deposed, reach only
+        /// some replicas and report late. Every voter is always in the map, and in the end the voters equal the map's
+        /// replicas.
         #[test]
         fn voters_converge_to_the_map_under_any_faults((events, elected) in scenario()) {
             let mut sim = Simulation::new(GUARDED);

@@ -78,8 +78,8 @@ pub struct NemesisSpec {
     pub every: String,
     /// Duration of one injection: `2s` or `1s..5s`.
     pub hold: String,
-    /// `degrade-links`: added to every message. `slow-sync`: added to every sync (`20ms` or `20ms..2s`). `power-loss`: added
-    /// to every sync just before the loss.
+    /// `degrade-links`: added to every message. `slow-sync`: added to every sync (`20ms` or `20ms..2s`). `power-loss`:
+    /// added to every sync just before the loss.
     pub delay: Option<String>,
     /// `degrade-links`: maximum random extra delay.
     pub jitter: Option<String>,

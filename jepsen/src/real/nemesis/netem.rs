@@ -1,5 +1,5 @@
-//! Link degradation nemesis (the fault named `degrade-links`): delay, jitter, loss, duplication, reordering and bandwidth
-//! limits between nodes.
+//! Link degradation nemesis (the fault named `degrade-links`): delay, jitter, loss, duplication, reordering and
+//! bandwidth limits between nodes.
 
 use super::{
     Cluster, Nemesis, NemesisSpec, Observation, Outcome, count, details, partition::stats_between, pick_targets,

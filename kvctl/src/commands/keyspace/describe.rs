@@ -222,7 +222,8 @@ pub fn keyspace_json(keyspace: &KeyspaceDescription, statuses: Option<&ShardStat
             "changes": (!spec.changes.is_empty()).then_some(&spec.changes),
             "leases": spec.leases,
         },
-        "lost_updates": statuses.filter(|_| is_last_writer_wins(keyspace)).map(|statuses| statuses.lost_updates(keyspace)),
+        "lost_updates": statuses.filter(|_| is_last_writer_wins(keyspace))
+            .map(|statuses| statuses.lost_updates(keyspace)),
         "shards": keyspace.shards.iter().map(shard).collect::<Vec<_>>(),
     })
 }

@@ -163,7 +163,8 @@ mod tests {
             engine.write(&batch).unwrap();
             let mut overlay = BatchOverlay::new(&*engine);
             let mut model: BTreeMap<u8, u8> = stored;
-            let edit = |overlay: &mut BatchOverlay<'_>, model: &mut BTreeMap<u8, u8>, key: u8, value: Option<u8>| match value {
+            let edit = |overlay: &mut BatchOverlay<'_>, model: &mut BTreeMap<u8, u8>, key: u8, value: Option<u8>|
+                match value {
                 Some(value) => {
                     overlay.put(ColumnFamily::Meta, Bytes::from(vec![key]), Bytes::from(vec![value]));
                     model.insert(key, value);

@@ -245,7 +245,8 @@ proptest! {
             let mut batch = Batch::new();
             for (key, value) in edits {
                 match value {
-                    Some(value) if model.insert(key, value).is_none() && batch.get(ColumnFamily::Data, &[key]).is_none() => {
+                    Some(value)
+                        if model.insert(key, value).is_none() && batch.get(ColumnFamily::Data, &[key]).is_none() => {
                         batch.put_new(ColumnFamily::Data, vec![key], vec![value]);
                     }
                     Some(value) => batch.put(ColumnFamily::Data, vec![key], vec![value]),
