@@ -563,7 +563,10 @@ pub(super) mod tests {
         let dead = lost(&[from.0], ENABLED.replace_after);
         let commands = balance(&map, &dead, ENABLED).commands;
         assert_eq!(commands[0], MetadataCommand::CancelOperator { operator });
-        let is_about = |command: &MetadataCommand| matches!(command, MetadataCommand::Operate { shard, .. } if *shard == row.shard);
+        let is_about = |command: &MetadataCommand| match command {
+            MetadataCommand::Operate { shard, .. } => *shard == row.shard,
+            _ => false,
+        };
         assert!(!commands.iter().any(is_about), "the repair waits until the move is cancelled: {commands:?}");
         apply_command(&mut map, &MetadataCommand::CancelOperator { operator }, &BTreeSet::from([from]));
         apply_command(
