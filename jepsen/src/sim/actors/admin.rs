@@ -60,7 +60,7 @@ impl AdminActor {
                     7 => OperatorSpec::Remove(holder),
                     _ => OperatorSpec::Lead(holder),
                 };
-                let cause = "requested by the simulation".to_owned();
+                let cause = "simulated request".to_owned();
                 MetadataCommand::Operate { shard, spec: command, origin: Origin::User, cause }
             }
             10..=12 => {
