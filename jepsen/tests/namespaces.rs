@@ -22,12 +22,16 @@ use std::{
 };
 use tokio::{
     net::TcpStream,
+    sync::Mutex,
     task::{JoinSet, spawn_blocking},
     time::{Instant, sleep, timeout},
 };
 
 /// Long enough for a refused connection, even on a busy machine.
 const LONG: Duration = Duration::from_secs(30);
+
+/// Held by every test: they count this process's namespaces, and a starting harness removes those of a killed one.
+static HOST: Mutex<()> = Mutex::const_new(());
 
 /// A network of two nodes, or `None` after printing why the test is skipped.
 async fn namespaces() -> Option<Arc<dyn Network>> {
@@ -80,6 +84,7 @@ fn traffic(network: &Arc<dyn Network>, link: Link) -> LinkStats {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_way_cuts_and_link_faults_apply_and_are_cleaned_up() {
+    let _host = HOST.lock().await;
     let Some(network) = namespaces().await else { return };
     let (forward, back) = (Link::between(2, 1), Link::between(1, 2));
     assert!(can_connect(&network).await);
@@ -150,6 +155,7 @@ async fn check_client_link_faults(network: &Arc<dyn Network>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_networks_are_independent() {
+    let _host = HOST.lock().await;
     let (Some(first), Some(second)) = (namespaces().await, namespaces().await) else { return };
     assert_ne!(first.addresses(1).peer, second.addresses(1).peer);
     first.cut(Link::between(2, 1));
@@ -186,6 +192,7 @@ async fn start_harness(home: &Path) -> Child {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_harness_cleans_up() {
+    let _host = HOST.lock().await;
     if let Err(refused) = Host::here().ip() {
         println!("SKIPPED: {refused:#}");
         return;
@@ -205,6 +212,7 @@ async fn interrupted_harness_cleans_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clean_removes_leftovers_of_killed_harness() {
+    let _host = HOST.lock().await;
     if let Err(refused) = Host::here().ip() {
         println!("SKIPPED: {refused:#}");
         return;
@@ -224,6 +232,7 @@ async fn clean_removes_leftovers_of_killed_harness() {
 
 #[test]
 fn unavailable_namespaces_fail_or_fall_back_with_reason() {
+    let _host = HOST.blocking_lock();
     let home = tempfile::tempdir().unwrap();
     let run = |network: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
