@@ -11,11 +11,13 @@ mod cluster;
 mod drift;
 pub mod fields;
 mod layers;
+mod security;
 pub mod units;
 
 pub use cluster::{FIRST_NODE, KEYSPACE_NAME_BYTES_MAX, Keyspace, Member};
 pub use drift::differences;
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
+pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySource, Tls};
 
 use crate::query::QueryConfig;
 use kvorum_api::{
@@ -58,6 +60,11 @@ pub struct Config {
     pub balance: Balance,
     /// Queries and columnar mirrors.
     pub query: QueryConfig,
+    pub tls: Tls,
+    pub auth: Auth,
+    pub audit: Audit,
+    /// `None` if encryption at rest is off.
+    pub storage_key: Option<StorageKeySource>,
     pub log: Log,
     pub fault: Fault,
     effective: Table,
@@ -233,10 +240,9 @@ impl Config {
         let read = Reader(&effective);
         let node = node(&read)?;
         let (cluster, initial_members) = cluster::initial_members(&effective, &node)?;
-        let path = |section, name| Some(read.text(section, name)).filter(|text| !text.is_empty()).map(PathBuf::from);
         let config = Config {
             cluster,
-            key_file: path("cluster", "key_file"),
+            key_file: read.path("cluster", "key_file"),
             initial_members,
             lists_keyspaces: effective.contains_key("keyspaces"),
             keyspaces: cluster::keyspaces(&effective)?,
@@ -247,6 +253,10 @@ impl Config {
             leaderless: leaderless(&read),
             balance: balance(&read),
             query: query(&read),
+            tls: security::tls(&read)?,
+            auth: security::auth(&read),
+            audit: security::audit(&read),
+            storage_key: security::storage_key(&read)?,
             log: Log {
                 filter: read.text("log", "filter").to_owned(),
                 format: match read.text("log", "format") {
@@ -257,7 +267,7 @@ impl Config {
             },
             fault: Fault {
                 clock_offset_ms: units::signed_duration_ms(read.text("fault", "clock_offset")).expect("checked"),
-                disk_free_from: path("fault", "disk_free_from"),
+                disk_free_from: read.path("fault", "disk_free_from"),
             },
             effective,
         };
@@ -497,6 +507,11 @@ impl<'a> Reader<'a> {
 
     fn text(&self, section: &str, name: &str) -> &'a str {
         self.value(section, name).as_str().expect("checked: text")
+    }
+
+    /// An empty string is `None`.
+    fn path(&self, section: &str, name: &str) -> Option<PathBuf> {
+        Some(self.text(section, name)).filter(|text| !text.is_empty()).map(PathBuf::from)
     }
 
     fn flag(&self, section: &str, name: &str) -> bool {
