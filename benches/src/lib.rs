@@ -43,7 +43,7 @@ pub fn put(number: u64) -> Command {
         condition: Condition::Always,
         return_previous: false,
     };
-    Command::Write(WriteCommand { request: None, operations: vec![operation] })
+    Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] })
 }
 
 /// A put with a request id: the `sequence`th request of a client with 64 in flight.

@@ -75,7 +75,7 @@ pub struct Change {
     pub version: Version,
     /// The client and its sequence, if the command had a request id.
     pub request: Option<(u128, u64)>,
-    /// Reserved for the authenticated user. Empty.
+    /// The authenticated writer, in UTF-8. Empty if there was none, for an expiry, and for an AP row from repair.
     pub principal: Bytes,
     /// The shard's logged time.
     pub time_ms: u64,
@@ -83,6 +83,11 @@ pub struct Change {
     pub new: Option<Entry>,
     /// The previous entry, if the shard keeps old images.
     pub old: Option<Entry>,
+}
+
+/// A command's principal as a [`Change`] holds it.
+pub(crate) fn principal_bytes(principal: Option<&str>) -> Bytes {
+    principal.map_or_else(Bytes::new, |principal| Bytes::copy_from_slice(principal.as_bytes()))
 }
 
 impl Change {

@@ -27,7 +27,10 @@ use kvorum_api::{
     Actor, LogPosition, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector,
     byte_reader::{ByteReader, FromLengthError, LengthError},
 };
-use std::ops::{Deref, DerefMut};
+use std::{
+    ops::{Deref, DerefMut},
+    sync::Arc,
+};
 
 const HAS_RANGE: u8 = 1;
 const HAS_END: u8 = 2;
@@ -84,6 +87,11 @@ impl Writer {
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.count(bytes.len());
         self.0.extend_from_slice(bytes);
+    }
+
+    /// Writes a principal; none is written as empty.
+    pub(crate) fn principal(&mut self, principal: Option<&str>) {
+        self.bytes(principal.unwrap_or_default().as_bytes());
     }
 
     /// Writes the output of `write` with a length prefix.
@@ -173,6 +181,13 @@ impl FromLengthError for StorageError {
 }
 
 impl Reader {
+    /// The reverse of [`Writer::principal`].
+    pub(crate) fn principal(&mut self) -> Result<Option<Arc<str>>, StorageError> {
+        let bytes = self.bytes()?;
+        let text = str::from_utf8(&bytes).map_err(|_| self.format_error("a principal that is not UTF-8"))?;
+        Ok((!text.is_empty()).then(|| text.into()))
+    }
+
     /// Opens a record that must be of format `format`.
     ///
     /// # Errors

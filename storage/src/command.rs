@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
+use std::sync::Arc;
 
 /// The idempotency key of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +75,9 @@ pub enum Operation {
 pub struct WriteCommand {
     /// Set if retries must be deduplicated.
     pub request: Option<RequestId>,
+    /// The authenticated writer, for change records; not empty, at most 255 bytes. Needs the cluster to be at feature
+    /// version 4. The shard's own settings may lag: every build that decodes the command applies it alike.
+    pub principal: Option<Arc<str>>,
     /// Applied in order; later operations see earlier ones.
     pub operations: Vec<Operation>,
 }

@@ -15,7 +15,7 @@ const STEPS: usize = 120;
 
 fn increment(key: &str, delta: i64) -> WriteCommand {
     let operation = Operation::Increment { key: Bytes::copy_from_slice(key.as_bytes()), delta, return_previous: false };
-    WriteCommand { request: None, operations: vec![operation] }
+    WriteCommand { request: None, principal: None, operations: vec![operation] }
 }
 
 fn with(mut command: WriteCommand, wanted: Condition) -> WriteCommand {

@@ -35,7 +35,7 @@ impl DerefMut for ApCluster {
 pub fn delete(key: &str) -> WriteCommand {
     let key = Bytes::copy_from_slice(key.as_bytes());
     let operation = Operation::Delete { key, condition: Condition::Always, return_previous: false };
-    WriteCommand { request: None, operations: vec![operation] }
+    WriteCommand { request: None, principal: None, operations: vec![operation] }
 }
 
 pub fn with_ack(ack: WriteAck) -> RequestContext {

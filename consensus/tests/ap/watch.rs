@@ -10,7 +10,7 @@ use kvorum_consensus::{
     feed::{ShardWatch, WatchSpec, WatchStart},
     node::Timing,
 };
-use kvorum_storage::WriteCommand;
+use kvorum_storage::{WriteCommand, changelog::ChangeSource as _};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -80,4 +80,17 @@ async fn newest_write_is_replayed_after_it_expired_and_was_collected() {
     table.wait_converged().await;
     until_collected(&table).await;
     assert_eq!(watch(&table, 2, WatchStart::At(position)).await.0, [last]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_that_receive_a_write_record_its_principal() {
+    let table = partitioned().await;
+    write(&table, 2, put("a", "v", None)).await;
+    write(&table, 2, WriteCommand { principal: Some("al".into()), ..put("b", "v", None) }).await;
+    table.network.heal();
+    table.wait_converged().await;
+    for node in [2, 3] {
+        let changes = table.replica(node).shard().read_stored(1, 3, usize::MAX).unwrap();
+        assert_eq!(changes.iter().map(|change| change.principal.clone()).collect::<Vec<_>>(), ["", "al"]);
+    }
 }

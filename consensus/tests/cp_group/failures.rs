@@ -105,6 +105,7 @@ async fn full_leader_accepts_only_deletes() {
     assert_eq!(error.effect(), Effect::None);
     let delete = kvorum_storage::WriteCommand {
         request: None,
+        principal: None,
         operations: vec![kvorum_storage::Operation::Delete {
             key: "k".into(),
             condition: kvorum_storage::command::Condition::Always,

@@ -180,7 +180,7 @@ async fn tombstone_gc_pauses_while_replica_joins() {
     let first = cluster.ap_replica(1, shard).expect("it stays");
     let key = Bytes::from_static(b"k");
     let operation = Operation::Delete { key: key.clone(), condition: Condition::Always, return_previous: false };
-    let command = WriteCommand { request: None, operations: vec![operation] };
+    let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
     first.write(command, RequestContext { ack: WriteAck::Quorum, ..context(5_000) }).await.expect("it is taken");
     sleep(3 * gc_grace).await;
     assert_eq!(first.shard().marks().gc_watermark, Stamp(0), "a replica is joining");

@@ -74,7 +74,7 @@ async fn take_node_id(node: &Node) -> bool {
         condition: Condition::Version(entry.version),
         return_previous: false,
     };
-    let command = WriteCommand { request: None, operations: vec![operation] };
+    let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
     let written = replicator.write(command, context(5_000)).await.expect("its leader decides");
     matches!(written.outcome, Outcome::Written { applied: true, .. })
 }

@@ -108,12 +108,16 @@ pub fn put(key: &str, value: &str, ttl_ms: Option<u64>) -> WriteCommand {
         condition: Condition::Always,
         return_previous: false,
     };
-    WriteCommand { request: None, operations: vec![operation] }
+    WriteCommand { request: None, principal: None, operations: vec![operation] }
 }
 
 pub fn increment(key: &str, request: Option<RequestId>) -> WriteCommand {
     let key = Bytes::copy_from_slice(key.as_bytes());
-    WriteCommand { request, operations: vec![Operation::Increment { key, delta: 1, return_previous: false }] }
+    WriteCommand {
+        request,
+        principal: None,
+        operations: vec![Operation::Increment { key, delta: 1, return_previous: false }],
+    }
 }
 
 /// The value that a read found.

@@ -374,7 +374,8 @@ impl Follower {
             ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
         };
         let entries = events.iter().flat_map(|event| event.entry.iter().chain(&event.previous));
-        let bytes = (ENTRY_BYTES + entries.map(entry_bytes).sum::<usize>()) as u32;
+        let principals = events.iter().map(|event| event.principal.len());
+        let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
         self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
         let (position, mark) = (Some((&position).into()), mark.unwrap_or(0));
         permit.send(Ok(proto::ShardUpdate { id: self.id, events, position, mark, bytes, ..Default::default() }));
@@ -402,6 +403,7 @@ impl Follower {
             previous: change.old.filter(|_| self.with_previous).map(image),
             previous_absent: matches!(change.kind, ChangeKind::Insert | ChangeKind::RemoveAbsent),
             initial: is_initial,
+            principal: String::from_utf8_lossy(&change.principal).into_owned(),
             seq: if self.mode == Mode::Cp { change.seq } else { dot.map_or(0, |dot| dot.number) },
         }
     }

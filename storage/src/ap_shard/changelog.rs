@@ -14,7 +14,8 @@
 use super::{ApShard, RUNS_MAX};
 use crate::{
     changelog::{
-        Change, ChangeBatch, ChangeKind, ChangeSource, Changes, Point, RingBudget, RingReader, RowSnapshot, SourceError,
+        Change, ChangeBatch, ChangeKind, ChangeSource, Changes, Point, RingBudget, RingReader, RowSnapshot,
+        SourceError, principal_bytes,
     },
     codec::{Reader, Writer},
     command::ChangeImages,
@@ -61,7 +62,7 @@ pub(super) struct PendingChanges {
 }
 
 impl PendingChanges {
-    pub(super) fn push(&mut self, key: &Bytes, old: Option<Entry>, new: &Entry) {
+    pub(super) fn push(&mut self, key: &Bytes, old: Option<Entry>, new: &Entry, principal: Option<&str>) {
         let (version, time_ms) = (new.version, new.version.stamp.ms());
         let old = old.filter(|old| !old.is_deleted() && !old.is_expired_at(time_ms));
         let is_deleted = new.is_deleted();
@@ -75,7 +76,7 @@ impl PendingChanges {
             self.dots.push(Dot { actor: version.actor, number: new.number });
         }
         let (key, new) = (key.clone(), (!is_deleted).then(|| new.clone()));
-        let (request, principal) = (None, Bytes::new());
+        let (request, principal) = (None, principal_bytes(principal));
         self.changes.push(Change {
             seq: 0,
             is_last_of_batch: true,

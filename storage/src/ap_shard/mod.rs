@@ -218,7 +218,8 @@ impl ApShard {
             assert!(record.is_within(&self.spec.range), "a record writes into its own shard");
             let mut losers = Vec::new();
             for (write, position) in record.writes.iter().zip(0..) {
-                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, pending.as_mut())? {
+                let pending = pending.as_mut().map(|pending| (pending, record.principal(position).map(|name| &**name)));
+                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, pending)? {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
                     let is_concurrent = is_new && by.actor.node == self.spec.node;
                     losers.push(Superseded { position, by: by.stamp, is_concurrent });
@@ -265,7 +266,7 @@ impl ApShard {
         batch: &mut Batch,
         write: &ApWrite,
         gc_watermark: Stamp,
-        pending: Option<&mut PendingChanges>,
+        pending: Option<(&mut PendingChanges, Option<&str>)>,
     ) -> Result<Option<Version>, StorageError> {
         let key = keys::data_key(self.spec.keyspace, &write.key);
         let stored = match batch.get(ColumnFamily::Data, &key) {
@@ -295,8 +296,8 @@ impl ApShard {
             None => write.entry.clone(),
         };
         batch.put(ColumnFamily::Data, key, entry.encode());
-        if let Some(pending) = pending {
-            pending.push(&write.key, old, &entry);
+        if let Some((pending, principal)) = pending {
+            pending.push(&write.key, old, &entry, principal);
         }
         Ok(None)
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   │ 1 │ flags │ actor (16), number (8)? │ durable marks (5 × 8, in field order)? │ epoch (8)? │
 //!   │ boot (8)?
-//!   │ count │ per write: key │ entry as stored │ … │ covered vector │
+//!   │ count │ per write: key │ entry as stored │ … │ covered vector │ count, principals? │
 //! ```
 //!
 //! The coordinator logs and sends a record, and each receiver logs the same bytes.
@@ -18,6 +18,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{Dot, PlacementRange, Stamp, Version, VersionVector};
+use std::sync::Arc;
 
 /// The format of records this build writes.
 const FORMAT: u8 = 1;
@@ -26,6 +27,7 @@ const HAS_DOTS: u8 = 1;
 const HAS_MARKS: u8 = 2;
 const HAS_EPOCH: u8 = 4;
 const HAS_BOOT: u8 = 8;
+const HAS_PRINCIPALS: u8 = 16;
 
 /// The minimum size of a write: two lengths and an entry without expiry and value.
 const WRITE_BYTES_MIN: usize = 4 + 4 + 2 + Version::BYTES;
@@ -81,16 +83,38 @@ pub struct ApRecord {
     pub epoch: u64,
     /// The receiver's start count for which `covered` was computed; 0 = any.
     pub boot: u64,
+    /// The authenticated writer of each write, for the changelog. Writes beyond its end have none.
+    pub principals: Vec<Option<Arc<str>>>,
 }
 
 impl ApRecord {
+    /// The authenticated writer of the write at `position`.
+    #[must_use]
+    pub fn principal(&self, position: u32) -> Option<&Arc<str>> {
+        self.principals.get(position as usize)?.as_ref()
+    }
+
+    /// Sets the writer of the write at `position`. A record without any allocates nothing and encodes as before feature
+    /// version 4.
+    pub fn set_principal(&mut self, position: u32, principal: Option<Arc<str>>) {
+        let position = position as usize;
+        if principal.is_some() && self.principals.len() <= position {
+            self.principals.resize(position + 1, None);
+        }
+        if let Some(slot) = self.principals.get_mut(position) {
+            *slot = principal;
+        }
+    }
+
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let writes = self.writes.iter().map(|write| 4 + write.key.len() + 4 + write.entry.encoded_bytes());
-        let mut writer =
-            Writer::new(FORMAT, 1 + 24 + 40 + 16 + 4 + writes.sum::<usize>() + self.covered.encoded_bytes());
+        let principals = self.principals.iter().map(|principal| 4 + principal.as_deref().map_or(0, str::len));
+        let bytes = writes.chain(principals).sum::<usize>() + self.covered.encoded_bytes();
+        let mut writer = Writer::new(FORMAT, 1 + 24 + 40 + 16 + 4 + 4 + bytes);
         let has_marks = self.marks != DurableMarks::default();
         let flags = flag(HAS_DOTS, self.first.is_some()) | flag(HAS_MARKS, has_marks);
+        let flags = flags | flag(HAS_PRINCIPALS, !self.principals.is_empty());
         writer.u8(flags | flag(HAS_EPOCH, self.epoch > 0) | flag(HAS_BOOT, self.boot > 0));
         if let Some(first) = self.first {
             writer.actor(first.actor);
@@ -106,6 +130,10 @@ impl ApRecord {
             write.entry.encode_into(&mut writer);
         }
         writer.vector(&self.covered);
+        if !self.principals.is_empty() {
+            writer.count(self.principals.len());
+            self.principals.iter().for_each(|principal| writer.principal(principal.as_deref()));
+        }
         writer.finish()
     }
 
@@ -115,7 +143,7 @@ impl ApRecord {
     /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("merge", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT)?;
+        let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT | HAS_PRINCIPALS)?;
         let first = match flags & HAS_DOTS != 0 {
             true => Some(Dot { actor: reader.actor()?, number: reader.u64()? }),
             false => None,
@@ -136,8 +164,15 @@ impl ApRecord {
             writes.push(ApWrite { key: reader.bytes()?, entry: Entry::decode(reader.bytes()?)? });
         }
         let covered = reader.vector()?;
+        let mut principals = Vec::new();
+        if flags & HAS_PRINCIPALS != 0 {
+            principals = (0..reader.count(4)?).map(|_| reader.principal()).collect::<Result<_, _>>()?;
+            if !(1..=count).contains(&principals.len()) {
+                return Err(reader.format_error(format!("{} principals for {count} writes", principals.len())));
+            }
+        }
         reader.end()?;
-        Ok(ApRecord { first, writes, covered, marks, epoch, boot })
+        Ok(ApRecord { first, writes, covered, marks, epoch, boot, principals })
     }
 
     /// Whether all writes are inside `range`. Check a peer's record before logging it.
@@ -207,7 +242,10 @@ pub(super) mod tests {
         let write = (key, any_entry()).prop_map(|(key, entry)| ApWrite { key, entry });
         let first = proptest::option::of((1u64..100).prop_map(|number| Dot { actor: actor(), number }));
         (first, proptest::collection::vec(write, 0..5), any_vector(), any_marks(), (0u64..3, 0u64..3)).prop_map(
-            |(first, writes, covered, marks, (epoch, boot))| ApRecord { first, writes, covered, marks, epoch, boot },
+            |(first, writes, covered, marks, (epoch, boot))| {
+                let principals = writes.iter().skip(1).map(|write| write.entry.value.as_ref().map(|_| "al".into()));
+                ApRecord { principals: principals.collect(), first, writes, covered, marks, epoch, boot }
+            },
         )
     }
 
@@ -257,6 +295,19 @@ pub(super) mod tests {
         ApRecord { first: Some(Dot { actor: actor(), number: 7 }), writes, covered, ..ApRecord::default() }
     }
 
+    fn with_principal() -> ApRecord {
+        let mut record = sample();
+        record.set_principal(1, Some("al".into()));
+        record
+    }
+
+    #[test]
+    fn principals_golden_bytes() {
+        let fixture = [&[1, 17], &sample().encode()[2..], &[0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 2], b"al"].concat();
+        assert_eq!(with_principal().encode(), fixture);
+        assert_eq!(ApRecord::decode(fixture.into()).unwrap(), with_principal());
+    }
+
     #[test]
     fn values_share_the_memory_of_the_record() {
         let bytes = sample().encode();
@@ -274,7 +325,7 @@ pub(super) mod tests {
             last_clean_shutdown: 5,
         };
         let (sample, copies) =
-            (sample().encode(), ApRecord { first: None, marks, epoch: 4, boot: 5, ..sample() }.encode());
+            (sample().encode(), ApRecord { first: None, marks, epoch: 4, boot: 5, ..with_principal() }.encode());
         bolero::check!().with_iterations(4_000).with_max_len(200).for_each(|input: &[u8]| {
             for bytes in [raw_and_mutated(&sample, input), raw_and_mutated(&copies, input)].concat() {
                 if let Ok(record) = ApRecord::decode(bytes.clone()) {

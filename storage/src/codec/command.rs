@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   command    1 write │ request? │ count │ operation …      2 expire │ up_to_ms      3 configure │ settings
+//!              4 write │ principal │ request? │ count │ operation …
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
@@ -27,6 +28,7 @@ const HEADER_BYTES: usize = 1 + 8 + 8 + 16 + 4;
 const WRITE: u8 = 1;
 const EXPIRE: u8 = 2;
 const CONFIGURE: u8 = 3;
+const WRITE_WITH_PRINCIPAL: u8 = 4;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -68,11 +70,16 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
     match command {
         Command::Write(write) => {
             let request = if write.request.is_some() { 1 + 16 + 3 * 8 } else { 1 };
-            1 + request + 4 + write.operations.iter().map(operation_bytes).sum::<usize>()
+            let principal = principal_of(write).map_or(0, |principal| 4 + principal.len());
+            1 + principal + request + 4 + write.operations.iter().map(operation_bytes).sum::<usize>()
         }
         Command::Expire { .. } => 1 + 8,
         Command::Configure(settings) => 1 + settings_bytes(settings),
     }
+}
+
+fn principal_of(write: &WriteCommand) -> Option<&str> {
+    write.principal.as_deref().filter(|principal| !principal.is_empty())
 }
 
 fn operation_bytes(operation: &Operation) -> usize {
@@ -97,7 +104,13 @@ fn condition_bytes(condition: &Condition) -> usize {
 fn put_command(writer: &mut Writer, command: &Command) {
     match command {
         Command::Write(write) => {
-            writer.u8(WRITE);
+            match principal_of(write) {
+                None => writer.u8(WRITE),
+                principal => {
+                    writer.u8(WRITE_WITH_PRINCIPAL);
+                    writer.principal(principal);
+                }
+            }
             put_request(writer, write.request.as_ref());
             writer.count(write.operations.len());
             for operation in &write.operations {
@@ -117,11 +130,15 @@ fn put_command(writer: &mut Writer, command: &Command) {
 
 fn command(reader: &mut Reader) -> Result<Command, StorageError> {
     Ok(match reader.u8()? {
-        WRITE => {
+        kind @ (WRITE | WRITE_WITH_PRINCIPAL) => {
+            let principal = match kind {
+                WRITE => None,
+                _ => Some(reader.principal()?.ok_or_else(|| reader.format_error("an empty principal"))?),
+            };
             let request = request(reader)?;
             let count = reader.count(6)?;
             let operations = (0..count).map(|_| operation(reader)).collect::<Result<_, _>>()?;
-            Command::Write(WriteCommand { request, operations })
+            Command::Write(WriteCommand { request, principal, operations })
         }
         EXPIRE => Command::Expire { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
@@ -293,9 +310,11 @@ mod tests {
                 lowest_unanswered,
             },
         ));
+        let principal = proptest::option::of("[a-z]{1,9}".prop_map(Into::into));
         prop_oneof![
-            (request, proptest::collection::vec(any_operation(), 0..4))
-                .prop_map(|(request, operations)| Command::Write(WriteCommand { request, operations })),
+            (request, principal, proptest::collection::vec(any_operation(), 0..4)).prop_map(
+                |(request, principal, operations)| Command::Write(WriteCommand { request, principal, operations })
+            ),
             any::<u64>().prop_map(|up_to_ms| Command::Expire { up_to_ms }),
             any_settings().prop_map(Command::Configure),
         ]
@@ -354,6 +373,7 @@ mod tests {
             commands: vec![
                 Command::Write(WriteCommand {
                     request: Some(RequestId { client: 7, sequence: 8, first_sent: Stamp(9), lowest_unanswered: 10 }),
+                    principal: None,
                     operations: vec![
                         Operation::Put {
                             key: "k".into(),
@@ -378,6 +398,15 @@ mod tests {
                 }),
             ],
         }
+    }
+
+    #[test]
+    fn write_with_principal_golden_bytes() {
+        let write = Command::Write(WriteCommand { request: None, principal: Some("al".into()), operations: vec![] });
+        let proposal = Proposal { commands: vec![write], ..sample_proposal() };
+        let bytes = encode_proposal(&proposal);
+        assert_eq!(bytes[HEADER_BYTES..], [4, 0, 0, 0, 2, b'a', b'l', 0, 0, 0, 0, 0]);
+        assert_eq!(decode_proposal(bytes).unwrap(), proposal);
     }
 
     #[test]

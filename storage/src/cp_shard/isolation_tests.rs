@@ -148,7 +148,7 @@ impl ShardPair {
         match step {
             Step::Write(operations) => {
                 let is_own = operations.iter().all(|operation| ranges()[side].contains(operation.key()));
-                let write = WriteCommand { request: None, operations: operations.clone() };
+                let write = WriteCommand { request: None, principal: None, operations: operations.clone() };
                 let outcome = self.apply(side, Command::Write(write));
                 assert_eq!(outcome == Outcome::OutOfRange { epoch: 2 }, !is_own, "{operations:?}");
                 if is_own {

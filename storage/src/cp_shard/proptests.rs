@@ -61,7 +61,7 @@ fn command() -> impl Strategy<Value = Command> {
             first_sent: kvorum_api::Stamp::from_ms(super::suite::BEGIN_MS + 10 * sequence),
             lowest_unanswered,
         });
-        Command::Write(WriteCommand { request, operations })
+        Command::Write(WriteCommand { request, principal: None, operations })
     });
     prop_oneof![
         8 => write,
@@ -175,7 +175,7 @@ proptest! {
         for (number, (commands, step_ms)) in history.into_iter().enumerate() {
             prop_assert_eq!(left.state().rolling_hash == right.state().rolling_hash, number <= differs_at);
             (left.time_ms, right.time_ms) = (left.time_ms + step_ms, right.time_ms + step_ms);
-            let write = |operation| Command::Write(WriteCommand { request: None, operations: vec![operation] });
+            let write = |operation| Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] });
             let differing = |value| write(put("differs", value));
             let values = if number == differs_at { ("left", "right") } else { ("same", "same") };
             left.apply([commands.clone(), vec![differing(values.0)]].concat());

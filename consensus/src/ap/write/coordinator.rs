@@ -82,7 +82,7 @@ impl WriteCoordinator {
     /// Coordinates the writes of one request.
     pub(crate) async fn coordinate(
         self: &Arc<Self>,
-        commands: Vec<WriteCommand>,
+        mut commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> WriteResults {
         if let Err(error) = self.check_may_coordinate(&context) {
@@ -96,6 +96,10 @@ impl WriteCoordinator {
         }
         // Covers the case where the HLC cannot advance because its upper bound is not yet persisted.
         self.core.allocator.observe(context.stamp);
+        if commands.iter().any(|command| command.principal.is_some()) && self.core.config().ap.changes.is_none() {
+            // Only a changelog would keep them.
+            commands.iter_mut().for_each(|command| command.principal = None);
+        }
         let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
         self.enqueue_and_wait(request, context.timeout).await
     }
@@ -233,20 +237,22 @@ impl WriteCoordinator {
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let (first, now_ms) = (next_dot(&self.core), self.core.node.hlc.physical_ms());
         let (actor, is_full) = (first.actor, self.core.node.health.causes().disk_full);
-        let (mut stamp, mut writes) = (self.core.next_stamp(), Vec::<ApWrite>::new());
+        let (mut stamp, mut record) = (self.core.next_stamp(), ApRecord { first: Some(first), ..ApRecord::default() });
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
-            let planned = request.commands.into_iter().map(|command| {
+            let planned = request.commands.into_iter().map(|mut command| {
+                let principal = command.principal.take();
                 let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
-                let (write_index, version) = (writes.len() as u32, Version { stamp, actor });
+                let (write_index, version) = (record.writes.len() as u32, Version { stamp, actor });
                 stamp = stamp.next();
                 let number = first.number + u64::from(write_index);
-                writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
+                record.writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
+                record.set_principal(write_index, principal);
                 Ok(PlannedWrite { index: write_index, version, dot: number, number: None })
             });
             Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes: planned.collect(), responder: answer }
         });
         let waiters = waiters.collect();
-        (ApRecord { first: Some(first), writes, ..ApRecord::default() }, waiters)
+        (record, waiters)
     }
 
     /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
@@ -419,8 +425,8 @@ impl WriteCoordinator {
             let own = waiter.writes.iter().flatten().map(|planned| planned.index);
             let again = own
                 .filter(|write_index| superseded.contains(write_index))
-                .filter_map(|write_index| record.writes.get(write_index as usize));
-            let commands = again.map(|write| command_of(write, now_ms)).collect();
+                .filter_map(|index| Some((record.writes.get(index as usize)?, record.principal(index).cloned())));
+            let commands = again.map(|(write, principal)| command_of(write, principal, now_ms)).collect();
             let request = WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true };
             let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
             let seen = waiter.session_vector(&self.core);
@@ -480,7 +486,7 @@ pub(super) fn check_key(core: &ReplicaCore, key: &[u8]) -> Result<(), WriteError
 }
 
 /// Converts a write back into the command that would produce it.
-fn command_of(write: &ApWrite, now_ms: u64) -> WriteCommand {
+fn command_of(write: &ApWrite, principal: Option<Arc<str>>, now_ms: u64) -> WriteCommand {
     let (key, condition, return_previous) = (write.key.clone(), Condition::Always, false);
     let operation = match write.entry.value.clone() {
         Some(value) => {
@@ -489,5 +495,5 @@ fn command_of(write: &ApWrite, now_ms: u64) -> WriteCommand {
         }
         None => Operation::Delete { key, condition, return_previous },
     };
-    WriteCommand { request: None, operations: vec![operation] }
+    WriteCommand { request: None, principal, operations: vec![operation] }
 }

@@ -20,7 +20,7 @@ use kvorum_storage::{
     crdt::{CrdtOp, CrdtState},
 };
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Record size above which a write to a further key is rejected as overloaded.
 const RECORD_BYTES_MAX: usize = 16 << 20;
@@ -50,6 +50,8 @@ struct KeyDraft {
     key: Bytes,
     version: Version,
     state: CrdtState,
+    /// The last writer: a round makes one change per key.
+    principal: Option<Arc<str>>,
 }
 
 /// Builds the record of one CRDT round.
@@ -85,7 +87,8 @@ impl<'a> CrdtPlanner<'a> {
         (self.into_record(), waiters)
     }
 
-    async fn plan_one(&mut self, command: WriteCommand) -> Result<PlannedWrite, WriteError> {
+    async fn plan_one(&mut self, mut command: WriteCommand) -> Result<PlannedWrite, WriteError> {
+        let principal = command.principal.take();
         let (key, change) = change_of(self.rule, command)?;
         check_key(self.core, &key)?;
         let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
@@ -115,13 +118,14 @@ impl<'a> CrdtPlanner<'a> {
                 let after = self.drafts.last().map(|draft| draft.version.stamp.next());
                 let version = Version { stamp: after.unwrap_or_else(|| self.core.next_stamp()), actor: dot.actor };
                 self.positions.insert(key.clone(), position);
-                self.drafts.push(KeyDraft { key, version, state: CrdtState::default() });
+                self.drafts.push(KeyDraft { key, version, state: CrdtState::default(), principal: None });
                 self.bytes += before;
                 version
             }
         };
         self.bytes = (self.bytes + state.bytes()).saturating_sub(before);
         self.drafts[position].state = state;
+        self.drafts[position].principal = principal;
         Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
     }
 
@@ -165,11 +169,13 @@ impl<'a> CrdtPlanner<'a> {
 
     fn into_record(self) -> ApRecord {
         let CrdtPlanner { rule, first, drafts, .. } = self;
-        let writes = (first.number..).zip(drafts).map(|(number, KeyDraft { key, version, state })| ApWrite {
-            key,
-            entry: Entry::from_crdt(rule, version, number, &state),
-        });
-        ApRecord { first: Some(first), writes: writes.collect(), ..ApRecord::default() }
+        let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
+        for (position, KeyDraft { key, version, state, principal }) in (0..).zip(drafts) {
+            let entry = Entry::from_crdt(rule, version, first.number + u64::from(position), &state);
+            record.writes.push(ApWrite { key, entry });
+            record.set_principal(position, principal);
+        }
+        record
     }
 }
 

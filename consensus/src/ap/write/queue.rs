@@ -156,7 +156,7 @@ mod tests {
             let value = Bytes::from(vec![0; *bytes]);
             let (key, condition) = (Bytes::from_static(b"k"), Condition::Always);
             let operation = Operation::Put { key, value, ttl_ms: None, condition, return_previous: false };
-            WriteCommand { request: None, operations: vec![operation] }
+            WriteCommand { request: None, principal: None, operations: vec![operation] }
         });
         WriteRequest { commands: commands.collect(), ack: WriteAck::One, trace: Bytes::new(), is_rewrite: false }
     }

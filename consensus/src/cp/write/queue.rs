@@ -176,6 +176,7 @@ mod tests {
     fn put(bytes: usize) -> Command {
         Command::Write(WriteCommand {
             request: None,
+            principal: None,
             operations: vec![Operation::Put {
                 key: "k".into(),
                 value: vec![0; bytes].into(),

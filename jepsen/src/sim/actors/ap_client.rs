@@ -177,7 +177,7 @@ impl ApClient {
             }
         };
         let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.ctx, self.shard));
-        let command = WriteCommand { request: None, operations: vec![operation] };
+        let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;
             () = boot.ended() => return ApCompletion::Unknown,

@@ -119,7 +119,7 @@ impl CrdtClient {
                 }
             };
         };
-        let command = WriteCommand { request: None, operations: vec![operation] };
+        let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;
             () = boot.ended() => return CrdtCompletion::Unknown,

@@ -58,7 +58,7 @@ impl Client {
             first_sent: self.first_sent,
             lowest_unanswered: self.sequence,
         };
-        let command = WriteCommand { request: Some(request), operations: vec![operation] };
+        let command = WriteCommand { request: Some(request), principal: None, operations: vec![operation] };
         if self.rng.hits(10) {
             // Simulates a lost request, which the client cannot distinguish from a lost response.
             return Attempt::Indeterminate;

@@ -139,7 +139,8 @@ impl SimStore {
                 None => Operation::Delete { key, condition, return_previous },
             };
             async move {
-                let written = replicator.write(WriteCommand { request: None, operations: vec![operation] }, context);
+                let written = replicator
+                    .write(WriteCommand { request: None, principal: None, operations: vec![operation] }, context);
                 written
                     .await
                     .map(|it| it.receipt)

@@ -139,7 +139,7 @@ impl World {
                 condition: Condition::Always,
                 return_previous: false,
             };
-            let command = WriteCommand { request: None, operations: vec![operation] };
+            let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
             let context = RequestContext { timeout: DROPPED_WRITE_TIMEOUT, ..RequestContext::default() };
             if let Ok(written) = replica.write(command, context).await {
                 self.report_violation(format!(

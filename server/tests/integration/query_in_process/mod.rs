@@ -120,7 +120,7 @@ impl OneShard {
 
     async fn write(&self, operations: impl Iterator<Item = Operation>) {
         for operations in operations.collect::<Vec<_>>().chunks(500) {
-            let command = WriteCommand { request: None, operations: operations.to_vec() };
+            let command = WriteCommand { request: None, principal: None, operations: operations.to_vec() };
             self.shard.replicator.write(command, self.shard.context.clone()).await.unwrap();
         }
     }

@@ -16,8 +16,8 @@ mod overlay;
 
 use super::state::{ShardSpec, ShardState};
 use crate::{
-    changelog::{Change, ChangeKind, page::Page},
-    command::{ChangeImages, Command, Outcome, Proposal, RequestId, Settings, WriteCommand},
+    changelog::{Change, ChangeKind, page::Page, principal_bytes},
+    command::{ChangeImages, Command, Outcome, Proposal, Settings, WriteCommand},
     engine::{Batch, ColumnFamily, Engine},
     entry::Entry,
     error::StorageError,
@@ -34,7 +34,7 @@ use overlay::BatchOverlay;
 ///
 /// - 2: applies like 1; every node of the cluster supports AP keyspaces.
 /// - 3: the changelog has multi-change pages.
-/// - 4: applies like 3; every node supports keyspace options and AP changelogs.
+/// - 4: applies like 3; every node supports keyspace options, AP changelogs and writes with a principal.
 pub const FEATURE_VERSION: u32 = 4;
 
 /// The most entries that one `Expire` removes.
@@ -213,19 +213,13 @@ impl<'a> ApplyContext<'a> {
         self.state.last_version = evaluated.last_version;
         let last = evaluated.rows.len().saturating_sub(1);
         for (at, row) in evaluated.rows.into_iter().enumerate() {
-            self.change_row(row, write.request.as_ref(), images, at == last);
+            self.change_row(row, write, images, at == last);
         }
         Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
     }
 
     /// Writes one row change and records it in the changelog.
-    fn change_row(
-        &mut self,
-        row: RowChange,
-        request: Option<&RequestId>,
-        images: ChangeImages,
-        is_last_of_batch: bool,
-    ) {
+    fn change_row(&mut self, row: RowChange, write: &WriteCommand, images: ChangeImages, is_last_of_batch: bool) {
         let RowChange { key, stored, was_expired, after, version } = row;
         let data_key = keys::data_key(self.spec.keyspace, &key);
         match &after {
@@ -247,8 +241,10 @@ impl<'a> ApplyContext<'a> {
             (Some(_), Some(_)) => ChangeKind::Modify,
             (Some(_), None) => ChangeKind::Remove,
         };
-        let request = request.map(|request| (request.client, request.sequence));
-        self.record_change(PendingChange { kind, key, version, request, new: after, old }, images, is_last_of_batch);
+        let request = write.request.map(|request| (request.client, request.sequence));
+        let principal = principal_bytes(write.principal.as_deref());
+        let pending = PendingChange { kind, key, version, request, principal, new: after, old };
+        self.record_change(pending, images, is_last_of_batch);
     }
 
     fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
@@ -304,6 +300,7 @@ impl<'a> ApplyContext<'a> {
             key,
             version: expired.version,
             request: None,
+            principal: Bytes::new(),
             new: None,
             old: Some(expired),
         };
@@ -320,7 +317,7 @@ impl<'a> ApplyContext<'a> {
             key: pending.key,
             version: pending.version,
             request: pending.request,
-            principal: Bytes::new(),
+            principal: pending.principal,
             time_ms: self.state.logged_time_ms,
             new: pending.new,
             old: pending.old,
@@ -349,6 +346,7 @@ struct PendingChange {
     key: Bytes,
     version: Version,
     request: Option<(u128, u64)>,
+    principal: Bytes,
     new: Option<Entry>,
     old: Option<Entry>,
 }

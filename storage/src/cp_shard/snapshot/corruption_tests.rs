@@ -40,7 +40,7 @@ fn chunks() -> Vec<Bytes> {
         };
         let first_sent = Stamp(BEGIN_MS << 16);
         let request = RequestId { client: number.into(), sequence: 2, first_sent, lowest_unanswered: 1 };
-        let write = WriteCommand { request: Some(request), operations: vec![put] };
+        let write = WriteCommand { request: Some(request), principal: None, operations: vec![put] };
         apply_next(&shard, BEGIN_MS, vec![Command::Write(write)]);
     }
     chunks_of(&shard)

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     changelog::{ChangeKind, ChangesError},
-    command::{ChangeImages, Command, Outcome, Settings},
+    command::{ChangeImages, Command, Outcome, Settings, WriteCommand},
     cp_shard::{ScanRange, TrimResult},
     engine::{ColumnFamily, Direction, KeyRange},
 };
@@ -19,6 +19,7 @@ use std::{
 
 pub(super) const CASES: &[Case] = &[
     ("every change is recorded once and in order", every_change_is_recorded_once_and_in_order),
+    ("changes carry the principal", changes_carry_the_principal),
     ("images are kept as configured", images_are_kept_as_configured),
     ("a reader catches up and follows", a_reader_catches_up_and_follows),
     ("a reader ahead of the tail waits", a_reader_ahead_of_the_tail_waits),
@@ -33,6 +34,21 @@ pub(super) const CASES: &[Case] = &[
 /// Whether a future is ready at once.
 fn is_ready(future: impl Future) -> bool {
     matches!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(_))
+}
+
+/// Also in a shard that has not logged the cluster's feature version yet.
+fn changes_carry_the_principal(fixture: &mut dyn Fixture) {
+    for feature_version in [3, crate::cp_shard::FEATURE_VERSION] {
+        let mut replica = TestReplica::with_settings(fixture, Settings { feature_version, ..settings() });
+        replica.write_ok(vec![put_ttl("a", "", 1)]);
+        replica.time_ms += 100;
+        let operations = vec![put("a", "1"), put("b", "2")];
+        replica.apply(vec![Command::Write(WriteCommand { request: None, principal: Some("al".into()), operations })]);
+        for change in replica.changes(1) {
+            let is_of_al = change.seq > 1 && change.kind != ChangeKind::Expire;
+            assert_eq!(change.principal, if is_of_al { "al" } else { "" }, "{change:?}");
+        }
+    }
 }
 
 fn every_change_is_recorded_once_and_in_order(fixture: &mut dyn Fixture) {

@@ -31,7 +31,7 @@ fn apply_mixed_entry(replica: &mut TestReplica<'_>, number: u64) {
         increment("n", 1),
         delete(&format!("k{}", (number + 4) % 11)),
     ];
-    let write = Command::Write(crate::WriteCommand { request: Some(id), operations });
+    let write = Command::Write(crate::WriteCommand { request: Some(id), principal: None, operations });
     let up_to_ms = replica.time_ms;
     replica.apply(vec![write.clone(), Command::Expire { up_to_ms }, write]);
 }
@@ -68,7 +68,7 @@ fn failed_engine_write_applies_nothing(fixture: &mut dyn Fixture) {
     let (before, healthy) = (replica.contents(), replica.shard.clone());
     replica.shard = CpShard::open(FaultyEngine::new(replica.engine.clone(), 0), SPEC).unwrap();
     let id = replica.id(1, 100, 0);
-    let write = crate::WriteCommand { request: Some(id), operations: vec![increment("n", 1)] };
+    let write = crate::WriteCommand { request: Some(id), principal: None, operations: vec![increment("n", 1)] };
     let entry = replica.log(vec![Command::Write(write)]);
     for _ in 0..2 {
         assert_eq!(replica.shard.apply(std::slice::from_ref(&entry)), Err(StorageError::Stopped));
@@ -98,7 +98,7 @@ fn read_racing_with_apply_sees_a_committed_state(fixture: &mut dyn Fixture) {
     replica.shard = CpShard::open(faulty.clone(), SPEC).unwrap();
     for reading in 0..3 {
         replica.time_ms += 10;
-        let write = crate::WriteCommand { request: None, operations: vec![put_ttl("a", "2", 10)] };
+        let write = crate::WriteCommand { request: None, principal: None, operations: vec![put_ttl("a", "2", 10)] };
         let (writer, entry) = (replica.shard.clone(), replica.log(vec![Command::Write(write)]));
         faulty.after_read(move || drop(writer.apply(&[entry]).unwrap()));
         let is_there = match reading {
@@ -119,7 +119,7 @@ fn read_result_matches_its_position(fixture: &mut dyn Fixture) {
     let faulty = FaultyEngine::new(replica.engine.clone(), u64::MAX);
     replica.shard = CpShard::open(faulty.clone(), SPEC).unwrap();
     let rewrite = |replica: &mut TestReplica<'_>, value: &str| {
-        let write = crate::WriteCommand { request: None, operations: vec![put("a", value)] };
+        let write = crate::WriteCommand { request: None, principal: None, operations: vec![put("a", value)] };
         replica.log(vec![Command::Write(write)])
     };
     let value_of = |result: &GetResult| result.entry.clone().unwrap().value.unwrap();

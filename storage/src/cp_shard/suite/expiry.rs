@@ -126,7 +126,7 @@ fn expire_sees_writes_of_the_same_batch(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl("stored", "", 10), put_ttl("kept", "", 10)]);
     let begin_ms = replica.time_ms;
-    let write = |operations| Command::Write(crate::WriteCommand { request: None, operations });
+    let write = |operations| Command::Write(crate::WriteCommand { request: None, principal: None, operations });
     let entries = [
         replica.log(vec![write(vec![put_ttl("fresh", "", 5), put_ttl("kept", "", 90)])]),
         replica.log(vec![Command::Expire { up_to_ms: begin_ms + 20 }, write(vec![put_ttl("fresh", "", 70)])]),

@@ -145,7 +145,7 @@ impl<'a> TestReplica<'a> {
 
     /// Applies one write.
     pub fn write(&mut self, operations: Vec<Operation>) -> Outcome {
-        self.apply(vec![Command::Write(WriteCommand { request: None, operations })]).remove(0)
+        self.apply(vec![Command::Write(WriteCommand { request: None, principal: None, operations })]).remove(0)
     }
 
     /// Applies one write that must succeed.
@@ -158,7 +158,7 @@ impl<'a> TestReplica<'a> {
 
     /// Applies one write under a request id.
     pub fn request(&mut self, request: RequestId, operations: Vec<Operation>) -> Outcome {
-        self.apply(vec![Command::Write(WriteCommand { request: Some(request), operations })]).remove(0)
+        self.apply(vec![Command::Write(WriteCommand { request: Some(request), principal: None, operations })]).remove(0)
     }
 
     /// A request id first sent now.

@@ -49,7 +49,7 @@ fn fill(replica: &TestReplica<'_>, spec: ShardSpec, range: PlacementRange) -> Ar
     let operations = vec![put(first, "first"), put(last, "last"), put_ttl(first, "expires", 60_000)];
     let commands = vec![
         Command::Configure(Settings { range, ..settings() }),
-        Command::Write(WriteCommand { request: Some(request), operations }),
+        Command::Write(WriteCommand { request: Some(request), principal: None, operations }),
     ];
     apply_next(&shard, replica.time_ms, commands);
     shard

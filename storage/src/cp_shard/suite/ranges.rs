@@ -53,7 +53,7 @@ fn high() -> Settings {
 /// Creates the neighbour, with a row at each end of its range.
 fn create_high(replica: &TestReplica<'_>) -> Arc<CpShard> {
     let shard = CpShard::open(replica.engine.clone(), HIGH).unwrap();
-    let write = WriteCommand { request: None, operations: vec![put("m", "first"), put("zz", "last")] };
+    let write = WriteCommand { request: None, principal: None, operations: vec![put("m", "first"), put("zz", "last")] };
     apply_next(&shard, replica.time_ms, vec![Command::Configure(high()), Command::Write(write)]);
     shard
 }
@@ -89,7 +89,11 @@ fn receive(shard: &CpShard, chunks: &[Bytes], stage: u64) -> Result<StagedSnapsh
 /// A replica of [`SPEC`] on a disk of its own, with other rows than those here.
 fn replica_elsewhere(settings: Settings) -> Arc<CpShard> {
     let shard = CpShard::open(MemDisk::new().open(), SPEC).unwrap();
-    let write = WriteCommand { request: None, operations: vec![put("from", "elsewhere"), put("lz", "the last")] };
+    let write = WriteCommand {
+        request: None,
+        principal: None,
+        operations: vec![put("from", "elsewhere"), put("lz", "the last")],
+    };
     apply_next(&shard, super::BEGIN_MS, vec![Command::Configure(settings), Command::Write(write)]);
     shard
 }
@@ -106,7 +110,7 @@ fn a_write_outside_the_range_is_refused_as_a_whole(fixture: &mut dyn Fixture) {
     let after = replica.state();
     assert_eq!(replica.value("a").as_deref(), Some("1"));
     assert_eq!((after.last_version, after.change_next_seq), (before.last_version, before.change_next_seq));
-    let write = |operations| Command::Write(WriteCommand { request: None, operations });
+    let write = |operations| Command::Write(WriteCommand { request: None, principal: None, operations });
     let outcomes = replica.apply(vec![write(vec![put("m", "")]), write(vec![put("lzz", "")]), write(vec![])]);
     assert_eq!(outcomes[0], out);
     assert!(matches!(outcomes[1], Outcome::Written { applied: true, .. }), "other commands of the entry are applied");
@@ -189,7 +193,9 @@ fn an_epoch_names_one_range_and_never_goes_back(fixture: &mut dyn Fixture) {
 fn neighbours_expire_crash_and_log_independently(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::with_settings(fixture, low());
     let high = create_high(&replica);
-    let ttl = |key: &str| Command::Write(WriteCommand { request: None, operations: vec![put_ttl(key, "", 10)] });
+    let ttl = |key: &str| {
+        Command::Write(WriteCommand { request: None, principal: None, operations: vec![put_ttl(key, "", 10)] })
+    };
     replica.apply(vec![ttl("l")]);
     apply_next(&high, replica.time_ms, vec![ttl("n")]);
     let up_to_ms = replica.time_ms + 10;
@@ -248,7 +254,8 @@ fn a_snapshot_is_installed_beside_a_neighbour(fixture: &mut dyn Fixture) {
             break;
         }
         let index = replica.state().applied.position.unwrap().index;
-        let write = WriteCommand { request: None, operations: vec![put("a", "older"), put("lzz", "older")] };
+        let write =
+            WriteCommand { request: None, principal: None, operations: vec![put("a", "older"), put("lzz", "older")] };
         apply_next(&replica.shard, replica.time_ms, vec![Command::Write(write)]);
         assert!(replica.state().applied.position.unwrap().index > index);
         replica.engine.flush().unwrap();
@@ -301,8 +308,11 @@ fn a_removed_shard_leaves_nothing_but_its_neighbours(fixture: &mut dyn Fixture) 
     let (before, neighbour) = (everything(&replica), contents_of(&high));
     let expiring = replica.time_ms + 5;
     let id = replica.id(1, 1, 0);
-    let write =
-        Command::Write(WriteCommand { request: Some(id), operations: vec![put_ttl("a", "", 5), put("lzz", "")] });
+    let write = Command::Write(WriteCommand {
+        request: Some(id),
+        principal: None,
+        operations: vec![put_ttl("a", "", 5), put("lzz", "")],
+    });
     replica.apply(vec![Command::Configure(low()), write]);
     assert_eq!(replica.state().next_expiry_ms, Some(expiring));
     receive(&replica.shard, &chunks_of(replica.shard.snapshot().unwrap()), 4).unwrap();
@@ -331,7 +341,7 @@ fn removing_is_finished_after_any_crash(fixture: &mut dyn Fixture) {
     replica.engine.flush().unwrap();
     let before = everything(&replica);
     for steps in 0.. {
-        let write = WriteCommand { request: None, operations: vec![put("a", ""), put("lzz", "")] };
+        let write = WriteCommand { request: None, principal: None, operations: vec![put("a", ""), put("lzz", "")] };
         apply_next(&replica.shard, replica.time_ms, vec![Command::Configure(low()), Command::Write(write)]);
         replica.engine.flush().unwrap();
         let faulty = CpShard::open(FaultyEngine::new(replica.engine.clone(), steps), SPEC).unwrap();

@@ -207,7 +207,7 @@ fn active_client_is_not_evicted(fixture: &mut dyn Fixture) {
 fn duplicates_within_one_batch_are_detected(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let request = Some(replica.id(1, 1, 1));
-    let write = Command::Write(crate::WriteCommand { request, operations: vec![increment("n", 1)] });
+    let write = Command::Write(crate::WriteCommand { request, principal: None, operations: vec![increment("n", 1)] });
     let entries = [replica.log(vec![write.clone(), write.clone()]), replica.log(vec![write])];
     let outcomes = replica.shard.apply(&entries).unwrap();
     let first = outcomes[0][0].clone();

@@ -100,7 +100,7 @@ fn snapshot_carries_all_replicated_state(fixture: &mut dyn Fixture) {
     assert_eq!(error, ChangesError::Truncated { oldest: state.change_next_seq });
     // Both continue identically: the duplicate is detected, expiry works and the hashes stay equal.
     let up_to_ms = replica.time_ms + 500;
-    let write = crate::WriteCommand { request: Some(request), operations: vec![increment("n", 1)] };
+    let write = crate::WriteCommand { request: Some(request), principal: None, operations: vec![increment("n", 1)] };
     let entry = replica.log(vec![Command::Write(write), Command::Expire { up_to_ms }]);
     let outcomes = source.apply(std::slice::from_ref(&entry)).unwrap();
     assert_eq!(outcomes, replica.shard.apply(&[entry]).unwrap());
@@ -304,7 +304,7 @@ fn changelog_of_a_new_replica_starts_after_its_snapshot(fixture: &mut dyn Fixtur
     let (_disk, source) = other_replica();
     let write = |number: u64| {
         let operations = vec![put(&format!("k{}", number % 7), &number.to_string())];
-        vec![Command::Write(crate::WriteCommand { request: None, operations })]
+        vec![Command::Write(crate::WriteCommand { request: None, principal: None, operations })]
     };
     apply_next(&source, BEGIN_MS, vec![Command::Configure(settings())]);
     (0..50).for_each(|number| drop(apply_next(&source, BEGIN_MS, write(number))));

@@ -168,7 +168,8 @@ fn versions_grow_though_clocks_go_back(fixture: &mut dyn Fixture) {
     let second = replica.write_ok(vec![put("a", "2")])[0].version.unwrap();
     assert_eq!(second.stamp, first.stamp.next());
     let actor = Actor { node: NodeId(9), start: StartCount(9) };
-    let commands = vec![Command::Write(crate::WriteCommand { request: None, operations: vec![put("a", "3")] })];
+    let commands =
+        vec![Command::Write(crate::WriteCommand { request: None, principal: None, operations: vec![put("a", "3")] })];
     let proposal = Proposal { time_ms: 0, stamp: Stamp(0), actor, commands };
     let entry = replica.log_payload(LogPayload::Commands(proposal));
     replica.shard.apply(&[entry]).unwrap();

@@ -188,7 +188,7 @@ fn changelog_trimming_does_not_clear_the_row_cache() {
     let (engine, buffer) = engine_and_buffer();
     let buffer = Arc::new(buffer);
     let shard = CpShard::open(buffer.clone(), shards::SPEC).unwrap();
-    let write = WriteCommand { request: None, operations: vec![shards::put("k", "v")] };
+    let write = WriteCommand { request: None, principal: None, operations: vec![shards::put("k", "v")] };
     shards::apply_next(&shard, shards::BEGIN_MS, vec![Command::Configure(shards::settings()), Command::Write(write)]);
     engine.write(&put("a", "1")).unwrap();
     buffer.get(ColumnFamily::Data, b"a").unwrap();
@@ -210,7 +210,11 @@ fn entries_that_need_a_view_are_not_applied_inline() {
     let mut world = shards::TestReplica::new(&mut fixture);
     world.write_ok(vec![shards::put_ttl("first", "v", 1_000), shards::put_ttl("later", "v", 2_000)]);
     let [first, later] = ["first", "later"].map(|key| {
-        [world.log(vec![Command::Write(WriteCommand { request: None, operations: vec![shards::put(key, "w")] })])]
+        [world.log(vec![Command::Write(WriteCommand {
+            request: None,
+            principal: None,
+            operations: vec![shards::put(key, "w")],
+        })])]
     });
     assert!(world.shard.can_apply_inline(&later));
     assert!(!world.shard.can_apply_inline(&first), "needs a scan for the next expiry");
