@@ -1,8 +1,12 @@
 //! Entry points into the library's internals for benchmarks. Not part of the public API.
 
+pub use crate::transport::channel::Channel;
+
 use crate::{
+    ClientError, Options, Security,
     retry::inflight::InflightWrites,
     transport::batcher::{Batcher, QueuedCall},
+    transport::channel::ChannelFactory,
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -11,6 +15,7 @@ use kvorum_api::{
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
+use tonic::transport::Endpoint;
 
 /// Queues one put per pair, round-robin over four shards, and returns the encoded frames.
 pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
@@ -40,4 +45,9 @@ pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
             Request { keyspace: batch.keyspace.to_string(), calls: batch.calls, ..Request::default() }.encode()
         })
         .collect()
+}
+
+/// A gRPC channel to `address` with the library's TLS and credentials, for drivers that do their own routing.
+pub fn channel(address: &str, endpoint: Endpoint, security: &Security) -> Result<Channel, ClientError> {
+    Ok(ChannelFactory::new(security, Options::default().connect_timeout)?.open(address, endpoint))
 }

@@ -7,10 +7,11 @@ use crate::{
     kv::keyspace::{Cp, Keyspace},
     options::{Options, Routing},
     retry::{hedge::HedgeBudget, inflight::InflightWrites, request_id::CLIENT_BYTES},
-    transport::pool::ConnectionPool,
+    security::Security,
+    transport::{channel::ChannelFactory, pool::ConnectionPool},
 };
 use bytes::Bytes;
-use kvorum_api::{Refused, proto};
+use kvorum_api::{Stamp, proto};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::sync::Arc;
@@ -28,8 +29,21 @@ impl Client {
     /// # Errors
     /// An endpoint that is not `host:port`.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>, options: Options) -> Result<Self, ClientError> {
+        Self::new_secure(endpoints, options, Security::default())
+    }
+
+    /// As [`Client::new`], with TLS or credentials.
+    ///
+    /// # Errors
+    /// Also a certificate, key or token that cannot be used, and credentials for an endpoint beyond loopback without
+    /// TLS.
+    pub fn new_secure<E: Into<String>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        security: Security,
+    ) -> Result<Self, ClientError> {
         let endpoints: Vec<String> = endpoints.into_iter().map(Into::into).collect();
-        Ok(Client { inner: Arc::new(Inner::new(&endpoints, options)?) })
+        Ok(Client { inner: Arc::new(Inner::new(&endpoints, options, &security)?) })
     }
 
     /// As [`Client::new`], and waits until one endpoint has answered.
@@ -40,9 +54,40 @@ impl Client {
         endpoints: impl IntoIterator<Item = E>,
         options: Options,
     ) -> Result<Self, ClientError> {
-        let client = Self::new(endpoints, options)?;
+        Self::connect_secure(endpoints, options, Security::default()).await
+    }
+
+    /// As [`Client::connect`], with TLS or credentials.
+    ///
+    /// # Errors
+    /// As [`Client::new_secure`] and [`Client::connect`]; [`crate::FailureKind::Denied`] if a node rejects the
+    /// credentials, or TLS fails with every endpoint.
+    pub async fn connect_secure<E: Into<String>>(
+        endpoints: impl IntoIterator<Item = E>,
+        options: Options,
+        security: Security,
+    ) -> Result<Self, ClientError> {
+        let client = Self::new_secure(endpoints, options, security)?;
         client.handshake_any().await?;
         Ok(client)
+    }
+
+    /// Replaces the token or password, for this client and all its clones and handles. Calls in flight finish with the
+    /// old one; watches and near caches continue with the new one and miss nothing. It reconnects to every node.
+    ///
+    /// # Errors
+    /// As [`Client::new_secure`]; the client is then unchanged.
+    pub fn set_token(&self, token: impl Into<String>) -> Result<(), ClientError> {
+        Ok(self.inner.pool.replace_channels(|channels| channels.with_token(token.into()))?)
+    }
+
+    /// As [`Client::set_token`], for all of [`Security`]: a renewed certificate, or another CA.
+    ///
+    /// # Errors
+    /// As [`Client::set_token`].
+    pub fn set_security(&self, security: Security) -> Result<(), ClientError> {
+        let channels = ChannelFactory::new(&security, self.inner.options.connect_timeout)?;
+        Ok(self.inner.pool.replace_channels(|_| Ok(channels))?)
     }
 
     /// Chooses which nodes gets, writes, scans, watches and queries are sent to, for this client and all its clones.
@@ -63,19 +108,26 @@ impl Client {
         cluster_status(&self.inner, self.inner.options.timeout).await
     }
 
+    /// For `kvctl` only: the cluster's clock, from the last handshake or reply.
+    #[doc(hidden)]
+    pub async fn stamp(&self) -> Result<Stamp, ClientError> {
+        self.handshake_any().await?;
+        Ok(self.inner.pool.stamp())
+    }
+
     async fn handshake_any(&self) -> Result<(), ClientError> {
         let timeout = self.inner.options.timeout;
         let deadline = Instant::now() + timeout;
-        let mut reasons = Vec::new();
+        let mut failures = Vec::new();
         for address in self.inner.pool.addresses() {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.inner.pool.connect(&address, None, left).await {
                 Ok(_node) => return Ok(()),
-                Err(failure) => reasons.push(format!("{address}: {}", failure.message)),
+                Err(failure) if failure.is_access_refusal() => return Err(failure.into()),
+                Err(failure) => failures.push(failure),
             }
         }
-        let message = format!("no endpoint answered within {timeout:?}: {}", reasons.join("; "));
-        Err(Failure::not_sent("UNAVAILABLE", message, None).into())
+        Err(Failure::of_handshakes(failures, &format!("no endpoint answered within {timeout:?}")).into())
     }
 }
 
@@ -92,12 +144,13 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    pub(crate) fn new(endpoints: &[String], options: Options) -> Result<Self, Refused> {
+    pub(crate) fn new(endpoints: &[String], options: Options, security: &Security) -> Result<Self, ClientError> {
+        let channels = ChannelFactory::new(security, options.connect_timeout)?;
         let mut seed = SmallRng::from_os_rng();
         let client: [u8; CLIENT_BYTES] = seed.random();
         let inflight = InflightWrites::new();
         Ok(Inner {
-            pool: ConnectionPool::new(endpoints, &options, u128::from_be_bytes(client), inflight.clone())?,
+            pool: ConnectionPool::new(endpoints, &options, channels, u128::from_be_bytes(client), inflight.clone())?,
             options,
             client,
             inflight,

@@ -21,9 +21,12 @@ use kvorum_api::{
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
-use tonic::Streaming;
+use tonic::{Streaming, metadata::BinaryMetadataValue};
 
 pub use crate::watch::relay::ShardRelay;
+
+/// Binary metadata that names the principal of a forwarded write. A node honours it only from another node.
+pub const PRINCIPAL: &str = "kvorum-principal-bin";
 
 /// The header of a request to forward, already validated.
 #[derive(Clone, Debug)]
@@ -38,6 +41,8 @@ pub struct Header {
     pub traceparent: String,
     /// The caller's session token; empty = none.
     pub session_token: Bytes,
+    /// Who made the request, for the change records of a write.
+    pub principal: Option<Arc<str>>,
 }
 
 /// A reply, in the form in which it arrived.
@@ -206,9 +211,9 @@ impl Call for ForwardedWrite<'_> {
         self.write.ack()
     }
 
-    /// A frame names one client and one trace context.
+    /// A frame names one client, one trace context and no principal.
     fn supports_frames(&self) -> bool {
-        self.id.is_none() && self.header.traceparent.is_empty()
+        self.id.is_none() && self.header.traceparent.is_empty() && self.header.principal.is_none()
     }
 
     fn to_frame(&self, sending: &Attempt) -> Option<frame::Body> {
@@ -229,7 +234,11 @@ impl Call for ForwardedWrite<'_> {
             request_id: self.id.clone().or_else(|| self.write.id_on_wire(inner, sending)),
             operations: self.operations.clone(),
         };
-        let reply = sending.node.kv().batch(with_timeout(request, sending.budget)).await;
+        let mut request = with_timeout(request, sending.budget);
+        if let Some(principal) = &self.header.principal {
+            request.metadata_mut().insert_bin(PRINCIPAL, BinaryMetadataValue::from_bytes(principal.as_bytes()));
+        }
+        let reply = sending.node.kv().batch(request).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
     }
 }

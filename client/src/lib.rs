@@ -8,7 +8,7 @@
 //!     │                                │ leaderless() ─▶ Keyspace<Ap> ── put · get · delete · scan
 //!     │                                │ counters() · sets() · siblings()
 //!     │                                │ session()         │                get_many · put_many · write_many
-//!     └─ cluster_status · admin()      ▼                retry/: the only place that retries
+//!     └─ admin() · auth() · …          ▼                retry/: the only place that retries
 //!                                   Session<Cp>            │ routing/: key → shard → leader, replicas
 //!                                                          ▼
 //!                                 transport/: breaker · in-flight limit · frames ─▶ kv.v1.KvStream, else kv.v1.Kv
@@ -50,6 +50,7 @@
 //! The client never uses the local wall clock; its stamps come from servers.
 
 pub mod admin;
+pub mod auth;
 #[doc(hidden)]
 pub mod bench;
 pub mod cache;
@@ -64,6 +65,7 @@ mod options;
 pub mod query;
 mod retry;
 mod routing;
+mod security;
 mod transport;
 pub mod watch;
 
@@ -88,3 +90,6 @@ pub use kvorum_api::{
 pub use options::{Options, Routing, Transport};
 pub use retry::request_id::{ParseRequestIdError, RequestId, RequestIdUnreadable};
 pub use retry::unknown_write::UnknownWrite;
+pub use security::Security;
+#[doc(hidden)]
+pub use security::{Connector, Io};

@@ -21,13 +21,14 @@ use crate::{
     failure::Failure,
     kv::write::with_timeout,
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
+    transport::channel::Channel,
 };
 use kvorum_api::proto;
 use proto::admin_client::AdminClient;
 use status::{NodeReport, cluster_status};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
-use tonic::{Status, transport::Channel};
+use tonic::Status;
 
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub use kvorum_api::RowCachePolicy;
@@ -215,7 +216,7 @@ impl Admin {
                 RetryStep::Next => {}
                 RetryStep::Leader(leader) if state.may_follow_hint() => state.try_next(leader.into()),
                 RetryStep::Leader(_) => {}
-                RetryStep::Pause(pause) => state.pause(pause),
+                RetryStep::Pause(pause) => state.pause(pause, &address, &failure),
             }
             if Instant::now() >= deadline {
                 return Err(state.into_failure(self.timeout, true).failure);

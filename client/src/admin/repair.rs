@@ -28,9 +28,8 @@ impl Admin {
     pub async fn repair(&self, keyspace: &str, shards: &[ShardId]) -> Result<Vec<RepairStarted>, ClientError> {
         let shards = shards.iter().map(|shard| shard.0).collect();
         let request = proto::StartRepairRequest { keyspace: keyspace.to_owned(), shards };
-        let send = async |mut admin: proto::admin_client::AdminClient<tonic::transport::Channel>, budget| {
-            admin.start_repair(with_timeout(request.clone(), budget)).await
-        };
+        let send =
+            async |mut admin: super::Stub, budget| admin.start_repair(with_timeout(request.clone(), budget)).await;
         let mut responses = broadcast_admin(self.inner(), self.timeout(), send).await;
         if responses.iter().all(|(_, response)| response.is_err()) {
             // Prefer a server's rejection to a connection error, which is less informative.

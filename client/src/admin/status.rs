@@ -6,13 +6,13 @@ use crate::{
     failure::Failure,
     kv::write::with_timeout,
     routing::shard_map::Address,
+    transport::channel::Channel,
 };
 use futures::future::join_all;
 use kvorum_api::{Effect, proto};
 use proto::admin_client::AdminClient;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 /// One node's status, or the error from requesting it.
 #[derive(Debug)]

@@ -4,7 +4,10 @@ use super::{Backend, BackendError, Cache, CacheError, CacheOptions, Invalidation
 use crate::{
     ClientError, Cp, GetReply, IntoBytes, Keyspace, Written,
     failure::UNKNOWN_KEYSPACE,
-    kv::operation::{check_key, check_value},
+    kv::{
+        get::probe_key,
+        operation::{check_key, check_value},
+    },
     watch::{ChangeKind, Event, WatchError},
 };
 use bytes::Bytes;
@@ -71,7 +74,7 @@ impl KeyspaceBackend {
         let mut known = from_map();
         if known.is_none() {
             // A read learns the map, and its refusal lists the keyspaces that exist.
-            let probe = self.keyspace.get("\0").await;
+            let probe = self.keyspace.get(probe_key(&self.prefix)).await;
             known = from_map();
             if let (None, Err(error)) = (&known, probe) {
                 return Err(error.into());

@@ -231,6 +231,11 @@ impl IntoFuture for Get {
     }
 }
 
+/// A key that a caller with a grant on `prefix` may read.
+pub(crate) fn probe_key(prefix: &Bytes) -> Bytes {
+    if prefix.is_empty() { Bytes::from_static(b"\0") } else { prefix.clone() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

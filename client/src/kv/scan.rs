@@ -187,7 +187,7 @@ impl IntoFuture for Scan {
 /// The keyspace's sharding. Fetches the shard map if it is not cached.
 pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + context.timeout;
-    let (mut state, mut reasons) = (RetryState::new(&inner.options, context.timeout), Vec::new());
+    let (mut state, mut failures) = (RetryState::new(&inner.options, context.timeout), Vec::new());
     if let Some((_, sharding)) = inner.pool.cache.id_and_sharding(&context.keyspace) {
         return Ok(sharding);
     }
@@ -199,7 +199,10 @@ pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Resu
         let remaining = deadline.saturating_duration_since(started_at);
         if let Err(failure) = inner.pool.connect(&address, Some(&context.keyspace), remaining).await {
             state.record_failure(&inner.pool, &address, started_at, &failure, RetryPolicy::Always);
-            reasons.push(format!("{address}: {}", failure.message));
+            if failure.is_access_refusal() {
+                return Err(failure.into());
+            }
+            failures.push(failure);
             if Instant::now() >= deadline {
                 break;
             }
@@ -207,11 +210,8 @@ pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Resu
     }
     match inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
         Some(sharding) => Ok(sharding),
-        None if reasons.is_empty() => Ok(Sharding::Range),
-        None => {
-            let message = format!("no node answered within {:?}: {}", context.timeout, reasons.join("; "));
-            Err(Failure::not_sent("UNAVAILABLE", message, None).into())
-        }
+        None if failures.is_empty() => Ok(Sharding::Range),
+        None => Err(Failure::of_handshakes(failures, &format!("no node answered within {:?}", context.timeout)).into()),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::{
     failure::Failure,
     kv::{get::ReadContext, keyspace::Keyspace, reply::unexpected_response},
     retry::Attempt,
+    transport::channel::Channel,
 };
 use kvorum_api::{
     ReadLevel,
@@ -16,7 +17,7 @@ use kvorum_api::{
 };
 use std::{pin::Pin, time::Duration};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Request, Response, Status, Streaming};
 
 /// Which kernels compute on the nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,14 +6,14 @@
 use crate::{
     admin::keyspace_options::needs_upgrade,
     client::{Client, Inner},
-    failure::{DEADLINE_EXCEEDED, Failure},
+    failure::{DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED},
     kv::{get::ReadContext, reply::level_to_proto},
     retry::{Attempt, Call, RetryPolicy, RetryStep, next_step, run},
     routing::{
         selector::Route,
         shard_map::{Address, Target},
     },
-    transport::breaker::BreakerFailure,
+    transport::{breaker::BreakerFailure, channel::Channel},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -23,7 +23,7 @@ use kvorum_api::{
 use rand::Rng as _;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Request, Response, Status, Streaming};
 
 /// Four keepalives.
 pub(super) const SILENCE_MIN: Duration = Duration::from_secs(2);
@@ -190,7 +190,8 @@ impl<Q: QueryRequest> QueryCall<Q> {
                     return Err(failure);
                 }
             }
-            (self.preferred, self.avoided) = (None, Some(replies.node));
+            let node = Some(replies.node);
+            (self.preferred, self.avoided) = if failure.is(QUOTA_EXCEEDED) { (node, None) } else { (None, node) };
         }
     }
 }

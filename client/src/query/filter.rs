@@ -13,6 +13,7 @@ use crate::{
         scan::Scan,
     },
     retry::Attempt,
+    transport::channel::Channel,
 };
 use bytes::Bytes;
 use futures::Stream;
@@ -21,7 +22,7 @@ use kvorum_api::{
     proto::{self, query_client::QueryClient},
 };
 use std::{collections::VecDeque, pin::Pin};
-use tonic::{Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Request, Response, Status, Streaming};
 
 /// A filtered scan that has not been sent. From [`Scan::filter`] or [`Scan::select`]; set bounds, limit and level
 /// before those. The limit counts matching rows.

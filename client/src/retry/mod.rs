@@ -16,7 +16,9 @@ pub(crate) mod write_call;
 
 use crate::{
     client::Inner,
-    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE},
+    failure::{
+        CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE,
+    },
     kv::reply::unexpected_response,
     routing::{
         cache::ShardRoute,
@@ -172,6 +174,10 @@ pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
     if failure.is(CLIENT_OVERLOADED) {
         return RetryStep::GiveUp;
     }
+    // Waiting does not make a keyspace smaller.
+    if failure.is(QUOTA_EXCEEDED) && failure.limit.as_deref() == Some("bytes_max") {
+        return RetryStep::GiveUp;
+    }
     match (failure.retry, &failure.leader) {
         (Retry::Never, _) => RetryStep::GiveUp,
         // The next replica may be fresh enough; the leader is tried after it.
@@ -219,7 +225,7 @@ pub(crate) async fn run<C: Call>(
                 RetryStep::GiveUp => return Err(state.into_failure(time_limit, false)),
                 RetryStep::Next => {}
                 RetryStep::Leader(leader) => follow_leader_hint(inner, call, leader, &mut state),
-                RetryStep::Pause(pause) => state.pause(pause),
+                RetryStep::Pause(pause) => state.pause(pause, &address, &failure),
             }
         }
         if Instant::now() >= deadline {
@@ -338,6 +344,10 @@ fn apply_failure<C: Call>(
     state: &mut RetryState,
 ) -> bool {
     let keyspace = call.keyspace();
+    if failure.is(QUOTA_EXCEEDED) {
+        // A hedge would use another node's share of the quota.
+        inner.hedge_budget.clear();
+    }
     if failure.is(STAMP_AHEAD) && state.allow_new_stamp() {
         inner.pool.reset_clock();
         if failure.effect == Effect::None && state.sent == 1 {

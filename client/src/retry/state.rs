@@ -6,7 +6,7 @@
 
 use crate::{
     client::Inner,
-    failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER},
+    failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER, QUOTA_EXCEEDED},
     options::Options,
     retry::RetryPolicy,
     routing::shard_map::Address,
@@ -15,7 +15,7 @@ use crate::{
 use kvorum_api::{Effect, Retry};
 use rand::Rng as _;
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -47,6 +47,8 @@ pub(crate) struct RetryState {
     hints: u32,
     level_failures: u32,
     requested_pause: Duration,
+    /// The node that refused the call for a quota. The next round starts there, because each node counts for itself.
+    throttled_by: Option<Address>,
     has_new_stamp: bool,
     has_new_map: bool,
     /// Set when a node did not know the keyspace. The map is then refreshed, once.
@@ -56,6 +58,9 @@ pub(crate) struct RetryState {
     indeterminate: Option<Failure>,
     /// Each node's last error, reported if nothing could be sent at all.
     node_errors: BTreeMap<Box<str>, String>,
+    /// The nodes whose last error was one of TLS, and the first such error.
+    tls_nodes: BTreeSet<Box<str>>,
+    first_tls: Option<Failure>,
     /// The last leader hint from each non-leader.
     leader_hints: BTreeMap<Box<str>, Option<String>>,
 }
@@ -70,6 +75,9 @@ impl RetryState {
 
     pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_unrouted: bool) {
         self.round = round;
+        if let Some(address) = self.throttled_by.take() {
+            self.try_next(address);
+        }
         self.is_unrouted = is_unrouted;
         self.rounds += 1;
         self.hints = 0;
@@ -127,6 +135,13 @@ impl RetryState {
         }
         if let Some(node) = &failure.node {
             self.node_errors.insert(node.clone(), failure.message.clone());
+            if failure.is_tls() {
+                self.tls_nodes.insert(node.clone());
+                // One node's certificate is not why the others failed.
+                self.first_tls.get_or_insert_with(|| failure.clone());
+                return;
+            }
+            self.tls_nodes.remove(node);
             if failure.is(NOT_LEADER) {
                 self.leader_hints.insert(node.clone(), failure.leader.as_ref().map(|leader| leader.address.clone()));
             }
@@ -168,13 +183,21 @@ impl RetryState {
         !std::mem::replace(&mut self.has_new_map, true)
     }
 
-    pub(crate) fn pause(&mut self, pause: Duration) {
+    pub(crate) fn pause(&mut self, pause: Duration, address: &Address, failure: &Failure) {
+        self.throttled_by = failure.is(QUOTA_EXCEEDED).then(|| address.clone());
         self.requested_pause = self.requested_pause.max(pause);
         self.round.clear();
     }
 
-    /// Waits before the next round; `false` if the deadline would pass meanwhile.
+    fn has_only_tls_errors(&self) -> bool {
+        !self.tls_nodes.is_empty() && self.tls_nodes.len() == self.node_errors.len()
+    }
+
+    /// Waits before the next round; `false` if the deadline would pass meanwhile, or TLS fails with every node.
     pub(crate) async fn back_off(&self, inner: &Inner, deadline: Instant) -> bool {
+        if self.has_only_tls_errors() && inner.pool.endpoints().iter().all(|it| self.tls_nodes.contains(&**it)) {
+            return false;
+        }
         let Options { backoff_min, backoff_max, .. } = inner.options;
         let own = backoff(self.rounds, backoff_min, backoff_max, inner.rng.lock().random());
         let pause = own.max(self.requested_pause);
@@ -188,7 +211,8 @@ impl RetryState {
     /// The failure of the whole call. `timed_out` means that the deadline ended it.
     pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
         let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
-        let mut last = self.last.unwrap_or_else(no_nodes);
+        let is_tls = self.has_only_tls_errors();
+        let mut last = self.first_tls.filter(|_| is_tls).or(self.last).unwrap_or_else(no_nodes);
         if last.is(NOT_LEADER) && !self.leader_hints.is_empty() {
             last.message = format!("{}: {}", last.message, format_leader_hints(&self.leader_hints));
         }
@@ -200,7 +224,7 @@ impl RetryState {
             Some(first_unknown) => first_unknown,
             // Detected locally, so independent of the node.
             None if last.is(CLIENT_OVERLOADED) || last.is_foreign_token() => Failure { effect: Effect::None, ..last },
-            None if self.sent == 0 && !self.node_errors.is_empty() => {
+            None if self.sent == 0 && !is_tls && !last.is_access_refusal() && !self.node_errors.is_empty() => {
                 let why: Vec<String> = self.node_errors.iter().map(|(node, why)| format!("{node}: {why}")).collect();
                 let message = format!("no node answered: {}", why.join("; "));
                 Failure { message, node: None, effect: Effect::None, ..last }
@@ -208,7 +232,7 @@ impl RetryState {
             // Every attempt was a read or had no effect.
             None => Failure { effect: Effect::None, ..last },
         };
-        if timed_out {
+        if timed_out && !is_tls {
             let times = match self.sent {
                 0 => String::new(),
                 1 => ", asked once".to_owned(),
@@ -240,6 +264,7 @@ fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::FailureKind;
     use kvorum_api::{NodeId, error::LeaderHint};
     use proptest::prelude::*;
 
@@ -286,6 +311,29 @@ mod tests {
         state.record(&failure(Effect::None, Retry::Never), RetryPolicy::Always);
         state.record_cut_short(&Failure::no_answer("n2", Duration::from_millis(1)), RetryPolicy::Always);
         assert!(state.into_failure(Duration::from_secs(1), true).failure.is_timeout());
+    }
+
+    #[test]
+    fn tls_is_the_cause_only_if_it_fails_with_every_node() {
+        let cause = |others: &[Failure]| {
+            let mut state = RetryState::default();
+            others.iter().for_each(|other| state.record(other, RetryPolicy::WithSameId));
+            state.record(&Failure::tls("expired".to_owned(), Some("n2")), RetryPolicy::WithSameId);
+            let failure = state.into_failure(Duration::from_secs(1), true).failure;
+            (failure.kind, failure.effect)
+        };
+        assert_eq!(cause(&[]), (FailureKind::Denied, Effect::None));
+        assert_eq!(cause(&[failure(Effect::None, Retry::Elsewhere)]), (FailureKind::Unavailable, Effect::None));
+        let lost = [Failure::broken("n2", "reset")];
+        assert_eq!(cause(&lost), (FailureKind::Unavailable, Effect::Unknown));
+    }
+
+    #[test]
+    fn throttled_call_returns_to_the_same_node() {
+        let (mut state, nodes) = (RetryState::default(), ["n1", "n2"].map(Address::from));
+        state.pause(Duration::ZERO, &nodes[1], &Failure::not_sent(QUOTA_EXCEEDED, String::new(), None));
+        state.begin_round(nodes.clone().into(), false);
+        assert_eq!(state.round[0], nodes[1]);
     }
 
     #[test]

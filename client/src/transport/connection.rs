@@ -8,6 +8,7 @@
 
 use super::{
     breaker::{Breaker, BreakerFailure},
+    channel::{Channel, ChannelFactory},
     limiter::InflightLimiter,
     stream::{Stream, StreamContext, StreamTask},
 };
@@ -28,7 +29,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// Maximum reply size: a full batch of previous values, plus framing.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
@@ -48,6 +49,7 @@ pub(crate) struct Connection {
     pub(crate) address: Address,
     pub(crate) channel: Channel,
     endpoint: Endpoint,
+    channels: ChannelFactory,
     scans: OnceLock<Channel>,
     pub(crate) limiter: Arc<InflightLimiter>,
     /// Serializes handshakes.
@@ -62,12 +64,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(address: Address, endpoint: Endpoint, options: &Options) -> Self {
+    pub(crate) fn new(address: Address, endpoint: Endpoint, channels: ChannelFactory, options: &Options) -> Self {
         let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
         Connection {
+            channel: channels.open(&address, endpoint.clone()),
             address,
-            channel: endpoint.connect_lazy(),
             endpoint,
+            channels,
             scans: OnceLock::new(),
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             handshake_lock: tokio::sync::Mutex::new(()),
@@ -92,7 +95,7 @@ impl Connection {
     pub(crate) fn bulk_channel(&self) -> Channel {
         let channel = self.scans.get_or_init(|| {
             let endpoint = self.endpoint.clone().initial_stream_window_size(SCAN_WINDOW_BYTES);
-            endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES).connect_lazy()
+            self.channels.open(&self.address, endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES))
         });
         channel.clone()
     }
@@ -190,10 +193,7 @@ impl Connection {
                 self.is_unary.store(true, Ordering::Release);
                 Ok(None)
             }
-            Err(status) => {
-                let failure = Failure::from_status(&status, &self.address);
-                Err(Failure { effect: kvorum_api::Effect::None, retry: kvorum_api::Retry::Elsewhere, ..failure })
-            }
+            Err(status) => Err(Failure::from_status(&status, &self.address).before_request()),
         }
     }
 
@@ -203,5 +203,12 @@ impl Connection {
             return Some(None);
         }
         self.stream.lock().clone().filter(|stream| !stream.is_closed()).map(Some)
+    }
+}
+
+impl Drop for Connection {
+    /// The watches subscribe again, through the connection that replaced this one.
+    fn drop(&mut self) {
+        self.watches.get_mut().iter().for_each(|watches| watches.close());
     }
 }

@@ -1,9 +1,11 @@
-//! Connections to nodes: pool, circuit breaker, in-flight limit and request batching.
+//! Connections to nodes: pool, TLS, circuit breaker, in-flight limit and request batching.
 
 pub(crate) mod batcher;
 pub(crate) mod breaker;
+pub(crate) mod channel;
 pub(crate) mod connection;
 pub(crate) mod convert;
 mod limiter;
 pub(crate) mod pool;
 pub(crate) mod stream;
+pub(crate) mod tls;

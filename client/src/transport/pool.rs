@@ -13,6 +13,7 @@
 
 use super::{
     breaker::BreakerFailure,
+    channel::{Channel, ChannelFactory},
     connection::Connection,
     stream::{Stream, StreamContext},
 };
@@ -30,7 +31,7 @@ use crate::{
     watch::connection::WatchConnection,
 };
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Effect, NodeId, ReadLevel, Refused, Retry, Stamp, proto};
+use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -45,7 +46,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// HTTP/2 keep-alive interval and timeout. Without it, a stream cut by a partition would hang for minutes after the
 /// partition heals.
@@ -56,8 +57,9 @@ const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PoolState {
+    channels: ChannelFactory,
     cluster: Option<String>,
     nodes: BTreeMap<Address, Arc<Connection>>,
     /// The cluster's members and their advertised addresses.
@@ -85,6 +87,7 @@ impl ConnectionPool {
     pub(crate) fn new(
         endpoints: &[String],
         options: &Options,
+        channels: ChannelFactory,
         client: u128,
         inflight: Arc<InflightWrites>,
     ) -> Result<Self, Refused> {
@@ -94,6 +97,7 @@ impl ConnectionPool {
         }
         for address in &endpoints {
             endpoint_of(address)?;
+            channels.check(address)?;
         }
         let traceparent = options.traceparent.clone().unwrap_or_default();
         let context = StreamContext {
@@ -106,13 +110,37 @@ impl ConnectionPool {
         Ok(ConnectionPool {
             cache: RoutingCache::new(inflight),
             endpoints: endpoints.into_iter().map(Address::from).collect(),
-            known: Mutex::default(),
+            known: Mutex::new(PoolState {
+                channels,
+                cluster: None,
+                nodes: BTreeMap::new(),
+                members: BTreeMap::new(),
+                routing: Routing::default(),
+            }),
             context: Arc::new(context),
             rotation: AtomicUsize::new(0),
             may_forward: AtomicBool::new(false),
             options: options.clone(),
             tasks: Mutex::default(),
         })
+    }
+
+    /// Replaces the TLS settings and credentials, and with them every connection: a stream keeps the identity that it
+    /// was opened with. Calls in flight finish on the old connections.
+    pub(crate) fn replace_channels(
+        &self,
+        replace: impl FnOnce(ChannelFactory) -> Result<ChannelFactory, Refused>,
+    ) -> Result<(), Refused> {
+        let mut known = self.known.lock();
+        let channels = replace(known.channels.clone())?;
+        self.endpoints.iter().try_for_each(|address| channels.check(address))?;
+        known.channels = channels;
+        known.nodes.clear();
+        Ok(())
+    }
+
+    pub(crate) fn endpoints(&self) -> &[Address] {
+        &self.endpoints
     }
 
     pub(crate) fn set_routing(&self, routing: Routing) {
@@ -234,7 +262,7 @@ impl ConnectionPool {
             tokio::select! {
                 biased;
                 attempt = self.connect_single(address, keyspace, time_limit) => attempt,
-                () = others => Err(without_effect(Failure::handshake_superseded(address))),
+                () = others => Err(Failure::handshake_superseded(address).before_request()),
             }
         };
         // Boxed, so that the future of every request stays small.
@@ -263,7 +291,7 @@ impl ConnectionPool {
             handshake.into_iter().for_each(|handshake| self.await_as_probe(node.clone(), handshake));
             Err(Failure::no_answer(address, wait))
         });
-        outcome.map(|()| node).map_err(without_effect)
+        outcome.map(|()| node).map_err(Failure::before_request)
     }
 
     fn has_handshake(&self, node: &Connection, keyspace: Option<&str>) -> bool {
@@ -285,7 +313,7 @@ impl ConnectionPool {
         let time_limit = time_limit.min(self.options.connect_timeout);
         let outcome = timeout(time_limit, self.ensure_handshake(&node, keyspace, time_limit, &mut None)).await;
         let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, time_limit)));
-        outcome.map(|()| node).map_err(without_effect)
+        outcome.map(|()| node).map_err(Failure::before_request)
     }
 
     /// Does a handshake unless another caller does so first. The call stored in `handshake` can outlive this future.
@@ -324,7 +352,7 @@ impl ConnectionPool {
         let spawn = |pump: super::stream::StreamTask| self.spawn(pump.run());
         match timeout(time_limit.min(self.options.connect_timeout), node.stream(&self.context, spawn)).await {
             Ok(stream) => stream,
-            Err(_elapsed) => Err(without_effect(Failure::no_answer(&node.address, time_limit))),
+            Err(_elapsed) => Err(Failure::no_answer(&node.address, time_limit).before_request()),
         }
     }
 
@@ -485,9 +513,8 @@ impl ConnectionPool {
         let endpoint =
             endpoint_of(address).map_err(|refused| Failure::not_sent("ADDRESS", refused.to_string(), Some(address)))?;
         let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-        let endpoint = endpoint.connect_timeout(self.options.connect_timeout);
         let address = Address::from(address);
-        let node = Arc::new(Connection::new(address.clone(), endpoint, &self.options));
+        let node = Arc::new(Connection::new(address.clone(), endpoint, known.channels.clone(), &self.options));
         known.nodes.insert(address, node.clone());
         Ok(node)
     }
@@ -514,11 +541,6 @@ impl ConnectionPool {
         self.observe(Stamp(reply.stamp));
         Ok(())
     }
-}
-
-/// Handshakes and stream opens change nothing, so their failures have no effect, whatever the transport reports.
-fn without_effect(failure: Failure) -> Failure {
-    Failure { effect: Effect::None, retry: Retry::Elsewhere, ..failure }
 }
 
 fn node_stats(known: &PoolState, address: &str) -> NodeStats {

@@ -9,7 +9,10 @@
 //! Retries and deadlines are the caller's job.
 
 use super::batcher::{Batcher, QueuedCall};
-use crate::{clock::ClientClock, failure::Failure, retry::inflight::InflightWrites, routing::shard_map::Address};
+use crate::{
+    clock::ClientClock, failure::Failure, retry::inflight::InflightWrites, routing::shard_map::Address,
+    transport::channel::Channel,
+};
 use bytes::Bytes;
 use kvorum_api::{
     frame::{CALLS_MAX, FrameDecodeError, Outcome, REPLIES, ReplyFormat, Request, ResponseFrame},
@@ -23,7 +26,7 @@ use tokio::{
     task::yield_now,
     time::Instant,
 };
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{Status, Streaming};
 
 /// How many times to yield while other tasks keep adding calls to the next frame.
 const YIELDS_MAX: usize = 3;

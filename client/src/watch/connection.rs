@@ -3,7 +3,7 @@
 //! The queues here have no limit of their own: a node sends a subscription no more than its window, so one watch that
 //! is not read never blocks the others.
 
-use crate::failure::Failure;
+use crate::{failure::Failure, transport::channel::Channel};
 use futures::{
     StreamExt as _,
     channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded},
@@ -11,7 +11,8 @@ use futures::{
 use kvorum_api::proto::{self, follow_request::Kind, shard_watch_client::ShardWatchClient};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
-use tonic::{Streaming, transport::Channel};
+use tokio::sync::Notify;
+use tonic::Streaming;
 
 /// Bytes of one update: a batch of the largest size with its previous values.
 const UPDATE_BYTES_MAX: usize = 256 << 20;
@@ -21,6 +22,7 @@ pub(crate) struct WatchConnection {
     address: Arc<str>,
     requests: UnboundedSender<proto::FollowRequest>,
     routes: Mutex<Routes>,
+    closing: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -51,12 +53,17 @@ impl WatchConnection {
         let (requests, outgoing) = unbounded();
         let mut client = ShardWatchClient::new(channel).max_decoding_message_size(UPDATE_BYTES_MAX);
         let updates = client.follow(outgoing).await.map_err(|status| Failure::from_status(&status, &address))?;
-        let connection = Arc::new(WatchConnection { address, requests, routes: Mutex::default() });
+        let connection =
+            Arc::new(WatchConnection { address, requests, routes: Mutex::default(), closing: Notify::new() });
         Ok((connection.clone(), connection.deliver(updates.into_inner())))
     }
 
     pub(crate) fn is_open(&self) -> bool {
         self.routes.lock().failure.is_none()
+    }
+
+    pub(crate) fn close(&self) {
+        self.closing.notify_one();
     }
 
     pub(super) fn subscribe(self: Arc<Self>, request: proto::ShardSubscribe) -> Subscription {
@@ -74,16 +81,23 @@ impl WatchConnection {
     }
 
     async fn deliver(self: Arc<Self>, mut updates: Streaming<proto::ShardUpdate>) {
-        let failure = loop {
-            match updates.message().await {
-                Ok(Some(update)) => {
-                    if let Some(subscription) = self.routes.lock().subscriptions.get(&update.id) {
-                        let _ = subscription.unbounded_send(update);
+        let forward = async {
+            loop {
+                match updates.message().await {
+                    Ok(Some(update)) => {
+                        if let Some(subscription) = self.routes.lock().subscriptions.get(&update.id) {
+                            let _ = subscription.unbounded_send(update);
+                        }
                     }
+                    Ok(None) => break Failure::broken(&self.address, "the node ended it"),
+                    Err(status) => break Failure::from_status(&status, &self.address),
                 }
-                Ok(None) => break Failure::broken(&self.address, "the node ended it"),
-                Err(status) => break Failure::from_status(&status, &self.address),
             }
+        };
+        let failure = tokio::select! {
+            biased;
+            () = self.closing.notified() => Failure::broken(&self.address, "it was closed"),
+            failure = forward => failure,
         };
         self.requests.close_channel();
         let mut routes = self.routes.lock();

@@ -4,7 +4,7 @@ use super::{CursorError, connection::Subscription, cursor::ShardScope};
 use crate::{
     admin::keyspace_options::needs_upgrade,
     client::Inner,
-    failure::{Failure, UNKNOWN_KEYSPACE},
+    failure::{Failure, QUOTA_EXCEEDED, UNKNOWN_KEYSPACE},
     retry::state::RetryState,
     routing::{
         selector::Route,
@@ -117,6 +117,9 @@ impl Follower {
                     Err(Interruption::Unavailable(failure)) => {
                         inner.pool.record_failure(&address, &failure, request);
                         inner.pool.reset_handshake(&address);
+                        if let (Retry::Later(pause), true) = (failure.retry, failure.is(QUOTA_EXCEEDED)) {
+                            retry.pause(pause, &address, &failure);
+                        }
                         // A replica's error is more useful than that of a node that is down or holds no replica.
                         let is_vague = failure.breaker_failure().is_some() || failure.is(crate::failure::NOT_LEADER);
                         reason = reason.filter(|_| is_vague).or(Some(*failure));

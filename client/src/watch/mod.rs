@@ -124,6 +124,8 @@ pub struct Change {
     pub previous: Image,
     /// Whether this is a row of the initial snapshot.
     pub is_initial: bool,
+    /// The user that wrote it; empty without access control, and for an expiry, an initial or a repaired row.
+    pub principal: String,
     /// Resumes right after this change.
     pub cursor: Cursor,
 }
@@ -169,7 +171,7 @@ pub enum WatchError {
         /// Resumes at the oldest change that is left.
         oldest: Cursor,
     },
-    /// The request is refused, or at the start a shard could not be reached.
+    /// The request is refused, access was revoked, or at the start a shard could not be reached.
     #[error(transparent)]
     Client(#[from] ClientError),
 }

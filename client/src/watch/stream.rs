@@ -9,7 +9,10 @@ use super::{
 };
 use crate::{
     ClientError, Entry, Failure,
-    kv::reply::{entry_from, unexpected_response},
+    kv::{
+        get::probe_key,
+        reply::{entry_from, unexpected_response},
+    },
 };
 use futures::{
     Stream, StreamExt as _,
@@ -243,6 +246,7 @@ impl WatchStream {
             entry: image(event.has_value.then_some(entry), has_entry, self.with_values),
             previous: image(previous, !event.previous_absent, self.with_previous),
             is_initial: event.initial,
+            principal: event.principal,
             cursor: self.cursor(),
         }))
     }
@@ -372,7 +376,7 @@ async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> 
         return Ok(resolved);
     }
     // A read waits for a keyspace that is a moment old, and its refusal lists the keyspaces that exist.
-    let probe = crate::kv::get::Get::new(watch.reading.clone(), "\0".into()).await;
+    let probe = crate::kv::get::Get::new(watch.reading.clone(), probe_key(&filter.key)).await;
     match (from_map(), probe) {
         (Some(resolved), _) => Ok(resolved),
         (None, Err(error)) => Err(error),

@@ -1,0 +1,141 @@
+//! Opens gRPC channels, with TLS and credentials as [`Security`] specifies.
+//!
+//! **Invariant.** Every request carries the credentials, and they never leave this machine in plaintext.
+
+use super::tls::{self, TlsError, host_of};
+use crate::{
+    error::ClientError,
+    security::{Connector, Credentials, Security},
+};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hyper_util::rt::TokioIo;
+use kvorum_api::Refused;
+use std::{future::ready, io, net::IpAddr, time::Duration};
+use tokio::time::timeout;
+use tonic::{
+    Request, Status,
+    metadata::AsciiMetadataValue,
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::{Endpoint, Uri},
+};
+
+pub type Channel = InterceptedService<tonic::transport::Channel, Authorization>;
+
+/// The `authorization` header. It is marked sensitive, so `Debug` and header compression leave it out.
+#[derive(Clone, Debug, Default)]
+pub struct Authorization(Option<AsciiMetadataValue>);
+
+impl Interceptor for Authorization {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = &self.0 {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok(request)
+    }
+}
+
+impl Authorization {
+    fn new(credentials: &Credentials) -> Result<Self, Refused> {
+        let malformed = |field, problem: &str| Refused::Malformed { field, problem: problem.to_owned() };
+        let text = match credentials {
+            Credentials::Token(token) => {
+                let token = token.trim();
+                if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return Err(malformed("token", "is not one word of ASCII: give what `auth token create` printed"));
+                }
+                format!("Bearer {token}")
+            }
+            Credentials::Password { user, .. } if user.is_empty() || user.contains(':') => {
+                return Err(malformed("user", "is empty or has a colon: give the name alone, the password apart"));
+            }
+            Credentials::Password { user, password } => {
+                format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
+            }
+        };
+        let mut value = AsciiMetadataValue::try_from(text).expect("printable ASCII is fine in metadata");
+        value.set_sensitive(true);
+        Ok(Authorization(Some(value)))
+    }
+}
+
+/// A validated [`Security`].
+#[derive(Clone, Debug)]
+pub(crate) struct ChannelFactory {
+    /// `None` = plain TCP.
+    connector: Option<Connector>,
+    authorization: Authorization,
+    connect_timeout: Duration,
+}
+
+impl ChannelFactory {
+    pub(crate) fn new(security: &Security, connect_timeout: Duration) -> Result<Self, ClientError> {
+        let connector = match (&security.connector, &security.ca) {
+            (Some(connector), _) => Some(connector.clone()),
+            (None, Some(ca)) => Some(tls::connector(ca, security.identity.as_ref())?),
+            (None, None) if security.identity.is_some() => {
+                let problem = "needs TLS: also give the cluster's CA certificate".to_owned();
+                return Err(Refused::Malformed { field: "client certificate", problem }.into());
+            }
+            (None, None) => None,
+        };
+        let authorization = security.credentials.as_ref().map(Authorization::new).transpose()?.unwrap_or_default();
+        Ok(ChannelFactory { connector, authorization, connect_timeout })
+    }
+
+    pub(crate) fn with_token(self, token: String) -> Result<Self, Refused> {
+        Ok(ChannelFactory { authorization: Authorization::new(&Credentials::Token(token))?, ..self })
+    }
+
+    /// Refuses an address that would get the credentials in plaintext over a network.
+    pub(crate) fn check(&self, address: &str) -> Result<(), Refused> {
+        let host = host_of(address);
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback());
+        if is_loopback || self.connector.is_some() || self.authorization.0.is_none() {
+            return Ok(());
+        }
+        let problem = format!(
+            "without TLS they are sent only to loopback addresses, not to {address}: give the cluster's CA certificate"
+        );
+        Err(Refused::Malformed { field: "credentials", problem })
+    }
+
+    /// A channel that connects on first use.
+    pub(crate) fn open(&self, address: &str, endpoint: Endpoint) -> Channel {
+        // A refused address counts as unreachable, so that an endpoint forwards the requests for it.
+        let refusing = self.check(address).err().map(|refused| {
+            let text = refused.to_string();
+            Connector::new(move |_| Box::pin(ready(Err(io::Error::other(TlsError(text.clone()))))))
+        });
+        let channel = match refusing.or_else(|| self.connector.clone()) {
+            None => endpoint.connect_timeout(self.connect_timeout).connect_lazy(),
+            // tonic's own timeout would not be reported as a failure to connect.
+            Some(connector) => {
+                let (address, time_limit) = (address.to_owned(), self.connect_timeout);
+                let origin = Uri::try_from(format!("https://{address}")).unwrap_or_else(|_| endpoint.uri().clone());
+                endpoint.origin(origin).connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+                    let connecting = timeout(time_limit, connector.connect(address.clone()));
+                    async move { io::Result::Ok(TokioIo::new(connecting.await??)) }
+                }))
+            }
+        };
+        InterceptedService::new(channel, self.authorization.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plaintext_credentials_go_to_loopback_only_and_are_not_printed() {
+        let security = Security::default().token("secret");
+        let channels = ChannelFactory::new(&security, Duration::ZERO).unwrap();
+        for address in ["127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "[::ffff:127.0.0.1]:1", "localhost:1"] {
+            assert!(channels.check(address).is_ok(), "{address}");
+        }
+        for address in ["192.0.2.1:1", "[2001:db8::1]:1", "localhost.invalid:1", "127.0.0.1.invalid:1"] {
+            assert!(channels.check(address).is_err(), "{address}");
+        }
+        assert!(!format!("{security:?} {channels:?}").contains("secret"));
+    }
+}
