@@ -15,7 +15,7 @@
 //! | 130 | interrupted by Ctrl-C, in a watch, export or import that can be resumed |
 
 use crate::output::OutputClosed;
-use kvorum_client::{ClientError, Effect, FailureKind};
+use kvorum_client::{ClientError, Effect, Failure, FailureKind, NodeReport, Retry};
 use std::{io::Write as _, process::ExitCode};
 use thiserror::Error;
 
@@ -69,8 +69,8 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
              it is applied at most once, and a duplicate returns the original outcome"
         ));
     }
-    if client.and_then(ClientError::failure).is_some_and(|failure| failure.reason == "UNKNOWN_KEYSPACE") {
-        print_stderr("hint: choose one with -k NAME, or set KVCTL_KEYSPACE");
+    if let Some(hint) = client.and_then(ClientError::failure).and_then(hint) {
+        print_stderr(&format!("hint: {hint}"));
     }
     let code = match client {
         Some(client) => code_of_client(client),
@@ -81,6 +81,23 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
         None => LOCAL,
     };
     ExitCode::from(code)
+}
+
+fn hint(failure: &Failure) -> Option<String> {
+    match (failure.reason.as_str(), failure.limit.as_deref(), failure.retry) {
+        ("UNKNOWN_KEYSPACE", ..) => Some("choose one with -k NAME, or set KVCTL_KEYSPACE".to_owned()),
+        ("QUOTA_EXCEEDED", Some("requests_per_second"), Retry::Later(pause)) => Some(format!("retry after {pause:?}")),
+        _ => None,
+    }
+}
+
+/// The denial, if no node gave its status and one refused the caller.
+pub fn check_denied(reports: &[NodeReport]) -> Result<(), ClientError> {
+    let failures = || reports.iter().filter_map(|report| report.status.as_ref().err());
+    match failures().find(|failure| failure.kind == FailureKind::Denied) {
+        Some(denial) if failures().count() == reports.len() => Err(denial.clone().into()),
+        _ => Ok(()),
+    }
 }
 
 /// Writes lines on stderr, with other control characters escaped. A failure to write is ignored.

@@ -9,6 +9,8 @@
 
 mod args;
 mod commands;
+mod contexts;
+mod credentials;
 mod exit;
 mod output;
 mod overwrite;
@@ -16,7 +18,7 @@ mod session;
 mod shard_status;
 
 use args::{Cli, Command, Globals, TransportArg};
-use clap::{CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use kvorum_client::{Client, ClientError, Options, Transport};
 use output::Output;
 use std::{process::ExitCode, time::Duration};
@@ -35,14 +37,18 @@ fn main() -> ExitCode {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome = match runtime {
-        Ok(runtime) => runtime.block_on(run(cli, args::is_given(&matches, "keyspace"))),
+        Ok(runtime) => runtime.block_on(run(cli, &matches)),
         Err(error) => Err(error.into()),
     };
     exit::code_of(outcome)
 }
 
-async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
-    let Cli { globals, command } = cli;
+async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+    if args::connects(&cli.command) {
+        credentials::resolve(&mut cli, matches)?;
+    }
+    let Cli { globals, command, .. } = cli;
+    let is_keyspace_given = args::is_given(matches, "keyspace");
     let output = Output::new(globals.output, globals.quiet);
     match command {
         Command::Get(get) => commands::kv::get(&globals, &output, get).await,
@@ -78,6 +84,13 @@ async fn run(cli: Cli, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
         Command::Cluster(args::Cluster::RollingRestart(restart)) => {
             commands::cluster::rolling_restart::run(&globals, &output, restart).await
         }
+        Command::Auth(auth) => {
+            commands::auth::run(&globals, &output, auth, is_keyspace_given.then_some(&globals.keyspace)).await
+        }
+        Command::Quota(quota) => commands::auth::quota(&globals, &output, quota).await,
+        Command::Audit(audit) => commands::audit::run(&output, audit),
+        Command::Cert(cert) => commands::cert::run(&output, cert),
+        Command::Context(context) => commands::context::run(&globals, &output, context, matches),
         Command::Completions { shell } => output.completions(shell),
         Command::Version => output.version(),
     }
@@ -92,5 +105,6 @@ fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, Client
         Some(TransportArg::Stream) => Transport::Stream,
         None => Transport::default(),
     };
-    Client::new(globals.endpoints.iter().cloned(), Options { timeout, traceparent, transport, ..Options::default() })
+    let options = Options { timeout, traceparent, transport, ..Options::default() };
+    Client::new_secure(globals.endpoints.iter().cloned(), options, globals.security.clone())
 }

@@ -13,6 +13,7 @@ pub(crate) mod parse;
 mod reading;
 mod recover;
 mod repair;
+pub(crate) mod security;
 
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
@@ -20,7 +21,7 @@ pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
-use kvorum_client::{ReadLevel, RequestId};
+use kvorum_client::{ReadLevel, RequestId, Security};
 pub use operator::{
     Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList, Shard,
     ShardName, Transfer, Workers,
@@ -28,12 +29,17 @@ pub use operator::{
 pub use reading::Reading;
 pub use recover::{Execute, Recover};
 pub use repair::{Repair, RepairStart, RepairStatus};
+use security::{Auth, CREDENTIAL_FLAGS, Context, Token};
 use std::{path::PathBuf, time::Duration};
 
 /// Command-line client for a Kvorum cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, about, long_about = None, after_help = EXIT_CODES)]
 pub struct Cli {
+    /// Use the endpoints and credentials of this context; write it before the command [default: the current one]
+    // Not global, because `put` and `del` have a `--context` of their own.
+    #[arg(long = "context", value_name = "NAME", env = "KVCTL_CONTEXT")]
+    pub context_name: Option<String>,
     #[command(flatten)]
     pub globals: Globals,
     #[command(subcommand)]
@@ -84,6 +90,11 @@ pub struct Globals {
     /// Print no receipts or progress on stderr, only errors
     #[arg(short, long, global = true)]
     pub quiet: bool,
+    #[command(flatten)]
+    pub credentials: security::Credentials,
+    /// Set by [`crate::credentials::resolve`].
+    #[arg(skip)]
+    pub security: Security,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -163,6 +174,21 @@ pub enum Command {
     Cluster(Cluster),
     /// Short for `cluster status`
     Status(ClusterStatus),
+    /// Access control: users, roles, grants and tokens
+    #[command(subcommand)]
+    Auth(Auth),
+    /// Limit the size of keyspaces and the request rate of users
+    #[command(subcommand)]
+    Quota(security::Quota),
+    /// Verify an audit log
+    #[command(subcommand)]
+    Audit(security::Audit),
+    /// Make the certificates and configuration of a secure cluster
+    #[command(subcommand)]
+    Cert(security::Cert),
+    /// Save and select the endpoints and credentials of clusters
+    #[command(subcommand)]
+    Context(Context),
     /// Print a completion script for a shell
     Completions { shell: clap_complete::Shell },
     /// Print the version
@@ -182,8 +208,18 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Watch(_) => &["level", "request_id", "session", "transport"],
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
-        Command::Shard(Shard::List) | Command::Cache(_) => &["level", "request_id", "session", "transport"],
-        Command::Cluster(_)
+        Command::Shard(Shard::List)
+        | Command::Cache(_)
+        | Command::Auth(Auth::CanI(_) | Auth::Grant(_) | Auth::Revoke(_) | Auth::Token(Token::Create(_))) => {
+            &["level", "request_id", "session", "transport"]
+        }
+        Command::Context(Context::Set { .. }) => {
+            &["level", "request_id", "keyspace", "timeout", "session", "transport", "context_name"]
+        }
+        Command::Context(_) | Command::Cert(_) | Command::Audit(_) => UNUSED_BY_FILES,
+        Command::Auth(_)
+        | Command::Quota(_)
+        | Command::Cluster(_)
         | Command::Status(_)
         | Command::Keyspace(_)
         | Command::Node(_)
@@ -210,22 +246,26 @@ fn unused(command: &Command) -> &'static [&'static str] {
     }
 }
 
+/// Whether the command talks to a cluster.
+pub fn connects(command: &Command) -> bool {
+    !unused(command).contains(&"endpoints") && !matches!(command, Command::Context(_))
+}
+
 /// Whether a global flag appears anywhere on the command line. Defaults and the environment do not count.
 pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
-    let inner = matches.subcommand().map(|(_, inner)| inner);
     // clap records a global flag where it was written: before the command, after it, or after its subcommand.
-    let places = [Some(matches), inner, inner.and_then(|inner| inner.subcommand()).map(|(_, verb)| verb)];
-    places
-        .into_iter()
-        .flatten()
+    std::iter::successors(Some(matches), |place| place.subcommand().map(|(_, inner)| inner))
         .any(|place| place.ids().any(|id| id == flag) && place.value_source(flag) == Some(ValueSource::CommandLine))
 }
 
 /// Rejects flags that the command would ignore.
 pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     let name = matches.subcommand_name().unwrap_or_default();
-    if let Some(flag) = unused(&cli.command).iter().find(|flag| is_given(matches, flag)) {
-        return Err(format!("`kvctl {name}` has no use for --{}: leave it out", flag.replace('_', "-")));
+    let unused = unused(&cli.command);
+    let credentials = if unused.contains(&"endpoints") { CREDENTIAL_FLAGS } else { &[] };
+    if let Some(flag) = unused.iter().chain(credentials).find(|flag| is_given(matches, flag)) {
+        let flag = flag.trim_end_matches("_name").replace('_', "-");
+        return Err(format!("`kvctl {name}` has no use for --{flag}: leave it out"));
     }
     if cli.globals.level == Some(ReadLevel::Session) && cli.globals.session.is_none() {
         return Err("--level session needs --session FILE to track earlier reads and writes".to_owned());
@@ -250,6 +290,11 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Repair(_)
                 | Command::Cache(_)
                 | Command::Workers(_)
+                | Command::Auth(_)
+                | Command::Quota(_)
+                | Command::Audit(_)
+                | Command::Cert(_)
+                | Command::Context(_)
                 | Command::Version
         )
     };
@@ -289,6 +334,12 @@ mod tests {
             "kvctl completions bash -k x",
             "kvctl version --endpoints a:1",
             "kvctl export -o raw",
+            "kvctl auth user list -k x",
+            "kvctl auth token list -o raw",
+            "kvctl quota set user a 5 --level local",
+            "kvctl cert init d --hosts a --token t",
+            "kvctl --context c audit verify f",
+            "kvctl context use c --cacert f",
             "kvctl export --session f",
             "kvctl scan --transport unary",
             "kvctl keyspace list -k x",
@@ -332,6 +383,9 @@ mod tests {
             "kvctl -o raw scan --keys-only --prefix 2013",
             "kvctl cluster status -o json",
             "kvctl status",
+            "kvctl --context prod put a b --context AQAAAAc= --token-file f",
+            "kvctl context set prod -e a:1 --cacert ca.pem --user me",
+            "kvctl auth grant shop read,write -k orders --prefix eu/",
             "kvctl import - --key {a}/{b} --null NA --batch 10",
             "kvctl import f.jsonl --resume",
             "kvctl export",

@@ -30,6 +30,15 @@ pub fn operator(text: &str) -> Result<u64, String> {
     number(text).ok_or_else(|| "an operator is named by its number, 1 or more: kvctl operator list".to_owned())
 }
 
+/// The name of a context or a certificate, which is safe as a file name.
+pub fn name(text: &str) -> Result<String, String> {
+    let is_allowed = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte));
+    match is_allowed && (1..=64).contains(&text.len()) && !text.starts_with(['.', '-']) {
+        true => Ok(text.to_owned()),
+        false => Err("a name is 1 to 64 of a-z A-Z 0-9 . _ - @, and begins with neither . nor -".to_owned()),
+    }
+}
+
 fn number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|number| *number > 0)
 }

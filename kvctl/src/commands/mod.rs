@@ -1,9 +1,13 @@
 //! Subcommands, each with its arguments.
 
 pub(crate) mod analytics;
+pub(crate) mod audit;
+pub(crate) mod auth;
 pub(crate) mod batch;
 pub mod cache;
+pub(crate) mod cert;
 pub(crate) mod cluster;
+pub(crate) mod context;
 pub(crate) mod crdt;
 pub mod delete_range;
 pub(crate) mod export;

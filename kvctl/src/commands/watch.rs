@@ -216,6 +216,9 @@ fn change_json(change: &Change) -> Value {
         "initial": change.is_initial,
         "cursor": change.cursor.to_string(),
     });
+    if !change.principal.is_empty() {
+        document["principal"] = json!(change.principal);
+    }
     for (image, values, not_kept) in
         [(&change.entry, "values", "value_not_kept"), (&change.previous, "previous_values", "previous_not_kept")]
     {

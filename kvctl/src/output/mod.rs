@@ -21,6 +21,7 @@ use std::{
     process::ExitCode,
 };
 use thiserror::Error;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// The reader closed stdout.
 #[derive(Debug, Error)]
@@ -149,6 +150,16 @@ pub fn escaped(bytes: &[u8]) -> String {
         }
     }
     text
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Unix milliseconds in RFC 3339, to the second.
+pub fn time_text(unix_ms: u64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp((unix_ms / 1000) as i64).ok();
+    time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| "after 9999".to_owned())
 }
 
 pub fn entry_json(entry: &Entry) -> Value {

@@ -4,7 +4,7 @@ use crate::{
     TIMEOUT_DEFAULT,
     args::{ClusterStatus, Globals, OutputFormat},
     client,
-    exit::{UNAVAILABLE, print_stderr},
+    exit::{UNAVAILABLE, check_denied, print_stderr},
     output::{
         Output,
         node_status::{journal_text, leader_count, node_json, state_text},
@@ -26,6 +26,7 @@ const REPLICAS_SAFE: u32 = 3;
 pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) -> anyhow::Result<ExitCode> {
     let client = client(globals, TIMEOUT_DEFAULT)?;
     let mut reports = client.cluster_status().await;
+    check_denied(&reports)?;
     reports.sort_by_key(|report| report.status.as_ref().map_or(u64::MAX, |status| status.node));
     let responded = reports.iter().filter(|report| report.status.is_ok()).count();
     // The default endpoints assume three nodes, so addresses that belong to no member are left out of the table.

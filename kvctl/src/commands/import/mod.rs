@@ -63,7 +63,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         grouping: ShardGrouping::of(described.as_ref()),
         report: report.clone(),
         checkpointer: checkpointer.clone(),
-        clock: Clock::default(),
+        clock: Clock::new(client.clone()),
         batch_rows: usize::from(import.batch),
         mode: write_mode(globals, &import, described.as_ref())?,
     });

@@ -214,7 +214,7 @@ impl ImportContext {
         for row in newest.into_values() {
             match row.expires_ms {
                 None => puts.push((row, None)),
-                Some(expires_ms) => match self.clock.remaining_ttl(&self.keyspace, expires_ms).await? {
+                Some(expires_ms) => match self.clock.remaining_ttl(expires_ms).await? {
                     Some(remaining) => puts.push((row, Some(remaining))),
                     None => expired.push(row.clone()),
                 },

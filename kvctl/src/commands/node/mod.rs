@@ -7,7 +7,7 @@ use crate::{
     TIMEOUT_DEFAULT,
     args::{Globals, Node, OutputFormat, Workers},
     client,
-    exit::{NotFound, UNAVAILABLE, print_stderr},
+    exit::{NotFound, UNAVAILABLE, check_denied, print_stderr},
     output::{
         Output,
         node_status::{ago_text, leader_count, node_json, worker_json},
@@ -116,6 +116,7 @@ pub fn node_state_text(node: &NodeDescription) -> String {
 /// The status of all nodes, or of node `id`.
 async fn reports(admin: &Admin, id: Option<u64>) -> anyhow::Result<Vec<NodeReport>> {
     let mut reports = admin.node_status().await;
+    check_denied(&reports)?;
     if let Some(id) = id {
         // An unreachable node is identified by its address in the map.
         let is_unreachable = !reports.iter().any(|report| report.status.as_ref().is_ok_and(|status| status.node == id));

@@ -1,0 +1,168 @@
+//! `kvctl cert`: makes a CA with everything that the nodes of a new cluster need, and issues further certificates.
+//!
+//! **Invariant.** Only the renewal of a node's certificate replaces a file. Keys are readable by their owner alone.
+
+pub(crate) mod authority;
+mod nodes;
+
+use crate::{
+    args::{
+        OutputFormat,
+        security::{Cert, CertInit, CertIssue, Credentials},
+    },
+    contexts::{self, Context, Contexts},
+    exit::Usage,
+    output::{Output, escaped, hex, time_text},
+};
+use anyhow::Context as _;
+use authority::Authority;
+use nodes::Node;
+use rand::{TryRngCore as _, rngs::OsRng};
+use serde_json::json;
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+pub fn run(output: &Output, command: Cert) -> anyhow::Result<ExitCode> {
+    match command {
+        Cert::Init(flags) => init(output, &flags),
+        Cert::Issue(flags) => issue(output, &flags),
+    }?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
+    let (nodes, dir) = (nodes::parse(&flags.hosts)?, &flags.dir);
+    let endpoints: Vec<String> = nodes.iter().map(Node::client_address).collect();
+    let mut contexts = if flags.context.is_some() { Contexts::load()? } else { Contexts::default() };
+    if let Some(name) = flags.context.as_ref().filter(|name| contexts.contexts.contains_key(*name)) {
+        return Err(Usage(format!("context {name} exists: choose another name, or `kvctl context remove` it")).into());
+    }
+    let (cluster_id, cluster_key) = (random_hex::<16>()?, random_hex::<32>()?);
+    let authority = Authority::generate(&format!("Kvorum CA {cluster_id}"))?;
+    let admin = authority.issue("admin", &[], flags.ttl)?;
+    let mut files = vec![
+        (dir.join("ca.pem"), authority.certificate.clone()),
+        (dir.join("ca.key"), authority.key()),
+        (dir.join("admin.pem"), admin.certificate),
+        (dir.join("admin.key"), admin.key),
+    ];
+    for (index, node) in nodes.iter().enumerate() {
+        let issued = authority.issue(&format!("node {}", index + 1), std::slice::from_ref(&node.host), flags.ttl)?;
+        let own = [
+            ("ca.pem", authority.certificate.clone()),
+            ("node.pem", issued.certificate),
+            ("node.key", issued.key),
+            ("cluster.key", format!("{cluster_key}\n")),
+            ("kvd.toml", nodes::configuration(&cluster_id, &nodes, index)),
+        ];
+        files.extend(own.map(|(name, text)| (dir.join(&node.directory).join(name), text)));
+    }
+    create_all(&files, "choose another directory")?;
+    if let Some(name) = &flags.context {
+        let path = |name| std::path::absolute(dir.join(name)).map(Some);
+        let (cacert, cert, key_file) = (path("ca.pem")?, path("admin.pem")?, path("admin.key")?);
+        let credentials = Credentials { cacert, cert, key_file, ..Credentials::default() };
+        contexts.contexts.insert(name.clone(), Context { endpoints: endpoints.clone(), credentials });
+        contexts.save().context("the certificates are made, but the context is not saved")?;
+    }
+    if output.format == OutputFormat::Json {
+        let directories: Vec<_> = nodes.iter().map(|node| dir.join(&node.directory).display().to_string()).collect();
+        return output.json(&json!({
+            "endpoints": endpoints,
+            "directories": directories,
+            "context": flags.context,
+            "expires_ms": admin.expires_ms,
+        }));
+    }
+    output.line(&next_steps(flags, &nodes, &endpoints.join(","), admin.expires_ms))
+}
+
+fn next_steps(flags: &CertInit, nodes: &[Node], endpoints: &str, expires_ms: u64) -> String {
+    let path = |name: &str| shell_word(&flags.dir.join(name));
+    let start = |node: &Node| format!("  cd {} && kvd --config kvd.toml\n", path(&node.directory));
+    let who = match &flags.context {
+        Some(name) => format!("--context {name}"),
+        None => {
+            let endpoints = shell_word(Path::new(endpoints));
+            format!(
+                "-e {endpoints} --cacert {} --cert {} --key-file {}",
+                path("ca.pem"),
+                path("admin.pem"),
+                path("admin.key")
+            )
+        }
+    };
+    format!(
+        "Copy each node's directory to its host, and start the node there:\n\n{}\nThen switch access control on:\n\n  \
+         kvctl {who} auth enable\n\nKeep {} off the nodes: it can sign in as any user. The certificates expire at {}; \
+         `kvctl cert issue` renews them.",
+        nodes.iter().map(start).collect::<String>(),
+        path("ca.key"),
+        time_text(expires_ms),
+    )
+}
+
+/// A path as one word of a shell command.
+fn shell_word(path: &Path) -> String {
+    let text = escaped(path.as_os_str().as_bytes());
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:,@".contains(&byte));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+fn issue(output: &Output, CertIssue { name, dir, ttl, hosts }: &CertIssue) -> anyhow::Result<()> {
+    let hosts = hosts.iter().map(|host| nodes::host(host)).collect::<Result<Vec<_>, _>>()?;
+    let authority = Authority::load(dir)?;
+    let issued = authority.issue(name, &hosts, *ttl)?;
+    let stem = if hosts.is_empty() { name.clone() } else { format!("{name}/node") };
+    let (certificate, key) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.key")));
+    let files = [(key.clone(), issued.key), (certificate.clone(), issued.certificate)];
+    if hosts.is_empty() {
+        create_all(&files, "move it away first, and keep the old certificate in case you need to revoke it")?;
+    } else {
+        files.iter().try_for_each(|(path, text)| contexts::replace(path, text))?;
+        let ca = dir.join(name).join("ca.pem");
+        if !ca.exists() {
+            create_all(&[(ca, authority.certificate)], "remove it")?;
+        }
+    }
+    match output.format {
+        OutputFormat::Json => output.json(&json!({
+            "certificate": certificate.display().to_string(),
+            "key": key.display().to_string(),
+            "expires_ms": issued.expires_ms,
+        })),
+        _ => {
+            let (certificate, key) = (shell_word(&certificate), shell_word(&key));
+            output.line(&format!("wrote {certificate} and {key}, valid until {}", time_text(issued.expires_ms)))
+        }
+    }
+}
+
+/// Creates the files, unless any of them exists.
+fn create_all(files: &[(PathBuf, String)], fix: &str) -> anyhow::Result<()> {
+    if let Some((path, _)) = files.iter().find(|(path, _)| path.symlink_metadata().is_ok()) {
+        return Err(Usage(format!("{} exists and is never overwritten: {fix}", path.display())).into());
+    }
+    for (path, text) in files {
+        let create = || {
+            path.parent().map(fs::create_dir_all).transpose()?;
+            let mode = if path.extension().is_some_and(|extension| extension == "key") { 0o600 } else { 0o644 };
+            let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        };
+        create().with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn random_hex<const BYTES: usize>() -> anyhow::Result<String> {
+    let mut bytes = [0; BYTES];
+    OsRng.try_fill_bytes(&mut bytes).context("the system gives no random bytes")?;
+    Ok(hex(&bytes))
+}
