@@ -28,6 +28,7 @@ pub(crate) fn poison_if_fatal(health: &Health, error: &StorageError) {
     match error {
         StorageError::Io { .. }
         | StorageError::Corrupt { .. }
+        | StorageError::Encryption(_)
         | StorageError::Poisoned(_)
         | StorageError::Engine(_) => {
             health.poison(error.to_string());

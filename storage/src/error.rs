@@ -25,6 +25,9 @@ pub enum StorageError {
     /// Any other engine error.
     #[error("engine: {0}")]
     Engine(String),
+    /// A key for encryption at rest is missing or does not fit. The text names the cause and the fix.
+    #[error("{0}")]
+    Encryption(String),
     /// Bytes whose format this build does not know.
     #[error("unknown format of {what}: {found}")]
     UnknownFormat {

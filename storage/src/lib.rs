@@ -6,6 +6,7 @@
 //!   journal    the write-ahead log of all groups, with group commit
 //!   engine     the ordered key-value store: rocks or mem, and a write buffer in front of either
 //!   changelog  each shard's changes in order; readers keep their own position
+//!   cipher     encryption at rest of the journal's entries and the engine's values
 //! ```
 //!
 //! Start reading at [`cp_shard`].
@@ -17,8 +18,10 @@
 
 pub mod ap_shard;
 pub mod changelog;
+pub mod cipher;
 pub mod codec;
 pub mod command;
+pub mod copy;
 pub mod cp_shard;
 pub mod crdt;
 pub mod engine;

@@ -65,6 +65,7 @@ pub(crate) fn to_read_error(shard: ShardId, error: StorageError) -> ReadError {
         StorageError::Stopped => ReadError::Stopped { shard, why: error.to_string() },
         StorageError::Io { .. }
         | StorageError::Corrupt { .. }
+        | StorageError::Encryption(_)
         | StorageError::Poisoned(_)
         | StorageError::DiskFull(_)
         | StorageError::Engine(_)

@@ -1,7 +1,7 @@
 //! The data directory's lock and identity file: its cluster, node id and start count.
 //!
 //! ```text
-//!   kvorum identity 3        format; 1 and 2 lack `directory` and are upgraded
+//!   kvorum identity 3        format; 1 and 2 lack `directory` and are upgraded; 4 is 3 with encrypted data
 //!   directory <32 hex>       random, generated once; identifies a joining node
 //!   cluster <32 hex>         never changes; absent until the node has joined
 //!   node <id>                never changes; absent until the node has joined
@@ -30,6 +30,8 @@ use thiserror::Error;
 const FILE: &str = "identity";
 const LOCK: &str = "lock";
 const HEADER: &str = "kvorum identity 3";
+/// The reason is in the header because earlier builds quote that when they refuse it.
+const HEADER_ENCRYPTED: &str = "kvorum identity 4 (encrypted data)";
 const HEADER_WITHOUT_DIRECTORY: &str = "kvorum identity 2";
 const HEADER_WITHOUT_MEMBERS: &str = "kvorum identity 1";
 
@@ -92,6 +94,7 @@ struct IdentityRecord {
     start: StartCount,
     created_ms: u64,
     members: BTreeSet<NodeId>,
+    is_encrypted: bool,
 }
 
 /// The membership state of a data directory.
@@ -179,7 +182,7 @@ impl DataDirectory {
     /// # Errors
     /// The identity file is corrupt or unreadable.
     pub fn state(&self) -> Result<DirectoryState, IdentityError> {
-        Ok(match self.read()? {
+        Ok(match read(&self.path)? {
             None => DirectoryState::Empty,
             Some(IdentityRecord { member: None, .. }) => DirectoryState::Joining,
             // Formats 1 and 2 have no join, so their node is always an initial member.
@@ -196,18 +199,19 @@ impl DataDirectory {
     /// # Errors
     /// The identity file is corrupt, or cannot be read or written.
     pub fn directory_number(&self, if_new: u128, now_ms: u64) -> Result<u128, IdentityError> {
-        let mut record = self.read()?.unwrap_or(IdentityRecord {
+        let mut record = read(&self.path)?.unwrap_or(IdentityRecord {
             directory: None,
             member: None,
             start: StartCount(0),
             created_ms: now_ms,
             members: BTreeSet::new(),
+            is_encrypted: false,
         });
         if let Some(directory) = record.directory {
             return Ok(directory);
         }
         record.directory = Some(if_new);
-        self.write(&record)?;
+        write(&self.path, &record)?;
         Ok(if_new)
     }
 
@@ -216,7 +220,8 @@ impl DataDirectory {
     /// # Errors
     /// The directory belongs to another cluster or node, or its identity is corrupt or cannot be written.
     pub fn record_start(&self, claim: &IdentityClaim) -> Result<Identity, IdentityError> {
-        let found = self.read()?;
+        let found = read(&self.path)?;
+        let is_encrypted = found.as_ref().is_some_and(|found| found.is_encrypted);
         let (cluster, node, members) = match &claim.role {
             StartupRole::InitialMember { cluster_if_new, node, members } if members.is_empty() => {
                 (claim.cluster.unwrap_or(*cluster_if_new), *node, BTreeSet::from([*node]))
@@ -244,13 +249,17 @@ impl DataDirectory {
         }
         self.check(&identity, claim)?;
         identity.start = identity.start.next(claim.now_ms);
-        self.write(&IdentityRecord {
-            directory: Some(identity.directory),
-            member: Some((identity.cluster, identity.node)),
-            start: identity.start,
-            created_ms: identity.created_ms,
-            members: identity.members.clone(),
-        })?;
+        write(
+            &self.path,
+            &IdentityRecord {
+                directory: Some(identity.directory),
+                member: Some((identity.cluster, identity.node)),
+                start: identity.start,
+                created_ms: identity.created_ms,
+                members: identity.members.clone(),
+                is_encrypted,
+            },
+        )?;
         Ok(identity)
     }
 
@@ -280,28 +289,41 @@ impl DataDirectory {
         }
         Ok(())
     }
+}
 
-    fn failed(&self, operation: &'static str) -> impl Fn(io::Error) -> IdentityError {
-        let directory = self.path.clone();
-        move |why| IdentityError::Io { directory: directory.clone(), operation, why }
-    }
+/// The cluster of a directory that this process has locked.
+pub(super) fn cluster(directory: &Path) -> Result<Option<ClusterId>, IdentityError> {
+    Ok(read(directory)?.and_then(|record| record.member).map(|(cluster, _)| cluster))
+}
 
-    fn read(&self) -> Result<Option<IdentityRecord>, IdentityError> {
-        let file = self.path.join(FILE);
-        match fs::read(&file) {
-            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| IdentityError::Corrupt { file, why }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(why) => Err(self.failed("read its identity")(why)),
-        }
-    }
+pub(super) fn is_encrypted(directory: &Path) -> Result<bool, IdentityError> {
+    Ok(read(directory)?.is_some_and(|record| record.is_encrypted))
+}
 
-    fn write(&self, record: &IdentityRecord) -> Result<(), IdentityError> {
-        atomic_file::replace(&self.path, FILE, encode(record).as_bytes()).map_err(self.failed("write its identity"))
+/// Durably marks or unmarks a directory whose start is recorded. Builds that cannot decrypt refuse a marked one.
+pub(super) fn set_encrypted(directory: &Path, is_encrypted: bool) -> Result<(), IdentityError> {
+    match read(directory)?.filter(|record| record.is_encrypted != is_encrypted) {
+        Some(record) => write(directory, &IdentityRecord { is_encrypted, ..record }),
+        None => Ok(()),
     }
 }
 
+fn read(directory: &Path) -> Result<Option<IdentityRecord>, IdentityError> {
+    let file = directory.join(FILE);
+    match fs::read(&file) {
+        Ok(bytes) => decode(&bytes).map(Some).map_err(|why| IdentityError::Corrupt { file, why }),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(why) => Err(IdentityError::Io { directory: directory.to_owned(), operation: "read its identity", why }),
+    }
+}
+
+fn write(directory: &Path, record: &IdentityRecord) -> Result<(), IdentityError> {
+    let written = atomic_file::replace(directory, FILE, encode(record).as_bytes());
+    written.map_err(|why| IdentityError::Io { directory: directory.to_owned(), operation: "write its identity", why })
+}
+
 fn encode(record: &IdentityRecord) -> String {
-    let mut text = format!("{HEADER}\n");
+    let mut text = format!("{}\n", if record.is_encrypted { HEADER_ENCRYPTED } else { HEADER });
     if let Some(directory) = record.directory {
         text.push_str(&format!("directory {directory:032x}\n"));
     }
@@ -347,7 +369,8 @@ pub enum Corruption {
 fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
     let text = std::str::from_utf8(bytes).map_err(|_| Corruption::NotUtf8)?;
     let first = text.lines().next().unwrap_or_default();
-    if ![HEADER, HEADER_WITHOUT_DIRECTORY, HEADER_WITHOUT_MEMBERS].contains(&first) {
+    let has_directory = [HEADER, HEADER_ENCRYPTED].contains(&first);
+    if !has_directory && ![HEADER_WITHOUT_DIRECTORY, HEADER_WITHOUT_MEMBERS].contains(&first) {
         return Err(Corruption::Header(first.to_owned()));
     }
     let body = text.rfind("crc ").map(|at| text.split_at(at)).ok_or(Corruption::NoChecksum)?;
@@ -361,7 +384,7 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
         match name {
             "member" => drop(members.insert(NodeId(value.parse().map_err(|_| Corruption::Line(line.to_owned()))?))),
             // Older formats list keyspaces; the cluster map supersedes them.
-            "keyspace" if first != HEADER => {}
+            "keyspace" if !has_directory => {}
             "directory" | "cluster" | "node" | "start" | "created" if fields.insert(name, value).is_none() => {}
             _ => return Err(Corruption::Line(line.to_owned())),
         }
@@ -371,7 +394,7 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
         text.parse::<u64>().map_err(|_| Corruption::NotANumber(name, (*text).to_owned()))
     };
     let member = match (fields.get("cluster"), fields.get("node")) {
-        (None, None) if first == HEADER => None,
+        (None, None) if has_directory => None,
         (Some(cluster), Some(_)) => {
             Some((ClusterId::parse(cluster).ok_or(Corruption::ClusterId)?, NodeId(number("node")?)))
         }
@@ -381,7 +404,7 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
         Some(text) => Some(u128::from_str_radix(text, 16).map_err(|_| Corruption::DirectoryNumber)?),
         None => None,
     };
-    if directory.is_some() != (first == HEADER) {
+    if directory.is_some() != has_directory {
         return Err(Corruption::DirectoryLine(first.to_owned()));
     }
     Ok(IdentityRecord {
@@ -390,6 +413,7 @@ fn decode(bytes: &[u8]) -> Result<IdentityRecord, Corruption> {
         start: StartCount(number("start")?),
         created_ms: number("created")?,
         members,
+        is_encrypted: first == HEADER_ENCRYPTED,
     })
 }
 
@@ -452,7 +476,16 @@ mod tests {
             start: StartCount(7),
             created_ms: 1_700_000_000_000,
             members: members(),
+            is_encrypted: false,
         }
+    }
+
+    #[test]
+    fn format_4_golden_bytes() {
+        let fixture = FIXTURE.replace("identity 3", "identity 4 (encrypted data)").replace("6ac6cbb1", "da905096");
+        let encrypted = IdentityRecord { is_encrypted: true, ..record() };
+        assert_eq!(encode(&encrypted), fixture);
+        assert_eq!(decode(fixture.as_bytes()), Ok(encrypted));
     }
 
     fn upgraded(fixture: &str) -> Identity {

@@ -5,22 +5,27 @@
 //!   engine ──▶ applied position of every shard ──▶ highest batch ──▶ journal resumes above it
 //! ```
 
+use super::encryption;
 use crate::config::Config;
 use kvorum_api::ShardId;
 use kvorum_consensus::metadata::METADATA_KEYSPACE;
 #[cfg(feature = "rocks")]
 use kvorum_storage::engine::{
-    Buffer, BufferOptions,
+    Buffer, BufferOptions, Encrypted,
     rocks::{RocksEngine, RocksOptions},
 };
 use kvorum_storage::{
     ColumnFamily, CpShard, Engine, Journal, StorageError,
+    cipher::Cipher,
     cp_shard::ShardSpec,
     engine::{Direction, KeyRange},
     journal::{BatchNumber, FileJournal, JournalOptions},
     keys::MetaKind,
 };
 use std::{path::Path, sync::Arc};
+
+pub(super) const ENGINE: &str = "engine";
+pub(super) const JOURNAL: &str = "journal";
 
 /// Divisors of `storage.engine_memory`: the share of one write-buffer layer, and of the row cache.
 #[cfg(feature = "rocks")]
@@ -36,26 +41,41 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Opens both. Blocks during engine recovery and journal replay, which can take long.
+    /// Opens both. Blocks during engine recovery and journal replay, and while existing data is encrypted, which can
+    /// take long.
     ///
     /// # Errors
-    /// An I/O error, or corruption with its location.
+    /// An I/O error, corruption with its location, or a storage key that is missing or wrong.
     pub fn open(config: &Config, directory: &Path) -> Result<Self, StorageError> {
-        let engine = open_engine(config, &directory.join("engine"))?;
+        Storage::open_with(config, directory, encryption::prepare(config, directory)?, BatchNumber(0))
+    }
+
+    /// Opens both as encrypted or not. New batches are numbered above `batch_min`.
+    pub(super) fn open_with(
+        config: &Config,
+        directory: &Path,
+        cipher: Option<Arc<Cipher>>,
+        batch_min: BatchNumber,
+    ) -> Result<Self, StorageError> {
+        let engine = open_engine(config, &directory.join(ENGINE), cipher.clone())?;
         let options = JournalOptions {
             segment_bytes: config.storage.journal_segment,
             bytes_max: config.storage.journal_bytes_max,
             cache_bytes_max: config.storage.journal_cache as usize,
-            resume_above: highest_batch(&engine)?,
+            resume_above: highest_batch(&engine)?.max(batch_min),
             ..JournalOptions::default()
         };
-        let journal = FileJournal::open(&directory.join("journal"), options)?;
+        let journal = FileJournal::open_with(&directory.join(JOURNAL), options, cipher)?;
         Ok(Storage { engine, journal })
     }
 }
 
 #[cfg(feature = "rocks")]
-fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, StorageError> {
+fn open_engine(
+    config: &Config,
+    directory: &Path,
+    cipher: Option<Arc<Cipher>>,
+) -> Result<Arc<dyn Engine>, StorageError> {
     let bytes = config.storage.engine_memory as usize;
     let buffer = BufferOptions { memtable_bytes: bytes / LAYER_SHARE, row_bytes: bytes / ROW_CACHE_SHARE };
     let memory_bytes = bytes - 2 * buffer.memtable_bytes - buffer.row_bytes;
@@ -64,14 +84,18 @@ fn open_engine(config: &Config, directory: &Path) -> Result<Arc<dyn Engine>, Sto
         ..buffer
     };
     let open_files_max = crate::open_files::OpenFiles::of_process().tables;
-    let options = RocksOptions { memory_bytes, open_files_max, ..RocksOptions::default() };
-    let engine = Arc::new(RocksEngine::open(directory, &options)?);
+    let options =
+        RocksOptions { memory_bytes, open_files_max, is_compressed: cipher.is_none(), ..RocksOptions::default() };
+    let mut engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(directory, &options)?);
+    if let Some(cipher) = cipher {
+        engine = Arc::new(Encrypted::new(engine, cipher));
+    }
     Ok(Arc::new(Buffer::with_writeback_thread(engine, buffer)))
 }
 
 /// Lets the crate be compiled and linted without RocksDB. Such a build cannot start a node.
 #[cfg(not(feature = "rocks"))]
-fn open_engine(_: &Config, _: &Path) -> Result<Arc<dyn Engine>, StorageError> {
+fn open_engine(_: &Config, _: &Path, _: Option<Arc<Cipher>>) -> Result<Arc<dyn Engine>, StorageError> {
     Err(StorageError::Engine("this build has no RocksDB (feature rocks) and cannot store data".to_owned()))
 }
 

@@ -1,7 +1,8 @@
 //! The storage engine trait: a node's ordered key-value store.
 //!
 //! `rocks` is RocksDB with its write-ahead log disabled (the journal replaces it), `mem` is an in-memory engine that
-//! simulates power loss, and `buffer` is a write-back buffer in front of either. All pass [`suite`].
+//! simulates power loss, and `buffer` is a write-back buffer in front of either. `encrypted` encrypts the values of
+//! another engine. All pass [`suite`].
 //!
 //! ```text
 //!   write ──▶ visible at once, in memory ──flush──▶ durable, all columns together
@@ -12,6 +13,7 @@
 
 pub mod batch;
 pub mod buffer;
+mod encrypted;
 pub mod mem;
 mod order;
 #[cfg(feature = "rocks")]
@@ -21,6 +23,7 @@ pub mod suite;
 
 pub use batch::{Batch, Edit};
 pub use buffer::{Buffer, BufferOptions, CacheUsage, KeyspaceCache, ReadSource, RowCache};
+pub use encrypted::Encrypted;
 
 use crate::error::StorageError;
 use bytes::Bytes;

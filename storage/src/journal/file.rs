@@ -19,7 +19,7 @@ use super::{
     state::{NoSpace, State},
     write::{Step, Writer, prealloc::RETRY_INTERVAL},
 };
-use crate::{error::StorageError, runtime::sched::SchedSlice};
+use crate::{cipher::Cipher, error::StorageError, runtime::sched::SchedSlice};
 use kvorum_api::GroupId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::io::{Errno, pwritev};
@@ -65,8 +65,20 @@ impl FileJournal {
     /// # Errors
     /// Another process has it open, I/O fails, or synced data is corrupt (the error names the file and offset).
     pub fn open(dir: &Path, options: JournalOptions) -> Result<Arc<FileJournal>, StorageError> {
+        FileJournal::open_with(dir, options, None)
+    }
+
+    /// Like [`FileJournal::open`]; with a cipher, entries are stored encrypted.
+    ///
+    /// # Errors
+    /// Also if the journal was written with a cipher and is opened without one, or the reverse.
+    pub fn open_with(
+        dir: &Path,
+        options: JournalOptions,
+        cipher: Option<Arc<Cipher>>,
+    ) -> Result<Arc<FileJournal>, StorageError> {
         let fs = Directory::open(dir)?;
-        let writer = recovery::open(Box::new(fs), options)?;
+        let writer = recovery::open(Box::new(fs), options, cipher)?;
         let shared = writer.shared.clone();
         let signals = Arc::new(Signals { shared, work: Condvar::new(), space: Condvar::new() });
         let thread_signals = signals.clone();

@@ -12,14 +12,20 @@ use super::{
     index::EntrySource,
     state::{NoSpace, State, Waiter},
 };
-use crate::error::StorageError;
+use crate::{
+    cipher::{Cipher, Place},
+    error::StorageError,
+};
 use bytes::Bytes;
 use kvorum_api::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     ops::Range,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 /// Recovery advice appended to corruption errors.
@@ -41,9 +47,25 @@ pub(super) struct Shared {
     pub(super) last_synced: AtomicU64,
     /// The directory's path, for error messages.
     pub(super) directory: String,
+    /// Encrypts entries on their way to the disk. The queue and the cache hold plaintext, so the reads that replicate
+    /// and apply a new entry decrypt nothing.
+    pub(super) cipher: Option<Arc<Cipher>>,
 }
 
 impl Shared {
+    /// Turns a queued record into the one to write. Meta records hold no values and stay as they are.
+    pub(super) fn encrypt(&self, group: GroupId, content: &mut RecordBody) {
+        if let (Some(cipher), RecordBody::Entry(record) | RecordBody::EntryCopy(record)) = (&self.cipher, content) {
+            record.payload = cipher.encrypt(Place::Entry(entry_id(group, record).as_flattened()), &record.payload);
+        }
+    }
+
+    fn decrypt(&self, group: GroupId, record: LogRecord) -> Result<LogRecord, StorageError> {
+        let Some(cipher) = &self.cipher else { return Ok(record) };
+        let id = entry_id(group, &record);
+        Ok(LogRecord { payload: cipher.decrypt(Place::Entry(id.as_flattened()), record.payload)?, ..record })
+    }
+
     pub(super) fn last_synced(&self) -> BatchNumber {
         BatchNumber(self.last_synced.load(Ordering::Acquire))
     }
@@ -167,7 +189,7 @@ impl Shared {
                 content: RecordBody::Entry(record) | RecordBody::EntryCopy(record),
                 ..
             }) if found == group && record.index == index => {
-                return Ok(record);
+                return self.decrypt(group, record);
             }
             Ok(_) => "found a different record at the entry's location",
             Err(bad) => bad.reason(),
@@ -184,6 +206,11 @@ impl Shared {
     pub(super) fn path(&self, epoch: Epoch) -> String {
         format!("{}/{}", self.directory, Role::Segment.name(epoch))
     }
+}
+
+/// The associated data of an encrypted entry.
+fn entry_id(group: GroupId, record: &LogRecord) -> [[u8; 8]; 3] {
+    [group.0, record.index, record.term].map(u64::to_be_bytes)
 }
 
 impl EntrySource {

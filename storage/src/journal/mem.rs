@@ -15,7 +15,7 @@ use super::{
     state::{NoSpace, State},
     write::{Step, Writer},
 };
-use crate::error::StorageError;
+use crate::{cipher::Cipher, error::StorageError};
 use kvorum_api::GroupId;
 use parking_lot::{MutexGuard, ReentrantMutex};
 use std::{cell::RefCell, ops::Range, sync::Arc};
@@ -38,7 +38,19 @@ impl MemJournal {
     /// # Errors
     /// The disk is in use or corrupt.
     pub fn open(disk: MemDisk, options: JournalOptions) -> Result<Arc<MemJournal>, StorageError> {
-        let journal = MemJournal::make(disk, options, false)?;
+        MemJournal::open_with(disk, options, None)
+    }
+
+    /// Like [`MemJournal::open`]; with a cipher, entries are stored encrypted.
+    ///
+    /// # Errors
+    /// Also if the journal was written with a cipher and is opened without one, or the reverse.
+    pub fn open_with(
+        disk: MemDisk,
+        options: JournalOptions,
+        cipher: Option<Arc<Cipher>>,
+    ) -> Result<Arc<MemJournal>, StorageError> {
+        let journal = MemJournal::make(disk, options, cipher, false)?;
         journal.run();
         Ok(journal)
     }
@@ -48,15 +60,20 @@ impl MemJournal {
     /// # Errors
     /// As [`MemJournal::open`].
     pub fn open_stepped(disk: MemDisk, options: JournalOptions) -> Result<Arc<MemJournal>, StorageError> {
-        MemJournal::make(disk, options, true)
+        MemJournal::make(disk, options, None, true)
     }
 
-    fn make(disk: MemDisk, options: JournalOptions, is_stepped: bool) -> Result<Arc<MemJournal>, StorageError> {
+    fn make(
+        disk: MemDisk,
+        options: JournalOptions,
+        cipher: Option<Arc<Cipher>>,
+        is_stepped: bool,
+    ) -> Result<Arc<MemJournal>, StorageError> {
         let Some(fs) = disk.try_lock() else {
             let why = "another journal has it open".to_owned();
             return Err(StorageError::Io { operation: "lock", path: "memory".into(), why });
         };
-        let writer = recovery::open(Box::new(fs), options)?;
+        let writer = recovery::open(Box::new(fs), options, cipher)?;
         let shared = writer.shared.clone();
         Ok(Arc::new(MemJournal { shared, writer: ReentrantMutex::new(RefCell::new(Some(writer))), disk, is_stepped }))
     }

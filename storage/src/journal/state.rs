@@ -19,7 +19,7 @@ use super::{
     group_log::{GroupLog, MetaRecordKind, RecordLocation, SyncState, Ticket},
     index::{Index, LiveCounts},
 };
-use crate::error::StorageError;
+use crate::{cipher, error::StorageError};
 use kvorum_api::GroupId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -139,10 +139,11 @@ pub(super) struct State {
     records: u64,
     pub(super) poisoned: Option<String>,
     pub(super) is_stopped: bool,
+    is_encrypted: bool,
 }
 
 impl State {
-    pub(super) fn new(options: &JournalOptions, index: Index, last_synced: BatchNumber) -> Self {
+    pub(super) fn new(options: &JournalOptions, index: Index, last_synced: BatchNumber, is_encrypted: bool) -> Self {
         State {
             index,
             queue: Vec::new(),
@@ -159,6 +160,7 @@ impl State {
             records: 0,
             poisoned: None,
             is_stopped: false,
+            is_encrypted,
         }
     }
 
@@ -171,11 +173,17 @@ impl State {
         }
     }
 
+    /// The bytes that a queued record will take in a segment.
+    fn stored_bytes(&self, content: &RecordBody) -> usize {
+        let is_encrypted = self.is_encrypted && !matches!(content, RecordBody::Meta(_));
+        total_bytes(content, if is_encrypted { cipher::OVERHEAD_BYTES } else { 0 })
+    }
+
     /// The space that `contents` needs. Fails if a record is larger than a segment.
     pub(super) fn reservation_for(&self, contents: &[RecordBody]) -> Result<Reservation, StorageError> {
         let mut reservation = Reservation::default();
         for content in contents {
-            let bytes = total_bytes(content) as u64 + OVERHEAD_BYTES;
+            let bytes = self.stored_bytes(content) as u64 + OVERHEAD_BYTES;
             reservation.records += 1;
             reservation.bytes += bytes;
             reservation.largest = reservation.largest.max(bytes);
@@ -213,7 +221,7 @@ impl State {
                 RecordBody::EntryCopy(_) => unreachable!("copies are queued by `queue_copy`"),
                 RecordBody::Meta(meta) => self.index.meta(group, meta, ticket),
             }
-            let bytes = total_bytes(&content) as u32;
+            let bytes = self.stored_bytes(&content) as u32;
             let is_last = position + 1 == count;
             let done = if is_last { std::mem::replace(&mut done, Completion::None) } else { Completion::None };
             self.queue.push(QueuedRecord { ticket, group, content, bytes, done });
@@ -271,7 +279,7 @@ impl State {
         self.last_ticket = ticket;
         self.is_awaited = true;
         self.space.add(reservation);
-        let bytes = total_bytes(&content) as u32;
+        let bytes = self.stored_bytes(&content) as u32;
         self.queue.push(QueuedRecord { ticket, group, content, bytes, done: Completion::None });
     }
 

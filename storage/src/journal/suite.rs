@@ -455,13 +455,15 @@ fn a_completion_may_call_the_journal_again(fixture: &dyn Fixture) {
 mod tests {
     use super::super::{FileJournal, MemDisk, MemJournal};
     use super::*;
+    use crate::cipher::tests::Runs;
     use tempfile::TempDir;
 
-    struct MemFixture(MemDisk);
+    /// Encrypted if it has keys.
+    struct MemFixture(MemDisk, Option<Runs>);
 
     impl Fixture for MemFixture {
         fn open(&self, options: JournalOptions) -> Result<Arc<dyn Journal>, StorageError> {
-            Ok(MemJournal::open(self.0.clone(), options)?)
+            Ok(MemJournal::open_with(self.0.clone(), options, self.1.as_ref().map(Runs::start))?)
         }
 
         fn files(&self) -> Vec<String> {
@@ -499,7 +501,15 @@ mod tests {
     fn mem_journal_passes_the_suite() {
         for (name, case) in CASES {
             println!("{name}");
-            case(&MemFixture(MemDisk::new()));
+            case(&MemFixture(MemDisk::new(), None));
+        }
+    }
+
+    #[test]
+    fn encrypted_journal_passes_the_suite() {
+        for (name, case) in CASES {
+            println!("{name}");
+            case(&MemFixture(MemDisk::new(), Some(Runs::default())));
         }
     }
 

@@ -33,6 +33,8 @@ pub struct RocksOptions {
     pub stage_file_bytes: u64,
     /// File descriptors for table files; `None` keeps every file open.
     pub open_files_max: Option<u32>,
+    /// Whether table files are compressed. Trying to compress ciphertext only costs time.
+    pub is_compressed: bool,
 }
 
 impl Default for RocksOptions {
@@ -42,6 +44,7 @@ impl Default for RocksOptions {
             background_jobs: 2,
             stage_file_bytes: 64 * MIB as u64,
             open_files_max: None,
+            is_compressed: true,
         }
     }
 }
@@ -124,8 +127,9 @@ impl Tuning {
         options.set_level_zero_file_num_compaction_trigger(4);
         options.set_level_zero_slowdown_writes_trigger(20);
         options.set_level_zero_stop_writes_trigger(36);
-        options.set_compression_type(DBCompressionType::Lz4);
-        if column != ColumnFamily::Changes {
+        let is_compressed = self.options.is_compressed;
+        options.set_compression_type(if is_compressed { DBCompressionType::Lz4 } else { DBCompressionType::None });
+        if is_compressed && column != ColumnFamily::Changes {
             // The changelog is trimmed too soon for stronger compression to help.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
         }

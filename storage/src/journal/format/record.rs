@@ -93,10 +93,10 @@ impl BadRecord {
     }
 }
 
-/// Bytes a record takes in a segment, padding included.
-pub(crate) fn total_bytes(content: &RecordBody) -> usize {
+/// Bytes a record takes in a segment, padding included, once its payload has grown by `more`.
+pub(crate) fn total_bytes(content: &RecordBody, more: usize) -> usize {
     let layout = RecordLayout::of(content);
-    padded(HEADER_BYTES + layout.fixed_bytes + layout.payload.len())
+    padded(HEADER_BYTES + layout.fixed_bytes + layout.payload.len() + more)
 }
 
 fn padded(bytes: usize) -> usize {
@@ -335,7 +335,7 @@ mod tests {
             let mut buffer = BatchBuffer::default();
             buffer.put_record(GroupId(group), &content, seed);
             let bytes = written(&buffer);
-            prop_assert_eq!(bytes.len(), total_bytes(&content));
+            prop_assert_eq!(bytes.len(), total_bytes(&content, 0));
             prop_assert_eq!(bytes.len() % ALIGNMENT, 0);
             let decoded = decode(&bytes, seed).unwrap();
             prop_assert_eq!(decoded, DecodedRecord { group: GroupId(group), content, total: bytes.len() });
@@ -378,7 +378,7 @@ mod tests {
         buffer.put_record(GroupId(1), &content, 5);
         assert!(buffer.slices().iter().any(|slice| slice.as_ptr() == payload.as_ptr()));
         assert_eq!(decode(&written(&buffer), 5).unwrap().content, content);
-        assert_eq!(buffer.len(), total_bytes(&content));
+        assert_eq!(buffer.len(), total_bytes(&content, 0));
     }
 
     /// The bytes of version 1. A change here is a new version of the segment format.

@@ -7,8 +7,9 @@
 //!   └────────────────┴───────────────┴────────┴────────┴───┴───────────────┴────────┴───┴──────────┘
 //! ```
 //!
-//! Segment header, 64 bytes: magic `KVJS`, version u8, 3 zeros, CRC-32, key id u32 (0 = plain), epoch u64, epoch of the
-//! segment it replaces u64 (0 = none), length of the file u64, number of the last batch before it u64, 16 zeros.
+//! Segment header, 64 bytes: magic `KVJS`, version u8, 3 zeros, CRC-32, encryption u32 (0 none, 1 of entries), epoch u64,
+//! epoch of the segment it replaces u64 (0 = none), length of the file u64, number of the last batch before it u64, 16
+//! zeros.
 //!
 //! Batch header, 48 bytes: magic `KVJB`, CRC-32, number u64, number of the batch before u64, number of the last batch
 //! known synced u64, its own offset u32, count of records u32, bytes of records u32, 4 zeros.
@@ -108,6 +109,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) length: u64,
     /// The last batch of the segment before.
     pub(crate) previous: BatchNumber,
+    /// Whether the payload of every entry is ciphertext.
+    pub(crate) is_encrypted: bool,
 }
 
 impl SegmentHeader {
@@ -117,7 +120,7 @@ impl SegmentHeader {
         bytes.put_u8(VERSION);
         bytes.put_bytes(0, 3);
         bytes.put_u32(0);
-        bytes.put_u32(0);
+        bytes.put_u32(self.is_encrypted.into());
         bytes.put_u64(self.epoch.0);
         bytes.put_u64(self.replaces.unwrap_or_default().0);
         bytes.put_u64(self.length);
@@ -137,8 +140,9 @@ impl SegmentHeader {
             let found = format!("version {} in {path}, this build knows {VERSION}", bytes[4]);
             return Err(StorageError::UnknownFormat { what: "journal segment", found });
         }
-        if be_u32(&bytes[12..]) != 0 {
-            let found = format!("key {} in {path}, this build reads plain segments", be_u32(&bytes[12..]));
+        let encryption = be_u32(&bytes[12..]);
+        if encryption > 1 {
+            let found = format!("encryption {encryption} in {path}, this build knows 1");
             return Err(StorageError::UnknownFormat { what: "journal segment", found });
         }
         Ok(Some(SegmentHeader {
@@ -146,6 +150,7 @@ impl SegmentHeader {
             replaces: Some(Epoch(be_u64(&bytes[24..]))).filter(|replaced| replaced.0 != 0),
             length: be_u64(&bytes[32..]),
             previous: BatchNumber(be_u64(&bytes[40..])),
+            is_encrypted: encryption == 1,
         }))
     }
 }
@@ -259,7 +264,13 @@ mod tests {
     use proptest::prelude::*;
 
     fn segment_header() -> SegmentHeader {
-        SegmentHeader { epoch: Epoch(5), replaces: Some(Epoch(4)), length: 4096, previous: BatchNumber(17) }
+        SegmentHeader {
+            epoch: Epoch(5),
+            replaces: Some(Epoch(4)),
+            length: 4096,
+            previous: BatchNumber(17),
+            is_encrypted: false,
+        }
     }
 
     fn batch_header() -> BatchHeader {
@@ -309,6 +320,9 @@ mod tests {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(hex(&segment_header().encode()), SEGMENT_FIXTURE);
         assert_eq!(hex(&batch_header().encode(Epoch(5))), BATCH_FIXTURE);
+        let encrypted = SegmentHeader { is_encrypted: true, ..segment_header() };
+        assert_eq!(hex(&encrypted.encode()[12..]), format!("00000001{}", &SEGMENT_FIXTURE[32..]));
+        assert_eq!(SegmentHeader::decode(&encrypted.encode(), Epoch(5), "s"), Ok(Some(encrypted)));
     }
 
     #[test]

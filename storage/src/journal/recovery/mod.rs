@@ -30,7 +30,7 @@ use super::{
         prealloc::{SegmentPool, Spare, remove},
     },
 };
-use crate::{error::StorageError, planted};
+use crate::{cipher::Cipher, error::StorageError, planted};
 use parking_lot::Mutex;
 use replay::Replay;
 use rewrite::Rewrite;
@@ -44,19 +44,25 @@ use std::{
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 
 /// Recovers the directory and prepares it for writing.
-pub(super) fn open(fs: Box<dyn FileSystem>, options: JournalOptions) -> Result<Writer, StorageError> {
+pub(super) fn open(
+    fs: Box<dyn FileSystem>,
+    options: JournalOptions,
+    cipher: Option<Arc<Cipher>>,
+) -> Result<Writer, StorageError> {
     let directory = fs.path(".");
     let directory = directory.trim_end_matches("/.").to_owned();
     if !SEGMENT_BYTES.contains(&options.segment_bytes) || !options.segment_bytes.is_multiple_of(512) {
         let why = format!("segment_bytes {} is not a multiple of 512 in {SEGMENT_BYTES:?}", options.segment_bytes);
         return Err(StorageError::Io { operation: "open", path: directory, why });
     }
+    let is_encrypted = cipher.is_some();
     let mut recovery = Recovery::read(&*fs, &options)?;
+    recovery.check_encryption(is_encrypted)?;
     let found = recovery.find_end()?;
     let LogEnd { replay, last, number_max } = found;
     let tail = recovery.drop_beyond(last)?;
     let number = BatchNumber(number_max.max(options.resume_above).0 + 1);
-    let rewrite = Rewrite { fs: &*fs, options: &options, number };
+    let rewrite = Rewrite { fs: &*fs, options: &options, number, is_encrypted };
     let Recovery { mut segments, mut spares, mut last_epoch, .. } = recovery;
     let before = segments.pop_if(|_| tail.is_some());
     let (active, replay) = rewrite.run(before.as_ref(), tail, replay, &mut spares, &mut last_epoch)?;
@@ -64,11 +70,15 @@ pub(super) fn open(fs: Box<dyn FileSystem>, options: JournalOptions) -> Result<W
         spares.extend(spare);
     }
     let index = replay.finish(options.cache_bytes_max, &directory)?;
-    let mut state = State::new(&options, index, number);
+    let mut state = State::new(&options, index, number, is_encrypted);
     state.segments.extend(segments.into_iter().chain([active.segment.clone()]).map(|segment| (segment.epoch, segment)));
     state.space.active_free = active.free();
-    let shared =
-        Arc::new(Shared { last_synced: AtomicU64::new(state.last_synced.0), state: Mutex::new(state), directory });
+    let shared = Arc::new(Shared {
+        last_synced: AtomicU64::new(state.last_synced.0),
+        state: Mutex::new(state),
+        directory,
+        cipher,
+    });
     let mut writer = Writer {
         shared,
         fs,
@@ -154,6 +164,19 @@ impl<'a> Recovery<'a> {
         }
         while let Some(position) = self.segments.iter().position(|segment| replaced.contains(&segment.epoch)) {
             self.retire(position)?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless all segments are as the caller expects, so that ciphertext is never taken for an entry.
+    fn check_encryption(&self, is_encrypted: bool) -> Result<(), StorageError> {
+        for segment in &self.segments {
+            if self.header(segment)?.is_some_and(|header| header.is_encrypted != is_encrypted) {
+                let (path, found) = (self.path(segment), if is_encrypted { "not encrypted" } else { "encrypted" });
+                return Err(StorageError::Encryption(format!(
+                    "{path} is {found}, unlike its data directory: restore all files of the directory together"
+                )));
+            }
         }
         Ok(())
     }

@@ -52,6 +52,8 @@ pub(crate) struct Rewrite<'a> {
     pub(crate) options: &'a JournalOptions,
     /// The number of the final empty batch.
     pub(crate) number: BatchNumber,
+    /// Entries are copied as they are stored, so this only goes into the header.
+    pub(crate) is_encrypted: bool,
 }
 
 impl Rewrite<'_> {
@@ -78,10 +80,8 @@ impl Rewrite<'_> {
             on_record: &mut |record, location| replay.apply(record.group, &record.content, location),
         };
         let (replaces, previous) = (old.map(|old| old.epoch), copier.previous);
-        copier
-            .out
-            .put(&SegmentHeader { epoch, replaces, length, previous }.encode())
-            .map_err(|why| io("write", why))?;
+        let header = SegmentHeader { epoch, replaces, length, previous, is_encrypted: self.is_encrypted };
+        copier.out.put(&header.encode()).map_err(|why| io("write", why))?;
         if let Some(old) = old {
             let path = self.fs.path(&Role::Segment.name(old.epoch));
             let before = tail.and_then(|tail| tail.before);

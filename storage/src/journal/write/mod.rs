@@ -151,7 +151,8 @@ impl Writer {
             if bytes > bytes_max && !written.is_empty() {
                 break;
             }
-            let queued = self.backlog.pop_front().expect("the backlog is not empty");
+            let mut queued = self.backlog.pop_front().expect("the backlog is not empty");
+            self.shared.encrypt(queued.group, &mut queued.content);
             let offset = (start + self.buffer.len() as u64) as u32;
             let location = RecordLocation { epoch, offset, bytes: queued.bytes, batch: number };
             self.buffer.put_record(queued.group, &queued.content, epoch.seed());
@@ -173,7 +174,8 @@ impl Writer {
 
     fn segment_header(&self) -> SegmentHeader {
         let Segment { epoch, length, .. } = self.active.segment;
-        SegmentHeader { epoch, replaces: None, length, previous: self.last_batch }
+        let is_encrypted = self.shared.cipher.is_some();
+        SegmentHeader { epoch, replaces: None, length, previous: self.last_batch, is_encrypted }
     }
 
     fn sync(&mut self, written: Vec<WrittenRecord>) -> Result<(), StorageError> {
