@@ -221,7 +221,9 @@ impl ShardWatch {
         self.position.required.join(&point.upper_bound());
         let read = move |_: &dyn ChangeSource| Ok((snapshot.next(UPDATE_BYTES, UPDATE_ROWS_MAX)?, snapshot));
         let (rows, snapshot) = self.subscription.blocking(read).await?;
-        self.position.snapshot_after = rows.last().map(|row| row.key.clone());
+        // The position reaches the client, which may not be allowed to know of keys outside its filter.
+        let last_match = rows.iter().rev().map(|row| &row.key).find(|key| self.matches(key));
+        self.position.snapshot_after = (!rows.is_empty()).then(|| last_match.cloned().unwrap_or(after));
         self.snapshot = (!rows.is_empty()).then_some(snapshot);
         Ok(rows.into_iter().filter(|row| self.matches(&row.key)).map(initial_event).collect())
     }

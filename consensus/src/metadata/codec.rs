@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   key     n │ node (8)      k │ keyspace (4)      s │ shard (8)      o │ operator (8)      m      b      i
-//!           r │ stamp (8) │ node (8)
+//!           r │ stamp (8) │ node (8)      a │ id (16)
 //!   node     │ 2 │ client │ peer │ zone │ directory (16) │ state │ version (4) │ build       format 1: up to directory
 //!   keyspace │ 1 │ name │ mode │ sharding │ replicas (4) │ level (1), ms (8) │ limits (4 × 8) │ images │ flags
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
@@ -19,6 +19,7 @@
 //!   recovery │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ shard …
 //!   (shard)  │ id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
 //!            │ written ms (8) │ voters (4) │ lost (4)
+//!   access   │ 1 │ byte string
 //!   map      │ 1 │ revision (8) │ count (4) │ (key, value) …
 //! ```
 //!
@@ -84,6 +85,10 @@ impl RowKey {
                 key.extend_from_slice(&id.stamp.0.to_be_bytes());
                 key.extend_from_slice(&id.node.0.to_be_bytes());
             }
+            RowKey::Access(id) => {
+                key.push(b'a');
+                key.extend_from_slice(&id.to_be_bytes());
+            }
             RowKey::Metadata => key.push(b'm'),
             RowKey::Counters => key.push(b'i'),
             RowKey::ClusterVersion => key.push(b'b'),
@@ -106,6 +111,7 @@ impl RowKey {
                 let node = NodeId(u64::from_be_bytes(node.try_into().ok()?));
                 Some(RowKey::Recovery(RecoveryId { stamp: Stamp(u64::from_be_bytes(*stamp)), node }))
             }
+            b'a' => id.try_into().ok().map(|id| RowKey::Access(u128::from_be_bytes(id))),
             b'b' if id.is_empty() => Some(RowKey::ClusterVersion),
             b'm' if id.is_empty() => Some(RowKey::Metadata),
             b'i' if id.is_empty() => Some(RowKey::Counters),
@@ -127,6 +133,7 @@ impl Row {
             Row::Operator(row) => put_operator(&mut writer, row),
             Row::ClusterVersion(cluster_version) => writer.u32(cluster_version.0),
             Row::Recovery(row) => put_recovery(&mut writer, row),
+            Row::Access(_, value) => writer.bytes(value),
             Row::Counters(counters) => {
                 writer.u64(counters.serial);
                 writer.u64(counters.next_node.0);
@@ -146,7 +153,7 @@ impl Row {
             // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
-            Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) => 1,
+            Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
     }
@@ -165,6 +172,7 @@ impl Row {
             RowKey::Operator(id) => Row::Operator(operator(&mut reader, id)?),
             RowKey::ClusterVersion => Row::ClusterVersion(ClusterVersion(reader.u32()?)),
             RowKey::Recovery(id) => Row::Recovery(recovery(&mut reader, id)?),
+            RowKey::Access(id) => Row::Access(id, Bytes::copy_from_slice(&reader.bytes()?)),
             RowKey::Counters => Row::Counters(Counters {
                 serial: reader.u64()?,
                 next_node: NodeId(reader.u64()?),

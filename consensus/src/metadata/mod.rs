@@ -23,6 +23,7 @@ pub use model::{
     RowEdit, RowKey, ShardRow, ShardStage,
 };
 pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
+pub use plan::access::AccessChange;
 pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
 pub use plan::recovery::Recovery;
@@ -123,6 +124,8 @@ pub enum MetadataCommand {
     },
     /// Unsafe recovery: continues shards that lost their majority from their survivors.
     Recover(Box<Recovery>),
+    /// Changes users, roles, tokens or quotas.
+    ChangeAccess(AccessChange),
     /// Reports that the leaders of these shards have applied their initial `Configure`.
     ShardsReady {
         /// The shards.

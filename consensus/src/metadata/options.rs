@@ -126,15 +126,17 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
         ("row_cache", options.row_cache.is_some()),
         ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
     ];
-    match set.into_iter().find(|(_, is_set)| *is_set) {
-        Some((field, _)) if map.feature_version < FEATURE_VERSION_MIN => Err(invalid(
-            field,
-            format!(
-                "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster \
-                 upgrade finalize`",
-                FEATURE_VERSION_MIN.0, map.feature_version.0
-            ),
-        )),
-        _ => Ok(()),
+    set.into_iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(field, _)| require_feature_version(map, field))
+}
+
+pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> Result<(), AdminError> {
+    if map.feature_version >= FEATURE_VERSION_MIN {
+        return Ok(());
     }
+    let problem = format!(
+        "needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl cluster upgrade \
+         finalize`",
+        FEATURE_VERSION_MIN.0, map.feature_version.0
+    );
+    Err(invalid(field, problem))
 }

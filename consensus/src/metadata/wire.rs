@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!   request  │ 2 │ 0: get leader  1: execute │ timeout ms (4) │ command  2: dry run │ command  3: shard sizes
+//!            │   │ 4: counted bytes  5: wait for │ revision (8)
 //!   response │ 2 │ 0: is leader  1: not leader │ flags │ leader?  2: done │ reply  3: refused │ error
-//!            │   │ 4: not done │ why  5: unknown │ why  6: dry run  7: shard sizes
+//!            │   │ 4: not done │ why  5: unknown │ why  6: dry run  7: shard sizes  8: has revision
 //!   sync     │ 2 │ revision (8) │ serial (8) │ flags │ page of revision (8), from byte (8)?
 //!   update   │ 2 │ 0: none  1: edits up to │ revision (8) │ (key, flags, value?) …
 //!            │   │ 2: page │ revision (8) │ total (8) │ bytes
@@ -15,7 +16,8 @@
 //! **Invariant.** Decoding never panics. Numbers are append-only.
 
 use super::{
-    ClusterVersion, KeyspaceSpec, MetadataCommand, MetadataReply, OperatorResult, OperatorSpec, OptionsSpec,
+    AccessChange, ClusterVersion, KeyspaceSpec, MetadataCommand, MetadataReply, OperatorResult, OperatorSpec,
+    OptionsSpec,
     codec::{
         ack, ack_number, addresses, images, level, merge, merge_number, mode, mode_number, node_state,
         node_state_number, origin, put_addresses, put_level, put_origin, put_recovery, put_recovery_id, recovery,
@@ -81,6 +83,10 @@ pub(crate) enum MetadataRequest {
     DryRun(MetadataCommand),
     /// Requests the sizes of the receiver's replicas.
     ShardSizes,
+    /// Requests the bytes of the receiver's replicas in keyspaces with a quota.
+    CountedBytes,
+    /// Is answered once the receiver's map has this revision.
+    WaitForRevision(u64),
 }
 
 /// The response to a metadata request.
@@ -96,6 +102,8 @@ pub(crate) enum MetadataResponse {
     DryRun(DryRun),
     /// Approximate bytes of the receiver's replicas.
     ShardSizes(BTreeMap<ShardId, u64>),
+    /// The receiver's map has the revision.
+    HasRevision,
 }
 
 /// The result of a command.
@@ -155,6 +163,11 @@ impl MetadataRequest {
                 put_command(&mut writer, command);
             }
             MetadataRequest::ShardSizes => writer.u8(3),
+            MetadataRequest::CountedBytes => writer.u8(4),
+            MetadataRequest::WaitForRevision(revision) => {
+                writer.u8(5);
+                writer.u64(*revision);
+            }
         }
         writer.finish()
     }
@@ -169,6 +182,8 @@ impl MetadataRequest {
             }
             2 => MetadataRequest::DryRun(command(&mut reader)?),
             3 => MetadataRequest::ShardSizes,
+            4 => MetadataRequest::CountedBytes,
+            5 => MetadataRequest::WaitForRevision(reader.u64()?),
             other => return Err(reader.format_error(format!("request {other}"))),
         };
         reader.end()?;
@@ -181,6 +196,7 @@ impl MetadataResponse {
         let mut writer = Writer::new(FORMAT, 64);
         match self {
             MetadataResponse::IsLeader => writer.u8(0),
+            MetadataResponse::HasRevision => writer.u8(8),
             MetadataResponse::NotLeader(leader) => {
                 writer.u8(1);
                 put_option(&mut writer, leader.as_ref(), |writer, node| writer.u64(node.0));
@@ -232,6 +248,7 @@ impl MetadataResponse {
             5 => MetadataResponse::CommandResult(CommandResult::Unknown(text(&mut reader)?)),
             6 => MetadataResponse::DryRun(dry_run(&mut reader)?),
             7 => MetadataResponse::ShardSizes(shard_sizes(&mut reader)?),
+            8 => MetadataResponse::HasRevision,
             other => return Err(reader.format_error(format!("response {other}"))),
         };
         reader.end()?;
@@ -436,12 +453,31 @@ fn put_command(writer: &mut Writer, command: &MetadataCommand) {
             put_addresses(writer, &request.metadata);
             put_option(writer, request.newest_known_map.as_ref(), |writer, known| writer.bytes(known));
         }
+        MetadataCommand::ChangeAccess(change) => {
+            writer.u8(18);
+            put_access_change(writer, change);
+        }
         MetadataCommand::ShardsReady { shards } => {
             writer.u8(6);
             writer.count(shards.len());
             shards.iter().for_each(|shard| writer.u64(shard.0));
         }
     }
+}
+
+fn put_access_change(writer: &mut Writer, change: &AccessChange) {
+    writer.u64(change.serial);
+    writer.count(change.edits.len());
+    for (id, value) in &change.edits {
+        writer.u128(*id);
+        put_option(writer, value.as_ref(), |writer, value| writer.bytes(value));
+    }
+}
+
+fn access_change(reader: &mut Reader) -> Result<AccessChange, StorageError> {
+    let serial = reader.u64()?;
+    let edits = (0..reader.count(17)?).map(|_| Ok((reader.u128()?, option(reader, |reader| reader.bytes())?)));
+    Ok(AccessChange { serial, edits: edits.collect::<Result<_, StorageError>>()? })
 }
 
 fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
@@ -491,6 +527,7 @@ fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
         13 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: spec_with_ack(reader)? },
         15 => MetadataCommand::CreateKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
         16 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
+        18 => MetadataCommand::ChangeAccess(access_change(reader)?),
         WITH_OPTIONS => {
             let options = OptionsSpec::decode(reader)?;
             let (is_create, name, spec) = match reader.u8()? {
@@ -777,6 +814,10 @@ mod tests {
                 }
             ),
             vec(any::<u64>().prop_map(ShardId), 0..5).prop_map(|shards| MetadataCommand::ShardsReady { shards }),
+            any::<(u64, u128, String)>().prop_map(|(serial, id, value)| {
+                let edits = vec![(id, Some(Bytes::from(value))), (!id, None)];
+                MetadataCommand::ChangeAccess(AccessChange { serial, edits })
+            }),
         ]
     }
 

@@ -58,6 +58,8 @@ pub struct WriteRequest {
     /// The request id, which makes retries idempotent.
     pub id: Option<FullRequestId>,
     pub mutations: Mutations,
+    /// The user that change records name.
+    pub author: Option<Arc<str>>,
     /// The client's epoch and requested acknowledgement level.
     pub options: CallOptions,
 }
@@ -83,6 +85,16 @@ pub enum Mutations {
     Single(Operation),
     /// Applied atomically.
     Batch(Vec<Operation>),
+}
+
+impl Mutations {
+    #[must_use]
+    pub fn as_slice(&self) -> &[Operation] {
+        match self {
+            Mutations::Single(operation) => std::slice::from_ref(operation),
+            Mutations::Batch(operations) => operations,
+        }
+    }
 }
 
 impl Frontend {
@@ -113,12 +125,13 @@ impl Frontend {
     /// The write is invalid or cannot be served on this node.
     pub fn prepare_write(&self, resolved: &ResolvedRequest, request: WriteRequest) -> Result<Write, WriteError> {
         let row = &resolved.keyspace.row;
-        let WriteRequest { id, mutations, options: CallOptions { epoch, ack } } = request;
+        let WriteRequest { id, mutations, author, options: CallOptions { epoch, ack } } = request;
         let ack = validate::write_ack(ack, row)?;
-        let command = match mutations {
+        let mut command = match mutations {
             Mutations::Single(operation) => validate::single(id, operation, row)?,
             Mutations::Batch(operations) => validate::batch(id, operations, row)?,
         };
+        command.principal = author;
         validate::check_write_supported(&command, row)?;
         let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
         let (shard, shard_epoch) = (route.row.shard, route.row.epoch);

@@ -15,7 +15,7 @@ use crate::{config::Limits, grpc::error, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{Effect, NodeId, ReadError, ReadLevel, Retry, ShardId, WriteAck, WriteError, frame::Failure, proto};
 use kvorum_client::{
-    Client, ClientError, Options, Routing,
+    Client, ClientError, Connector, Options, Routing, Security,
     forward::{ForwardedRows, Header, Reply},
 };
 use std::{
@@ -29,6 +29,7 @@ use tokio::time::Instant;
 pub struct Forwarder {
     node: NodeId,
     options: Options,
+    security: Security,
     client: OnceLock<Client>,
     /// Separate from the node's own: nodes whose permits all wait for each other could not serve the second hop.
     admission: Arc<Admission>,
@@ -64,7 +65,13 @@ impl Forwarder {
             in_flight_bytes_max: limits.request_bytes_in_flight_max as usize,
             ..Options::default()
         };
-        Forwarder { node, options, client: OnceLock::new(), admission }
+        Forwarder { node, options, security: Security::default(), client: OnceLock::new(), admission }
+    }
+
+    /// Sets how other nodes are reached. They trust its requests, which this node has authorized.
+    #[must_use]
+    pub fn with_connector(self, connector: Connector) -> Self {
+        Forwarder { security: Security::default().connector(connector), ..self }
     }
 
     /// The embedded client. Its endpoints are the nodes in `table` at the first call; it learns of later ones from
@@ -78,7 +85,8 @@ impl Forwarder {
         }
         let mut nodes: Vec<_> = table.map.nodes.values().filter(|row| !row.client.is_empty()).collect();
         nodes.sort_by_key(|row| row.node != self.node);
-        let client = Client::new(nodes.iter().map(|row| row.client.clone()), self.options.clone())?;
+        let endpoints = nodes.iter().map(|row| row.client.clone());
+        let client = Client::new_secure(endpoints, self.options.clone(), self.security.clone())?;
         Ok(self.client.get_or_init(|| client.with_routing(Routing::Direct)))
     }
 
@@ -96,12 +104,13 @@ impl Forwarder {
         &self,
         entered: &ResolvedRequest,
         (op, bytes): (Op, usize),
-        terms: (Option<proto::RequestId>, Option<WriteAck>),
+        (id, ack, principal): (Option<proto::RequestId>, Option<WriteAck>, Option<Arc<str>>),
         operations: Vec<proto::Operation>,
         wait_timeout: Deadline,
     ) -> Result<Reply<proto::WriteReply>, Failure> {
         let (client, _permit) = self.admit(entered, op, bytes)?;
-        let reply = client.forward_write(&header(entered, None), terms, operations, time_left(wait_timeout)).await;
+        let header = Header { principal, ..header(entered, None) };
+        let reply = client.forward_write(&header, (id, ack), operations, time_left(wait_timeout)).await;
         reply.map_err(|failure| error::forwarded(&failure))
     }
 
@@ -155,6 +164,7 @@ fn header(entered: &ResolvedRequest, read_from: Option<ShardId>) -> Header {
         stamp: entered.stamp,
         traceparent: entered.trace.clone(),
         session_token: token.unwrap_or_default(),
+        principal: None,
     }
 }
 

@@ -1,7 +1,7 @@
 //! The frontend: the protocol-independent checks that every request passes before it reaches a shard.
 //!
 //! ```text
-//!   draining? ─▶ header ─▶ HLC stamp ─▶ keyspace ─▶ session token ─▶ key ─▶ shard ─▶ epoch ─▶ permit ─▶ work
+//!   access ─▶ draining? ─▶ HLC stamp ─▶ keyspace ─▶ session token ─▶ key ─▶ shard ─▶ epoch ─▶ permit ─▶ work
 //! ```
 //!
 //! **Invariant.** A request rejected here has had no effect: `Effect::None`.
@@ -15,7 +15,7 @@ pub(crate) mod scan_plan;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use crate::{config::Limits, frontend::forward::Forwarder};
+use crate::{access::Access, config::Limits, frontend::forward::Forwarder};
 use admission::{Admission, Permit};
 use bytes::Bytes;
 use convert::from_proto;
@@ -34,6 +34,8 @@ use tokio_util::task::TaskTracker;
 /// State shared by all request handlers.
 pub struct Frontend {
     pub node: Arc<Node>,
+    /// Judges a request before anything is looked up for it.
+    pub access: Arc<Access>,
     pub router: Router,
     pub admission: Arc<Admission>,
     /// Reaches shards on other nodes.

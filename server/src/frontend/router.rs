@@ -167,6 +167,8 @@ impl RoutingTable {
         let names: Vec<&str> = self.keyspaces.keys().map(String::as_str).take(NAMES_SHOWN_MAX).collect();
         match (names.len(), self.keyspaces.len()) {
             (0, _) => "none yet".to_owned(),
+            // With access control, not every caller may see every name.
+            _ if !self.map.access.is_empty() => "others, which `kvctl keyspace list` shows".to_owned(),
             (shown, all) if shown < all => format!("{} and {} more", names.join(", "), all - shown),
             _ => names.join(", "),
         }

@@ -176,8 +176,12 @@ impl Fixture {
         );
         router.update(&Arc::new(map.clone()));
         let limits = config.limits;
+        let node = node(map);
+        let access =
+            crate::access::Access::new(&config, (&node, LOCAL_NODE), Clock::new(|| NOW_MS), Box::new(Vec::new));
         let frontend = Frontend {
-            node: node(map),
+            node,
+            access: access.unwrap(),
             router,
             admission: Admission::new(
                 limits.request_bytes_in_flight_max,

@@ -19,7 +19,7 @@
 //! **Invariant.** Every status from a handler carries its effect. A client treats a status without one as effect
 //! unknown.
 
-use crate::frontend::router::RoutingTable;
+use crate::{access::Denial, frontend::router::RoutingTable};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use kvorum_api::{
     AdminError, Effect, ReadError, Refused, Retry, ShardId, WriteError,
@@ -92,6 +92,31 @@ pub fn to_status(failure: Failure) -> Status {
     let info = ErrorInfo { reason: failure.reason, domain: DOMAIN.to_owned(), metadata };
     let code = Code::from_i32(failure.code.into());
     Status::with_error_details_vec(code, failure.message, vec![info.into()])
+}
+
+impl From<Denial> for Failure {
+    fn from(denial: Denial) -> Failure {
+        let exhausted = |reason, limit, max| {
+            ErrorDetails::new(Code::ResourceExhausted, reason).with("limit", limit).with("limit_max", max)
+        };
+        let (details, retry) = match denial {
+            Denial::Unauthenticated(_) => (ErrorDetails::new(Code::Unauthenticated, "UNAUTHENTICATED"), Retry::Never),
+            Denial::Forbidden(_) => (ErrorDetails::new(Code::PermissionDenied, "DENIED"), Retry::Never),
+            Denial::Quota { limit, max, retry_after, .. } => {
+                (exhausted("QUOTA_EXCEEDED", limit, max), Retry::Later(retry_after))
+            }
+            Denial::Share { limit, max } => (exhausted("OVERLOADED", limit, max), RETRY_SOON),
+            Denial::Stale => (ErrorDetails::new(Code::Unavailable, "ACCESS_STALE"), Retry::Elsewhere),
+            Denial::Changed => (ErrorDetails::new(Code::Unavailable, "ACCESS_CHANGED"), Retry::Elsewhere),
+        };
+        details.finish(denial.to_string(), Effect::None, retry)
+    }
+}
+
+impl From<Denial> for Status {
+    fn from(denial: Denial) -> Status {
+        to_status(denial.into())
+    }
 }
 
 /// Encodes a shard's current routing entry, for a client with a stale epoch.

@@ -3,8 +3,9 @@
 //! **Invariant.** Every response carries a receipt or an error status with the effect. A write that times out still
 //! gets a response with what is known about it.
 
-use super::{admin::describe, deadline, error, scan};
+use super::{access_layer::caller, admin::describe, deadline, error, scan};
 use crate::{
+    access::{Need, Session},
     frontend::{
         Frontend, RequestHeader,
         convert::{from_proto, to_proto, validate},
@@ -23,7 +24,7 @@ use kvorum_client::forward::Reply;
 use prost::Message as _;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, metadata::MetadataMap};
+use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 use tracing::Instrument as _;
 
 /// Serves `kv.v1.Kv`.
@@ -36,6 +37,7 @@ pub struct KvService {
 struct Write {
     op: Op,
     metadata: MetadataMap,
+    extensions: Extensions,
     bytes: usize,
     header: Option<proto::RequestHeader>,
     request_id: Option<proto::RequestId>,
@@ -63,7 +65,14 @@ impl KvService {
     async fn try_write(&self, write: Write) -> Result<proto::WriteReply, Failure> {
         let refused = |error| error::refusal(&error);
         let (mut header, options) = RequestHeader::from_proto(write.header).map_err(refused)?;
-        let id = write.request_id.as_ref().map(from_proto::request_id).transpose().map_err(refused)?;
+        let mut id = write.request_id.as_ref().map(from_proto::request_id).transpose().map_err(refused)?;
+        let operations = write.operations.iter().cloned().map(from_proto::operation);
+        let operations: Vec<Operation> = operations.collect::<Result<_, _>>().map_err(refused)?;
+        let caller = caller(&self.frontend.access, &write.extensions);
+        let session = caller.session()?;
+        session.authorize_write(&header.keyspace, &operations)?;
+        let _share = session.admit_request(write.bytes)?;
+        id.iter_mut().for_each(|id| id.client = session.bind_client(id.client, &operations));
         // Check the first attempt's stamp against the clock too: one from the future would outlive the deduplication
         // window.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
@@ -73,14 +82,12 @@ impl KvService {
             .resolve_or_refresh(header, write.bytes, &mut deadline.shard_timeout)
             .await
             .map_err(refused)?;
+        session.check_room(&resolved.keyspace.row, &operations)?;
         let permit = self.frontend.admit(write.bytes).map_err(refused)?;
-        let operations = write.operations.iter().cloned().map(from_proto::operation);
-        let operations: Vec<Operation> = operations.collect::<Result<_, _>>().map_err(refused)?;
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
         let local = async {
-            let call = self
-                .frontend
-                .prepare_write(resolved, WriteRequest { id, mutations: Mutations::Batch(operations), options })?;
+            let (mutations, author) = (Mutations::Batch(operations), session.author());
+            let call = self.frontend.prepare_write(resolved, WriteRequest { id, mutations, author, options })?;
             let span = tracing::debug_span!(
                 "write", op = write.op.as_str(), keyspace = %resolved.keyspace.row.name, shard = %call.route.row.shard,
                 trace = %resolved.trace
@@ -92,7 +99,12 @@ impl KvService {
         let reply = match local {
             Ok(outcome) => Reply::Framed(outcome),
             Err(error) if options.epoch == 0 && can_forward_write(&error) => {
-                let (size, options) = ((write.op, write.bytes), (write.request_id, options.ack));
+                let bound = |(sent, id): (_, from_proto::FullRequestId)| proto::RequestId {
+                    client: id.client.to_be_bytes().to_vec().into(),
+                    ..sent
+                };
+                let id = write.request_id.zip(id).map(bound);
+                let (size, options) = ((write.op, write.bytes), (id, options.ack, session.author()));
                 Box::pin(self.frontend.forwarder.write(resolved, size, options, write.operations, deadline)).await?
             }
             Err(error) => return Err(error::write_failure(&error, Some(&resolved.table))),
@@ -113,9 +125,13 @@ impl KvService {
 
     async fn try_get(&self, request: Request<proto::GetRequest>) -> Result<proto::GetReply, Failure> {
         let refused = |error| error::refusal(&error);
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let (header, options) = RequestHeader::from_proto(request.header).map_err(refused)?;
+        let caller = caller(&self.frontend.access, &extensions);
+        let session = caller.session()?;
+        session.authorize(Need::read(&header.keyspace, &request.key))?;
+        let _share = session.admit_request(bytes)?;
         let mut deadline = self.deadline(&metadata, bytes).map_err(refused)?;
         let resolved =
             &self.frontend.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
@@ -152,18 +168,25 @@ impl KvService {
         }
     }
 
-    async fn try_handshake(&self, request: &proto::HandshakeRequest) -> Result<proto::HandshakeReply, ReadError> {
+    async fn try_handshake(
+        &self,
+        session: &Session<'_>,
+        request: &proto::HandshakeRequest,
+    ) -> Result<proto::HandshakeReply, ReadError> {
         self.frontend.observe(Stamp(request.stamp))?;
         let mut table = self.frontend.router.table();
-        if let Some(unknown) = request.keyspaces.iter().find(|name| table.keyspace(name).is_err()) {
+        if let Some(unknown) = request.keyspaces.iter().find(|name| session.sees(name) && table.keyspace(name).is_err())
+        {
             let timeout = self.frontend.limits.request_timeout_default;
             table = self.frontend.table_for(unknown, request.encoded_len(), timeout).await?;
         }
+        let mut keyspaces = describe::keyspaces(&table, &request.keyspaces);
+        keyspaces.retain(|keyspace| session.sees(&keyspace.name));
         Ok(proto::HandshakeReply {
             cluster: self.frontend.cluster.to_string(),
             node: self.frontend.id.0,
             stamp: self.frontend.node.stamp().0,
-            keyspaces: describe::keyspaces(&table, &request.keyspaces),
+            keyspaces,
             build: crate::BUILD.to_owned(),
             nodes: describe::nodes(&table),
             map_revision: table.map.revision,
@@ -182,7 +205,9 @@ impl proto::kv_server::Kv for KvService {
         request: Request<proto::HandshakeRequest>,
     ) -> Result<Response<proto::HandshakeReply>, Status> {
         let started = Instant::now();
-        let result = self.try_handshake(request.get_ref()).await.map_err(|error| error::read_error(&error));
+        let caller = caller(&self.frontend.access, request.extensions());
+        let result = self.try_handshake(&caller.session()?, request.get_ref()).await;
+        let result = result.map_err(|error| error::read_error(&error));
         self.metrics.record_unary(Op::Handshake, started, &result);
         result.map(Response::new)
     }
@@ -195,37 +220,37 @@ impl proto::kv_server::Kv for KvService {
     }
 
     async fn put(&self, request: Request<proto::PutRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let operations = single_operation(proto::operation::Kind::Put(request.put.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
-        self.write(Write { op: Op::Put, metadata, bytes, header, request_id, operations }).await
+        self.write(Write { op: Op::Put, metadata, extensions, bytes, header, request_id, operations }).await
     }
 
     async fn delete(&self, request: Request<proto::DeleteRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let operations = single_operation(proto::operation::Kind::Delete(request.delete.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
-        self.write(Write { op: Op::Delete, metadata, bytes, header, request_id, operations }).await
+        self.write(Write { op: Op::Delete, metadata, extensions, bytes, header, request_id, operations }).await
     }
 
     async fn increment(
         &self,
         request: Request<proto::IncrementRequest>,
     ) -> Result<Response<proto::WriteReply>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let operations = single_operation(proto::operation::Kind::Increment(request.increment.unwrap_or_default()));
         let (header, request_id) = (request.header, request.request_id);
-        self.write(Write { op: Op::Increment, metadata, bytes, header, request_id, operations }).await
+        self.write(Write { op: Op::Increment, metadata, extensions, bytes, header, request_id, operations }).await
     }
 
     async fn batch(&self, request: Request<proto::BatchRequest>) -> Result<Response<proto::WriteReply>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let (header, request_id, operations) = (request.header, request.request_id, request.operations);
-        self.write(Write { op: Op::Batch, metadata, bytes, header, request_id, operations }).await
+        self.write(Write { op: Op::Batch, metadata, extensions, bytes, header, request_id, operations }).await
     }
 
     type ScanStream = scan::ScanStream;

@@ -1,7 +1,7 @@
 //! The gRPC services of the client and peer listeners.
 //!
 //! ```text
-//!   clients ──▶ decode error layer ─▶ kv · stream · admin · health · reflection ──▶ frontend ─▶ shard
+//!   clients ──▶ decode error, access layers ─▶ kv · stream · admin · auth · health ──▶ frontend ─▶ shard
 //!   nodes   ──▶ decode error layer ─▶ peer ──▶ lane ──▶ Node::handle
 //! ```
 //!
@@ -9,9 +9,11 @@
 //!
 //! **Invariant.** Malformed input gets an error response and never stops the node.
 
+pub mod access_layer;
 pub mod admin;
 #[cfg(test)]
 mod ap_tests;
+pub mod auth;
 pub mod deadline;
 pub mod decode_error_layer;
 pub mod error;

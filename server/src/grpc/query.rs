@@ -2,7 +2,8 @@
 //!
 //! **Invariant.** A reply stream ends with OK only after its last message.
 
-use super::{admin::node_status::AdminContext, deadline, error};
+use super::{access_layer::caller, admin::node_status::AdminContext, deadline, error, scan::need_of};
+use crate::access::{Denial, Need, Resource};
 use crate::query::{
     QueryFailure,
     coordinator::{self, FilterCursor},
@@ -26,7 +27,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, metadata::MetadataMap};
+use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 
 /// Clients distinguish a slow query from a dead node by these.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,6 +47,10 @@ impl QueryService {
     #[must_use]
     pub fn new(facts: Arc<AdminContext>) -> Self {
         QueryService { facts }
+    }
+
+    fn authorize(&self, extensions: &Extensions, need: Need<'_>) -> Result<(), Denial> {
+        caller(&self.facts.frontend.access, extensions).session()?.open_stream(need, (Resource::Queries, 1))
     }
 
     fn admit(&self, op: &'static str) -> Result<OwnedSemaphorePermit, Status> {
@@ -219,12 +224,14 @@ impl proto::query_server::Query for QueryService {
         &self,
         request: Request<proto::AggregateRequest>,
     ) -> Result<Response<Self::AggregateStream>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
+        self.authorize(&extensions, Need::read(request.header.as_ref().map_or("", |header| &header.keyspace), &[]))?;
         self.respond(Some("aggregate"), &metadata, |facts, sender| aggregate(facts, request, sender))
     }
 
     async fn filter(&self, request: Request<proto::FilterRequest>) -> Result<Response<Self::FilterStream>, Status> {
-        let (metadata, _, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
+        self.authorize(&extensions, request.scan.as_ref().map_or(Need::read("", &[]), need_of))?;
         self.respond(Some("filter"), &metadata, |facts, sender| filter(facts, request, sender))
     }
 
@@ -237,6 +244,8 @@ impl proto::query_server::Query for QueryService {
     }
 
     async fn mirrors(&self, request: Request<proto::MirrorsRequest>) -> Result<Response<proto::MirrorsReply>, Status> {
+        let caller = caller(&self.facts.frontend.access, request.extensions());
+        caller.session()?.check(Need::read(&request.get_ref().keyspace, &[]))?;
         let table = self.facts.frontend.router.table();
         let keyspace = table.keyspace(&request.get_ref().keyspace).map_err(|refused| error::refused(&refused))?;
         let mirrors = keyspace.shards().iter().filter_map(|route| {

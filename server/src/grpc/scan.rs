@@ -13,8 +13,9 @@
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
 //! the stream ends with an error.
 
-use super::{deadline, error};
+use super::{access_layer::caller, deadline, error};
 use crate::{
+    access::{Need, Resource},
     frontend::{
         Frontend, RequestHeader, ResolvedRequest,
         admission::Permit,
@@ -98,6 +99,8 @@ struct ScanProducer {
 /// # Errors
 /// The request is rejected, or the first shard cannot be read at the requested level.
 pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
+    let need = need_of(request.get_ref());
+    caller(&frontend.access, request.extensions()).session()?.open_stream(need, (Resource::Scans, 1))?;
     let (mut producer, time_limit) = plan(frontend, request).await.map_err(|refused| error::refused(&refused))?;
     if producer.epoch > 0 {
         // The caller is redirected before it gets any row.
@@ -114,6 +117,11 @@ pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>
     let (sender, receiver) = mpsc::channel(1);
     frontend.tasks.spawn(producer.run(source, sender, permit));
     Ok(ScanStream { receiver, shard: first.route.row.shard, time_limit, is_finished: false })
+}
+
+/// The grant that covers every key within a scan's bounds.
+pub(super) fn need_of(request: &proto::ScanRequest) -> Need<'_> {
+    Need::read_range(request.header.as_ref().map_or("", |header| &header.keyspace), &request.start, &request.end)
 }
 
 /// Validates a request. Also returns how long the scan may take.

@@ -2,8 +2,9 @@
 //!
 //! `Watch` is the client library's watch, run inside the node for clients that do not route by themselves.
 
-use super::error;
+use super::{access_layer::caller, error};
 use crate::{
+    access::{Need, Resource},
     frontend::{Frontend, convert::to_proto},
     watch::Watches,
 };
@@ -45,7 +46,8 @@ impl proto::shard_watch_server::ShardWatch for WatchService {
         &self,
         request: Request<Streaming<proto::FollowRequest>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
-        Ok(Response::new(self.watches.serve(request.into_inner()).into()))
+        let caller = caller(&self.frontend.access, request.extensions());
+        Ok(Response::new(self.watches.serve(caller, request.into_inner()).into()))
     }
 }
 
@@ -54,6 +56,12 @@ impl proto::watch_server::Watch for WatchService {
     type WatchStream = BoxStream<'static, Result<proto::WatchReply, Status>>;
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        let proto::WatchRequest { keyspace, key, prefix, .. } = request.get_ref();
+        let shards = self.frontend.router.table().keyspace(keyspace).map_or(1, |keyspace| keyspace.shards().len());
+        let amount = (Resource::Watches, if *prefix { shards as u64 } else { 1 });
+        caller(&self.frontend.access, request.extensions())
+            .session()?
+            .open_stream(Need::read(keyspace, key), amount)?;
         let (first, watch) = match self.open(request.into_inner()).await {
             Ok(watch) => {
                 (Ok(proto::WatchReply { cursor: watch.cursor().to_string(), ..Default::default() }), Some(watch))
@@ -136,6 +144,7 @@ fn event(change: Change) -> proto::WatchEvent {
         previous: change.previous.entry().cloned().map(encode),
         initial: change.is_initial,
         seq: 0,
+        principal: change.principal,
     }
 }
 

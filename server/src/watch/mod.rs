@@ -14,10 +14,15 @@ mod subscription;
 
 pub use subscription::open_watch;
 
-use crate::{frontend::Frontend, grpc::error};
+use crate::{
+    access::{Caller, Need},
+    frontend::Frontend,
+    grpc::error,
+};
 use dispatcher::Dispatchers;
 use kvorum_api::{
     Refused,
+    frame::Failure,
     proto::{self, follow_request::Kind},
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -61,10 +66,12 @@ impl Watches {
     /// Serves one stream until the client leaves or the node stops.
     pub fn serve(
         self: &Arc<Self>,
+        caller: Arc<Caller>,
         requests: impl Stream<Item = Result<proto::FollowRequest, Status>> + Send + Unpin + 'static,
     ) -> mpsc::Receiver<Result<proto::ShardUpdate, Status>> {
         let (updates, receiver) = mpsc::channel(QUEUED_UPDATES_MAX);
-        let stream = WatchStream { watches: self.clone(), updates, tasks: JoinSet::new(), open: BTreeMap::new() };
+        let watches = self.clone();
+        let stream = WatchStream { watches, caller, updates, tasks: JoinSet::new(), open: BTreeMap::new() };
         self.frontend.tasks.spawn(stream.run(requests));
         receiver
     }
@@ -78,6 +85,7 @@ impl Watches {
 
 struct WatchStream {
     watches: Arc<Watches>,
+    caller: Arc<Caller>,
     updates: Updates,
     /// Each returns its id, or `None` if the connection is stalled.
     tasks: JoinSet<Option<u64>>,
@@ -126,10 +134,18 @@ impl WatchStream {
     }
 
     async fn subscribe(&mut self, id: u64, request: proto::ShardSubscribe) -> Result<(), Refused> {
-        let Ok(permit) = self.watches.subscriptions.clone().try_acquire_owned() else {
-            let refused = Refused::Overloaded { limit: "watches_max", max: self.watches.frontend.limits.watches_max };
-            let update = subscription::failed(id, error::refusal(&refused));
-            return self.updates.send_timeout(Ok(update), STALL_MAX).await.map_err(|_| refused);
+        let overloaded = Refused::Overloaded { limit: "watches_max", max: self.watches.frontend.limits.watches_max };
+        let admit = || -> Result<_, Failure> {
+            let share = self.caller.session()?.subscribe(Need::read(&request.keyspace, &request.key))?;
+            let permit = self.watches.subscriptions.clone().try_acquire_owned();
+            Ok((share.map(Box::new), permit.map_err(|_| error::refusal(&overloaded))?))
+        };
+        let permit = match admit() {
+            Ok(permit) => permit,
+            Err(failure) => {
+                let update = subscription::failed(id, failure);
+                return self.updates.send_timeout(Ok(update), STALL_MAX).await.map_err(|_| overloaded);
+            }
         };
         let control = Arc::new(Control::new(request.window_bytes));
         let task = subscription::run(

@@ -39,6 +39,8 @@ pub struct ClusterMap {
     pub operators: BTreeMap<OperatorId, OperatorRow>,
     /// Past unsafe recoveries.
     pub recoveries: BTreeMap<RecoveryId, RecoveryRow>,
+    /// Users, roles, tokens and quotas, as rows that only the server interprets.
+    pub access: BTreeMap<u128, Bytes>,
     /// The feature version that all shards should apply. Every node supports it.
     pub feature_version: ClusterVersion,
     /// The next ids, and how many changes were made.
@@ -104,6 +106,8 @@ pub enum Row {
     ClusterVersion(ClusterVersion),
     /// A recovery.
     Recovery(RecoveryRow),
+    /// An access control row.
+    Access(u128, Bytes),
 }
 
 /// The key of one row.
@@ -125,6 +129,8 @@ pub enum RowKey {
     ClusterVersion,
     /// A recovery.
     Recovery(RecoveryId),
+    /// An access control row.
+    Access(u128),
 }
 
 /// A change to one row.
@@ -148,6 +154,7 @@ impl Row {
             Row::Operator(row) => RowKey::Operator(row.id),
             Row::ClusterVersion(_) => RowKey::ClusterVersion,
             Row::Recovery(row) => RowKey::Recovery(row.id),
+            Row::Access(id, _) => RowKey::Access(*id),
         }
     }
 }
@@ -338,6 +345,8 @@ impl ClusterMap {
             RowEdit::Put(Row::Operator(row)) => drop(self.operators.insert(row.id, row)),
             RowEdit::Put(Row::ClusterVersion(feature_version)) => self.feature_version = feature_version,
             RowEdit::Put(Row::Recovery(row)) => drop(self.recoveries.insert(row.id, row)),
+            RowEdit::Put(Row::Access(id, value)) => drop(self.access.insert(id, value)),
+            RowEdit::Remove(RowKey::Access(id)) => drop(self.access.remove(&id)),
             RowEdit::Remove(RowKey::Node(node)) => drop(self.nodes.remove(&node)),
             RowEdit::Remove(RowKey::Keyspace(keyspace)) => drop(self.keyspaces.remove(&keyspace)),
             RowEdit::Remove(RowKey::Shard(shard)) => drop(self.shards.remove(&shard)),
@@ -357,8 +366,16 @@ impl ClusterMap {
         let metadata = std::iter::once_with(|| Row::Metadata(self.metadata.clone()));
         let operators = self.operators.values().cloned().map(Row::Operator);
         let recoveries = self.recoveries.values().cloned().map(Row::Recovery);
+        let access = self.access.iter().map(|(id, value)| Row::Access(*id, value.clone()));
         let last = [Row::ClusterVersion(self.feature_version), Row::Counters(self.counters)];
-        nodes.chain(keyspaces).chain(shards).chain(metadata).chain(operators).chain(recoveries).chain(last)
+        nodes
+            .chain(keyspaces)
+            .chain(shards)
+            .chain(metadata)
+            .chain(operators)
+            .chain(recoveries)
+            .chain(access)
+            .chain(last)
     }
 
     /// The keyspace of that name.

@@ -6,6 +6,7 @@
 //! **Invariant.** The result is deterministic. Every non-empty plan writes the counters last, so only one of two plans
 //! made from the same map can commit. Ids only grow and are never reused.
 
+pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
 pub mod keyspace_spec;
@@ -87,6 +88,7 @@ pub fn plan(
             builder.raise_feature_version(*feature_version, lost)?
         }
         MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
+        MetadataCommand::ChangeAccess(change) => builder.change_access(change)?,
         MetadataCommand::ShardsReady { shards } => builder.shards_ready(shards),
     }
     Ok(builder.finish())

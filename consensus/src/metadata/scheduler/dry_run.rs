@@ -69,6 +69,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::OperatorEnded { .. }
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
+        | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::ShardsReady { .. } => Ok(DryRun::default()),
     }
 }

@@ -10,6 +10,7 @@
 mod balancer;
 mod leader_discovery;
 mod sync;
+mod usage;
 
 use super::{
     BootstrapConfig, METADATA_KEYSPACE, METADATA_SHARD, MetadataCommand, MetadataReply, OperatorResult, OperatorRow,
@@ -31,7 +32,10 @@ use crate::{
 use arc_swap::ArcSwapOption;
 use balancer::ShardSizes;
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, Version, limits};
+use futures::future::join_all;
+use kvorum_api::{
+    AdminError, Effect, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, ShardId, Version, limits,
+};
 use kvorum_storage::{
     Condition, CpShard, Operation, Outcome, StorageError, WriteCommand,
     command::{ChangeImages, Settings},
@@ -47,7 +51,7 @@ use sync::{EncodedMap, MapReader};
 use thiserror::Error;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 /// Timeout of one linearizable read of the counters, after which the leader is searched for again.
@@ -61,6 +65,9 @@ const LOCAL_MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for reporting an operator's result, after which the report is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a node may take to confirm that its map has a revision.
+const REVISION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a command is planned again after losing to concurrent changes.
 const PLAN_ATTEMPTS_MAX: u32 = 16;
@@ -125,6 +132,8 @@ pub struct MetadataService {
     pub(super) blocked_moves: Mutex<Vec<String>>,
     /// Approximate shard sizes. Kept only on the leader.
     pub(super) shard_sizes: Mutex<ShardSizes>,
+    /// The bytes of the local replicas in keyspaces with a quota.
+    counted_bytes: Mutex<BTreeMap<ShardId, u64>>,
     /// The cached encoding served to nodes that need the whole map.
     pub(super) encoded_map: Mutex<Option<EncodedMap>>,
     /// The last freshness check; locked while one runs.
@@ -154,6 +163,7 @@ impl MetadataService {
             lost_since: Mutex::default(),
             blocked_moves: Mutex::default(),
             shard_sizes: Mutex::default(),
+            counted_bytes: Mutex::default(),
             encoded_map: Mutex::default(),
             freshness: tokio::sync::Mutex::default(),
         });
@@ -230,6 +240,27 @@ impl MetadataService {
         }
     }
 
+    /// Waits a short time for every node's map to reach `revision`. Returns the nodes that did not confirm it.
+    pub async fn nodes_behind(&self, revision: u64, time_limit: Duration) -> Vec<NodeId> {
+        let time_limit = time_limit.min(REVISION_TIMEOUT);
+        let nodes: Vec<NodeId> = self.map().nodes.keys().copied().collect();
+        let confirm = |node: NodeId| async move {
+            let request = MetadataRequest::WaitForRevision(revision);
+            let has_it = match node == self.me {
+                true => self.map().revision >= revision,
+                false => matches!(self.request(node, &request, time_limit).await, Ok(MetadataResponse::HasRevision)),
+            };
+            (!has_it).then_some(node)
+        };
+        join_all(nodes.into_iter().map(confirm)).await.into_iter().flatten().collect()
+    }
+
+    async fn wait_for_revision(&self, revision: u64) -> Result<(), MetadataError> {
+        let mut map = self.watch();
+        let reached = timeout(REVISION_TIMEOUT, map.wait_for(|map| map.revision >= revision)).await;
+        reached.map(drop).map_err(|_| MetadataError::Timeout(REVISION_TIMEOUT))
+    }
+
     /// Handles a metadata RPC from a peer.
     ///
     /// # Errors
@@ -248,6 +279,11 @@ impl MetadataService {
                     }
                     MetadataRequest::DryRun(command) => self.dry_run_locally(&command).await,
                     MetadataRequest::ShardSizes => MetadataResponse::ShardSizes(self.local_shard_sizes().await),
+                    MetadataRequest::CountedBytes => MetadataResponse::ShardSizes(self.counted_bytes.lock().clone()),
+                    MetadataRequest::WaitForRevision(revision) => {
+                        self.wait_for_revision(revision).await?;
+                        MetadataResponse::HasRevision
+                    }
                 };
                 Ok(response.encode())
             }
@@ -445,7 +481,8 @@ impl MetadataService {
         let operations = plan.edits.into_iter().map(|edit| operation(edit, &condition)).collect();
         let timeout = deadline.saturating_duration_since(Instant::now());
         let context = RequestContext { timeout, ..RequestContext::default() };
-        match local_replica.replicator.write(WriteCommand { request: None, operations }, context).await {
+        match local_replica.replicator.write(WriteCommand { request: None, principal: None, operations }, context).await
+        {
             Ok(written) => Ok(matches!(written.outcome, Outcome::Written { applied: true, .. })),
             Err(error) => Err(match error.effect() {
                 Effect::None => CommandResult::NotDone(error.to_string()),
@@ -468,6 +505,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
         | MetadataCommand::Operate { .. }
+        | MetadataCommand::ChangeAccess(_)
         | MetadataCommand::DropKeyspace { .. } => false,
     }
 }

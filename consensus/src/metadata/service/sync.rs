@@ -401,7 +401,7 @@ mod tests {
             condition: Condition::Always,
             return_previous: false,
         };
-        let write = WriteCommand { request: None, operations: vec![operation] };
+        let write = WriteCommand { request: None, principal: None, operations: vec![operation] };
         apply_next(shard, BEGIN_MS, vec![Command::Write(write)]);
     }
 

@@ -125,7 +125,7 @@ pub fn single(
     keyspace: &KeyspaceRow,
 ) -> Result<WriteCommand, Refused> {
     let request = id.map(request_id).transpose()?;
-    Ok(WriteCommand { request, operations: vec![operation(requested, keyspace)?] })
+    Ok(WriteCommand { request, principal: None, operations: vec![operation(requested, keyspace)?] })
 }
 
 /// Validates an atomic batch.
@@ -175,7 +175,7 @@ pub fn batch(
             fix: "ask for fewer previous values in one batch (each counts as keyspaces.value_bytes_max)",
         });
     }
-    Ok(WriteCommand { request, operations })
+    Ok(WriteCommand { request, principal: None, operations })
 }
 
 fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {

@@ -1,7 +1,7 @@
 //! The `kv.v1.Keyspaces` service: keyspace options and row cache statistics.
 
 use super::{AdminService, keyspace_spec, node_status::AdminContext, to_response};
-use crate::{query::shard::check_merge_rule, row_cache};
+use crate::{grpc::access_layer::caller, query::shard::check_merge_rule, row_cache};
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{AdminError, RowCachePolicy, proto};
 use kvorum_consensus::metadata::{KeyspaceSpec, MetadataCommand};
@@ -61,6 +61,7 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        AdminService::new(self.facts.clone()).authorize(&request, &request.get_ref().name).await?;
         to_response(self.change(request, |name, spec| MetadataCommand::CreateKeyspace { name, spec }).await)
     }
 
@@ -68,15 +69,18 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         request: Request<proto::ChangeKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        AdminService::new(self.facts.clone()).authorize(&request, &request.get_ref().name).await?;
         to_response(self.change(request, |name, spec| MetadataCommand::AlterKeyspace { name, spec }).await)
     }
 
     async fn list_options(
         &self,
-        _: Request<proto::ListOptionsRequest>,
+        request: Request<proto::ListOptionsRequest>,
     ) -> Result<Response<proto::ListOptionsReply>, Status> {
         let table = self.facts.frontend.router.table();
-        let keyspaces = table.keyspaces().map(|keyspace| {
+        let caller = caller(&self.facts.frontend.access, request.extensions());
+        let session = caller.session()?;
+        let keyspaces = table.keyspaces().filter(|keyspace| session.sees(&keyspace.row.name)).map(|keyspace| {
             let options = &keyspace.row.options;
             let options = proto::KeyspaceOptions {
                 columnar: Some(options.columnar),

@@ -20,12 +20,15 @@ pub mod recovery;
 pub mod repair;
 pub mod upgrade;
 
-use super::{deadline, error};
-use crate::frontend::{Frontend, router::RoutingTable};
+use super::{access_layer::caller, deadline, error};
+use crate::{
+    access::{Denial, Need},
+    frontend::{Frontend, router::RoutingTable},
+};
 use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, OperatorId, capabilities::CAPABILITIES, proto};
 use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version};
 use node_status::AdminContext;
-use std::sync::Arc;
+use std::{fmt::Debug, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
@@ -42,6 +45,15 @@ impl AdminService {
 
     fn frontend(&self) -> &Frontend {
         &self.context.frontend
+    }
+
+    /// Authorizes and records a change to a keyspace, or to the cluster if `keyspace` is empty.
+    pub(super) async fn authorize(&self, request: &Request<impl Debug + Sync>, keyspace: &str) -> Result<(), Denial> {
+        let caller = caller(&self.frontend().access, request.extensions());
+        caller
+            .session()?
+            .change(Need::keyspace(proto::Action::Admin, keyspace), format!("{:?}", request.get_ref()))
+            .await
     }
 
     /// Submits a metadata command and waits until the local routing table includes it.
@@ -143,7 +155,9 @@ impl proto::admin_server::Admin for AdminService {
         request: Request<proto::ListKeyspacesRequest>,
     ) -> Result<Response<proto::ListKeyspacesReply>, Status> {
         let mut table = self.frontend().router.table();
-        let names = request.into_inner().names;
+        let caller = caller(&self.frontend().access, request.extensions());
+        let (session, names) = (caller.session()?, request.into_inner().names);
+        names.iter().try_for_each(|name| session.check_sees(name))?;
         if let Some(unknown) = names.iter().find(|name| table.keyspace(name).is_err()) {
             let timeout = self.frontend().limits.request_timeout_default;
             let refreshed = self.frontend().table_for(unknown, unknown.len(), timeout).await;
@@ -152,7 +166,8 @@ impl proto::admin_server::Admin for AdminService {
         if let Some(name) = names.iter().find(|name| table.keyspace(name).is_err()) {
             return Err(error::admin_error(&AdminError::NotFound { what: format!("keyspace {name:?}") }));
         }
-        let keyspaces = describe::descriptions(&table, &names);
+        let mut keyspaces = describe::descriptions(&table, &names);
+        keyspaces.retain(|keyspace| session.sees(&keyspace.name));
         Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision }))
     }
 
@@ -182,6 +197,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::CreateKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        self.authorize(&request, &request.get_ref().name).await?;
         let (metadata, _, request) = request.into_parts();
         let result = async {
             let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
@@ -195,6 +211,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::AlterKeyspaceRequest>,
     ) -> Result<Response<proto::KeyspaceDescription>, Status> {
+        self.authorize(&request, &request.get_ref().name).await?;
         let (metadata, _, request) = request.into_parts();
         let result = async {
             let spec = keyspace_spec::parsed(request.wish.unwrap_or_default())?;
@@ -208,6 +225,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::DropKeyspaceRequest>,
     ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
+        self.authorize(&request, &request.get_ref().name).await?;
         let (metadata, _, request) = request.into_parts();
         let dropped = self.change(&metadata, MetadataCommand::DropKeyspace { name: request.name }).await;
         to_response(dropped.map(|(reply, _)| proto::DropKeyspaceReply {
@@ -231,6 +249,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::MoveReplicaRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
+        self.authorize(&request, "").await?;
         let (metadata, _, request) = request.into_parts();
         let changed = async {
             let command = operator::move_replica(&self.frontend().router.table(), &request)?;
@@ -243,6 +262,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::TransferLeaderRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
+        self.authorize(&request, "").await?;
         let (metadata, _, request) = request.into_parts();
         let changed = async {
             let command = operator::transfer_leader(self.frontend(), &self.frontend().router.table(), &request)?;
@@ -262,6 +282,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::FinalizeUpgradeRequest>,
     ) -> Result<Response<proto::UpgradeReply>, Status> {
+        self.authorize(&request, "").await?;
         let raised =
             self.change(request.metadata(), MetadataCommand::RaiseFeatureVersion { feature_version: None }).await;
         to_response(raised.map(|(_, table)| upgrade::reply(self.frontend(), &table, self.context.start)))
@@ -271,6 +292,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::StartRepairRequest>,
     ) -> Result<Response<proto::StartRepairReply>, Status> {
+        self.authorize(&request, "").await?;
         to_response(repair::start(self.frontend(), request.get_ref()).await)
     }
 
@@ -285,6 +307,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::RecoverRequest>,
     ) -> Result<Response<proto::RecoveryDescription>, Status> {
+        self.authorize(&request, "").await?;
         let (metadata, _, request) = request.into_parts();
         to_response(recovery::recover(self.frontend(), &metadata, &request).await)
     }
@@ -300,6 +323,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::CancelOperatorRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
+        self.authorize(&request, "").await?;
         let (metadata, _, request) = request.into_parts();
         let command = MetadataCommand::CancelOperator { operator: OperatorId(request.id) };
         to_response(self.change_or_dry_run(&metadata, command, request.dry_run).await)
@@ -309,6 +333,7 @@ impl proto::admin_server::Admin for AdminService {
         &self,
         request: Request<proto::ChangeNodeRequest>,
     ) -> Result<Response<proto::ChangeReply>, Status> {
+        self.authorize(&request, "").await?;
         let (metadata, _, request) = request.into_parts();
         let changed = async {
             let command = operator::change_node(&request)?;

@@ -51,6 +51,9 @@ impl AdminContext {
             reasons.push("draining: the process is stopping".to_owned());
         }
         reasons.extend(status.refused.clone());
+        if self.frontend.access.is_stale() {
+            reasons.push("its users and roles are not confirmed by the metadata group".to_owned());
+        }
         let blocks_readiness = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
         reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
         if !self.frontend.router.table().map.is_bootstrapped() {

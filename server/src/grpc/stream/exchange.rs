@@ -5,6 +5,7 @@
 
 use super::inflight::{Completion, StartResult, Work};
 use crate::{
+    access::{Caller, Denial},
     frontend::Frontend,
     grpc::{decode_error_layer, error},
     observability::metrics,
@@ -45,6 +46,7 @@ const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The state of one stream.
 pub struct Exchange {
     frontend: Arc<Frontend>,
+    caller: Arc<Caller>,
     sender: mpsc::Sender<Result<StreamFrame, Status>>,
     /// The reply format negotiated with the client.
     reply_format: ReplyFormat,
@@ -69,6 +71,8 @@ enum Event {
     Frame(Option<Result<StreamFrame, Status>>),
     /// The node is shutting down.
     Draining,
+    /// The caller's credential is no longer valid.
+    Revoked,
     /// The client disconnected or stopped reading.
     Disconnected,
 }
@@ -76,11 +80,13 @@ enum Event {
 impl Exchange {
     pub(super) fn new(
         frontend: Arc<Frontend>,
+        caller: Arc<Caller>,
         sender: mpsc::Sender<Result<StreamFrame, Status>>,
         reply_format: ReplyFormat,
     ) -> Self {
         Exchange {
             frontend,
+            caller,
             sender,
             reply_format,
             full: VecDeque::new(),
@@ -113,6 +119,7 @@ impl Exchange {
     pub(super) async fn run(mut self, frames: impl Stream<Item = Result<StreamFrame, Status>> + Send) {
         let mut frames = std::pin::pin!(frames);
         let mut draining = self.frontend.draining.subscribe();
+        let mut revoked = Box::pin(self.caller.clone().revoked());
         let mut running = FuturesUnordered::new();
         // Once `Some`, no more frames are read, and the stream ends with this status (`None` for OK).
         let mut end_status: Option<Option<Status>> = None;
@@ -128,6 +135,7 @@ impl Exchange {
                 Some(done) = running.next(), if !running.is_empty() && self.can_buffer_responses() => Event::Done(done),
                 () = wait_for_drain(&mut draining), if end_status.is_none() => Event::Draining,
                 frame = frames.next(), if reads => Event::Frame(frame),
+                _ = &mut revoked, if end_status.is_none() => Event::Revoked,
                 () = self.sender.closed() => Event::Disconnected,
                 () = sleep(SLOW_READER_TIMEOUT), if !self.can_buffer_responses() => Event::Disconnected,
             };
@@ -143,6 +151,7 @@ impl Exchange {
                 }
                 Event::Done(done) => running.extend(self.complete(done).map(Work::run)),
                 Event::Draining => end_status = Some(Some(error::refused(&Refused::Draining))),
+                Event::Revoked => end_status = Some(Some(Denial::Changed.into())),
                 Event::Frame(None) => end_status = Some(None),
                 Event::Disconnected => return,
                 // A malformed or oversized message, or a broken connection.
@@ -166,8 +175,8 @@ impl Exchange {
     /// the rest are returned.
     fn start_calls(&mut self, request: Request) -> Vec<Work> {
         metrics::stream_frame("in");
-        let (frontend, mut waiting) = (self.frontend.clone(), Vec::new());
-        super::inflight::start_calls(&frontend, request, |start| match start {
+        let (frontend, caller, mut waiting) = (self.frontend.clone(), self.caller.clone(), Vec::new());
+        super::inflight::start_calls(&frontend, &caller, request, |start| match start {
             StartResult::Refused { op, started, response } => {
                 self.request_metrics.record_stream_call(op, started.elapsed(), &response.outcome);
                 self.push(&response);

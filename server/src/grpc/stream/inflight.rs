@@ -5,6 +5,7 @@
 //! permit is released at that point.
 
 use crate::{
+    access::{Caller, Denial, Need, Session, Share},
     frontend::{
         CallOptions, Frontend, RequestHeader, ResolvedRequest,
         admission::Permit,
@@ -18,7 +19,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, WriteAck, WriteError,
+    MergeRule, Mode, ReadError, ReadLevel, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult};
@@ -40,6 +41,7 @@ pub struct AdmittedCall {
     pub started: Instant,
     deadline: Deadline,
     _permit: Permit,
+    _share: Option<Share>,
 }
 
 /// A shard's results. Responses are built lazily, one at a time, to stay in the CPU cache.
@@ -110,6 +112,7 @@ struct ShardBatches {
 /// The state shared by all calls of a frame.
 struct Frame<'a> {
     frontend: &'a Frontend,
+    session: Session<'a>,
     resolved: Arc<ResolvedRequest>,
     client: u128,
     lowest_unanswered: u64,
@@ -122,7 +125,7 @@ struct Frame<'a> {
 
 /// Admits, routes and submits the calls of a frame in order. Results are emitted as they arise, before later calls are
 /// examined.
-pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(StartResult)) {
+pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut emit: impl FnMut(StartResult)) {
     let started = Instant::now();
     let newest = request.calls.iter().map(first_sent).max().unwrap_or_default();
     let header = RequestHeader {
@@ -136,10 +139,14 @@ pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(S
         started,
         response: Box::new(Response { id, outcome: Outcome::Failed(failure) }),
     };
-    let mut resolved = match frontend.resolve(header) {
-        Ok(resolved) => resolved,
-        Err(why) => {
-            let failure = error::refusal(&why);
+    let open = || -> Result<_, Failure> {
+        let session = caller.session()?;
+        session.check_sees(&header.keyspace)?;
+        Ok((session, frontend.resolve(header).map_err(|why| error::refusal(&why))?))
+    };
+    let (session, mut resolved) = match open() {
+        Ok(opened) => opened,
+        Err(failure) => {
             return request.calls.iter().for_each(|call| emit(refused(call.id, op_of(&call.body), failure.clone())));
         }
     };
@@ -149,6 +156,7 @@ pub fn start_calls(frontend: &Frontend, request: Request, mut emit: impl FnMut(S
     }
     let frame = Frame {
         frontend,
+        session,
         resolved: Arc::new(resolved),
         client: request.client,
         lowest_unanswered: request.lowest_unanswered,
@@ -202,13 +210,19 @@ impl Frame<'_> {
         if !self.stamps_valid {
             self.frontend.observe(first_sent(&call)).map_err(|refused| error::refusal(&refused))?;
         }
-        let admitted = self.admit(&call).map_err(|refused| error::refusal(&refused))?;
+        let keyspace = &self.resolved.keyspace.row;
+        match &call.body {
+            Body::Get { key, .. } => self.session.authorize(Need::read(&keyspace.name, key))?,
+            Body::Single { operation, .. } => self.authorize_write(std::slice::from_ref(operation))?,
+            Body::Batch { operations, .. } => self.authorize_write(operations)?,
+        }
+        let admitted = self.admit(&call)?;
         let table = Some(self.resolved.table.as_ref());
         let (parts, mutations) = match call.body {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| error::read_failure(&error, table))?;
-                if self.resolved.keyspace.row.mode == Mode::Ap {
+                if keyspace.mode == Mode::Ap {
                     let batch_key = (routed.route.row.shard, call.epoch, routed.level);
                     let gets = batches.gets.entry(batch_key).or_insert_with(|| {
                         ShardBatch::new(routed.replicator.clone(), routed.route.clone(), self.calls.min(GETS_MAX))
@@ -224,8 +238,9 @@ impl Frame<'_> {
             Body::Single { request, operation } => (request, Mutations::Single(operation)),
             Body::Batch { request, operations } => (request, Mutations::Batch(operations)),
         };
-        let id = parts.map(|parts| self.request_id(parts));
-        let write_request = WriteRequest { id, mutations, options: CallOptions { epoch: call.epoch, ack: call.ack } };
+        let id = parts.map(|parts| self.request_id(parts, mutations.as_slice()));
+        let options = CallOptions { epoch: call.epoch, ack: call.ack };
+        let write_request = WriteRequest { id, mutations, author: self.session.author(), options };
         let write = self.frontend.prepare_write(&self.resolved, write_request);
         let write = write.map_err(|error| error::write_failure(&error, table))?;
         let writes = batches.writes.entry((write.route.row.shard, write.epoch, write.ack));
@@ -235,7 +250,12 @@ impl Frame<'_> {
         Ok(None)
     }
 
-    fn admit(&self, call: &Call) -> Result<AdmittedCall, Refused> {
+    fn authorize_write(&self, operations: &[Operation]) -> Result<(), Denial> {
+        self.session.authorize_write(&self.resolved.keyspace.row.name, operations)?;
+        self.session.check_room(&self.resolved.keyspace.row, operations)
+    }
+
+    fn admit(&self, call: &Call) -> Result<AdmittedCall, Failure> {
         let timeouts = deadline::call(call.deadline_ms, &self.frontend.limits);
         let bytes = call.size();
         Ok(AdmittedCall {
@@ -244,12 +264,14 @@ impl Frame<'_> {
             bytes,
             started: self.started,
             deadline: Deadline { shard_timeout: timeouts.shard, expires_at: self.started + timeouts.frontend },
-            _permit: self.frontend.admit(bytes)?,
+            _share: self.session.admit_request(bytes)?,
+            _permit: self.frontend.admit(bytes).map_err(|refused| error::refusal(&refused))?,
         })
     }
 
-    fn request_id(&self, parts: RequestIdSuffix) -> FullRequestId {
-        FullRequestId { client: self.client, ack_watermark: self.lowest_unanswered, parts }
+    fn request_id(&self, parts: RequestIdSuffix, operations: &[Operation]) -> FullRequestId {
+        let client = self.session.bind_client(self.client, operations);
+        FullRequestId { client, ack_watermark: self.lowest_unanswered, parts }
     }
 
     fn submit_writes(&self, writes: ShardBatch<WriteCommand>, epoch: u64, ack: WriteAck) -> Work {

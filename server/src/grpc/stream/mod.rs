@@ -22,7 +22,7 @@ mod exchange;
 mod inflight;
 mod replies;
 
-use super::REQUEST_BYTES_MAX;
+use super::{REQUEST_BYTES_MAX, access_layer::caller};
 use crate::frontend::Frontend;
 use exchange::Exchange;
 #[cfg(test)]
@@ -43,7 +43,7 @@ use tonic::{
     Status, Streaming,
     body::Body,
     codec::Codec as _,
-    codegen::http::{self, HeaderMap, header::CONTENT_TYPE},
+    codegen::http::{self, header::CONTENT_TYPE},
     metadata::{GRPC_CONTENT_TYPE, MetadataValue},
     server::NamedService,
 };
@@ -74,10 +74,11 @@ impl StreamService {
     }
 
     /// Spawns the task of a stream and returns its response body.
-    fn start(&self, headers: &HeaderMap, body: Body) -> ReplyBody {
+    fn start(&self, head: &http::request::Parts, body: Body) -> ReplyBody {
         let (sender, frames) = mpsc::channel(FRAMES_WAITING_MAX);
-        let replies = headers.get(REPLIES).and_then(|value| value.to_str().ok());
-        let exchange = Exchange::new(self.frontend.clone(), sender, ReplyFormat::negotiate(replies));
+        let replies = head.headers.get(REPLIES).and_then(|value| value.to_str().ok());
+        let caller = caller(&self.frontend.access, &head.extensions);
+        let exchange = Exchange::new(self.frontend.clone(), caller, sender, ReplyFormat::negotiate(replies));
         let decoder = ProstCodec::<StreamFrame, StreamFrame>::new().decoder();
         self.frontend.tasks.spawn(exchange.run(Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))));
         ReplyBody::new(frames)
@@ -107,7 +108,7 @@ impl Service<http::Request<Body>> for StreamService {
             refused.metadata_mut().insert(ACCEPT_ENCODING, MetadataValue::from_static("identity"));
             refused.into_http()
         } else {
-            let mut response = http::Response::new(Body::new(self.start(&head.headers, body)));
+            let mut response = http::Response::new(Body::new(self.start(&head, body)));
             response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
             response
         }))

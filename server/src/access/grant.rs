@@ -1,0 +1,162 @@
+//! Grants, and whether one covers what a request needs. Pure.
+//!
+//! **Invariant.** A need is met by one grant alone, for every key that the request could touch.
+
+use kvorum_api::{
+    frame::{Condition, Operation},
+    proto::{Action, Grant},
+};
+use std::fmt;
+
+/// An action on every key that starts with a prefix. A single key is judged as the prefix that it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Need<'a> {
+    pub action: Action,
+    /// Empty = the cluster.
+    pub keyspace: &'a str,
+    pub prefix: &'a [u8],
+}
+
+impl<'a> Need<'a> {
+    #[must_use]
+    pub const fn cluster(action: Action) -> Self {
+        Need { action, keyspace: "", prefix: &[] }
+    }
+
+    #[must_use]
+    pub const fn keyspace(action: Action, keyspace: &'a str) -> Self {
+        Need { action, keyspace, prefix: &[] }
+    }
+
+    #[must_use]
+    pub const fn read(keyspace: &'a str, prefix: &'a [u8]) -> Self {
+        Need { action: Action::Read, keyspace, prefix }
+    }
+
+    /// Reading from `start` to before `end`; an empty `end` is unbounded.
+    #[must_use]
+    pub fn read_range(keyspace: &'a str, start: &'a [u8], end: &[u8]) -> Self {
+        let common = start.iter().zip(end).take_while(|(left, right)| left == right).count();
+        // The keys under a prefix end at its successor: its last byte below 0xff, plus one.
+        let bounded = match (start.get(common), end.get(common..)) {
+            (Some(low), Some([high])) if low.checked_add(1) == Some(*high) => common + 1,
+            _ if end.is_empty() => 0,
+            _ => return Need::read(keyspace, &start[..common]),
+        };
+        let saturated = start[bounded..].iter().take_while(|byte| **byte == 0xff).count();
+        Need::read(keyspace, &start[..bounded + saturated])
+    }
+
+    #[must_use]
+    pub fn of(grant: &'a Grant) -> Self {
+        Need { action: grant.action(), keyspace: &grant.keyspace, prefix: &grant.prefix }
+    }
+
+    #[must_use]
+    pub fn to_grant(self) -> Grant {
+        Grant { action: self.action.into(), keyspace: self.keyspace.to_owned(), prefix: self.prefix.to_vec().into() }
+    }
+
+    /// The first of `grants` that meets this need.
+    #[must_use]
+    pub fn met_by(self, grants: &[Grant]) -> Option<&Grant> {
+        grants.iter().find(|grant| {
+            (grant.action == self.action as i32 || grant.action == Action::Admin as i32)
+                && (grant.keyspace.is_empty() || grant.keyspace == self.keyspace)
+                && self.prefix.starts_with(&grant.prefix)
+        })
+    }
+
+    #[must_use]
+    pub fn action_name(self) -> &'static str {
+        match self.action {
+            Action::Read => "read",
+            Action::Write => "write",
+            Action::Admin | Action::Unspecified => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Need<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keyspace: String = self.keyspace.chars().take(64).collect();
+        let shown = self.prefix[..self.prefix.len().min(128)].escape_ascii();
+        match (self.action_name(), self.keyspace, self.prefix) {
+            (action, "", _) => write!(f, "{action} on the cluster"),
+            (action, _, []) => write!(f, "{action} on the whole keyspace {keyspace:?}"),
+            (action, ..) => write!(f, "{action} on \"{shown}\" in keyspace {keyspace:?}"),
+        }
+    }
+}
+
+/// What both lists allow.
+#[must_use]
+pub fn intersection(left: &[Grant], right: &[Grant]) -> Vec<Grant> {
+    let mut both = Vec::new();
+    for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (one, other))) {
+        // If they overlap, the overlap is the narrower of the two in each part.
+        let overlap = Need {
+            action: if one.action() == Action::Admin { other.action() } else { one.action() },
+            keyspace: if one.keyspace.is_empty() { &other.keyspace } else { &one.keyspace },
+            prefix: if one.prefix.len() < other.prefix.len() { &other.prefix } else { &one.prefix },
+        };
+        let is_in = |grant| overlap.met_by(std::slice::from_ref(grant)).is_some();
+        if is_in(one) && is_in(other) && overlap.met_by(&both).is_none() {
+            both.push(overlap.to_grant());
+        }
+    }
+    both
+}
+
+/// Whether the outcome of a write depends on what the key holds, so that it needs the read grant too.
+#[must_use]
+pub fn reveals_value(operation: &Operation) -> bool {
+    match operation {
+        Operation::Put { condition, return_previous, .. } | Operation::Delete { condition, return_previous, .. } => {
+            *return_previous || !matches!(condition, Condition::None | Condition::Seen(_))
+        }
+        Operation::Increment { .. } => true,
+        Operation::Add { .. } | Operation::Remove { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    fn key() -> impl Strategy<Value = Vec<u8>> {
+        vec(select(vec![0, 1, 2, 0xfe, 0xff]), 0..4)
+    }
+
+    fn grant() -> impl Strategy<Value = Grant> {
+        let action = select(vec![Action::Read, Action::Write, Action::Admin]);
+        (action, select(vec!["", "a", "b"]), key()).prop_map(|(action, keyspace, prefix)| {
+            Need { action, keyspace, prefix: &prefix[..prefix.len().min(keyspace.len())] }.to_grant()
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4_000))]
+
+        #[test]
+        fn range_needs_a_prefix_of_all_its_keys(start in key(), end in key(), key in key()) {
+            let is_inside = start <= key && (end.is_empty() || key < end);
+            prop_assert!(!is_inside || key.starts_with(Need::read_range("k", &start, &end).prefix));
+        }
+
+        #[test]
+        fn prefix_scan_needs_no_more_than_its_prefix(prefix in key()) {
+            let mut end = prefix.clone();
+            while end.pop_if(|byte| *byte == 0xff).is_some() {}
+            end.last_mut().into_iter().for_each(|byte| *byte += 1);
+            prop_assert_eq!(Need::read_range("k", &prefix, &end).prefix, &prefix[..]);
+        }
+
+        #[test]
+        fn intersection_allows_what_both_allow(left in vec(grant(), 0..4), right in vec(grant(), 0..4), need in grant()) {
+            let allows = |grants: &[Grant]| Need::of(&need).met_by(grants).is_some();
+            prop_assert_eq!(allows(&intersection(&left, &right)), allows(&left) && allows(&right));
+        }
+    }
+}

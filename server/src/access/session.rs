@@ -1,0 +1,242 @@
+//! Authorization: what an authenticated caller may do under one policy.
+//!
+//! **Invariant.** A request is judged by the keyspace name and keys that it states, before anything is looked up.
+
+use super::{Caller, Credential, Current, Denial, Need, Resource, Share, grant::reveals_value, policy::Principal};
+use kvorum_api::{
+    frame::Operation,
+    proto::{Action, Grant},
+};
+use kvorum_consensus::metadata::{AccessChange, KeyspaceRow};
+use sha2::{Digest as _, Sha256};
+use std::{sync::Arc, time::Duration};
+
+/// The retry hint of a keyspace that is over its quota.
+const QUOTA_RETRY: Duration = Duration::from_secs(5);
+
+/// A caller with the policy that its credential was checked against. Lives for one request or frame.
+pub struct Session<'a> {
+    pub caller: &'a Caller,
+    pub(super) current: Arc<Current>,
+    pub(super) principal: Arc<Principal>,
+    /// When the credential expires, in Unix milliseconds.
+    pub expires_ms: Option<u64>,
+}
+
+impl Session<'_> {
+    /// The user's name; `None` for an anonymous caller and for a node.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.principal.name.as_deref()
+    }
+
+    /// The grants in effect.
+    #[must_use]
+    pub fn grants(&self) -> &[Grant] {
+        &self.principal.grants
+    }
+
+    /// Whether access control is on.
+    #[must_use]
+    pub fn is_enforced(&self) -> bool {
+        self.current.policy.rules.enabled
+    }
+
+    /// Whether the caller has any grant that applies to a keyspace, and so may see its name and layout.
+    #[must_use]
+    pub fn sees(&self, keyspace: &str) -> bool {
+        self.grants().iter().any(|grant| grant.keyspace.is_empty() || grant.keyspace == keyspace)
+    }
+
+    /// Refuses a caller that does not [see](Self::sees) a keyspace.
+    ///
+    /// # Errors
+    /// `Forbidden`, whether or not the keyspace exists.
+    pub fn check_sees(&self, keyspace: &str) -> Result<(), Denial> {
+        if self.sees(keyspace) {
+            return Ok(());
+        }
+        let keyspace: String = keyspace.chars().take(64).collect();
+        Err(self.forbid(&format!("has no grant on keyspace {keyspace:?}: an administrator can add one")))
+    }
+
+    /// Whether the grants and the Rego policy allow it; nothing is recorded.
+    #[must_use]
+    pub fn allows(&self, need: Need<'_>) -> bool {
+        need.met_by(self.grants()).is_some() && !self.is_denied_by_rego(need)
+    }
+
+    fn is_denied_by_rego(&self, need: Need<'_>) -> bool {
+        let Some(rego) = &self.caller.access.rego else { return false };
+        !matches!(self.caller.credential, Credential::Node(_) | Credential::ClusterKey(_))
+            && rego.denies(self.user().unwrap_or_default(), self.caller.call, need)
+    }
+
+    /// [`Session::allows`] for another user; `None` if there is no such user.
+    #[must_use]
+    pub fn allows_user(&self, user: &str, need: Need<'_>) -> Option<bool> {
+        let grants = &self.current.policy.users.get(user)?.grants;
+        let is_denied = self.caller.access.rego.as_ref().is_some_and(|rego| rego.denies(user, self.caller.call, need));
+        Some(need.met_by(grants).is_some() && !is_denied)
+    }
+
+    /// Refuses, and records, what is not allowed.
+    ///
+    /// # Errors
+    /// `Forbidden`, naming the missing grant.
+    pub fn check(&self, need: Need<'_>) -> Result<(), Denial> {
+        if need.met_by(self.grants()).is_none() {
+            return Err(self.forbid(&format!("lacks {need}: `kvctl auth whoami` lists its grants")));
+        }
+        if self.is_denied_by_rego(need) {
+            return Err(self.forbid(&format!("is refused {need} by auth.policy_file")));
+        }
+        Ok(())
+    }
+
+    /// Records and returns the denial of this user, who `what`.
+    #[must_use]
+    pub fn forbid(&self, what: &str) -> Denial {
+        self.caller.deny(Denial::Forbidden(format!("user {:?} {what}", self.user().unwrap_or("anonymous"))))
+    }
+
+    /// Records the sign-in, if this is the credential's first call on its connection.
+    pub fn record_sign_in(&self) {
+        if self.user().is_some() && self.caller.is_audited(&self.current.policy) {
+            self.caller.record_sign_in(&self.principal);
+        }
+    }
+
+    /// Authorizes an administrative change, and records it before it is made.
+    ///
+    /// # Errors
+    /// As [`Session::check`].
+    pub async fn change(&self, need: Need<'_>, detail: String) -> Result<(), Denial> {
+        self.check(need)?;
+        self.record_change(detail, false).await;
+        Ok(())
+    }
+
+    /// Records an administrative change that is allowed; with `always`, also while access control is off.
+    pub async fn record_change(&self, detail: String, always: bool) {
+        if always || self.caller.is_audited(&self.current.policy) {
+            self.caller.access.audit.record_durably(self.caller.event("admin", &detail)).await;
+        }
+    }
+
+    /// Authorizes access to data.
+    ///
+    /// # Errors
+    /// As [`Session::check`].
+    pub fn authorize(&self, need: Need<'_>) -> Result<(), Denial> {
+        self.check(need)?;
+        if self.caller.access.audits_data && !matches!(self.caller.credential, Credential::Node(_)) {
+            self.caller.access.audit.record(self.caller.event("data", &need));
+        }
+        Ok(())
+    }
+
+    /// Authorizes and admits a read that is the caller's whole stream, which ends if the grant is revoked.
+    ///
+    /// # Errors
+    /// As [`Session::authorize`] and [`Session::admit`].
+    pub fn open_stream(&self, need: Need<'_>, amount: (Resource, u64)) -> Result<(), Denial> {
+        self.authorize(need)?;
+        *self.caller.held.lock() = (vec![need.to_grant()], self.admit(&[amount])?);
+        Ok(())
+    }
+
+    /// Authorizes and admits one of many subscriptions on a stream, which ends if the grant that allows it is revoked.
+    ///
+    /// # Errors
+    /// As [`Session::authorize`] and [`Session::admit`].
+    pub fn subscribe(&self, need: Need<'_>) -> Result<Option<Share>, Denial> {
+        self.authorize(need)?;
+        // The Rego policy has allowed the need, not the whole grant.
+        let grant = need.met_by(self.grants()).filter(|_| self.caller.access.rego.is_none());
+        let grant = grant.cloned().unwrap_or_else(|| need.to_grant());
+        let (held, _) = &mut *self.caller.held.lock();
+        if !held.contains(&grant) {
+            held.push(grant);
+        }
+        self.admit(&[(Resource::Watches, 1)])
+    }
+
+    /// Authorizes the operations of a write.
+    ///
+    /// # Errors
+    /// As [`Session::check`].
+    pub fn authorize_write(&self, keyspace: &str, operations: &[Operation]) -> Result<(), Denial> {
+        if operations.is_empty() {
+            return self.check_sees(keyspace);
+        }
+        operations.iter().try_for_each(|operation| {
+            if reveals_value(operation) {
+                self.check(Need::read(keyspace, operation.key()))?;
+            }
+            self.authorize(Need { action: Action::Write, keyspace, prefix: operation.key() })
+        })
+    }
+
+    /// Refuses a write that adds data to a keyspace over its quota.
+    ///
+    /// # Errors
+    /// `Quota`.
+    pub fn check_room(&self, keyspace: &KeyspaceRow, operations: &[Operation]) -> Result<(), Denial> {
+        let Some(&max) = self.current.policy.rules.quotas.get(&keyspace.name) else { return Ok(()) };
+        let bytes = self.caller.access.keyspace_bytes(keyspace.id);
+        let frees = |operation: &Operation| matches!(operation, Operation::Delete { .. } | Operation::Remove { .. });
+        if bytes < max || operations.iter().all(frees) {
+            return Ok(());
+        }
+        let why = format!(
+            "keyspace {} holds {bytes} bytes, and its quota is {max}: delete keys, or raise it with `kvctl quota set`",
+            keyspace.name
+        );
+        Err(Denial::Quota { why, limit: "bytes_max", max, retry_after: QUOTA_RETRY })
+    }
+
+    /// Counts a request against the user's rate, and reserves part of its share of the node.
+    ///
+    /// # Errors
+    /// `Quota` or `Share`.
+    pub fn admit(&self, amounts: &[(Resource, u64)]) -> Result<Option<Share>, Denial> {
+        let Some(usage) = &self.principal.usage else { return Ok(None) };
+        if self.principal.requests_per_second > 0 {
+            usage.count_request(self.principal.requests_per_second)?;
+        }
+        self.caller.access.shares.take(usage, amounts).map(Some)
+    }
+
+    /// [`Session::admit`] for a get or write of `bytes` bytes.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn admit_request(&self, bytes: usize) -> Result<Option<Share>, Denial> {
+        let bytes = bytes as u64 + crate::frontend::admission::REQUEST_BYTES_MIN;
+        self.admit(&[(Resource::Requests, 1), (Resource::RequestBytes, bytes)])
+    }
+
+    /// The client id under which a shard deduplicates this principal's write. No other principal can reach its stored
+    /// outcome, and a write that reveals no value cannot reach the outcome of one that does.
+    #[must_use]
+    pub fn bind_client(&self, client: u128, operations: &[Operation]) -> u128 {
+        if self.principal.name.is_none() {
+            return client;
+        }
+        let mut input = [u8::from(operations.iter().any(reveals_value)); 33];
+        input[..16].copy_from_slice(&self.principal.id_space.to_be_bytes());
+        input[16..32].copy_from_slice(&client.to_be_bytes());
+        u128::from_be_bytes(*Sha256::digest(input).first_chunk().expect("a SHA-256 has 32 bytes"))
+    }
+
+    /// The name that change records carry, once every node can read it.
+    #[must_use]
+    pub fn author(&self) -> Option<Arc<str>> {
+        let name = match &self.caller.credential {
+            Credential::Node(forwarded_for) => forwarded_for.as_ref(),
+            _ => self.principal.name.as_ref(),
+        };
+        name.filter(|_| AccessChange::check_supported(&self.current.map).is_ok()).cloned()
+    }
+}

@@ -1,0 +1,325 @@
+//! The `kv.v1.Auth` service: users, roles, tokens and quotas.
+//!
+//! **Invariant.** A change is authorized and computed on one map, and commits only onto that map.
+
+use super::{access_layer::caller, deadline, error};
+use crate::{
+    access::{
+        Caller, Credential, Denial, Need, Session,
+        change::{ADMIN_ROLE, check_grants, invalid},
+        rows::{Rules, Token},
+        token,
+    },
+    frontend::Frontend,
+};
+use kvorum_api::{
+    AdminError, Effect, Refused,
+    proto::{self, Action, change_auth_request::Change},
+};
+use kvorum_consensus::metadata::{AccessChange, MetadataCommand};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, metadata::MetadataMap};
+
+/// Ten years.
+const TOKEN_TTL_MS_MAX: u64 = 3_660 * 86_400_000;
+
+/// Expired rows stay this long, in case another node's clock is behind.
+const PURGE_AFTER_MS: u64 = 60_000;
+
+const ADMIN: Need<'static> = Need::cluster(Action::Admin);
+
+/// Serves `kv.v1.Auth`.
+pub struct AuthService(pub Arc<Frontend>);
+
+/// Why a call fails.
+#[derive(Debug, thiserror::Error)]
+enum AuthError {
+    #[error(transparent)]
+    Denied(#[from] Denial),
+    #[error(transparent)]
+    Admin(#[from] AdminError),
+}
+
+impl From<AuthError> for Status {
+    fn from(error: AuthError) -> Status {
+        match error {
+            AuthError::Denied(denial) => denial.into(),
+            AuthError::Admin(error) => error::admin_error(&error),
+        }
+    }
+}
+
+impl AuthService {
+    /// Commits what `edit` does to the newest rules. `edit` also authorizes, and returns the text for the audit log.
+    async fn commit(
+        &self,
+        caller: &Caller,
+        metadata: &MetadataMap,
+        mut edit: impl FnMut(&Session<'_>, &mut Rules) -> Result<String, AuthError>,
+    ) -> Result<proto::ChangeAuthReply, AuthError> {
+        let Frontend { access, node, limits, .. } = &*self.0;
+        if self.0.is_draining() {
+            return Err(AdminError::from(Refused::Draining).into());
+        }
+        let deadline = Instant::now() + deadline::unary(metadata, limits, 0).map_err(AdminError::from)?.shard;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let mut is_recorded = false;
+        // A refusal must not rest on a map that lags. Without the metadata, the command below fails too.
+        let _ = node.catch_up_with_map(time_left() / 2).await;
+        loop {
+            let ((map, policy), session) = (access.policy(), caller.session()?);
+            let mut rules = policy.rules.clone();
+            rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
+            let detail = edit(&session, &mut rules)?;
+            AccessChange::check_supported(&map)?;
+            if !std::mem::replace(&mut is_recorded, true) {
+                session.record_change(detail, rules.enabled).await;
+            }
+            let change = AccessChange { serial: map.counters.serial, edits: rules.edits_from(&map.access) };
+            match node.change_metadata(MetadataCommand::ChangeAccess(change), time_left()).await {
+                Ok(reply) => {
+                    let behind = node.metadata().nodes_behind(reply.revision, time_left()).await;
+                    let unconfirmed_nodes = behind.into_iter().map(|node| node.0).collect();
+                    return Ok(proto::ChangeAuthReply { map_revision: reply.revision, unconfirmed_nodes });
+                }
+                Err(AdminError::Exists { .. }) if !time_left().is_zero() => {
+                    if node.catch_up_with_map(time_left()).await.is_err() {
+                        tokio::time::sleep(Duration::from_millis(100).min(time_left())).await;
+                    }
+                }
+                Err(AdminError::Exists { .. }) => {
+                    let why = "other changes kept coming first: try again".to_owned();
+                    return Err(AdminError::Unavailable { why, effect: Effect::None }.into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    async fn change_rules(
+        &self,
+        request: Request<proto::ChangeAuthRequest>,
+    ) -> Result<proto::ChangeAuthReply, AuthError> {
+        let (metadata, extensions, request) = request.into_parts();
+        let (access, caller) = (&self.0.access, caller(&self.0.access, &extensions));
+        let mut change = request.change.ok_or_else(|| invalid("change", "is missing: name one"))?;
+        let session = caller.session()?;
+        authorize(&session, &access.policy().1.rules, &change)?;
+        let _share = session.admit_request(0)?;
+        let password = password_of(&mut change).map(std::mem::take).unwrap_or_default();
+        let detail = describe(&change);
+        if let Some(slot) = password_of(&mut change) {
+            *slot = access.passwords.hash(password).await?;
+        }
+        if let Change::SetKeyspaceQuota(proto::KeyspaceQuota { keyspace, bytes_max: 1.., .. }) = &change {
+            let table = self.0.table_for(keyspace, 0, self.0.limits.request_timeout_default).await;
+            table.and_then(|table| table.keyspace(keyspace).map(drop)).map_err(AdminError::from)?;
+        }
+        let edit = |session: &Session<'_>, rules: &mut Rules| {
+            authorize(session, rules, &change)?;
+            if change == Change::Enable(true) {
+                prepare_enable(session, rules)?;
+            }
+            rules.apply(change.clone())?;
+            Ok(detail.clone())
+        };
+        self.commit(&caller, &metadata, edit).await
+    }
+
+    async fn add_token(
+        &self,
+        request: Request<proto::CreateTokenRequest>,
+    ) -> Result<proto::CreateTokenReply, AuthError> {
+        let (metadata, extensions, request) = request.into_parts();
+        let (access, caller) = (&self.0.access, caller(&self.0.access, &extensions));
+        let ((id, text), now_ms) = (token::generate()?, access.now_ms());
+        let row = |session: &Session<'_>, rules: &Rules| -> Result<Token, AuthError> {
+            let mut row = new_token(session, rules, &request, now_ms)?;
+            (row.description.id, row.sha256) = (id.clone(), token::sha256(&text).to_vec());
+            Ok(row)
+        };
+        let session = caller.session()?;
+        row(&session, &access.policy().1.rules)?;
+        let (_share, mut description) = (session.admit_request(0)?, None);
+        let edit = |session: &Session<'_>, rules: &mut Rules| {
+            let row = row(session, rules)?;
+            let proto::TokenDescription { user, expires_ms, scope, .. } = description.insert(row.description.clone());
+            let detail = format!("create token {id} of user {user:?} until {expires_ms}, scope [{}]", list(scope));
+            rules.add_token(row)?;
+            Ok(detail)
+        };
+        self.commit(&caller, &metadata, edit).await?;
+        Ok(proto::CreateTokenReply { token: text, description })
+    }
+}
+
+/// Changes need the admin grant, except to the caller's own password and tokens.
+fn authorize(session: &Session<'_>, rules: &Rules, change: &Change) -> Result<(), Denial> {
+    let credential = &session.caller.credential;
+    let is_own = match (change, credential) {
+        // A token must not buy a credential that outlives it or has more rights.
+        (Change::SetPassword(change), Credential::Password { user, .. }) => change.user == *user,
+        (Change::RevokeToken(id), Credential::Token { id: own, .. }) => {
+            id == own || rules.tokens.get(id).is_some_and(|token| token.parent == *own)
+        }
+        (Change::RevokeToken(id), _) => {
+            rules.tokens.get(id).is_some_and(|token| Some(token.description.user.as_str()) == session.user())
+        }
+        _ => false,
+    };
+    if is_own { Ok(()) } else { session.check(ADMIN) }
+}
+
+/// Makes sure that the caller can still administer the cluster afterwards.
+fn prepare_enable(session: &Session<'_>, rules: &mut Rules) -> Result<(), AdminError> {
+    match (&session.caller.credential, session.user()) {
+        (_, Some(user)) if rules.is_administrator(user) => Ok(()),
+        (Credential::ClusterKey(_), _) => Ok(()),
+        (Credential::Certificate(_), Some(user)) if !rules.has_administrator() && !rules.users.contains_key(user) => {
+            rules.add_user(user, &[ADMIN_ROLE.to_owned()], String::new())
+        }
+        _ => Err(invalid(
+            "request",
+            "would lock its caller out: run it with a client certificate, or as a user who has the role admin",
+        )),
+    }
+}
+
+/// The row of a requested token, without its id and secret.
+fn new_token(
+    session: &Session<'_>,
+    rules: &Rules,
+    request: &proto::CreateTokenRequest,
+    now_ms: u64,
+) -> Result<Token, AuthError> {
+    let user = if request.user.is_empty() { session.user().unwrap_or_default() } else { &request.user };
+    if Some(user) != session.user() {
+        session.check(ADMIN)?;
+    }
+    if !(1..=TOKEN_TTL_MS_MAX).contains(&request.ttl_ms) {
+        return Err(invalid("ttl_ms", "must be from 1 ms to ten years").into());
+    }
+    if !rules.users.contains_key(user) {
+        return Err(invalid("user", "is not a user: name one, or add it with `kvctl auth user add`").into());
+    }
+    check_grants(&request.scope)?;
+    let (expires_ms, scope) = (now_ms + request.ttl_ms, request.scope.clone());
+    let description = proto::TokenDescription { id: String::new(), user: user.to_owned(), expires_ms, scope };
+    let mut row = Token { description, ..Token::default() };
+    if session.allows(ADMIN) {
+        let held = rules.grants_of(user);
+        return match request.scope.iter().map(Need::of).find(|need| rules.enabled && need.met_by(&held).is_none()) {
+            Some(need) => Err(invalid("scope", format!("user {user:?} lacks {need}: grant it first")).into()),
+            None => Ok(row),
+        };
+    }
+    request.scope.iter().try_for_each(|grant| session.check(Need::of(grant)))?;
+    row.description.expires_ms = expires_ms.min(session.expires_ms.unwrap_or(u64::MAX));
+    if let Credential::Token { id, .. } = &session.caller.credential {
+        row.parent.clone_from(id);
+        if request.scope.is_empty() {
+            let parent = rules.tokens.get(id).ok_or_else(|| session.forbid("has a token that was revoked"))?;
+            row.description.scope.clone_from(&parent.description.scope);
+        }
+    }
+    Ok(row)
+}
+
+fn password_of(change: &mut Change) -> Option<&mut String> {
+    match change {
+        Change::AddUser(user) => Some(&mut user.password),
+        Change::SetPassword(change) => Some(&mut change.password),
+        _ => None,
+    }
+}
+
+fn list(grants: &[proto::Grant]) -> String {
+    grants.iter().take(16).map(|grant| Need::of(grant).to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// The text for the audit log of a change without its password.
+fn describe(change: &Change) -> String {
+    match change {
+        Change::Grant(change) => format!("grant role {:?} {}", change.role, list(&change.grants)),
+        Change::Revoke(change) => format!("revoke from role {:?} {}", change.role, list(&change.grants)),
+        Change::RevokeCertificate(row) => format!("revoke certificate {:x}", row.sha256),
+        other => format!("{other:?}"),
+    }
+}
+
+#[tonic::async_trait]
+impl proto::auth_server::Auth for AuthService {
+    async fn who_am_i(&self, request: Request<proto::WhoAmIRequest>) -> Result<Response<proto::WhoAmIReply>, Status> {
+        let caller = caller(&self.0.access, request.extensions());
+        let (session, (_, policy)) = (caller.session()?, self.0.access.policy());
+        let user = session.user().unwrap_or_default();
+        Ok(Response::new(proto::WhoAmIReply {
+            enabled: session.is_enforced(),
+            user: user.to_owned(),
+            method: caller.kind().to_owned(),
+            roles: policy.rules.users.get(user).map(|user| user.description.roles.clone()).unwrap_or_default(),
+            grants: session.grants().to_vec(),
+            expires_ms: session.expires_ms,
+        }))
+    }
+
+    async fn can_i(&self, request: Request<proto::CanIRequest>) -> Result<Response<proto::CanIReply>, Status> {
+        let (_, extensions, proto::CanIRequest { grant, user }) = request.into_parts();
+        let caller = caller(&self.0.access, &extensions);
+        let (session, grant) = (caller.session()?, [grant.unwrap_or_default()]);
+        if !user.is_empty() {
+            session.check(ADMIN)?;
+        }
+        check_grants(&grant).map_err(AuthError::from)?;
+        let allowed = match user.as_str() {
+            "" => Some(session.allows(Need::of(&grant[0]))),
+            user => session.allows_user(user, Need::of(&grant[0])),
+        };
+        let unknown = || AuthError::from(AdminError::NotFound { what: "such user".to_owned() });
+        Ok(Response::new(proto::CanIReply { allowed: allowed.ok_or_else(unknown)? }))
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<proto::CreateTokenRequest>,
+    ) -> Result<Response<proto::CreateTokenReply>, Status> {
+        Ok(Response::new(self.add_token(request).await?))
+    }
+
+    async fn describe(
+        &self,
+        _: Request<proto::DescribeAuthRequest>,
+    ) -> Result<Response<proto::AuthDescription>, Status> {
+        let (access, (map, policy)) = (&self.0.access, self.0.access.policy());
+        let (rules, now_ms) = (&policy.rules, access.now_ms());
+        let admin = proto::RoleDescription { name: ADMIN_ROLE.to_owned(), grants: vec![ADMIN.to_grant()] };
+        let tokens = rules.tokens.values().map(|token| token.description.clone());
+        let quotas = rules.quotas.iter().map(|(keyspace, bytes_max)| proto::KeyspaceQuota {
+            keyspace: keyspace.clone(),
+            bytes_max: *bytes_max,
+            bytes: map.keyspace(keyspace).map_or(0, |row| access.keyspace_bytes(row.id)),
+        });
+        let revoked = rules.revoked_certificates.iter();
+        Ok(Response::new(proto::AuthDescription {
+            enabled: rules.enabled,
+            users: rules.users.values().map(|user| user.description.clone()).collect(),
+            roles: [admin].into_iter().chain(rules.roles.values().cloned()).collect(),
+            tokens: tokens.filter(|token| token.expires_ms > now_ms).collect(),
+            keyspace_quotas: quotas.collect(),
+            revoked_certificates: revoked
+                .map(|(sha256, expires_ms)| proto::RevokedCertificate {
+                    sha256: sha256.clone(),
+                    expires_ms: *expires_ms,
+                })
+                .collect(),
+        }))
+    }
+
+    async fn change(
+        &self,
+        request: Request<proto::ChangeAuthRequest>,
+    ) -> Result<Response<proto::ChangeAuthReply>, Status> {
+        Ok(Response::new(self.change_rules(request).await?))
+    }
+}

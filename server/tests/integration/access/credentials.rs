@@ -1,0 +1,82 @@
+//! Tokens, passwords, and the changes that would lock everybody out.
+
+use super::*;
+use crate::cluster::calls::{get_from, refusal};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
+fn password(user: &str, password: &str) -> Who {
+    Who { certificate: None, header: Some(format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))) }
+}
+
+#[tokio::test]
+async fn token_cannot_buy_more_than_it_has() {
+    let secured = Secured::start(1, "").await;
+    secured.user("app", read_write(SHOP, "")).await;
+    let narrow = secured.admin.auth().create_token(Some("app"), HOUR, read_write(SHOP, "pub/")).await.unwrap();
+    let (auth, parent) = (secured.client(&narrow.secret).auth(), narrow.description);
+    assert!(auth.create_token(None, HOUR, read_write(SHOP, "")).await.is_err());
+    assert!(auth.set_password(&parent.user, Some("long enough")).await.is_err());
+
+    let child = auth.create_token(None, 100 * HOUR, Vec::new()).await.unwrap();
+    assert_eq!(child.description.expires_ms, parent.expires_ms);
+    let read = async |key| secured.call::<()>(&Who::token(&child.secret), "Kv/Get", get_from(SHOP, key)).await;
+    read("pub/1").await.unwrap();
+    assert_eq!(refusal(read(KEY).await).reason, "DENIED");
+    auth.revoke_token(&parent.id).await.unwrap();
+    assert_eq!(refusal(read("pub/1").await).reason, "UNAUTHENTICATED");
+}
+
+#[tokio::test]
+async fn wrong_passwords_are_bounded_and_do_not_lock_out_other_users() {
+    let secured = Secured::start(1, "").await;
+    let auth = secured.admin.auth();
+    assert!(auth.add_user("ann", &[], Some("short")).await.unwrap_err().to_string().contains("8 to 1024 bytes"));
+    for user in ["ann", "bob"] {
+        auth.add_user(user, &[], Some("correct horse")).await.unwrap();
+    }
+    let sign_in = async |who: Who| secured.call::<proto::WhoAmIReply>(&who, "Auth/WhoAmI", ()).await;
+    let attempts = (0..40).map(|_| sign_in(password("ann", "wrong horse")));
+    let reasons: Vec<_> = futures::future::join_all(attempts).await.into_iter().map(|it| refusal(it).reason).collect();
+    assert!(reasons.contains(&"UNAUTHENTICATED".into()) && reasons.contains(&"QUOTA_EXCEEDED".into()), "{reasons:?}");
+    assert_eq!(sign_in(password("bob", "correct horse")).await.unwrap().user, "bob");
+    assert_eq!(refusal(sign_in(password("eve", "")).await).reason, "UNAUTHENTICATED");
+
+    let security = Security::default().ca_pem(secured.ca.pem()).password("bob", "correct horse");
+    let bob = Client::new_secure(secured.cluster.endpoints(), options(), security).unwrap().auth();
+    assert!(bob.set_password("ann", Some("taken over")).await.is_err());
+    bob.set_password("bob", Some("battery staple")).await.unwrap();
+    assert!(bob.who_am_i().await.is_err(), "the old password ends on its open connection too");
+    sign_in(password("bob", "battery staple")).await.unwrap();
+}
+
+#[tokio::test]
+async fn last_administrator_stays_and_the_rules_survive_a_kill() {
+    let mut secured = Secured::start(1, "").await;
+    let auth = secured.admin.auth();
+    for refused in [auth.remove_user("root").await, auth.unassign_role("root", "admin").await] {
+        assert!(refused.unwrap_err().to_string().contains("without an administrator"));
+    }
+    secured.cluster.nodes[0].kill();
+    secured.cluster.nodes[0].start();
+    secured.cluster.nodes[0].ready().await;
+    let anonymous = async || secured.call::<()>(&Who::default(), "Kv/Get", get_from(SHOP, KEY)).await;
+    assert_eq!(refusal(anonymous().await).reason, "UNAUTHENTICATED");
+    auth.disable().await.unwrap();
+    anonymous().await.unwrap();
+    let enable = proto::ChangeAuthRequest { change: Some(proto::change_auth_request::Change::Enable(true)) };
+    let status = secured.call::<()>(&Who::default(), "Auth/Change", enable).await.unwrap_err();
+    assert!(status.message().contains("would lock its caller out"), "{status:?}");
+}
+
+#[cfg(feature = "rego")]
+#[tokio::test]
+async fn rego_policy_denies_further() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let policy = "package kvorum\ndeny if {\n input.user == \"app\"\n input.action == \"write\"\n}\n";
+    std::fs::write(file.path(), policy).unwrap();
+    let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
+    let shop = secured.client(&secured.user("app", read_write(SHOP, "app/")).await).keyspace(SHOP);
+    shop.get(KEY).await.unwrap();
+    assert!(shop.put(KEY, "x").await.unwrap_err().to_string().contains("auth.policy_file"));
+    assert!(shop.get("theirs").await.is_err(), "a policy allows nothing by itself");
+}

@@ -1,0 +1,291 @@
+//! Every method that reflection lists, against every kind of caller.
+
+use super::*;
+use crate::cluster::calls::{get_from, header_of, put_in, refusal};
+use kvorum_api::frame;
+use prost::Message;
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use tonic::Code;
+use tonic_reflection::pb::v1::{
+    ServerReflectionRequest, ServerReflectionResponse, server_reflection_request::MessageRequest,
+    server_reflection_response::MessageResponse,
+};
+
+/// What any user may call. The replies name only keyspaces that it has a grant on.
+const FOR_ANY_USER: [&str; 7] = [
+    "Kv/Handshake",
+    "Admin/ListKeyspaces",
+    "Admin/ListNodes",
+    "Admin/Capabilities",
+    "Keyspaces/ListOptions",
+    "Auth/WhoAmI",
+    "Auth/CanI",
+];
+
+const READS: [&str; 8] = [
+    "Kv/Get",
+    "Kv/Scan",
+    "KvStream/Exchange",
+    "Watch/Watch",
+    "ShardWatch/Follow",
+    "Query/Aggregate",
+    "Query/Filter",
+    "Query/Mirrors",
+];
+
+impl Secured {
+    async fn reflect(&self, request: MessageRequest) -> MessageResponse {
+        let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
+        let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+        let mut replies = self.open(0, &Who::default(), path, request.encode_to_vec().into()).await.unwrap();
+        ServerReflectionResponse::decode(replies.message().await.unwrap().unwrap()).unwrap().message_response.unwrap()
+    }
+
+    /// The methods of `kv.v1`, as `Service/Method`.
+    async fn methods(&self) -> Vec<String> {
+        let MessageResponse::ListServicesResponse(listed) = self.reflect(MessageRequest::ListServices("".into())).await
+        else {
+            panic!("no list of services")
+        };
+        let mut methods = Vec::new();
+        for service in listed.service.iter().filter(|service| !service.name.starts_with("grpc.")) {
+            let found = self.reflect(MessageRequest::FileContainingSymbol(service.name.clone())).await;
+            let MessageResponse::FileDescriptorResponse(files) = found else { panic!("no file of {}", service.name) };
+            let file = prost_types::FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap();
+            let name = service.name.strip_prefix("kv.v1.").unwrap();
+            let service = file.service.iter().find(|service| service.name() == name).unwrap();
+            methods.extend(service.method.iter().map(|method| format!("{name}/{}", method.name())));
+        }
+        methods
+    }
+
+    /// The first reply, undecoded.
+    async fn try_method(&self, who: &Who, method: &str, request: Vec<u8>) -> Result<Bytes, Status> {
+        let mut replies = self.open(0, who, &format!("/kv.v1.{method}"), request.into()).await?;
+        Ok(replies.message().await?.unwrap_or_default())
+    }
+
+    async fn is_denied(&self, who: &Who, method: &str, request: Vec<u8>) -> bool {
+        match self.try_method(who, method, request).await {
+            // Streams of many requests deny each in a reply.
+            Ok(reply) => contains(&reply, "DENIED") && !contains(&reply, MARKER),
+            Err(status) => status.code() == Code::PermissionDenied && !status.message().contains(MARKER),
+        }
+    }
+}
+
+pub(super) fn scan(start: &'static str, end: &'static str) -> proto::ScanRequest {
+    proto::ScanRequest { header: header_of(SHOP), start: start.into(), end: end.into(), ..Default::default() }
+}
+
+pub(super) fn exchange(body: frame::Body) -> Vec<u8> {
+    let calls = vec![frame::Call { id: 1, deadline_ms: 0, epoch: 0, ack: None, body }];
+    let request = frame::Request { keyspace: SHOP.to_owned(), calls, ..Default::default() };
+    proto::StreamFrame { body: request.encode() }.encode_to_vec()
+}
+
+/// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
+fn request(method: &str) -> Vec<u8> {
+    let (header, key, keyspace) = (header_of(SHOP), Bytes::from(KEY), SHOP.to_owned());
+    let delete = proto::Delete { key: key.clone(), ..Default::default() };
+    match method {
+        "Kv/Get" => get_from(SHOP, KEY).encode_to_vec(),
+        "Kv/Put" => put_in(SHOP, KEY, "changed").encode_to_vec(),
+        "Kv/Delete" => proto::DeleteRequest { header, request_id: None, delete: Some(delete) }.encode_to_vec(),
+        "Kv/Increment" => {
+            let increment = Some(proto::Increment { key, delta: 1, return_previous: true });
+            proto::IncrementRequest { header, request_id: None, increment }.encode_to_vec()
+        }
+        "Kv/Batch" => {
+            let allowed = proto::operation::Kind::Put(proto::Put { key: "app0/x".into(), ..Default::default() });
+            let operations = [allowed, proto::operation::Kind::Delete(delete)];
+            let operations = operations.map(|kind| proto::Operation { kind: Some(kind) }).into();
+            proto::BatchRequest { header, request_id: None, operations }.encode_to_vec()
+        }
+        "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
+        "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
+        "Watch/Watch" => proto::WatchRequest { keyspace, key, initial: true, ..Default::default() }.encode_to_vec(),
+        "ShardWatch/Follow" => {
+            let subscribe = proto::ShardSubscribe { keyspace, key, shard: 2, initial: true, ..Default::default() };
+            proto::FollowRequest { id: 1, kind: Some(proto::follow_request::Kind::Subscribe(subscribe)) }
+                .encode_to_vec()
+        }
+        "Query/Aggregate" => {
+            proto::AggregateRequest { header, aggregates: "count()".into(), ..Default::default() }.encode_to_vec()
+        }
+        "Query/Filter" => {
+            proto::FilterRequest { scan: Some(scan("app/", "app0")), ..Default::default() }.encode_to_vec()
+        }
+        "Auth/CanI" => {
+            proto::CanIRequest { grant: Some(grant(Action::Read, "x", "")), user: "".into() }.encode_to_vec()
+        }
+        "Auth/CreateToken" => {
+            proto::CreateTokenRequest { user: "root".into(), ttl_ms: 9_999, scope: vec![] }.encode_to_vec()
+        }
+        "Auth/Change" => {
+            proto::ChangeAuthRequest { change: Some(proto::change_auth_request::Change::Disable(true)) }.encode_to_vec()
+        }
+        // Their first field is the keyspace's name.
+        "Query/Mirrors"
+        | "Keyspaces/Create"
+        | "Keyspaces/Alter"
+        | "Admin/CreateKeyspace"
+        | "Admin/AlterKeyspace"
+        | "Admin/DropKeyspace" => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),
+        _ => Vec::new(),
+    }
+}
+
+#[tokio::test]
+async fn no_method_lets_a_caller_without_a_valid_credential_through() {
+    let secured = Secured::start(1, "").await;
+    let auth = secured.admin.auth();
+    let expired = auth.create_token(None, Duration::from_millis(1), Vec::new()).await.unwrap().secret;
+    let revoked = auth.create_token(None, HOUR, Vec::new()).await.unwrap();
+    auth.revoke_token(&revoked.description.id).await.unwrap();
+    let valid = auth.create_token(None, HOUR, Vec::new()).await.unwrap().secret;
+    let revoked_certificate = secured.ca.issue("root", &[]);
+    let der = CertificateDer::from_pem_slice(revoked_certificate.0.as_bytes()).unwrap();
+    auth.revoke_certificate(<sha2::Sha256 as sha2::Digest>::digest(der).into(), u64::MAX).await.unwrap();
+    let other_key = kvorum_server::cluster_key::ClusterKey::new([9; 32]);
+    let unauthenticated = [
+        ("anonymous", Who::default()),
+        ("expired token", Who::token(&expired)),
+        ("revoked token", Who::token(&revoked.secret)),
+        ("wrong secret", Who::token(&format!("{}x", &valid[..valid.len() - 1]))),
+        ("other cluster's key", Who::token(&kvorum_server::access::token::admin_token(&other_key, u64::MAX / 2))),
+        ("revoked certificate", Who::certificate(revoked_certificate)),
+        ("certificate of no user", Who::certificate(secured.ca.issue("stranger", &[]))),
+    ];
+    let no_connection = [
+        ("wrong CA", Who::certificate(TestCa::new().issue("root", &[]))),
+        ("expired certificate", Who::certificate(secured.ca.issue_expired("root"))),
+    ];
+    let methods = secured.methods().await;
+    assert!(methods.len() > 40, "{methods:?}");
+    for method in &methods {
+        for (name, who) in &unauthenticated {
+            let status = secured.try_method(who, method, request(method)).await.expect_err(method);
+            assert_eq!(status.code(), Code::Unauthenticated, "{method} as {name}: {status:?}");
+        }
+        for (name, who) in &no_connection {
+            assert!(secured.try_method(who, method, request(method)).await.is_err(), "{method} as {name}");
+        }
+    }
+    assert_eq!(secured.client(&valid).keyspace(SHOP).get(KEY).await.unwrap().entry.unwrap().value, MARKER);
+}
+
+#[tokio::test]
+async fn no_method_lets_a_user_past_its_grants() {
+    let secured = Secured::start(1, "").await;
+    let narrowed = secured.admin.auth().create_token(None, HOUR, read_write(SHOP, "app0")).await.unwrap().secret;
+    let callers = [
+        ("wrong keyspace", secured.user("other", vec![grant(Action::Admin, "default", "")]).await),
+        ("neighbouring prefix", secured.user("next", read_write(SHOP, "app0")).await),
+        ("longer prefix", secured.user("longer", read_write(SHOP, "app/secret/")).await),
+        ("narrowed token", narrowed),
+        ("read-only", secured.user("reader", vec![grant(Action::Read, SHOP, "")]).await),
+    ];
+    for method in &secured.methods().await {
+        for (name, token) in &callers {
+            let (who, is_read) = (Who::token(token), READS.contains(&method.as_str()));
+            if FOR_ANY_USER.contains(&method.as_str()) {
+                let reply = secured.try_method(&who, method, request(method)).await.expect(method);
+                assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");
+            } else if *name == "read-only" && is_read {
+                let reply = secured.try_method(&who, method, request(method)).await.expect(method);
+                assert!(!contains(&reply, "DENIED"), "{method} as {name}");
+            } else {
+                assert!(secured.is_denied(&who, method, request(method)).await, "{method} as {name}");
+            }
+        }
+    }
+    let shop = secured.admin.keyspace(SHOP);
+    assert_eq!(shop.get(KEY).await.unwrap().entry.unwrap().value, MARKER);
+    assert!(shop.get("app0/x").await.unwrap().entry.is_none(), "a denied batch changes nothing");
+
+    let who = Who::token(&callers[1].1);
+    let mut messages = Vec::new();
+    for (keyspace, key) in [(SHOP, KEY), (SHOP, "app/absent"), ("none", KEY)] {
+        let status = secured.call::<()>(&who, "Kv/Get", get_from(keyspace, key)).await.unwrap_err();
+        messages.push((status.code(), status.message().replace(key, "KEY").replace(keyspace, "KEYSPACE")));
+    }
+    assert!(messages.iter().all(|message| *message == messages[0]), "{messages:?}");
+}
+
+#[tokio::test]
+async fn ranges_are_judged_whole_and_positions_name_no_other_key() {
+    let secured = Secured::start(1, "").await;
+    let token = secured.user("app", [read_write(SHOP, "app/"), read_write("hashed", "app/")].concat()).await;
+    let who = Who::token(&token);
+    assert!(contains(
+        &secured.try_method(&who, "Kv/Scan", scan("app/", "app0").encode_to_vec()).await.unwrap(),
+        MARKER
+    ));
+    for (start, end) in [("", ""), ("app/", ""), ("app", "app0"), ("app/", "app0\0"), ("", "app/z")] {
+        assert!(secured.is_denied(&who, "Kv/Scan", scan(start, end).encode_to_vec()).await, "{start}..{end}");
+        let filter = proto::FilterRequest { scan: Some(scan(start, end)), ..Default::default() };
+        assert!(secured.is_denied(&who, "Query/Filter", filter.encode_to_vec()).await, "{start}..{end}");
+    }
+    assert!(secured.is_denied(&who, "Query/Aggregate", request("Query/Aggregate")).await);
+
+    // A snapshot of a hash-sharded keyspace reads the rows of other prefixes too.
+    secured.create_keyspace("hashed", crate::cluster::calls::hash(1)).await;
+    for number in 0..50 {
+        secured.admin.keyspace("hashed").put(format!("theirs/{number}"), "x").await.unwrap();
+    }
+    let subscribe = proto::ShardSubscribe {
+        keyspace: "hashed".into(),
+        shard: 3,
+        key: "app/".into(),
+        prefix: true,
+        initial: true,
+        ..Default::default()
+    };
+    let follow = proto::FollowRequest { id: 1, kind: Some(proto::follow_request::Kind::Subscribe(subscribe)) };
+    let mut updates = secured.open(0, &who, "/kv.v1.ShardWatch/Follow", follow.encode_to_vec().into()).await.unwrap();
+    loop {
+        let update = updates.message().await.unwrap().unwrap();
+        assert!(!contains(&update, "theirs"));
+        if proto::ShardUpdate::decode(update).unwrap().position.unwrap().snapshot_after.is_none() {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn writer_learns_no_value_from_previous_conditions_or_replays() {
+    let secured = Secured::start(3, "").await;
+    let writer = Who::token(&secured.user("writer", vec![grant(Action::Write, SHOP, "")]).await);
+    let owner = Who::token(&secured.user("owner", read_write(SHOP, "")).await);
+    let put = proto::Put { key: KEY.into(), value: MARKER.into(), ..Default::default() };
+    let absent = proto::Condition { kind: Some(proto::condition::Kind::Absent(Default::default())) };
+    let with_previous = proto::Put { return_previous: true, ..put.clone() };
+    for put in [with_previous.clone(), proto::Put { condition: Some(absent), ..put.clone() }] {
+        let request = proto::PutRequest { header: header_of(SHOP), request_id: None, put: Some(put) };
+        assert_eq!(refusal(secured.call::<()>(&writer, "Kv/Put", request).await).reason, "DENIED");
+    }
+    let operation = frame::Operation::Increment { key: KEY.into(), delta: 0, return_previous: false };
+    let increment = exchange(frame::Body::Single { request: None, operation });
+    assert!(secured.is_denied(&writer, "KvStream/Exchange", increment).await);
+
+    let hello: proto::HandshakeReply = secured.call(&owner, "Kv/Handshake", ()).await.unwrap();
+    let id =
+        proto::RequestId { client: vec![7; 16].into(), sequence: 1, first_sent: hello.stamp, lowest_unanswered: 1 };
+    let send = async |node, who: &Who, put: &proto::Put| -> proto::WriteReply {
+        let request =
+            proto::PutRequest { header: header_of(SHOP), request_id: Some(id.clone()), put: Some(put.clone()) };
+        secured.call_on(node, who, "Kv/Put", request).await.unwrap()
+    };
+    // Two of the three nodes forward it.
+    for node in 0..3 {
+        let reply = send(node, &owner, &with_previous).await;
+        assert_eq!(reply.repeated_request, node > 0);
+        assert_eq!(reply.results[0].previous.as_ref().unwrap().value, MARKER);
+    }
+    secured.admin.auth().revoke("owner", vec![grant(Action::Read, SHOP, "")]).await.unwrap();
+    for who in [&writer, &owner] {
+        let reply = send(0, who, &put).await;
+        assert!(!reply.repeated_request && !contains(&reply.encode_to_vec(), MARKER), "{reply:?}");
+    }
+}
