@@ -29,6 +29,7 @@ use anyhow::{Result, bail};
 use case::{CaseResult, CaseSpec, preload};
 use clap::{Args, Parser, Subcommand};
 use drivers::{Driver, Target};
+use kvorum_client::Security;
 use load::{Arrivals, Load, check_rate};
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
@@ -112,6 +113,18 @@ struct RunArguments {
     /// Process ids of the servers, to measure their CPU time.
     #[arg(long, value_delimiter = ',')]
     server_pids: Vec<u32>,
+    /// Connect with TLS, and trust the CAs in this PEM file (Kvorum only).
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Sign in with this PEM client certificate.
+    #[arg(long, value_name = "FILE", requires_all = ["cacert", "key_file"])]
+    cert: Option<PathBuf>,
+    /// The private key of --cert.
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key_file: Option<PathBuf>,
+    /// Sign in with this token (Kvorum only).
+    #[arg(long, env = "KVLOAD_TOKEN", hide_env_values = true)]
+    token: Option<String>,
 }
 
 fn main() -> ExitCode {
@@ -183,6 +196,20 @@ async fn run_one(arguments: RunArguments) -> Result<()> {
 }
 
 impl RunArguments {
+    fn security(&self) -> Result<Security> {
+        if self.driver.system() != targets::System::Kvorum && (self.cacert.is_some() || self.token.is_some()) {
+            bail!("--cacert and --token are for Kvorum's drivers: leave them out for {}", self.driver.name());
+        }
+        let mut security = self.token.iter().fold(Security::default(), Security::token);
+        if let Some(path) = &self.cacert {
+            security = security.ca_file(path)?;
+        }
+        if let Some((certificate, key)) = self.cert.as_ref().zip(self.key_file.as_ref()) {
+            security = security.identity_files(certificate, key)?;
+        }
+        Ok(security)
+    }
+
     fn case_spec(&self) -> Result<(CaseSpec, Target)> {
         if !(0.1..=3_600.0).contains(&self.seconds) || !(0.0..=600.0).contains(&self.warm_up) {
             bail!("--seconds is {} and --warm-up {}: 0.1 to 3,600 and 0 to 600", self.seconds, self.warm_up);
@@ -214,6 +241,7 @@ impl RunArguments {
             endpoints: self.endpoints.clone(),
             keyspace: self.keyspace.clone(),
             server_pids: self.server_pids.clone(),
+            security: self.security()?,
             metrics: Vec::new(),
         };
         let (warm_up, measured) = (Duration::from_secs_f64(self.warm_up), Duration::from_secs_f64(self.seconds));

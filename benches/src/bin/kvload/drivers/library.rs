@@ -26,7 +26,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     // One process simulates many clients, whose combined puts may exceed the default in-flight limit.
     let mut options = Options::default();
     options.in_flight_operations_max = options.in_flight_operations_max.max(clients * workload.batch);
-    let client = Client::connect(target.endpoints.clone(), options).await?;
+    let client = Client::connect_secure(target.endpoints.clone(), options, target.security.clone()).await?;
     let keyspace = client.keyspace(&target.keyspace).with_timeout(REQUEST_TIMEOUT);
     let values = Values::of(workload.value_bytes);
     let caller = |_| {

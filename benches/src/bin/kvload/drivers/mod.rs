@@ -29,6 +29,7 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
+use kvorum_client::Security;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
@@ -132,6 +133,8 @@ pub struct Target {
     pub endpoints: Vec<String>,
     /// Keyspace, for Kvorum.
     pub keyspace: String,
+    /// TLS and credentials, for Kvorum.
+    pub security: Security,
     /// The server processes whose CPU time is measured.
     pub server_pids: Vec<u32>,
     /// The servers' metrics addresses; empty if they have none.
@@ -254,12 +257,15 @@ pub fn error_reason(sentence: &str) -> String {
 }
 
 pub async fn channel(address: &str) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    endpoint(address)?.connect().await.with_context(|| format!("cannot connect to {address}"))
+}
+
+fn endpoint(address: &str) -> Result<Endpoint> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("{address:?} is not host:port"))?
         .tcp_nodelay(true)
         .timeout(REQUEST_TIMEOUT)
-        .connect_timeout(Duration::from_secs(5));
-    endpoint.connect().await.with_context(|| format!("cannot connect to {address}"))
+        .connect_timeout(Duration::from_secs(5)))
 }
 
 #[cfg(test)]

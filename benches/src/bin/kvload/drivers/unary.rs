@@ -3,14 +3,15 @@
 //! **Invariant.** Every CP write carries a request id, as the library's do, so the benchmark measures writes that are
 //! safe to retry.
 
-use super::{CONNECTIONS_MAX, Target, Values, channel, error_reason, key};
+use super::{CONNECTIONS_MAX, Target, Values, endpoint, error_reason, key};
 use crate::{
     drivers::Driver,
     workload::{Level, Workload},
 };
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding, proto};
+use kvorum_client::bench::{Channel, channel};
 use proto::kv_client::KvClient;
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,6 @@ use std::{
         atomic::{AtomicU64, Ordering},
     },
 };
-use tonic::transport::Channel;
 
 /// One client.
 pub struct Unary {
@@ -65,22 +65,24 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
 async fn map(target: &Target) -> Result<RoutingTable> {
     let mut last = None;
     for address in &target.endpoints {
-        let reply = match channel(address).await {
-            Ok(channel) => {
-                let request = proto::HandshakeRequest { stamp: 0, keyspaces: vec![target.keyspace.clone()] };
-                KvClient::new(channel).handshake(request).await.map_err(anyhow::Error::from)
-            }
-            Err(error) => Err(error),
-        };
-        match reply {
-            Ok(reply) => return routing_table_from(&target.keyspace, reply.into_inner()).await,
+        match connect(target, address).await {
+            Ok((_, reply)) => return routing_table_from(target, reply).await,
             Err(error) => last = Some(error),
         }
     }
     Err(last.context("no endpoint was given")?)
 }
 
-async fn routing_table_from(keyspace: &str, reply: proto::HandshakeReply) -> Result<RoutingTable> {
+async fn connect(target: &Target, address: &str) -> Result<(KvClient<Channel>, proto::HandshakeReply)> {
+    let mut kv = KvClient::new(channel(address, endpoint(address)?, &target.security)?);
+    let request = proto::HandshakeRequest { stamp: 0, keyspaces: vec![target.keyspace.clone()] };
+    let reply =
+        kv.handshake(request).await.map_err(|status| anyhow!("cannot connect to {address}: {}", status.message()))?;
+    Ok((kv, reply.into_inner()))
+}
+
+async fn routing_table_from(target: &Target, reply: proto::HandshakeReply) -> Result<RoutingTable> {
+    let keyspace = target.keyspace.as_str();
     let found = reply.keyspaces.iter().find(|found| found.name == keyspace);
     let found = found.with_context(|| format!("there is no keyspace {keyspace:?}: create it first"))?;
     let mut connections: BTreeMap<String, KvClient<Channel>> = BTreeMap::new();
@@ -91,7 +93,7 @@ async fn routing_table_from(keyspace: &str, reply: proto::HandshakeReply) -> Res
         let any = || shard.replicas.get(next_id() as usize % shard.replicas.len().max(1));
         let leader = leader.or_else(any).context("a shard has no replica")?;
         if !connections.contains_key(&leader.address) {
-            connections.insert(leader.address.clone(), KvClient::new(channel(&leader.address).await?));
+            connections.insert(leader.address.clone(), connect(target, &leader.address).await?.0);
         }
         let range = PlacementRange { start: shard.start.clone(), end: shard.end.clone() };
         shards.push((range, connections[&leader.address].clone()));

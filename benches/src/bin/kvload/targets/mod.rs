@@ -176,6 +176,7 @@ impl Cluster {
     pub fn target(&self, driver: Driver) -> Target {
         let keyspace = if matches!(driver, Driver::ApUnary | Driver::ApStream) { "load-ap" } else { "load" };
         Target {
+            security: kvorum_client::Security::default(),
             driver,
             endpoints: self.endpoints.clone(),
             keyspace: keyspace.to_owned(),
