@@ -31,10 +31,11 @@ use tokio::{
 };
 
 const QUEUE_MAX: usize = 16_384;
-const BATCH_MAX: usize = 1_024;
-/// Longer texts are cut, so that a line fits `TAIL_BYTES`.
+const BATCH_MAX: usize = 256;
 const TEXT_CHARS_MAX: usize = 1_024;
-const TAIL_BYTES: u64 = 256 << 10;
+const UNSYNCED_BYTES_MAX: usize = 256 << 10;
+/// What a power loss can damage: the unsynced bytes and one batch of the longest lines.
+const TAIL_BYTES: u64 = 4 << 20;
 /// Denials are limited to 100 a second after a burst, so that a flood cannot push the history out of the files.
 const DENIAL_INTERVAL: Duration = Duration::from_millis(10);
 const DENIAL_BURST: Duration = Duration::from_secs(20);
@@ -145,6 +146,7 @@ struct Writer {
     head: Head,
     /// The bytes of whole lines in the current file.
     length: u64,
+    unsynced_bytes: usize,
     file: Option<File>,
 }
 
@@ -158,9 +160,11 @@ fn last_line(path: &Path) -> io::Result<Option<(u64, Head)>> {
     let start = length.saturating_sub(TAIL_BYTES);
     let mut tail = vec![0; (length - start) as usize];
     file.read_exact_at(&mut tail, start)?;
+    // A sector that was lost reads as zeros. Nothing after it was synced.
+    tail.truncate(tail.iter().position(|byte| *byte == 0).unwrap_or(tail.len()));
     let foreign = || io::Error::other("its last line is not an audit record");
     let Some(end) = tail.iter().rposition(|byte| *byte == b'\n') else {
-        let is_torn = start == 0 && tail.iter().zip(b"{\"seq\":").all(|(byte, first)| byte == first || *byte == 0);
+        let is_torn = start == 0 && tail.iter().zip(b"{\"seq\":").all(|(byte, first)| byte == first);
         return if is_torn { Ok(None) } else { Err(foreign()) };
     };
     let line = tail[..end].rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -177,7 +181,7 @@ impl Writer {
             Some(found) => found,
             None => (0, last_line(&rotated(&path, 1))?.map_or(Head { seq: 0, hash: "0".repeat(64) }, |(_, head)| head)),
         };
-        Ok(Writer { path, config, node, head, length, file: None })
+        Ok(Writer { path, config, node, head, length, unsynced_bytes: UNSYNCED_BYTES_MAX, file: None })
     }
 
     /// Opens the current file, and removes a torn line from its end.
@@ -240,9 +244,13 @@ impl Writer {
             fs::rename(&self.path, rotated(&self.path, 1))?;
             (self.file, self.length) = (None, 0);
         }
-        let file = self.open()?;
-        file.write_all(lines)?;
-        if must_sync { file.sync_data() } else { Ok(()) }
+        self.open()?.write_all(lines)?;
+        self.unsynced_bytes += lines.len();
+        if must_sync || self.unsynced_bytes > UNSYNCED_BYTES_MAX {
+            self.open()?.sync_data()?;
+            self.unsynced_bytes = 0;
+        }
+        Ok(())
     }
 }
 
@@ -258,11 +266,11 @@ mod tests {
         for _ in 0..9 {
             let mut writer = Writer::resume(path.clone(), config.clone(), NodeId(1)).unwrap();
             writer.write_batch(&[(5, Event { detail: "a\nb".into(), ..Event::default() }, None)], &AtomicU64::new(0));
-            writer.open().unwrap().write_all(b"{\"seq\":99,").unwrap();
+            writer.open().unwrap().write_all(b"{\"seq\":9\0\0}\n").unwrap();
         }
         assert!(!rotated(&path, 3).exists());
         let text = [rotated(&path, 2), rotated(&path, 1), path].map(|path| fs::read_to_string(path).unwrap()).concat();
-        let lines = text.strip_suffix("{\"seq\":99,").unwrap().lines();
+        let lines = text.strip_suffix("{\"seq\":9\0\0}\n").unwrap().lines();
         let lines: Vec<serde_json::Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!((lines.len(), &lines[4]["seq"]), (5, &9.into()));
         assert!(lines.windows(2).all(|pair| pair[1]["prev"] == pair[0]["hash"]));

@@ -243,7 +243,7 @@ pub const FIELDS: &[Field] = &[
         "the DNS name or SPIFFE id that makes a certificate of `peer_ca_file` a node's; a SPIFFE id may end in `/*`"),
     field("auth", "allow_anonymous", Kind::Flag, Some("false"),
         "until `kvctl auth enable`, serve callers without credentials on a TLS port beyond loopback too"),
-    field("auth", "stale_max", Kind::Duration, Some("1m"),
+    field("auth", "stale_max", Kind::Duration, Some("5m"),
         "how long a node that cannot reach the metadata goes on trusting its copy of the users and roles; `0s`: for \
          ever"),
     field("auth", "policy_file", Kind::Text, Some(""),
