@@ -43,6 +43,7 @@ pub enum Credential {
 pub struct Caller {
     pub(super) access: Arc<Access>,
     pub credential: Credential,
+    connection: u64,
     remote: Option<SocketAddr>,
     /// The name of the call, such as `Kv/Put`.
     pub(super) call: &'static str,
@@ -58,13 +59,13 @@ impl Caller {
     /// A caller without credentials.
     #[must_use]
     pub fn anonymous(access: Arc<Access>, call: &'static str) -> Self {
-        Caller { access, credential: Credential::Anonymous, remote: None, call, held: Mutex::default() }
+        Caller { access, credential: Credential::Anonymous, connection: 0, remote: None, call, held: Mutex::default() }
     }
 
     /// The caller on a connection. `forwarded_for` counts only if that is a node's.
     #[must_use]
     pub fn on(mut self, connection: &ClientConnection, forwarded_for: impl FnOnce() -> Option<Arc<str>>) -> Self {
-        self.remote = connection.remote;
+        (self.connection, self.remote) = (connection.id, connection.remote);
         self.credential = match &connection.identity {
             TlsIdentity::None => Credential::Anonymous,
             TlsIdentity::Node(_) => Credential::Node(forwarded_for()),
@@ -98,7 +99,8 @@ impl Caller {
         let (user, password) = decoded.split_once(':').unwrap_or_default();
         let (_, policy) = self.access.policy();
         let hash = policy.rules.users.get(user).map(|user| user.password_hash.clone()).unwrap_or_default();
-        let denial = match self.access.passwords.verify(self.remote, &hash, password.as_bytes()).await {
+        let source = (self.connection, self.remote.map(|remote| remote.ip()));
+        let denial = match self.access.passwords.verify(source, &hash, password.as_bytes()).await {
             Ok(true) => return Ok(Credential::Password { user: user.to_owned(), hash }),
             Ok(false) if self.access.is_stale() => return Err(Denial::Stale),
             Ok(false) => unauthenticated("wrong user name or password: check both, or have an administrator set it"),
@@ -188,7 +190,7 @@ impl Caller {
             let is_timed = match self.session() {
                 Ok(session) => {
                     let held = self.held.lock().0.clone();
-                    if let Err(denial) = held.iter().try_for_each(|grant| session.check(Need::of(grant))) {
+                    if let Err(denial) = held.iter().try_for_each(|grant| session.check_grants(Need::of(grant))) {
                         return denial;
                     }
                     session.principal.name.is_some()
@@ -250,7 +252,7 @@ impl Caller {
         if signed_in.len() >= SIGN_INS_MAX {
             signed_in.clear();
         }
-        if signed_in.insert((self.remote, id)) {
+        if signed_in.insert((self.connection, id)) {
             drop(signed_in);
             self.access.audit.record(self.event("sign_in", &"first call on this connection"));
         }

@@ -7,11 +7,14 @@ use super::{
     rows::{Rules, Token, User},
 };
 use crate::config::KEYSPACE_NAME_BYTES_MAX;
+use bytes::Bytes;
 use kvorum_api::{
     AdminError,
     limits::KEY_BYTES_MAX,
     proto::{Action, Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
+use prost::Message as _;
+use std::collections::BTreeMap;
 
 /// The built-in role with the admin grant on the cluster.
 pub const ADMIN_ROLE: &str = "admin";
@@ -25,6 +28,9 @@ const ROWS_MAX: usize = 10_000;
 const TOKENS_PER_USER_MAX: usize = 256;
 /// Of a role or a token, and the roles of a user.
 const LIST_MAX: usize = 64;
+const SCOPE_BYTES_MAX: usize = 2 << 10;
+/// Of all rows together; half of what a joining node accepts as a map.
+const RULES_BYTES_MAX: usize = 32 << 20;
 /// Expired rows that one change removes.
 const PURGE_MAX: usize = 128;
 
@@ -78,6 +84,17 @@ pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
     })
 }
 
+/// Refuses edits that make the rows grow beyond their total size.
+///
+/// # Errors
+/// They do.
+pub fn check_size(rows: &BTreeMap<u128, Bytes>, edits: &[(u128, Option<Bytes>)]) -> Result<(), AdminError> {
+    let added: usize = edits.iter().filter_map(|(_, value)| value.as_ref()).map(Bytes::len).sum();
+    let removed: usize = edits.iter().filter_map(|(id, _)| rows.get(id)).map(Bytes::len).sum();
+    let total = rows.values().map(Bytes::len).sum::<usize>() + added - removed;
+    if added > removed { check_count("bytes of users, roles and tokens", total, RULES_BYTES_MAX) } else { Ok(()) }
+}
+
 impl Rules {
     /// The grants of a user's roles; none for an unknown user.
     #[must_use]
@@ -111,7 +128,9 @@ impl Rules {
             Change::AddUser(user) => self.add_user(&user.name, &user.roles, user.password)?,
             Change::RemoveUser(name) => {
                 self.users.remove(&name).ok_or_else(|| not_found("user", &name))?;
-                self.tokens.retain(|_, token| token.description.user != name);
+                let own =
+                    self.tokens.extract_if(.., |_, token| token.description.user == name).map(|(id, _)| id).collect();
+                self.revoke_descendants(own);
             }
             Change::SetPassword(change) => self.set_password(&change.user, change.password)?,
             Change::AssignRole(change) => self.assign(&change.user, &change.role)?,
@@ -173,6 +192,11 @@ impl Rules {
         let user = token.description.user.clone();
         self.user(&user)?;
         check_grants(&token.description.scope)?;
+        check_count(
+            "bytes in a token's scope",
+            token.description.scope.iter().map(Grant::encoded_len).sum(),
+            SCOPE_BYTES_MAX,
+        )?;
         self.tokens.insert(token.description.id.clone(), token);
         let of_user = self.tokens.values().filter(|token| token.description.user == user).count();
         check_count("tokens of one user", of_user, TOKENS_PER_USER_MAX)?;
@@ -257,10 +281,13 @@ impl Rules {
         self.tokens
             .remove(id)
             .ok_or_else(|| not_found("token with the id", &id.chars().take(16).collect::<String>()))?;
-        let mut parents = vec![id.to_owned()];
+        self.revoke_descendants(vec![id.to_owned()]);
+        Ok(())
+    }
+
+    fn revoke_descendants(&mut self, mut parents: Vec<String>) {
         while let Some(parent) = parents.pop() {
             parents.extend(self.tokens.extract_if(.., |_, token| token.parent == parent).map(|(id, _)| id));
         }
-        Ok(())
     }
 }

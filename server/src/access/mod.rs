@@ -39,7 +39,6 @@ use rego::Rego;
 use rows::Rules;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -85,7 +84,7 @@ pub struct Access {
     rego: Option<Rego>,
     audit: AuditLog,
     /// The connections and principals whose sign-in was recorded.
-    signed_in: Mutex<BTreeSet<(Option<SocketAddr>, u128)>>,
+    signed_in: Mutex<BTreeSet<(u64, u128)>>,
     /// Whether the audit log is written while access control is off.
     always_audits: bool,
     audits_data: bool,

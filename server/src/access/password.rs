@@ -14,7 +14,7 @@ use kvorum_api::AdminError;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -37,7 +37,7 @@ type Attempts = Arc<tokio::sync::Mutex<RateLimiter>>;
 pub struct Passwords {
     hashing: Arc<Semaphore>,
     /// Connections with the digest of the stored hash and password that matched.
-    verified: Mutex<BTreeSet<(Option<SocketAddr>, u128)>>,
+    verified: Mutex<BTreeSet<(u64, u128)>>,
     /// By host and stored hash. Users that do not exist share the empty hash.
     attempts: Mutex<BTreeMap<(Option<IpAddr>, String), Attempts>>,
 }
@@ -71,8 +71,13 @@ impl Passwords {
     }
 
     /// Whether `password` matches `hash`, which is empty if there is no such user or password.
-    pub(super) async fn verify(&self, remote: Option<SocketAddr>, hash: &str, password: &[u8]) -> Result<bool, Denial> {
-        let entry = (remote, digest_id(&[hash.as_bytes(), &[0], password]));
+    pub(super) async fn verify(
+        &self,
+        (connection, host): (u64, Option<IpAddr>),
+        hash: &str,
+        password: &[u8],
+    ) -> Result<bool, Denial> {
+        let entry = (connection, digest_id(&[hash.as_bytes(), &[0], password]));
         if self.verified.lock().contains(&entry) {
             return Ok(true);
         }
@@ -81,7 +86,7 @@ impl Passwords {
             if all.len() >= ENTRIES_MAX {
                 all.clear();
             }
-            all.entry((remote.map(|remote| remote.ip()), hash.to_owned())).or_default().clone()
+            all.entry((host, hash.to_owned())).or_default().clone()
         };
         let mut attempts = timeout(WAIT_MAX, attempts.lock()).await.map_err(|_| throttled(FAILURE_INTERVAL))?;
         if self.verified.lock().contains(&entry) {

@@ -8,15 +8,22 @@ use crate::config::Config;
 use parking_lot::Mutex;
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::Instant,
+};
 
 /// A user may send this much of its rate at once.
 const BURST: Duration = Duration::from_secs(1);
+
+/// One change a second, after ten at once.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
+const CHANGE_BURST: Duration = Duration::from_secs(10);
 
 /// A limit of the node that users share.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +41,9 @@ const RESOURCES: usize = 5;
 #[derive(Debug, Default)]
 pub struct Usage {
     rate: Mutex<RateLimiter>,
+    changes: Mutex<RateLimiter>,
+    /// Its watches that may send their initial rows at a time.
+    snapshots: OnceLock<Semaphore>,
     held: [AtomicU64; RESOURCES],
 }
 
@@ -60,6 +70,13 @@ impl RateLimiter {
 }
 
 impl Usage {
+    pub(super) fn count_change(&self) -> Result<(), Denial> {
+        self.changes.lock().take(CHANGE_INTERVAL, CHANGE_BURST).map_err(|retry_after| {
+            let why = "only an administrator of the cluster may make more than one change a second: wait a second";
+            Denial::Quota { why: why.to_owned(), limit: "changes_per_second", max: 1, retry_after }
+        })
+    }
+
     pub(super) fn count_request(&self, per_second: u64) -> Result<(), Denial> {
         let interval = Duration::from_nanos(1_000_000_000 / per_second);
         self.rate.lock().take(interval, BURST).map_err(|wait| {
@@ -112,6 +129,14 @@ impl Shares {
             }
         }
         Ok(share)
+    }
+}
+
+impl Share {
+    /// Waits until the user holds less than a quarter of the node's snapshots for watches.
+    pub async fn snapshot(&self) -> Option<SemaphorePermit<'_>> {
+        let (_, scans_max) = self.shares.limits[Resource::Scans as usize];
+        self.usage.snapshots.get_or_init(|| Semaphore::new(scans_max.div_ceil(4) as usize)).acquire().await.ok()
     }
 }
 

@@ -85,13 +85,27 @@ impl Session<'_> {
     /// # Errors
     /// `Forbidden`, naming the missing grant.
     pub fn check(&self, need: Need<'_>) -> Result<(), Denial> {
-        if need.met_by(self.grants()).is_none() {
-            return Err(self.forbid(&format!("lacks {need}: `kvctl auth whoami` lists its grants")));
-        }
+        self.check_grants(need)?;
         if self.is_denied_by_rego(need) {
             return Err(self.forbid(&format!("is refused {need} by auth.policy_file")));
         }
         Ok(())
+    }
+
+    /// [`Session::check`] without the Rego policy, which does not change while the node runs.
+    pub(super) fn check_grants(&self, need: Need<'_>) -> Result<(), Denial> {
+        let lacks = || self.forbid(&format!("lacks {need}: `kvctl auth whoami` lists its grants"));
+        need.met_by(self.grants()).map(drop).ok_or_else(lacks)
+    }
+
+    /// Limits the rate of changes by a user who does not administer the cluster, so that it can neither hold up an
+    /// administrator's change nor fill the audit log.
+    ///
+    /// # Errors
+    /// `Quota`.
+    pub fn admit_change(&self) -> Result<(), Denial> {
+        let is_limited = Need::cluster(Action::Admin).met_by(self.grants()).is_none();
+        self.principal.usage.as_ref().filter(|_| is_limited).map_or(Ok(()), |usage| usage.count_change())
     }
 
     /// Records and returns the denial of this user, who `what`.
@@ -113,6 +127,7 @@ impl Session<'_> {
     /// As [`Session::check`].
     pub async fn change(&self, need: Need<'_>, detail: String) -> Result<(), Denial> {
         self.check(need)?;
+        self.admit_change()?;
         self.record_change(detail, false).await;
         Ok(())
     }
@@ -152,13 +167,8 @@ impl Session<'_> {
     /// As [`Session::authorize`] and [`Session::admit`].
     pub fn subscribe(&self, need: Need<'_>) -> Result<Option<Share>, Denial> {
         self.authorize(need)?;
-        // The Rego policy has allowed the need, not the whole grant.
-        let grant = need.met_by(self.grants()).filter(|_| self.caller.access.rego.is_none());
-        let grant = grant.cloned().unwrap_or_else(|| need.to_grant());
         let (held, _) = &mut *self.caller.held.lock();
-        if !held.contains(&grant) {
-            held.push(grant);
-        }
+        held.extend(need.met_by(self.grants()).filter(|grant| !held.contains(grant)).cloned());
         self.admit(&[(Resource::Watches, 1)])
     }
 

@@ -272,6 +272,8 @@ fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<O
     }
     let fix = "begin a new session, or pass a token from a response of this keyspace";
     Err(malformed(match table.map.keyspaces.get(&token.keyspace) {
+        // With access control, not every caller may see every name.
+        Some(_) if !table.map.access.is_empty() => format!("is of another keyspace than {}: {fix}", requested.name),
         Some(other) => format!(
             "is of keyspace {} (number {}), this request is for {} (number {}): {fix}",
             other.name, other.id, requested.name, requested.id

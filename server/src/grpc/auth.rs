@@ -6,7 +6,7 @@ use super::{access_layer::caller, deadline, error};
 use crate::{
     access::{
         Caller, Credential, Denial, Need, Session,
-        change::{ADMIN_ROLE, check_grants, invalid},
+        change::{ADMIN_ROLE, check_grants, check_size, invalid},
         rows::{Rules, Token},
         token,
     },
@@ -77,6 +77,7 @@ impl AuthService {
                 session.record_change(detail, rules.enabled).await;
             }
             let change = AccessChange { serial: map.counters.serial, edits: rules.edits_from(&map.access) };
+            check_size(&map.access, &change.edits)?;
             match node.change_metadata(MetadataCommand::ChangeAccess(change), time_left()).await {
                 Ok(reply) => {
                     let behind = node.metadata().nodes_behind(reply.revision, time_left()).await;
@@ -106,7 +107,7 @@ impl AuthService {
         let mut change = request.change.ok_or_else(|| invalid("change", "is missing: name one"))?;
         let session = caller.session()?;
         authorize(&session, &access.policy().1.rules, &change)?;
-        let _share = session.admit_request(0)?;
+        session.admit_change()?;
         let password = password_of(&mut change).map(std::mem::take).unwrap_or_default();
         let detail = describe(&change);
         if let Some(slot) = password_of(&mut change) {
@@ -141,7 +142,8 @@ impl AuthService {
         };
         let session = caller.session()?;
         row(&session, &access.policy().1.rules)?;
-        let (_share, mut description) = (session.admit_request(0)?, None);
+        session.admit_change()?;
+        let mut description = None;
         let edit = |session: &Session<'_>, rules: &mut Rules| {
             let row = row(session, rules)?;
             let proto::TokenDescription { user, expires_ms, scope, .. } = description.insert(row.description.clone());
@@ -207,21 +209,27 @@ fn new_token(
     let (expires_ms, scope) = (now_ms + request.ttl_ms, request.scope.clone());
     let description = proto::TokenDescription { id: String::new(), user: user.to_owned(), expires_ms, scope };
     let mut row = Token { description, ..Token::default() };
+    let parent = match &session.caller.credential {
+        Credential::Token { id, .. } => {
+            rules.tokens.get(id).ok_or_else(|| session.forbid("has a revoked token")).map(Some)?
+        }
+        _ => None,
+    };
+    if parent.is_some() || !session.allows(ADMIN) {
+        row.description.expires_ms = expires_ms.min(session.expires_ms.unwrap_or(u64::MAX));
+    }
+    row.parent = parent.map(|parent| parent.description.id.clone()).unwrap_or_default();
     if session.allows(ADMIN) {
         let held = rules.grants_of(user);
-        return match request.scope.iter().map(Need::of).find(|need| rules.enabled && need.met_by(&held).is_none()) {
-            Some(need) => Err(invalid("scope", format!("user {user:?} lacks {need}: grant it first")).into()),
-            None => Ok(row),
-        };
-    }
-    request.scope.iter().try_for_each(|grant| session.check(Need::of(grant)))?;
-    row.description.expires_ms = expires_ms.min(session.expires_ms.unwrap_or(u64::MAX));
-    if let Credential::Token { id, .. } = &session.caller.credential {
-        row.parent.clone_from(id);
-        if request.scope.is_empty() {
-            let parent = rules.tokens.get(id).ok_or_else(|| session.forbid("has a token that was revoked"))?;
-            row.description.scope.clone_from(&parent.description.scope);
+        if let Some(need) =
+            request.scope.iter().map(Need::of).find(|need| rules.enabled && need.met_by(&held).is_none())
+        {
+            return Err(invalid("scope", format!("user {user:?} lacks {need}: grant it first")).into());
         }
+    } else if let Some(parent) = parent.filter(|_| request.scope.is_empty()) {
+        row.description.scope.clone_from(&parent.description.scope);
+    } else {
+        request.scope.iter().try_for_each(|grant| session.check(Need::of(grant)))?;
     }
     Ok(row)
 }

@@ -2,6 +2,7 @@
 
 use super::{STALL_MAX, Updates, Watches, dispatcher::Registration};
 use crate::{
+    access::Share,
     frontend::{RequestHeader, convert::to_proto},
     grpc::error,
 };
@@ -124,14 +125,14 @@ pub(super) async fn run(
     (id, request): (u64, Box<proto::ShardSubscribe>),
     control: Arc<Control>,
     updates: Updates,
-    _permit: OwnedSemaphorePermit,
+    (share, _permit): (Option<Box<Share>>, OwnedSemaphorePermit),
 ) -> Option<u64> {
     // What runs rarely is boxed, so that an idle subscription is small.
     let mut mode = Mode::Cp;
     let forwardable = request.forward.then(|| (request.clone(), control.clone()));
     let opened = Box::pin(open(&watches, (id, request), control, updates.clone(), &mut mode)).await;
     let end = match (opened, forwardable) {
-        (Ok(mut follower), _) => follower.follow(&watches).await,
+        (Ok(mut follower), _) => follower.follow(&watches, share.as_deref()).await,
         (Err(End::Feed(FeedError::Unavailable(ReadError::NotLeader { .. }))), Some((request, control))) => {
             let Err(end) = Box::pin(relay(&watches, (id, *request), &control, &updates)).await;
             end
@@ -313,8 +314,8 @@ fn barrier_context() -> RequestContext {
 }
 
 impl Follower {
-    async fn follow(&mut self, watches: &Watches) -> End {
-        if let Err(end) = Box::pin(self.send_snapshot(watches)).await {
+    async fn follow(&mut self, watches: &Watches, share: Option<&Share>) -> End {
+        if let Err(end) = Box::pin(self.send_snapshot(watches, share)).await {
             return end;
         }
         loop {
@@ -326,8 +327,9 @@ impl Follower {
         }
     }
 
-    async fn send_snapshot(&mut self, watches: &Watches) -> Result<(), End> {
+    async fn send_snapshot(&mut self, watches: &Watches, share: Option<&Share>) -> Result<(), End> {
         if self.watch.position().snapshot_after.is_some() {
+            let _turn = futures::future::OptionFuture::from(share.map(Share::snapshot)).await;
             let _pinned_view = watches.snapshots.acquire().await;
             while self.watch.position().snapshot_after.is_some() {
                 self.step().await?;

@@ -146,7 +146,8 @@ async fn no_method_lets_a_caller_without_a_valid_credential_through() {
     let valid = auth.create_token(None, HOUR, Vec::new()).await.unwrap().secret;
     let revoked_certificate = secured.ca.issue("root", &[]);
     let der = CertificateDer::from_pem_slice(revoked_certificate.0.as_bytes()).unwrap();
-    auth.revoke_certificate(<sha2::Sha256 as sha2::Digest>::digest(der).into(), u64::MAX).await.unwrap();
+    let signed = x509_parser::parse_x509_certificate(&der).unwrap().1.tbs_certificate;
+    auth.revoke_certificate(<sha2::Sha256 as sha2::Digest>::digest(signed).into(), u64::MAX).await.unwrap();
     let other_key = kvorum_server::cluster_key::ClusterKey::new([9; 32]);
     let unauthenticated = [
         ("anonymous", Who::default()),
