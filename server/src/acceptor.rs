@@ -1,43 +1,46 @@
-//! Accepts TCP connections: backs off after errors, refuses those past a cap, and closes those that stay silent.
+//! Accepts TCP connections: backs off after errors, refuses those past a cap, and runs handshakes concurrently.
+//!
+//! **Invariant.** A slow handshake delays no other. It ends at its deadline, or earlier if newer ones need its place.
 
+use crate::connection::Connection;
+use futures::{Stream, stream};
 use metrics::counter;
-use std::{
-    io::{self, IoSlice},
-    net::SocketAddr,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, Sleep, sleep},
+    task::{AbortHandle, JoinSet},
+    time::{Instant, sleep, timeout},
 };
-use tonic::transport::server::{Connected, TcpConnectInfo};
 
 /// The pause after a failed accept, which usually means that no descriptor is free.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Unfinished handshakes of one port.
+const HANDSHAKES_MAX: usize = 4_096;
 /// The shortest time between two warnings about refused connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// After its preface, HTTP/2 keepalive notices a silent client.
 pub const HTTP2_PREFACE_BYTES: usize = 24;
 
-/// The result of an accept, or after a pause `None` if it failed.
-pub async fn or_back_off<T>(accepted: io::Result<T>) -> Option<T> {
-    if let Err(error) = &accepted
-        && error.kind() != io::ErrorKind::ConnectionAborted
-    {
-        tracing::debug!(%error, "accept failed");
-        sleep(ERROR_DELAY).await;
+/// Limits the rate of a warning that a remote host can cause.
+#[derive(Default)]
+pub struct Throttle(Mutex<Option<Instant>>);
+
+impl Throttle {
+    pub fn is_due(&self) -> bool {
+        let mut warned = self.0.lock();
+        let is_due = warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *warned = Some(Instant::now());
+        }
+        is_due
     }
-    accepted.ok()
 }
 
 /// Counts a connection that was closed because its port is at its cap.
-pub fn count_refusal(port: &'static str) {
+fn count_refusal(port: &'static str) {
     counter!("kv_server_connections_refused_total", "port" => port).increment(1);
 }
 
@@ -45,30 +48,72 @@ pub fn count_refusal(port: &'static str) {
 pub struct Acceptor {
     listener: TcpListener,
     port: &'static str,
+    connections_max: usize,
     slots: Arc<Semaphore>,
     watched_bytes: usize,
-    warned: Option<Instant>,
+    warnings: Throttle,
 }
 
 impl Acceptor {
-    /// A connection is closed if it falls silent before it has sent `watched_bytes`.
+    /// A connection is closed if it falls silent before it has sent `watched_bytes` after its handshake.
     pub fn new(listener: TcpListener, port: &'static str, connections_max: usize, watched_bytes: usize) -> Self {
-        Acceptor { listener, port, slots: Arc::new(Semaphore::new(connections_max)), watched_bytes, warned: None }
+        let slots = Arc::new(Semaphore::new(connections_max));
+        Acceptor { listener, port, connections_max, slots, watched_bytes, warnings: Throttle::default() }
+    }
+
+    /// The connections for which `handshake` succeeds.
+    pub fn handshakes<I, F>(self, handshake: impl Fn(TcpStream) -> F) -> impl Stream<Item = Connection<I>>
+    where
+        I: Send + 'static,
+        F: Future<Output = io::Result<Connection<I>>> + Send + 'static,
+    {
+        // Below the cap of the port, so that unfinished handshakes leave room for a new connection.
+        let limit = (self.connections_max * 3 / 4).clamp(1, HANDSHAKES_MAX);
+        let pending = Handshakes { port: self.port, limit, last: 0, tasks: JoinSet::new(), by_age: BTreeMap::new() };
+        let state = (self, pending, handshake, Throttle::default());
+        stream::unfold(state, |(acceptor, mut pending, handshake, warnings)| async move {
+            let connection = loop {
+                tokio::select! {
+                    biased;
+                    Some(joined) = pending.tasks.join_next() => {
+                        let Ok((number, remote, outcome)) = joined else { continue };
+                        pending.by_age.remove(&number);
+                        match outcome {
+                            Ok(connection) => break connection,
+                            Err(why) => report_failure(acceptor.port, remote, &why, &warnings),
+                        }
+                    }
+                    (socket, remote, slot) = acceptor.next() => {
+                        let (shaking, watched_bytes) = (Box::pin(handshake(socket)), acceptor.watched_bytes);
+                        pending.add(remote, async move {
+                            Ok(timeout(HANDSHAKE_TIMEOUT, shaking).await??.accepted(slot, watched_bytes))
+                        });
+                    }
+                }
+            };
+            Some((connection, (acceptor, pending, handshake, warnings)))
+        })
     }
 
     /// The next connection within the cap. Cancel-safe.
-    pub async fn next(&mut self) -> (Connection, SocketAddr) {
+    async fn next(&self) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
         loop {
-            let Some((stream, address)) = or_back_off(self.listener.accept().await).await else { continue };
-            if let Ok(_slot) = self.slots.clone().try_acquire_owned() {
+            let (socket, remote) = match self.listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
+                Err(error) => {
+                    tracing::debug!(%error, "accept failed");
+                    sleep(ERROR_DELAY).await;
+                    continue;
+                }
+            };
+            if let Ok(slot) = self.slots.clone().try_acquire_owned() {
                 // Fails only for a connection that has ended, which its first read reports.
-                let _ = stream.set_nodelay(true);
-                let silence = Some((self.watched_bytes, Box::pin(sleep(SILENCE_MAX))));
-                return (Connection { stream, silence, _slot }, address);
+                let _ = socket.set_nodelay(true);
+                return (socket, remote, slot);
             }
             count_refusal(self.port);
-            if self.warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
-                self.warned = Some(Instant::now());
+            if self.warnings.is_due() {
                 tracing::warn!(port = self.port, "too many connections: raise the limit of open files (ulimit -Hn)");
             }
         }
@@ -76,11 +121,12 @@ impl Acceptor {
 }
 
 impl axum::serve::Listener for Acceptor {
-    type Io = Connection;
+    type Io = Connection<()>;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        self.next().await
+    async fn accept(&mut self) -> (Connection<()>, SocketAddr) {
+        let (socket, remote, slot) = self.next().await;
+        (Connection::new(socket, ()).accepted(slot, self.watched_bytes), remote)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -88,60 +134,38 @@ impl axum::serve::Listener for Acceptor {
     }
 }
 
-/// An accepted connection, which holds its slot until it is dropped.
-pub struct Connection {
-    stream: TcpStream,
-    /// The bytes that are still watched for, and when the next one is due.
-    silence: Option<(usize, Pin<Box<Sleep>>)>,
-    _slot: OwnedSemaphorePermit,
+/// The unfinished handshakes of one port.
+struct Handshakes<T> {
+    port: &'static str,
+    limit: usize,
+    last: u64,
+    tasks: JoinSet<(u64, SocketAddr, io::Result<T>)>,
+    by_age: BTreeMap<u64, AbortHandle>,
 }
 
-impl AsyncRead for Connection {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buffer.filled().len());
-        let read = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let Some((watched_bytes, deadline)) = &mut this.silence else { return read };
-        if read.is_pending() {
-            ready!(deadline.as_mut().poll(context));
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+impl<T: Send + 'static> Handshakes<T> {
+    /// At the limit, the oldest handshake gives way: it is the most likely to be abandoned.
+    fn add(&mut self, remote: SocketAddr, handshake: impl Future<Output = io::Result<T>> + Send + 'static) {
+        if self.by_age.len() >= self.limit
+            && let Some((_, oldest)) = self.by_age.pop_first()
+        {
+            oldest.abort();
+            count_refusal(self.port);
         }
-        *watched_bytes = watched_bytes.saturating_sub(buffer.filled().len() - before);
-        deadline.as_mut().reset(Instant::now() + SILENCE_MAX);
-        this.silence.take_if(|(watched_bytes, _)| *watched_bytes == 0);
-        read
+        self.last += 1;
+        let number = self.last;
+        self.by_age.insert(number, self.tasks.spawn(async move { (number, remote, handshake.await) }));
     }
 }
 
-impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+fn report_failure(port: &'static str, remote: SocketAddr, why: &io::Error, warnings: &Throttle) {
+    // The other kinds are connections that were closed or stayed silent, as those of TCP health checks.
+    let is_refusal = matches!(why.kind(), io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied);
+    if is_refusal {
+        counter!("kv_server_tls_handshake_failures_total", "port" => port).increment(1);
     }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = TcpConnectInfo;
-
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.connect_info()
+    match is_refusal && warnings.is_due() {
+        true => tracing::warn!(port, %remote, %why, "handshake failed"),
+        false => tracing::debug!(port, %remote, %why, "handshake failed"),
     }
 }

@@ -3,15 +3,17 @@
 //! ```text
 //!   --cluster-key FILE ▸ cluster.key_file ▸ <data>/cluster.key        the first one found
 //!        │
+//!        ├─ TLS between nodes     a derived CA
 //!        ├─ join authentication   HMAC-SHA256
 //!        └─ gossip encryption     a derived key
 //! ```
 //!
 //! **Invariant.** The key is never sent or logged, and is written only to files that their owner alone can read.
 //!
-//! Online key rotation is not supported.
+//! During a rotation the file has several keys, one a line. The first is used, and all are accepted.
 
 use crate::datadir::atomic_file;
+use arc_swap::ArcSwap;
 use hmac::{Hmac, Mac as _};
 use rustix::process::{getegid, getgroups};
 use sha2::Sha256;
@@ -21,6 +23,7 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 use thiserror::Error;
 
@@ -28,6 +31,9 @@ use thiserror::Error;
 pub const FILE: &str = "cluster.key";
 
 pub const KEY_BYTES: usize = 32;
+
+/// Keys in one file. Each costs an attempt to decrypt a gossip datagram.
+const KEYS_MAX: usize = 8;
 
 /// Permission bits for the file's group and for other users.
 const MODE_GROUP: u32 = 0o070;
@@ -38,7 +44,12 @@ const MODE_OTHERS: u32 = 0o007;
 pub enum KeyError {
     #[error("cluster key {}: cannot {operation}: {why}", .file.display())]
     Io { file: PathBuf, operation: &'static str, why: io::Error },
-    #[error("cluster key {} must hold {} hexadecimal digits and nothing else: make one with `kvd --new-cluster-key FILE`", .0.display(), 2 * KEY_BYTES)]
+    #[error(
+        "cluster key {} must hold {} hexadecimal digits and nothing else (in a rotation, up to {KEYS_MAX} such lines): \
+         make one with `kvd --new-cluster-key FILE`",
+        .0.display(),
+        2 * KEY_BYTES
+    )]
     Malformed(PathBuf),
     #[error("cluster key {} is accessible to other users: run `chmod 600 {}`", .0.display(), .0.display())]
     InsecurePermissions(PathBuf),
@@ -50,9 +61,10 @@ pub enum KeyError {
     MissingForBootstrap,
     #[error("--join needs --cluster-key FILE (or cluster.key_file): use the key file of an existing member")]
     MissingToJoin,
-    /// The given key differs from the stored one.
+    /// The given file and the stored one have no key in common.
     #[error(
-        "cluster key {} differs from the stored key {}: omit it, or pass the key of this node's cluster",
+        "cluster key {} differs from the stored key {}: omit it, or pass the key of this node's cluster; if the node \
+         missed a rotation, copy the first file over the second",
         .given.display(),
         .stored.display()
     )]
@@ -84,27 +96,19 @@ impl ClusterKey {
         ClusterKey(bytes)
     }
 
-    /// Reads a key file.
+    /// Reads the key in use from a key file.
     ///
     /// # Errors
-    /// The file is unreadable, accessible to other users, or malformed.
+    /// As [`ClusterKeys::read`].
     pub fn read(file: &Path) -> Result<Self, KeyError> {
-        let failed = |operation| move |why| KeyError::Io { file: file.to_owned(), operation, why };
-        let text = fs::read_to_string(file).map_err(failed("read it"))?;
-        let metadata = fs::metadata(file).map_err(failed("stat it"))?;
-        // Allow access by one of the process's groups: Kubernetes grants access to volumes that way.
-        let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
-        let is_own_group = groups.any(|group| group.as_raw() == metadata.gid());
-        if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
-            return Err(KeyError::InsecurePermissions(file.to_owned()));
-        }
-        let digits = text.trim_end();
+        ClusterKeys::read(file).map(|keys| keys.current())
+    }
+
+    fn parse(digits: &str) -> Option<Self> {
+        let is_hex = digits.len() == 2 * KEY_BYTES && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         let byte = |at: usize| digits.get(2 * at..2 * at + 2).and_then(|pair| u8::from_str_radix(pair, 16).ok());
-        let bytes: Option<Vec<u8>> = (0..KEY_BYTES).map(byte).collect();
-        match bytes.filter(|_| digits.len() == 2 * KEY_BYTES && digits.bytes().all(|digit| digit.is_ascii_hexdigit())) {
-            Some(bytes) => Ok(ClusterKey(bytes.try_into().expect("length was checked"))),
-            None => Err(KeyError::Malformed(file.to_owned())),
-        }
+        let bytes: Vec<u8> = (0..KEY_BYTES).map(byte).collect::<Option<_>>().filter(|_| is_hex)?;
+        bytes.try_into().ok().map(ClusterKey)
     }
 
     /// Writes the key to a new file with mode 0600.
@@ -120,33 +124,10 @@ impl ClusterKey {
         write().map_err(|why| KeyError::Io { file: file.to_owned(), operation: "create it", why })
     }
 
-    /// Durably stores the key in a data directory.
-    ///
-    /// # Errors
-    /// An I/O error.
-    pub fn store(&self, data: &Path) -> Result<(), KeyError> {
-        atomic_file::replace_secret(data, FILE, self.to_hex().as_bytes()).map_err(|why| KeyError::Io {
-            file: data.join(FILE),
-            operation: "write it",
-            why,
-        })
-    }
-
-    /// Loads the key stored in a data directory, if any.
-    ///
-    /// # Errors
-    /// As [`ClusterKey::read`].
-    pub fn load_stored(data: &Path) -> Result<Option<Self>, KeyError> {
-        let file = data.join(FILE);
-        match file.exists() {
-            true => {
-                // The platform may have widened the permissions of the whole volume. If this fails, `read` checks the
-                // mode.
-                let _ = fs::set_permissions(&file, PermissionsExt::from_mode(0o600));
-                ClusterKey::read(&file).map(Some)
-            }
-            false => Ok(None),
-        }
+    /// Identifies the key in logs and metrics, and reveals nothing of it.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        self.derive("kvorum fingerprint 1")[..6].iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     /// Derives a subkey that reveals neither this key nor the subkeys of other purposes.
@@ -187,6 +168,129 @@ impl ClusterKey {
     }
 }
 
+/// The accepted keys, of which the first is in use. Clones share them, and so follow a rotation.
+#[derive(Clone, Debug)]
+pub struct ClusterKeys(Arc<ArcSwap<Vec<ClusterKey>>>);
+
+impl From<ClusterKey> for ClusterKeys {
+    fn from(key: ClusterKey) -> Self {
+        ClusterKeys(Arc::new(ArcSwap::from_pointee(vec![key])))
+    }
+}
+
+impl ClusterKeys {
+    /// Reads a key file.
+    ///
+    /// # Errors
+    /// The file is unreadable, accessible to other users, or malformed.
+    pub fn read(file: &Path) -> Result<Self, KeyError> {
+        let failed = |operation| move |why| KeyError::Io { file: file.to_owned(), operation, why };
+        let text = fs::read_to_string(file).map_err(failed("read it"))?;
+        let metadata = fs::metadata(file).map_err(failed("stat it"))?;
+        // Allow access by one of the process's groups: Kubernetes grants access to volumes that way.
+        let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
+        let is_own_group = groups.any(|group| group.as_raw() == metadata.gid());
+        if metadata.mode() & if is_own_group { MODE_OTHERS } else { MODE_GROUP | MODE_OTHERS } != 0 {
+            return Err(KeyError::InsecurePermissions(file.to_owned()));
+        }
+        let keys: Option<Vec<ClusterKey>> = text.split_whitespace().map(ClusterKey::parse).collect();
+        let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
+        Ok(ClusterKeys(Arc::new(ArcSwap::from_pointee(keys.ok_or_else(|| KeyError::Malformed(file.to_owned()))?))))
+    }
+
+    /// Loads the keys stored in a data directory, if any.
+    ///
+    /// # Errors
+    /// As [`ClusterKeys::read`].
+    pub fn load_stored(data: &Path) -> Result<Option<Self>, KeyError> {
+        let file = data.join(FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        // The platform may have widened the permissions of the whole volume. If this fails, `read` checks the mode.
+        let _ = fs::set_permissions(&file, PermissionsExt::from_mode(0o600));
+        ClusterKeys::read(&file).map(Some)
+    }
+
+    /// Durably stores the keys in a data directory.
+    ///
+    /// # Errors
+    /// An I/O error.
+    pub fn store(&self, data: &Path) -> Result<(), KeyError> {
+        let text: String = self.0.load().iter().map(ClusterKey::to_hex).collect();
+        let failed = |why| KeyError::Io { file: data.join(FILE), operation: "write it", why };
+        atomic_file::replace_secret(data, FILE, text.as_bytes()).map_err(failed)
+    }
+
+    /// The key in use.
+    #[must_use]
+    pub fn current(&self) -> ClusterKey {
+        self.0.load()[0].clone()
+    }
+
+    /// At least one, the key in use first.
+    #[must_use]
+    pub fn accepted(&self) -> Vec<ClusterKey> {
+        self.0.load().to_vec()
+    }
+
+    #[must_use]
+    pub fn has_key_in_common(&self, other: &ClusterKeys) -> bool {
+        self.0.load().iter().any(|key| other.0.load().contains(key))
+    }
+}
+
+/// Keeps the keys of a running node, and their copy in its data directory, equal to its key file.
+pub struct KeyFile {
+    pub keys: ClusterKeys,
+    file: PathBuf,
+    data: PathBuf,
+    /// Whether the stored copy, if there is one, is known to equal `keys`.
+    is_stored: bool,
+}
+
+impl KeyFile {
+    /// `keys` came from `given`, or without it from the data directory.
+    #[must_use]
+    pub fn new(keys: ClusterKeys, given: Option<&Path>, data: &Path) -> Self {
+        let file = given.map_or_else(|| data.join(FILE), Path::to_owned);
+        KeyFile { keys, file, data: data.to_owned(), is_stored: false }
+    }
+
+    pub fn log(&self) {
+        let accepted: Vec<String> = self.keys.accepted().iter().map(ClusterKey::fingerprint).collect();
+        let file = self.file.display();
+        tracing::info!(in_use = %accepted[0], accepted = %accepted.join(","), %file, "cluster keys");
+    }
+
+    /// Reads the file again.
+    ///
+    /// # Errors
+    /// The file cannot be used, and the keys stay as they are; or the copy cannot be written.
+    pub fn reload(&mut self) -> Result<(), KeyError> {
+        // A pipe can be read only once.
+        if self.file.exists() && !self.file.is_file() {
+            return Ok(());
+        }
+        let read = ClusterKeys::read(&self.file)?;
+        if read.accepted() != self.keys.accepted() {
+            if !read.has_key_in_common(&self.keys) {
+                tracing::warn!("all cluster keys were replaced: only nodes that have a new one can be reached");
+            }
+            self.keys.0.store(read.0.load_full());
+            self.is_stored = false;
+            self.log();
+        }
+        if !self.is_stored && self.file != self.data.join(FILE) {
+            if ClusterKeys::load_stored(&self.data)?.is_some_and(|stored| stored.accepted() != read.accepted()) {
+                read.store(&self.data)?;
+            }
+            self.is_stored = true;
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -200,10 +304,10 @@ mod tests {
     #[test]
     fn key_is_stored_owner_only_and_read_back() {
         let root = tempfile::tempdir().unwrap();
-        assert!(ClusterKey::load_stored(root.path()).unwrap().is_none());
-        key().store(root.path()).unwrap();
+        assert!(ClusterKeys::load_stored(root.path()).unwrap().is_none());
+        ClusterKeys::from(key()).store(root.path()).unwrap();
         assert_eq!(fs::metadata(root.path().join(FILE)).unwrap().mode() & 0o777, 0o600);
-        assert_eq!(ClusterKey::load_stored(root.path()).unwrap(), Some(key()));
+        assert_eq!(ClusterKeys::load_stored(root.path()).unwrap().unwrap().accepted(), [key()]);
         let file = root.path().join("new");
         key().write_new(&file).unwrap();
         assert_eq!(ClusterKey::read(&file).unwrap(), key());
@@ -221,7 +325,9 @@ mod tests {
         let why = ClusterKey::read(&file).unwrap_err().to_string();
         assert!(why.contains("chmod 600") && !why.contains("000102"), "{why}");
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-        for text in ["", "00", &"zz".repeat(32), &"00".repeat(33), &"+0".repeat(32), &"ä".repeat(32)] {
+        for text in
+            ["", "00", &"zz".repeat(32), &"00".repeat(33), &"+0".repeat(32), &"ä".repeat(32), &key().to_hex().repeat(9)]
+        {
             fs::write(&file, text).unwrap();
             assert!(matches!(ClusterKey::read(&file), Err(KeyError::Malformed(_))), "{text:?}");
         }
@@ -249,9 +355,10 @@ mod tests {
         bolero::check!().with_iterations(300).with_max_len(80).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(key().to_hex().as_bytes(), input) {
                 fs::write(&file, &bytes).unwrap();
-                if let Ok(read) = ClusterKey::read(&file) {
+                if let Ok(read) = ClusterKeys::read(&file) {
                     let text = String::from_utf8(bytes.to_vec()).unwrap().to_lowercase();
-                    assert_eq!(read.to_hex().trim_end(), text.trim_end());
+                    let lines: String = read.accepted().iter().map(ClusterKey::to_hex).collect();
+                    assert!(lines.lines().eq(text.split_whitespace()));
                 }
             }
         });

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //!   main ──▶ config ──▶ run ──▶ startup · server ─┬─ datadir · peer ──▶ consensus::Node
+//!                                                 ├─ tls            certificates, handshakes
+//!                                                 ├─ access         users, grants, quotas, audit log
 //!                                                 ├─ grpc           client and admin services
 //!                                                 ├─ frontend       admission, routing, dispatch
 //!                                                 ├─ watch · query  change streams, aggregates, mirrors
@@ -17,8 +19,10 @@
 //! `storage`.
 
 mod acceptor;
+pub mod access;
 pub mod cluster_key;
 pub mod config;
+pub mod connection;
 mod cpu_idle;
 pub mod datadir;
 pub mod frontend;
@@ -34,6 +38,7 @@ mod row_cache;
 pub mod run;
 mod server;
 pub mod startup;
+pub mod tls;
 pub mod watch;
 
 /// The build name reported in status and handshakes.

@@ -4,11 +4,13 @@
 //! advance the start count.
 
 use crate::{
-    acceptor::{self, Acceptor, HTTP2_PREFACE_BYTES},
+    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
     config::{Config, Limits},
     grpc::{
         REQUEST_BYTES_MAX,
+        access_layer::AccessLayer,
         admin::{AdminService, keyspace_options::KeyspacesService, node_status::AdminContext},
+        auth::AuthService,
         decode_error_layer::DecodeErrorLayer,
         kv::KvService,
         query::QueryService,
@@ -22,12 +24,13 @@ use crate::{
         service::PeerService,
         transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     },
+    tls::{self, NodeTls, PeerTls},
 };
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use kvorum_api::proto::{self, admin_server::AdminServer, kv_server::KvServer, peer_server::PeerServer};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
-use tonic::transport::{Server, server::TcpIncoming};
+use tonic::transport::Server;
 use tonic_health::server::HealthReporter;
 
 /// Why a port cannot be opened or served. `field` is the key that configures the address.
@@ -105,7 +108,7 @@ async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
 /// # Errors
 /// The listener failed.
 pub async fn serve_clients(
-    listener: TcpListener,
+    (listener, tls): (TcpListener, NodeTls),
     context: Arc<AdminContext>,
     health: HealthReporter,
     limits: Limits,
@@ -122,11 +125,12 @@ pub async fn serve_clients(
     };
     let watch = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
-    let incoming =
-        stream::unfold(acceptor, |mut acceptor| async { Some((io::Result::Ok(acceptor.next().await.0), acceptor)) });
+    let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
     server(limits.streams_per_connection_max)
         .layer(DecodeErrorLayer)
+        .layer(AccessLayer(context.frontend.access.clone()))
         .add_service(kv)
+        .add_service(proto::auth_server::AuthServer::new(AuthService(context.frontend.clone())))
         .add_service(StreamService::new(context.frontend.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
@@ -147,6 +151,7 @@ pub async fn serve_clients(
 /// The listener failed.
 pub async fn serve_peers(
     listener: TcpListener,
+    tls: PeerTls,
     context: Arc<AdminContext>,
     stop: watch::Receiver<bool>,
 ) -> Result<(), ListenError> {
@@ -158,8 +163,8 @@ pub async fn serve_peers(
         let node = context.frontend.node.clone();
         async move { node.handle(envelope).await }
     };
-    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true)).with_keepalive(Some(KEEPALIVE_INTERVAL));
-    let incoming = incoming.filter_map(acceptor::or_back_off).map(Ok).boxed();
+    let acceptor = Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES);
+    let incoming = acceptor.handshakes(move |socket| tls.clone().accept(socket));
     server(PEER_STREAMS_MAX)
         .layer(DecodeErrorLayer)
         .add_service(peer)

@@ -1,11 +1,26 @@
-//! Reloads the configuration on SIGHUP: applies `log.filter`, and names the changes that need a restart.
+//! Reloading: the configuration on SIGHUP, and the cluster key and certificates whenever their files change.
+//!
+//! Of the configuration, `log.filter` is applied; the changes that need a restart are named.
+//!
+//! **Invariant.** A file that cannot be used is logged, and changes nothing.
 
 use crate::{
+    cluster_key::{ClusterKey, KeyFile},
     config::{Config, ConfigError},
     observability::logging::Logger,
+    tls::NodeTls,
 };
-use std::{io, path::Path};
-use tokio::signal::unix::{SignalKind, signal};
+use metrics::gauge;
+use std::{io, path::Path, time::Duration};
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    task::spawn_blocking,
+    time::timeout,
+};
+
+/// Interval between reads of the key and certificate files. Contents are compared, since a secret volume changes them
+/// behind symbolic links.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Handles the signal from its first poll on. Returns only if that is impossible.
 pub async fn on_hangup(path: Option<&Path>, running: &Config, logger: &Logger) -> io::Error {
@@ -31,4 +46,54 @@ fn reload(path: Option<&Path>, running: &Config, logger: &Logger) -> Result<(), 
         tracing::warn!(?keys, "these changes need a restart");
     }
     Ok(())
+}
+
+/// Follows the key and certificate files. A signal from `hangups` skips the wait. Returns only after a panic.
+pub async fn follow_credentials(key_file: KeyFile, tls: NodeTls, mut hangups: Signal) -> String {
+    key_file.log();
+    let mut credentials = Credentials { key_file, tls, logged: Default::default() };
+    loop {
+        credentials = match spawn_blocking(move || credentials.reload()).await {
+            Ok(credentials) => credentials,
+            Err(error) => return format!("reloading the credentials failed: {error}"),
+        };
+        if timeout(POLL_INTERVAL, hangups.recv()).await.is_ok() {
+            credentials.logged = Default::default();
+        }
+    }
+}
+
+struct Credentials {
+    key_file: KeyFile,
+    tls: NodeTls,
+    /// The current error of the key file, the peer certificates and the client port's, so that each is logged once.
+    logged: [Option<String>; 3],
+}
+
+impl Credentials {
+    fn reload(mut self) -> Self {
+        let (before, NodeTls { peer, client }) = (self.key_file.keys.accepted(), &self.tls);
+        let errors = [
+            self.key_file.reload().err().map(|error| error.to_string()),
+            peer.reload().err().map(|error| error.to_string()),
+            client.as_ref().and_then(|client| client.reload().err()).map(|error| error.to_string()),
+        ];
+        for (error, _) in errors.iter().zip(&self.logged).filter(|(error, logged)| error != logged) {
+            if let Some(error) = error {
+                tracing::error!(%error, "credentials were not reloaded");
+            }
+        }
+        self.logged = errors;
+        let accepted = self.key_file.keys.accepted();
+        let position = |key: &ClusterKey| accepted.iter().position(|it| it == key).map_or(0, |index| index + 1);
+        for key in before.iter().chain(&accepted) {
+            gauge!("kv_server_cluster_key_position", "fingerprint" => key.fingerprint()).set(position(key) as f64);
+        }
+        for (port, expires_s) in [("peer", peer.expires_s()), ("client", client.as_ref().map(|it| it.expires_s()))] {
+            if let Some(expires_s) = expires_s {
+                gauge!("kv_server_certificate_expiry_timestamp_seconds", "port" => port).set(expires_s as f64);
+            }
+        }
+        self
+    }
 }

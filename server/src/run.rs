@@ -11,6 +11,7 @@
 //! stopped.
 
 use crate::{
+    cluster_key::KeyFile,
     config::Config,
     datadir::{
         disk_monitor::DiskMonitor,
@@ -19,6 +20,7 @@ use crate::{
     gossip,
     listen::{self, ListenError, Listeners},
     observability::http::HttpState,
+    reload,
     server::Server,
     startup::{self, Fatal, Options},
 };
@@ -54,9 +56,11 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let startup = tokio::select! {
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => return Ok(()),
-        startup = startup::resolve(&config, &options, &directory, &clock) => startup?,
+        startup = Box::pin(startup::resolve(&config, &options, &directory, &clock)) => startup?,
     };
     log_startup(&config, &startup.identity);
+    let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.path());
+    let (tls, hangups) = (startup.tls.clone(), signal(SignalKind::hangup()).map_err(Fatal::of)?);
 
     let server = Server::build(config, &directory, disk, startup, gossip_port, clock).await?;
     let (health, _) = tonic_health::server::health_reporter();
@@ -65,13 +69,13 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let admin = HttpState { context: server.context(), recorder: recorder.clone() };
     let limits = server.limits();
     listener_tasks.spawn(listen::serve_clients(
-        listeners.client,
+        (listeners.client, tls.clone()),
         server.context(),
         health.clone(),
         limits,
         stopped.clone(),
     ));
-    listener_tasks.spawn(listen::serve_peers(listeners.peer, server.context(), stopped.clone()));
+    listener_tasks.spawn(listen::serve_peers(listeners.peer, tls.peer.clone(), server.context(), stopped.clone()));
     listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
 
     // Signals take priority: a requested stop is graceful even if the node has also failed.
@@ -79,6 +83,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => None,
         Some(result) = listener_tasks.join_next() => Some(listener_exit_reason(result)),
+        why = reload::follow_credentials(key_file, tls, hangups) => Some(why),
         why = server.monitor(&health, &recorder) => Some(why),
     };
     if let Some(why) = failure {
@@ -115,7 +120,8 @@ fn listener_exit_reason(result: Result<Result<(), ListenError>, tokio::task::Joi
 }
 
 /// The system wall clock, shifted by `fault.clock_offset`.
-fn wall_clock(offset_ms: i64) -> Clock {
+#[must_use]
+pub fn wall_clock(offset_ms: i64) -> Clock {
     Clock::new(move || {
         #[expect(clippy::disallowed_methods, reason = "the one place where the process reads the wall clock")]
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -10,6 +10,7 @@
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
 use crate::{
+    access::Access,
     config::{self, Config},
     datadir::{
         disk_monitor::DiskMonitor,
@@ -26,6 +27,7 @@ use crate::{
     },
     query::Queries,
     startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number},
+    tls::PeerTls,
 };
 use kvorum_api::{AdminError, Effect};
 use kvorum_consensus::{
@@ -86,7 +88,8 @@ impl Server {
         }
         let storage = Storage::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
         let listed = config.initial_members.iter().map(|member| (member.id, member.peer.clone()));
-        let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone());
+        let (cluster_keys, peer_tls) = (startup.keys.clone(), &startup.tls.peer);
+        let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone(), peer_tls.clone());
         let env = Env {
             engine: storage.engine,
             journal: storage.journal,
@@ -100,7 +103,10 @@ impl Server {
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
         router.update(&node.map());
+        let keys = cluster_keys.clone();
+        let access = Access::new(&config, (&node, identity.node), env.clock.clone(), Box::new(move || keys.accepted()));
         let frontend = Arc::new(Frontend {
+            access: access.map_err(Fatal::of)?,
             router,
             node,
             admission: Admission::new(
@@ -108,7 +114,7 @@ impl Server {
                 config.limits.requests_in_flight_max,
                 config.limits.scans_max,
             ),
-            forwarder: Forwarder::new(identity.node, &config.limits),
+            forwarder: Forwarder::new(identity.node, &config.limits).with_connector(peer_tls.connector()),
             cluster: identity.cluster,
             id: identity.node,
             limits: config.limits,
@@ -121,11 +127,14 @@ impl Server {
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         tasks.spawn(update_routing_table(frontend.clone()));
+        tasks.spawn(frontend.access.clone().confirm_map(frontend.node.clone()));
+        tasks.spawn(frontend.access.clone().count_keyspace_bytes(frontend.node.clone()));
+        tasks.spawn(update_peer_tls(peer_tls.clone(), frontend.node.watch_map()));
         let maps = frontend.node.watch_map();
         tasks.spawn(crate::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), maps));
         let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
-        let join_handler = JoinHandler::new(startup.key.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
+        let join_handler = JoinHandler::new(cluster_keys.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
         let context = Arc::new(AdminContext {
             queries,
             join_handler: Arc::new(join_handler),
@@ -251,6 +260,15 @@ async fn update_routing_table(frontend: Arc<Frontend>) {
     }
 }
 
+/// Ends the connections that a change of the cluster map rules out.
+async fn update_peer_tls(tls: PeerTls, mut maps: watch::Receiver<Arc<ClusterMap>>) {
+    maps.mark_changed();
+    while maps.changed().await.is_ok() {
+        let map = Arc::clone(&maps.borrow_and_update());
+        tls.set_map(map);
+    }
+}
+
 /// Returns the join callback: it adds the node through the metadata service and returns a map that includes it.
 fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
     Box::new(move |request: JoinRequest| {
@@ -286,5 +304,5 @@ fn gossip(config: &Config, startup: &StartupInfo, advertised: SocketAddr, node: 
         let (map_revision, replicas) = status.unwrap_or_default();
         Summary { map_revision, build: crate::BUILD.into(), replicas, zone: zone.clone() }
     };
-    Gossip::start(gossip, &startup.key, port, Box::new(nodes), Box::new(summary))
+    Gossip::start(gossip, startup.keys.clone(), port, Box::new(nodes), Box::new(summary))
 }

@@ -297,16 +297,12 @@ impl Config {
         changed
     }
 
-    /// Returns the listen addresses that are reachable from the network without encryption.
+    /// Returns the listen addresses that are reachable from the network and so need `node.insecure`. The peer port has
+    /// TLS of its own, and the admin port, which serves no data, is allowed together with a client port that has TLS.
     #[must_use]
     pub fn non_loopback_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let node = &self.node;
-        let all = [
-            ("node.listen_client", node.listen_client),
-            ("node.listen_peer", node.listen_peer),
-            ("node.listen_admin", node.listen_admin),
-        ];
-        all.into_iter().filter(|(_, address)| !address.ip().is_loopback()).collect()
+        let all = [("node.listen_client", self.node.listen_client), ("node.listen_admin", self.node.listen_admin)];
+        all.into_iter().filter(|(_, address)| self.tls.client.is_none() && !address.ip().is_loopback()).collect()
     }
 
     /// Checks ranges and constraints between fields.
@@ -316,8 +312,9 @@ impl Config {
             return invalid(
                 field,
                 format!(
-                    "{address} is not a loopback address and this build has no encryption: use 127.0.0.1, or set \
-                     node.insecure = true if every host on that network may read and write all data"
+                    "{address} is not a loopback address and TLS is off: set tls.cert_file and tls.key_file (`kvctl \
+                     cert init` makes them), use 127.0.0.1, or set node.insecure = true if every host on that network \
+                     may read and write all data"
                 ),
             );
         }

@@ -104,12 +104,17 @@ fn effective_configuration_round_trips() {
 }
 
 #[test]
-fn non_loopback_address_requires_insecure() {
+fn non_loopback_address_requires_tls_or_insecure() {
     let refused = error_of("[node]\nlisten_client = \"0.0.0.0:7101\"\n");
     assert!(refused.starts_with("node.listen_client 0.0.0.0:7101 is not a loopback address"), "{refused}");
     assert!(refused.contains("node.insecure = true"), "{refused}");
     let config = parse("[node]\nlisten_client = \"0.0.0.0:7101\"\ninsecure = true\n").unwrap();
     assert_eq!(config.non_loopback_addresses().len(), 1);
+    assert!(parse("[node]\nlisten_peer = \"0.0.0.0:7201\"\n").is_ok());
+    let open = "[node]\nlisten_admin = \"0.0.0.0:7301\"\n";
+    assert!(error_of(open).contains("tls.cert_file"));
+    let secured = format!("{open}listen_client = \"0.0.0.0:7101\"\n[tls]\ncert_file = \"a\"\nkey_file = \"b\"\n");
+    assert_eq!(parse(&secured).unwrap().non_loopback_addresses(), []);
 }
 
 #[test]

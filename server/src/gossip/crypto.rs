@@ -4,12 +4,12 @@
 //!   format 1 · nonce (24, random) · XChaCha20-Poly1305 of the message, bound to the cluster's id
 //! ```
 //!
-//! **Invariant.** A datagram decrypts only with the same key and cluster id.
+//! **Invariant.** A datagram decrypts only with the same cluster id and a key that the receiver accepts.
 //!
 //! There is no replay protection: newer gossip state supersedes a replayed datagram, and boots have distinct generation
 //! ids.
 
-use crate::cluster_key::{ClusterKey, KEY_BYTES};
+use crate::cluster_key::{ClusterKey, ClusterKeys};
 use chacha20poly1305::{
     XChaCha20Poly1305, XNonce,
     aead::{Aead as _, KeyInit as _, Payload},
@@ -29,16 +29,18 @@ pub const OVERHEAD_BYTES: usize = 1 + NONCE_BYTES + TAG_BYTES;
 
 /// Encrypts and decrypts the gossip datagrams of one cluster.
 pub struct GossipCipher {
-    cipher: XChaCha20Poly1305,
+    keys: ClusterKeys,
     associated_data: Vec<u8>,
+}
+
+fn cipher_of(key: &ClusterKey) -> XChaCha20Poly1305 {
+    XChaCha20Poly1305::new(&key.derive(PURPOSE).into())
 }
 
 impl GossipCipher {
     #[must_use]
-    pub fn new(key: &ClusterKey, cluster: ClusterId) -> Self {
-        let key: [u8; KEY_BYTES] = key.derive(PURPOSE);
-        let associated_data = [&[FORMAT], cluster.0.as_slice()].concat();
-        GossipCipher { cipher: XChaCha20Poly1305::new(&key.into()), associated_data }
+    pub fn new(keys: ClusterKeys, cluster: ClusterId) -> Self {
+        GossipCipher { keys, associated_data: [&[FORMAT], cluster.0.as_slice()].concat() }
     }
 
     /// Returns `None` if the OS random source fails.
@@ -47,16 +49,17 @@ impl GossipCipher {
         let mut nonce = [0; NONCE_BYTES];
         OsRng.try_fill_bytes(&mut nonce).ok()?;
         let payload = Payload { msg: message, aad: &self.associated_data };
-        let encrypted = self.cipher.encrypt(XNonce::from_slice(&nonce), payload).ok()?;
+        let encrypted = cipher_of(&self.keys.current()).encrypt(XNonce::from_slice(&nonce), payload).ok()?;
         Some([&[FORMAT], nonce.as_slice(), &encrypted].concat())
     }
 
-    /// Returns `None` unless the datagram was encrypted with this key for this cluster.
+    /// Returns `None` unless the datagram was encrypted with an accepted key for this cluster.
     #[must_use]
     pub fn decrypt(&self, datagram: &[u8]) -> Option<Vec<u8>> {
         let (format, rest) = datagram.split_first()?;
         let (nonce, encrypted) = rest.split_at_checked(NONCE_BYTES).filter(|_| *format == FORMAT)?;
-        self.cipher.decrypt(XNonce::from_slice(nonce), Payload { msg: encrypted, aad: &self.associated_data }).ok()
+        let payload = || Payload { msg: encrypted, aad: &self.associated_data };
+        self.keys.accepted().iter().find_map(|key| cipher_of(key).decrypt(XNonce::from_slice(nonce), payload()).ok())
     }
 }
 
@@ -67,7 +70,7 @@ mod tests {
     use std::panic::AssertUnwindSafe;
 
     fn cipher(key: u8, cluster: u8) -> GossipCipher {
-        GossipCipher::new(&ClusterKey::new([key; KEY_BYTES]), ClusterId([cluster; 16]))
+        GossipCipher::new(ClusterKey::new([key; 32]).into(), ClusterId([cluster; 16]))
     }
 
     #[test]

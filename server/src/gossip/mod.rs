@@ -22,7 +22,7 @@ mod view;
 pub use transport::EncryptedTransport;
 pub use view::{GossipPeer, GossipView, Summary};
 
-use crate::{cluster_key::ClusterKey, listen::ListenError};
+use crate::{cluster_key::ClusterKeys, listen::ListenError};
 use arc_swap::ArcSwap;
 use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
 use kvorum_api::{ClusterId, NodeId, StartCount};
@@ -91,12 +91,12 @@ impl Gossip {
     #[must_use]
     pub fn start(
         config: GossipConfig,
-        key: &ClusterKey,
+        keys: ClusterKeys,
         socket: UdpSocket,
         nodes: PeerAddressesFn,
         summary: SummaryFn,
     ) -> Self {
-        let transport = EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(key, config.cluster));
+        let transport = EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(keys, config.cluster));
         let state = GossipState::default();
         let supervisor = Supervisor { config, transport, nodes, summary, state: state.clone() };
         let mut task = JoinSet::new();

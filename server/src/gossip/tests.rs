@@ -1,6 +1,7 @@
 //! Gossip tests over real loopback sockets.
 
 use super::*;
+use crate::cluster_key::ClusterKey;
 use parking_lot::Mutex;
 use std::net::Ipv4Addr;
 
@@ -40,7 +41,7 @@ impl TestCluster {
         let addresses = self.addresses.clone();
         let nodes = Box::new(move || addresses.lock().clone());
         let summary = Box::new(move || Summary { zone: format!("zone-{node}"), ..Summary::default() });
-        self.nodes.insert(node, Gossip::start(config, key, socket, nodes, summary));
+        self.nodes.insert(node, Gossip::start(config, key.clone().into(), socket, nodes, summary));
     }
 
     fn peer_state(&self, node: u64, other: u64) -> Option<GossipPeer> {
@@ -121,7 +122,7 @@ async fn node_without_encryption_is_isolated() {
         round: Some(ROUND_IN_TESTS),
     };
     let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
-    let transport = EncryptedTransport::new(socket, crypto::GossipCipher::new(&key(1), config.cluster));
+    let transport = EncryptedTransport::new(socket, crypto::GossipCipher::new(key(1).into(), config.cluster));
     let nodes: PeerAddressesFn = Box::new(BTreeMap::new);
     let supervisor =
         Supervisor { config, transport, nodes, summary: Box::new(Summary::default), state: GossipState::default() };
@@ -164,7 +165,7 @@ async fn node_is_visible_again_after_chitchat_restart() {
     };
     let addresses = cluster.addresses.clone();
     let supervisor = Supervisor {
-        transport: EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(&key(1), config.cluster)),
+        transport: EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(key(1).into(), config.cluster)),
         config,
         nodes: Box::new(move || addresses.lock().clone()),
         summary: Box::new(|| Summary { zone: "zone-4".into(), ..Summary::default() }),

@@ -12,7 +12,6 @@ use std::{collections::BTreeMap, io, net::SocketAddr};
 use tokio::{net::lookup_host, time::timeout};
 
 /// The addresses that all lanes of a node share.
-#[derive(Default)]
 pub(super) struct AddressBook {
     cluster: ClusterId,
     /// Addresses of nodes whose id is not known.

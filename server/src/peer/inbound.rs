@@ -14,11 +14,12 @@
 use crate::{
     grpc::{ENVELOPE_BYTES_MAX, error},
     observability::metrics,
+    tls::PeerIdentity,
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::proto::{LaneCall, LaneFrame};
-use kvorum_consensus::batching::BatchDelay;
+use kvorum_consensus::{batching::BatchDelay, net::envelope::Envelope};
 use std::{
     collections::VecDeque,
     future::Future,
@@ -47,6 +48,32 @@ const CALL_OVERHEAD_BYTES: usize = 1 << 10;
 #[must_use]
 pub fn fits_frame(bytes: usize, more: usize) -> bool {
     bytes == 0 || bytes + more <= ENVELOPES_BYTES_PER_FRAME
+}
+
+/// Whether every envelope of `frame` names the sender that the connection's certificate names.
+pub(super) fn is_sent_by(frame: &LaneFrame, identity: PeerIdentity) -> bool {
+    match identity {
+        PeerIdentity::Plaintext | PeerIdentity::Node(None) => true,
+        PeerIdentity::Joiner => false,
+        // An envelope that does not decode is refused by the node.
+        PeerIdentity::Node(Some(node)) | PeerIdentity::Forgotten(node) => {
+            frame.calls.iter().all(|call| Envelope::decode(&call.envelope).ok().is_none_or(|it| it.from == node))
+        }
+    }
+}
+
+/// Fails at a frame that claims another sender. A forgotten node gets one frame, whose refusals make it exit.
+pub fn authenticate(
+    calls: impl Stream<Item = Result<LaneFrame, Status>>,
+    identity: PeerIdentity,
+) -> impl Stream<Item = Result<LaneFrame, Status>> {
+    let frames_max = if matches!(identity, PeerIdentity::Forgotten(_)) { 1 } else { usize::MAX };
+    calls.take(frames_max).map(move |frame| match frame {
+        Ok(frame) if !is_sent_by(&frame, identity) => {
+            Err(Status::permission_denied("the sender is not the node of the connection's certificate"))
+        }
+        frame => frame,
+    })
 }
 
 /// The response frames of one lane.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A request without a valid proof of the cluster key learns nothing and changes nothing.
 
-use crate::{cluster_key::ClusterKey, config, grpc::error, startup::join::JoinRequest};
+use crate::{cluster_key::ClusterKeys, config, grpc::error, startup::join::JoinRequest, tls::PeerInfo};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};
@@ -13,15 +13,15 @@ pub type AddNodeFn = Box<dyn Fn(JoinRequest) -> BoxFuture<'static, Result<(NodeI
 
 /// Handles join requests.
 pub struct JoinHandler {
-    key: ClusterKey,
+    keys: ClusterKeys,
     cluster: ClusterId,
     add_node: AddNodeFn,
 }
 
 impl JoinHandler {
     #[must_use]
-    pub fn new(key: ClusterKey, cluster: ClusterId, add_node: AddNodeFn) -> Self {
-        JoinHandler { key, cluster, add_node }
+    pub fn new(keys: ClusterKeys, cluster: ClusterId, add_node: AddNodeFn) -> Self {
+        JoinHandler { keys, cluster, add_node }
     }
 
     /// Handles one join request.
@@ -29,8 +29,9 @@ impl JoinHandler {
     /// # Errors
     /// The proof or an address is invalid, or the metadata service is unavailable.
     pub async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {
-        let from = request.remote_addr();
-        let Some(joiner) = JoinRequest::verified(request.into_inner(), &self.key) else {
+        let from = request.extensions().get::<PeerInfo>().map(|info| info.remote);
+        let verified = |key| JoinRequest::verified(request.get_ref().clone(), &key);
+        let Some(joiner) = self.keys.accepted().into_iter().find_map(verified) else {
             tracing::warn!(?from, "rejected a join request with the wrong cluster key");
             return Err(error::admin_error(&AdminError::WrongKey));
         };
@@ -57,6 +58,7 @@ fn check(joiner: &JoinRequest) -> Result<(), Refused> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_key::ClusterKey;
     use tonic::Code;
     use tonic_types::StatusExt as _;
 
@@ -64,7 +66,7 @@ mod tests {
         let add_node = |joiner: JoinRequest| -> BoxFuture<'static, Result<(NodeId, Bytes), AdminError>> {
             Box::pin(async move { Ok((NodeId(joiner.directory as u64), Bytes::from_static(b"map"))) })
         };
-        JoinHandler::new(ClusterKey::new([1; 32]), ClusterId([9; 16]), Box::new(add_node))
+        JoinHandler::new(ClusterKey::new([1; 32]).into(), ClusterId([9; 16]), Box::new(add_node))
     }
 
     fn joiner(client: &str, zone: &str) -> JoinRequest {

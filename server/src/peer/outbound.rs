@@ -7,10 +7,14 @@
 
 use super::{
     addresses::{AddressBook, Resolver},
-    inbound::FRAME_BYTES_MAX,
+    inbound::{FRAME_BYTES_MAX, is_sent_by},
     multiplex::{Call, CallError, CallQueue},
     tcp,
     transport::{CONNECT_TIMEOUT, grpc_endpoint},
+};
+use crate::{
+    connection::Connection,
+    tls::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol},
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
@@ -39,10 +43,16 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     /// Connects on the first call, so that nodes may start in any order.
-    pub(super) fn new(node: NodeId, address: String, addresses: Arc<AddressBook>, is_batching: bool) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        address: String,
+        addresses: Arc<AddressBook>,
+        tls: PeerTls,
+        is_batching: bool,
+    ) -> Self {
         let calls = Arc::new(CallQueue::new(is_batching));
         let mut task = JoinSet::new();
-        task.spawn(run(Arc::clone(&calls), node, address, addresses));
+        task.spawn(run(Arc::clone(&calls), node, address, addresses, tls));
         PeerConnection { calls, _task: task }
     }
 
@@ -60,9 +70,9 @@ impl Drop for PeerConnection {
 
 /// A connection that the peer has accepted.
 enum Link {
-    Plain(TcpStream),
+    Raw(Connection<PeerInfo>),
     /// The response stream; tonic pulls the calls itself.
-    Grpc(Box<Streaming<LaneFrame>>),
+    Grpc(Box<Streaming<LaneFrame>>, PeerIdentity),
 }
 
 /// Why a connection cannot be made or has broken.
@@ -74,6 +84,10 @@ enum LinkError {
     Resolve(String, io::Error),
     #[error("no connection: {0}")]
     Connect(io::Error),
+    #[error("no connection: {0}")]
+    Tls(#[from] ConnectError),
+    #[error("the sender of a response is not the node of the connection's certificate")]
+    WrongSender,
     #[error("connection timed out")]
     TimedOut,
     #[error("another node answers at {0}")]
@@ -97,14 +111,14 @@ enum CloseReason {
     Misdialled(LaneFrame),
 }
 
-async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc<AddressBook>) {
+async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc<AddressBook>, tls: PeerTls) {
     let (mut backoff, mut resolvers, mut failures) = (BACKOFF, BTreeMap::<String, Resolver>::new(), 0);
     loop {
         calls.wait_for_calls().await;
         let mut candidates = addresses.fallbacks(node, &mapped);
         candidates.insert(0, mapped.clone());
         let address = &candidates[failures % candidates.len()];
-        let why = match connect(&calls, address, resolvers.entry(address.clone()).or_default()).await {
+        let why = match connect(&calls, &tls, address, resolvers.entry(address.clone()).or_default()).await {
             Err(why) => why,
             Ok(link) => {
                 let is_misdialled = |response: &Bytes| addresses.is_misdialled(node, address, response);
@@ -130,10 +144,15 @@ async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc
     }
 }
 
-async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver) -> Result<Link, LinkError> {
+async fn connect(
+    calls: &Arc<CallQueue>,
+    tls: &PeerTls,
+    address: &str,
+    resolver: &mut Resolver,
+) -> Result<Link, LinkError> {
     let mut outcome = Err(LinkError::NoAddress(address.to_owned()));
     for address in resolver.resolve(address).await.map_err(|error| LinkError::Resolve(address.to_owned(), error))? {
-        outcome = connect_to(calls, address).await;
+        outcome = Box::pin(connect_to(calls, tls, address)).await;
         if outcome.is_ok() {
             break;
         }
@@ -141,46 +160,50 @@ async fn connect(calls: &Arc<CallQueue>, address: &str, resolver: &mut Resolver)
     outcome
 }
 
-async fn connect_to(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, LinkError> {
-    // Twice: for the connection, and for the peer to accept the lane.
-    let (time_limit, late) = (2 * CONNECT_TIMEOUT, |_| LinkError::TimedOut);
-    match timeout(time_limit, connect_plain(address)).await.map_err(late)?? {
-        Some(connection) => Ok(Link::Plain(connection)),
-        None => timeout(time_limit, connect_grpc(calls, address)).await.map_err(late)?,
+async fn connect_to(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
+    // Three round trips: TCP, TLS, and the peer's acceptance of the lane.
+    let (time_limit, late) = (3 * CONNECT_TIMEOUT, |_| LinkError::TimedOut);
+    match timeout(time_limit, connect_raw(tls, address)).await.map_err(late)?? {
+        Some(connection) => Ok(Link::Raw(connection)),
+        None => timeout(time_limit, connect_grpc(calls, tls, address)).await.map_err(late)?,
     }
 }
 
+async fn dial(tls: &PeerTls, address: SocketAddr, protocol: Protocol) -> Result<Connection<PeerInfo>, LinkError> {
+    let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
+    Ok(tls.connect(socket.map_err(LinkError::Connect)?, protocol).await?)
+}
+
 /// Returns `None` if the peer does not support raw TCP lanes.
-async fn connect_plain(address: SocketAddr) -> Result<Option<TcpStream>, LinkError> {
-    let connection =
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into()));
-    let mut connection = connection.map_err(LinkError::Connect)?;
-    connection.set_nodelay(true)?;
+async fn connect_raw(tls: &PeerTls, address: SocketAddr) -> Result<Option<Connection<PeerInfo>>, LinkError> {
+    let mut connection = dial(tls, address, Protocol::Lane).await?;
     Ok(tcp::handshake(&mut connection).await.then_some(connection))
 }
 
-async fn connect_grpc(calls: &Arc<CallQueue>, address: SocketAddr) -> Result<Link, LinkError> {
-    let endpoint = grpc_endpoint(address)?;
-    let channel = endpoint.connect().await?;
+async fn connect_grpc(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
+    let connection = dial(tls, address, Protocol::Grpc).await?;
+    let identity = connection.info.identity;
+    let channel = connection.into_channel(grpc_endpoint(address)?).await?;
     let mut client =
         PeerClient::new(channel).max_decoding_message_size(FRAME_BYTES_MAX).max_encoding_message_size(FRAME_BYTES_MAX);
     let responses = client.lane(calls.frames()).await?;
-    Ok(Link::Grpc(Box::new(responses.into_inner())))
+    Ok(Link::Grpc(Box::new(responses.into_inner()), identity))
 }
 
 /// Sends calls and receives responses until the connection ends.
 async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce(&Bytes) -> bool) -> CloseReason {
-    let mut connection = match link {
-        Link::Plain(connection) => connection,
-        Link::Grpc(responses) => {
-            return receive_responses(calls, responses.err_into(), is_misdialled).await;
+    let connection = match link {
+        Link::Raw(connection) => connection,
+        Link::Grpc(responses, identity) => {
+            return receive_responses(calls, responses.err_into(), identity, is_misdialled).await;
         }
     };
-    let (reader, writer) = connection.split();
+    let identity = connection.info.identity;
+    let (reader, writer) = tokio::io::split(connection);
     tokio::select! {
         // Deliver the responses received before the connection broke.
         biased;
-        end = receive_responses(calls, tcp::receive(reader).err_into(), is_misdialled) => end,
+        end = receive_responses(calls, tcp::receive(reader).err_into(), identity, is_misdialled) => end,
         sent = tcp::send(calls.frames(), writer) => {
             CloseReason::Broken(sent.map_or_else(LinkError::Io, |()| LinkError::Replaced))
         }
@@ -191,11 +214,13 @@ async fn exchange(calls: &Arc<CallQueue>, link: Link, is_misdialled: impl FnOnce
 async fn receive_responses(
     calls: &CallQueue,
     responses: impl Stream<Item = Result<LaneFrame, LinkError>>,
+    identity: PeerIdentity,
     is_misdialled: impl FnOnce(&Bytes) -> bool,
 ) -> CloseReason {
     let (mut responses, mut is_misdialled) = (pin!(responses), Some(is_misdialled));
     loop {
         match responses.next().await.transpose() {
+            Ok(Some(frame)) if !is_sent_by(&frame, identity) => return CloseReason::Broken(LinkError::WrongSender),
             Ok(Some(frame)) => {
                 if frame.calls.first().is_some_and(|call| is_misdialled.take().is_some_and(|is| is(&call.envelope))) {
                     return CloseReason::Misdialled(frame);

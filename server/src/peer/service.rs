@@ -9,6 +9,7 @@ use super::{
     inbound::{self, ResponseStream},
     join::JoinHandler,
 };
+use crate::tls::{PeerIdentity, PeerInfo};
 use bytes::Bytes;
 use kvorum_api::proto;
 use kvorum_consensus::Node;
@@ -41,7 +42,12 @@ impl proto::peer_server::Peer for PeerService {
             let node = Arc::clone(&node);
             async move { node.handle(envelope).await }
         };
-        Ok(Response::new(inbound::serve(request.into_inner(), handle, self.stop.clone())))
+        let identity = request.extensions().get::<PeerInfo>().map_or(PeerIdentity::Joiner, |info| info.identity);
+        Ok(Response::new(inbound::serve(
+            inbound::authenticate(request.into_inner(), identity),
+            handle,
+            self.stop.clone(),
+        )))
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::JoinReply>, Status> {

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A lane is the only stream on its connection, so HTTP/2 would add nothing to TCP. The port is shared with
-//! `kv.v1.Peer`; the first byte selects the protocol.
+//! `kv.v1.Peer`; ALPN selects the protocol, or without TLS the first byte.
 //!
 //! **Invariant.** A connection is closed if nothing arrives for [`SILENCE_MAX`] (up to twice that within a frame), or
 //! if the peer stops reading. No frame is sent before the handshake completes.
@@ -19,13 +19,12 @@ use prost::Message as _;
 use std::{io, pin::pin, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
-    net::TcpStream,
     time::timeout,
 };
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 /// The handshake that both ends send first. HTTP/2 starts with `P`.
-const PREAMBLE: [u8; 8] = *b"kvlane1\n";
+pub(crate) const PREAMBLE: [u8; 8] = *b"kvlane1\n";
 
 /// Idle time after which a keepalive frame is sent.
 const KEEPALIVE: Duration = Duration::from_secs(4);
@@ -42,20 +41,10 @@ const WRITE_BYTES: usize = 1 << 20;
 /// Initial size of the read buffer.
 const READ_BYTES: usize = 32 << 10;
 
-/// Peeks at the first byte to see whether the peer speaks the raw TCP protocol.
-///
-/// # Errors
-/// An I/O error.
-pub async fn is_raw_tcp(connection: &TcpStream) -> io::Result<bool> {
-    let mut first = [0];
-    connection.peek(&mut first).await?;
-    Ok(first[0] == PREAMBLE[0])
-}
-
 /// Exchanges preambles and returns whether they match. A gRPC-only peer sends something else or closes the connection.
-pub async fn handshake(connection: &mut TcpStream) -> bool {
+pub async fn handshake(connection: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> bool {
     let mut received = [0; PREAMBLE.len()];
-    connection.write_all(&PREAMBLE).await.is_ok()
+    write(connection, &PREAMBLE).await.is_ok()
         && connection.read_exact(&mut received).await.is_ok()
         && received == PREAMBLE
 }
@@ -72,10 +61,16 @@ pub async fn send(frames: impl Stream<Item = LaneFrame>, mut socket: impl AsyncW
         bytes.extend((length as u32).to_be_bytes());
         frame.encode(&mut bytes).expect("a vector grows");
         for piece in bytes.chunks(WRITE_BYTES) {
-            timeout(WRITE_TIMEOUT, socket.write_all(piece)).await??;
+            timeout(WRITE_TIMEOUT, write(&mut socket, piece)).await??;
         }
     }
     Ok(())
+}
+
+/// Flushes, since TLS keeps what the socket does not take at once.
+async fn write(socket: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    socket.write_all(bytes).await?;
+    socket.flush().await
 }
 
 /// Yields incoming frames, skipping keepalives. A malformed or oversized frame is `InvalidData`.

@@ -1,4 +1,4 @@
-//! The peer transport: sends envelopes to other nodes over raw TCP, or over gRPC to peers that support only that.
+//! The peer transport: sends envelopes to other nodes over TLS, as raw frames or, if the peer needs it, gRPC.
 //!
 //! ```text
 //!   Lane::Control ──▶ connection 1, one stream ─┐
@@ -11,6 +11,7 @@
 //! There are no retries here; only the layers above know what is safe to repeat.
 
 use super::{addresses::AddressBook, outbound::PeerConnection};
+use crate::tls::PeerTls;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{ClusterId, NodeId};
@@ -31,8 +32,8 @@ pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Lanes to every other node.
-#[derive(Default)]
 pub struct TcpTransport {
+    tls: PeerTls,
     peers: RwLock<BTreeMap<NodeId, Peer>>,
     addresses: Arc<AddressBook>,
 }
@@ -45,20 +46,18 @@ struct Peer {
 impl TcpTransport {
     /// `listed` and `seeds` are dialled when a peer does not answer at its address in the cluster map.
     #[must_use]
-    pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>) -> Self {
-        TcpTransport { peers: RwLock::default(), addresses: Arc::new(AddressBook::new(cluster, listed, seeds)) }
+    pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>, tls: PeerTls) -> Self {
+        TcpTransport { tls, peers: RwLock::default(), addresses: Arc::new(AddressBook::new(cluster, listed, seeds)) }
     }
 }
 
 pub(super) fn grpc_endpoint(address: SocketAddr) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .tcp_nodelay(true))
+        .keep_alive_while_idle(true))
 }
 
 impl Transport for TcpTransport {
@@ -96,7 +95,8 @@ impl Transport for TcpTransport {
         for (node, address) in peers {
             known.entry(*node).or_insert_with(|| {
                 let open = |lane| {
-                    (lane, PeerConnection::new(*node, address.clone(), self.addresses.clone(), lane != Lane::Control))
+                    let (addresses, tls) = (self.addresses.clone(), self.tls.clone());
+                    (lane, PeerConnection::new(*node, address.clone(), addresses, tls, lane != Lane::Control))
                 };
                 Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
             });

@@ -9,13 +9,23 @@
 //! **Invariant.** A directory always gets the same node id, regardless of retries and of which member responds. The
 //! cluster key is never sent.
 
-use crate::cluster_key::ClusterKey;
+use crate::{
+    cluster_key::ClusterKey,
+    config,
+    tls::{ConnectError, PeerTls, Protocol},
+};
 use bytes::Bytes;
 use kvorum_api::{ClusterId, NodeId, backoff::Backoff, proto, proto::peer_client::PeerClient};
 use std::time::Duration;
 use thiserror::Error;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status, transport::Endpoint};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{
+    Code, Status,
+    transport::{Channel, Endpoint},
+};
 
 /// HMAC label of join requests, including a version.
 const PURPOSE: &str = "kvorum join 1";
@@ -104,7 +114,7 @@ impl JoinRequest {
 pub async fn request_join(
     addresses: &[String],
     joiner: &JoinRequest,
-    key: &ClusterKey,
+    tls: &PeerTls,
     time_limit: Duration,
 ) -> Result<JoinGrant, JoinError> {
     let deadline = Instant::now() + time_limit;
@@ -113,7 +123,7 @@ pub async fn request_join(
         let mut failures = Vec::new();
         for address in addresses {
             let remaining = deadline.saturating_duration_since(Instant::now()).clamp(CONNECT_TIMEOUT, RESPONSE_TIMEOUT);
-            match try_join(address, joiner, key, remaining).await {
+            match Box::pin(try_join(address, joiner, tls, remaining)).await {
                 Ok(grant) => return Ok(grant),
                 Err(AttemptError::Permanent(why)) => return Err(JoinError::Refused { address: address.clone(), why }),
                 Err(AttemptError::Retryable(why)) => {
@@ -136,17 +146,29 @@ enum AttemptError {
     Retryable(String),
 }
 
+async fn connect(address: &str, tls: &PeerTls) -> Result<Channel, AttemptError> {
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).ok().filter(|_| config::is_host_and_port(address));
+    let endpoint = endpoint.ok_or_else(|| AttemptError::Permanent("the address is not host:port".to_owned()))?;
+    let unreachable = || AttemptError::Retryable("cannot connect".to_owned());
+    let secure = async { tls.connect(TcpStream::connect(address).await?, Protocol::Grpc).await };
+    match timeout(CONNECT_TIMEOUT, secure).await {
+        Ok(Ok(connection)) => connection.into_channel(endpoint).await.map_err(|_| unreachable()),
+        Ok(Err(ConnectError::Io(_))) | Err(_) => Err(unreachable()),
+        Ok(Err(why @ (ConnectError::NoTls | ConnectError::NotMember))) => Err(AttemptError::Retryable(why.to_string())),
+        Ok(Err(why)) => Err(AttemptError::Permanent(why.to_string())),
+    }
+}
+
 async fn try_join(
     address: &str,
     joiner: &JoinRequest,
-    key: &ClusterKey,
+    tls: &PeerTls,
     time_limit: Duration,
 ) -> Result<JoinGrant, AttemptError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| AttemptError::Permanent("the address is not host:port".to_owned()))?;
-    let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
+    let channel = connect(address, tls).await?;
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAP_BYTES_MAX);
-    let mut request = tonic::Request::new(joiner.to_proto(key));
+    let mut request = tonic::Request::new(joiner.to_proto(&tls.keys().current()));
     request.set_timeout(time_limit);
     let reply = match timeout(time_limit, peer.join(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
@@ -167,12 +189,10 @@ fn classify(status: &Status) -> AttemptError {
     let why = status.message().to_owned();
     match status.code() {
         Code::PermissionDenied | Code::InvalidArgument | Code::AlreadyExists => AttemptError::Permanent(why),
-        Code::Unimplemented => {
+        Code::Unimplemented | Code::Unauthenticated => {
             AttemptError::Permanent("this port does not accept join requests: give a peer address".to_owned())
         }
-        Code::Unavailable if why.contains("tcp connect error") || why.contains("transport error") => {
-            AttemptError::Retryable("cannot connect".to_owned())
-        }
+        Code::Unavailable if why.contains("transport error") => AttemptError::Retryable("cannot connect".to_owned()),
         _ => AttemptError::Retryable(why),
     }
 }
@@ -183,6 +203,10 @@ mod tests {
 
     fn joiner() -> JoinRequest {
         JoinRequest { directory: 7, client: "a:1".into(), peer: "a:2".into(), zone: "z".into() }
+    }
+
+    fn tls() -> PeerTls {
+        PeerTls::new(None, ClusterKey::new([1; 32]).into(), None, false).unwrap()
     }
 
     #[test]
@@ -209,8 +233,7 @@ mod tests {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let key = ClusterKey::new([1; 32]);
-        let error = request_join(std::slice::from_ref(&address), &joiner(), &key, Duration::from_millis(300))
+        let error = request_join(std::slice::from_ref(&address), &joiner(), &tls(), Duration::from_millis(300))
             .await
             .unwrap_err();
         let why = error.to_string();
@@ -219,9 +242,8 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_address_fails_immediately() {
-        let key = ClusterKey::new([1; 32]);
         let error =
-            request_join(&["no address".to_owned()], &joiner(), &key, Duration::from_secs(60)).await.unwrap_err();
+            request_join(&["no address".to_owned()], &joiner(), &tls(), Duration::from_secs(60)).await.unwrap_err();
         assert!(matches!(error, JoinError::Refused { .. }), "{error}");
     }
 }

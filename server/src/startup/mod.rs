@@ -6,7 +6,7 @@
 //!   a member ────────▶ load the map from disk; if it is lost, repeat the join request
 //!        │
 //!        ▼
-//!   identity (start count incremented) · cluster key · map
+//!   identity (start count incremented) · cluster keys · certificates · map
 //! ```
 //!
 //! **Invariant.** A failed start persists nothing that would block a retry with corrected settings.
@@ -15,12 +15,13 @@ pub mod join;
 pub(crate) mod node_config;
 
 use crate::{
-    cluster_key::{self, ClusterKey, KeyError},
+    cluster_key::{self, ClusterKey, ClusterKeys, KeyError},
     config::{Config, FIRST_NODE},
     datadir::{
         identity::{DataDirectory, DirectoryState, Identity, IdentityClaim, StartupRole},
         map_file::MapFile,
     },
+    tls::{ClientTls, NodeTls, PeerTls},
 };
 use join::{JoinGrant, JoinRequest};
 use kvorum_api::{ClusterId, NodeId};
@@ -29,7 +30,8 @@ use rand::{TryRngCore as _, rngs::OsRng};
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -57,12 +59,20 @@ pub struct Options {
     pub cluster_key: Option<PathBuf>,
 }
 
+impl Options {
+    /// The key file of the command line or the configuration.
+    #[must_use]
+    pub fn key_file<'a>(&'a self, config: &'a Config) -> Option<&'a Path> {
+        self.cluster_key.as_deref().or(config.key_file.as_deref())
+    }
+}
+
 /// The resolved identity and addresses of this node.
-#[derive(Debug)]
 pub struct StartupInfo {
     /// The data directory's identity, with this start counted.
     pub identity: Identity,
-    pub key: ClusterKey,
+    pub keys: ClusterKeys,
+    pub tls: NodeTls,
     /// Advertised client address.
     pub client: String,
     /// Advertised peer address.
@@ -84,19 +94,23 @@ pub async fn resolve(
     clock: &Clock,
 ) -> Result<StartupInfo, Fatal> {
     let state = directory.state().map_err(Fatal::of)?;
-    let key = key(config, options, directory, &state)?;
+    let keys = keys(config, options, directory, &state)?;
     let (client, peer) = addresses(config);
     let (client, peer) =
         (without_wildcard(client, "node.advertise_client"), without_wildcard(peer, "node.advertise_peer"));
+    let load = |files| ClientTls::load(files, config.tls.client_ca.clone(), client.clone()).map(Arc::new);
+    let client_tls = config.tls.client.clone().map(load).transpose().map_err(Fatal::of)?;
+    let peer_tls = |node| PeerTls::new(config.tls.peer.clone(), keys.clone(), node, config.node.insecure);
+    let joiner_tls = peer_tls(None).map_err(Fatal::of)?;
     let (role, map) = match state {
         DirectoryState::Empty if options.join.is_empty() => (bootstrap_role(config)?, None),
         DirectoryState::Member { cluster, node, initial_member_count: count } => {
             let found = Member { cluster, node, is_initial_member: count > 0, initial_member_count: count };
-            resume_member(config, options, directory, found, &key, clock).await?
+            resume_member(config, options, directory, found, &joiner_tls, clock).await?
         }
         DirectoryState::Joining if options.join.is_empty() => (bootstrap_role(config)?, None),
         DirectoryState::Empty | DirectoryState::Joining => {
-            join_cluster(config, options, directory, &key, clock).await?
+            join_cluster(config, options, directory, &joiner_tls, clock).await?
         }
     };
     let is_new = matches!(state, DirectoryState::Empty | DirectoryState::Joining);
@@ -110,9 +124,11 @@ pub async fn resolve(
     let identity = directory.record_start(&claim).map_err(Fatal::of)?;
     if is_new && !options.join.is_empty() {
         // Store the key so that later starts need neither `--join` nor `--cluster-key`.
-        key.store(directory.path()).map_err(Fatal::of)?;
+        keys.store(directory.path()).map_err(Fatal::of)?;
     }
-    Ok(StartupInfo { identity, key, client, peer, seeds: options.join.clone(), map })
+    let tls = NodeTls { peer: peer_tls(Some(identity.node)).map_err(Fatal::of)?, client: client_tls };
+    tls.peer.set_map(Arc::new(map.clone().unwrap_or_default()));
+    Ok(StartupInfo { identity, keys, tls, client, peer, seeds: options.join.clone(), map })
 }
 
 /// The membership recorded in the data directory.
@@ -141,7 +157,7 @@ async fn resume_member(
     options: &Options,
     directory: &DataDirectory,
     member: Member,
-    key: &ClusterKey,
+    tls: &PeerTls,
     clock: &Clock,
 ) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
     let map_file = MapFile::new(directory.path(), member.cluster);
@@ -179,7 +195,7 @@ async fn resume_member(
         ))),
         (None, false) => {
             // Joining is idempotent per directory: the node keeps its id and only fetches the map.
-            let grant = request_join(config, options, directory, key, clock).await?;
+            let grant = request_join(config, options, directory, tls, clock).await?;
             if (grant.cluster, grant.node) != (member.cluster, member.node) {
                 return Err(Fatal::of(format!(
                     "data directory {} is node {} of cluster {}, but the --join nodes belong to cluster {}",
@@ -222,7 +238,7 @@ async fn join_cluster(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
-    key: &ClusterKey,
+    tls: &PeerTls,
     clock: &Clock,
 ) -> Result<(StartupRole, Option<ClusterMap>), Fatal> {
     if !config.initial_members.is_empty() {
@@ -234,7 +250,7 @@ async fn join_cluster(
     if config.node.id.is_some() {
         return Err(Fatal::of("--join and node.id exclude each other: a joining node is assigned its id"));
     }
-    let grant = request_join(config, options, directory, key, clock).await?;
+    let grant = request_join(config, options, directory, tls, clock).await?;
     if let Some(wanted) = config.cluster.filter(|wanted| *wanted != grant.cluster) {
         return Err(Fatal::of(format!(
             "the --join nodes belong to cluster {}, but cluster.id is {wanted}: correct one of them",
@@ -253,7 +269,7 @@ async fn request_join(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
-    key: &ClusterKey,
+    tls: &PeerTls,
     clock: &Clock,
 ) -> Result<JoinGrant, Fatal> {
     let (client, peer) = addresses(config);
@@ -270,7 +286,7 @@ async fn request_join(
     let number = directory.directory_number(random_number()?, clock.now_ms()).map_err(Fatal::of)?;
     let request = JoinRequest { directory: number, client, peer, zone: config.node.zone.clone() };
     tracing::info!(addresses = options.join.join(","), "requesting to join the cluster");
-    join::request_join(&options.join, &request, key, JOIN_TIMEOUT).await.map_err(Fatal::of)
+    join::request_join(&options.join, &request, tls, JOIN_TIMEOUT).await.map_err(Fatal::of)
 }
 
 fn decode_map(grant: &JoinGrant) -> Result<ClusterMap, Fatal> {
@@ -313,19 +329,19 @@ fn without_wildcard(address: String, field: &str) -> String {
     socket.to_string()
 }
 
-/// Returns the cluster key: the configured file, else the stored key, else a new one for a single-node bootstrap.
-fn key(
+/// Returns the cluster keys: the configured file, else the stored keys, else a new one for a single-node bootstrap.
+fn keys(
     config: &Config,
     options: &Options,
     directory: &DataDirectory,
     state: &DirectoryState,
-) -> Result<ClusterKey, Fatal> {
-    let stored = ClusterKey::load_stored(directory.path()).map_err(Fatal::of)?;
-    if let Some(file) = options.cluster_key.as_ref().or(config.key_file.as_ref()) {
-        let given = ClusterKey::read(file).map_err(Fatal::of)?;
-        if stored.is_some_and(|stored| stored != given) {
+) -> Result<ClusterKeys, Fatal> {
+    let stored = ClusterKeys::load_stored(directory.path()).map_err(Fatal::of)?;
+    if let Some(file) = options.key_file(config) {
+        let given = ClusterKeys::read(file).map_err(Fatal::of)?;
+        if stored.is_some_and(|stored| !stored.has_key_in_common(&given)) {
             return Err(Fatal::of(KeyError::Mismatch {
-                given: file.clone(),
+                given: file.to_owned(),
                 stored: directory.path().join(cluster_key::FILE),
             }));
         }
@@ -343,9 +359,9 @@ fn key(
         }
         _ if config.initial_members.len() > 1 => Err(Fatal::of(KeyError::MissingForBootstrap)),
         DirectoryState::Empty | DirectoryState::Joining | DirectoryState::Member { .. } => {
-            let key = new_key()?;
-            key.store(directory.path()).map_err(Fatal::of)?;
-            Ok(key)
+            let keys = ClusterKeys::from(new_key()?);
+            keys.store(directory.path()).map_err(Fatal::of)?;
+            Ok(keys)
         }
     }
 }

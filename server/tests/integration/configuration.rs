@@ -44,9 +44,9 @@ fn unknown_environment_override_is_rejected_with_suggestion() {
 
 #[test]
 fn non_loopback_address_is_rejected_without_insecure() {
-    let message = config_error("[node]\nlisten_peer = \"0.0.0.0:7201\"\n", &[]);
-    assert!(message.contains("node.listen_peer 0.0.0.0:7201 is not a loopback address"), "{message}");
-    assert!(print_config("[node]\nlisten_peer = \"0.0.0.0:7201\"\ninsecure = true\n", &[]).status.success());
+    let message = config_error("[node]\nlisten_client = \"0.0.0.0:7101\"\n", &[]);
+    assert!(message.contains("node.listen_client 0.0.0.0:7101 is not a loopback address"), "{message}");
+    assert!(print_config("[node]\nlisten_client = \"0.0.0.0:7101\"\ninsecure = true\n", &[]).status.success());
 }
 
 #[test]

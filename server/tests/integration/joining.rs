@@ -3,7 +3,6 @@
 use crate::cluster::{self, Cluster, calls, small_config, wait_until};
 use kvorum_api::proto;
 use kvorum_server::{
-    cluster_key::ClusterKey,
     datadir::identity::DataDirectory,
     startup::join::{self, JoinRequest},
 };
@@ -175,9 +174,9 @@ async fn interrupted_join_gets_the_same_id() {
         peer: format!("127.0.0.1:{}", node.ports.peer),
         zone: String::new(),
     };
-    let key = ClusterKey::read(&cluster.key_file()).unwrap();
+    let tls = cluster::certificates::peer_tls(&cluster.key_file(), None);
     let peers = [format!("127.0.0.1:{}", cluster.node(2).ports.peer)];
-    let grant = join::request_join(&peers, &joiner, &key, Duration::from_secs(60)).await.unwrap();
+    let grant = join::request_join(&peers, &joiner, &tls, Duration::from_secs(60)).await.unwrap();
     assert_eq!(grant.node.0, 4);
 
     // Kill it twice at an arbitrary point; it keeps its directory number.

@@ -1,10 +1,15 @@
 //! Tests of peer connections over loopback.
 
 use super::*;
-use crate::peer::{
-    acceptor,
-    inbound::{self, FRAME_BYTES_MAX, ResponseStream},
-    tcp,
+use crate::{
+    acceptor::Acceptor,
+    cluster_key::ClusterKey,
+    peer::{
+        acceptor,
+        inbound::{self, FRAME_BYTES_MAX, ResponseStream},
+        tcp,
+    },
+    tls::Protocol,
 };
 use futures::{FutureExt, StreamExt as _, future::join_all};
 use kvorum_api::proto::{
@@ -21,6 +26,7 @@ use std::{
     },
 };
 use tokio::{
+    io::AsyncWriteExt as _,
     net::TcpListener,
     runtime::Runtime,
     sync::watch,
@@ -75,7 +81,7 @@ impl RemotePeer {
         RemotePeer::with_protocols(address, handle, None).await
     }
 
-    /// Without `plain`, the peer supports only gRPC.
+    /// Without `plain`, the peer supports only gRPC without TLS.
     async fn with_protocols(address: SocketAddr, plain: Option<Handle>, handle: Option<Handle>) -> RemotePeer {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (stop, stopped) = watch::channel(false);
@@ -91,16 +97,14 @@ impl RemotePeer {
         runtime.spawn(async move {
             let listener = TcpListener::bind(address).await.unwrap();
             bound.send(listener.local_addr().unwrap()).unwrap();
-            let incoming = TcpListenerStream::new(listener);
-            let incoming = match plain {
-                Some(plain) => acceptor::demultiplex(incoming, move |envelope| plain(envelope), lanes_end).boxed(),
-                None => incoming.boxed(),
+            let server = tonic::transport::Server::builder().add_service(service);
+            let Some(plain) = plain else {
+                return server.serve_with_incoming_shutdown(TcpListenerStream::new(listener), shutdown).await.unwrap();
             };
-            tonic::transport::Server::builder()
-                .add_service(service)
-                .serve_with_incoming_shutdown(incoming, shutdown)
-                .await
-                .unwrap();
+            let tls = tls_of(2);
+            let incoming = Acceptor::new(listener, "peer", 64, 0).handshakes(move |socket| tls.clone().accept(socket));
+            let incoming = acceptor::demultiplex(incoming, move |envelope| plain(envelope), lanes_end);
+            server.serve_with_incoming_shutdown(incoming, shutdown).await.unwrap();
         });
         RemotePeer { address: found.await.unwrap(), runtime: Some(runtime), stop }
     }
@@ -126,8 +130,12 @@ impl Drop for RemotePeer {
     }
 }
 
+fn tls_of(node: u64) -> PeerTls {
+    PeerTls::new(None, ClusterKey::new([1; 32]).into(), Some(NodeId(node)), false).unwrap()
+}
+
 fn transport_to(address: SocketAddr) -> TcpTransport {
-    let transport = TcpTransport::default();
+    let transport = TcpTransport::new(ClusterId::default(), BTreeMap::new(), Vec::new(), tls_of(1));
     transport.set_peers(&BTreeMap::from([(NodeId(2), address.to_string())]));
     transport
 }
@@ -166,11 +174,11 @@ async fn falls_back_to_grpc_for_grpc_only_peer() {
 #[tokio::test]
 async fn connection_is_closed_after_caller_closes_its_side() {
     let remote = RemotePeer::echo().await;
-    let mut connection = tokio::net::TcpStream::connect(remote.address).await.unwrap();
+    let socket = tokio::net::TcpStream::connect(remote.address).await.unwrap();
+    let mut connection = tls_of(1).connect(socket, Protocol::Lane).await.unwrap();
     assert!(tcp::handshake(&mut connection).await);
-    let (reader, writer) = connection.into_split();
-    drop(writer);
-    assert_eq!(timeout(WAIT_TIMEOUT, tcp::receive(reader).count()).await, Ok(0));
+    connection.shutdown().await.unwrap();
+    assert_eq!(timeout(WAIT_TIMEOUT, tcp::receive(connection).count()).await, Ok(0));
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@
 //! **Invariant.** No child outlives its test.
 
 pub mod calls;
+pub mod certificates;
 pub mod program;
 
 use kvorum_api::proto::{self, admin_client::AdminClient, kv_client::KvClient};
@@ -82,6 +83,8 @@ pub struct Kvd {
     pub tombstone_retention: &'static str,
     /// Shell commands that run before `kvd` in its process: limits and redirections.
     pub shell_prefix: String,
+    /// Another build of `kvd` to run.
+    pub program: Option<PathBuf>,
     child: Option<Child>,
 }
 
@@ -97,6 +100,7 @@ impl Kvd {
             hibernate_after: "0s",
             tombstone_retention: "10m",
             shell_prefix: String::new(),
+            program: None,
             child: None,
         }
     }
@@ -122,7 +126,7 @@ impl Kvd {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let log = File::options().create(true).append(true).open(self.directory.join("kvd.log")).unwrap();
-        let mut command = kvd();
+        let mut command = self.program.as_ref().map_or_else(kvd, Command::new);
         if !self.shell_prefix.is_empty() {
             command = Command::new("sh");
             command.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.shell_prefix)).arg(env!("CARGO_BIN_EXE_kvd"));

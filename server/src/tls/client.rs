@@ -1,0 +1,225 @@
+//! TLS of the client port, and the identity of each connection to it.
+//!
+//! **Invariant.** With `tls.cert_file`, no plaintext connection reaches a service. Nodes connect with their peer
+//! certificates in either case.
+
+use super::{
+    NodeTls, PeerIdentity, Protocol,
+    files::{PemFile, PemIdentity, Subject, TlsError, provider},
+    handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
+    sessions::Sessions,
+};
+use crate::{config::CertificateFiles, connection::Connection};
+use kvorum_api::NodeId;
+use parking_lot::Mutex;
+use rustls::{
+    ServerConfig,
+    client::verify_server_name,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+use std::{
+    io,
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use tokio_rustls::StartHandshake;
+
+/// An empty HTTP/2 SETTINGS frame, by which a TLS client recognizes a plaintext gRPC server.
+const HTTP2_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+
+const TLS_REQUIRED: &str = "this node requires TLS: connect with its CA certificate, in kvctl with --cacert FILE";
+
+/// The other end of a connection to the client port. It is in the extensions of each request.
+#[derive(Clone, Debug)]
+pub struct ClientConnection {
+    /// Unique in this process, unlike `remote`.
+    pub id: u64,
+    pub remote: Option<SocketAddr>,
+    pub identity: TlsIdentity,
+}
+
+/// What the TLS handshake proved about a caller.
+#[derive(Clone, Debug)]
+pub enum TlsIdentity {
+    /// No TLS, or no certificate.
+    None,
+    /// A node of this cluster. The operator's own certificates name no id.
+    Node(Option<NodeId>),
+    Certificate(Arc<ClientCertificate>),
+}
+
+/// A client certificate that a CA of `tls.ca_file` issued.
+#[derive(Clone, Debug)]
+pub struct ClientCertificate {
+    /// The SPIFFE id, else the common name, else empty.
+    pub name: String,
+    /// The digest of its signed part.
+    pub sha256: [u8; 32],
+    /// Unix milliseconds.
+    pub expires_ms: u64,
+}
+
+impl ClientCertificate {
+    fn of(certificate: &[u8]) -> Self {
+        let subject = Subject::of(certificate);
+        ClientCertificate {
+            name: subject.spiffe_id.or(subject.common_name).unwrap_or_default(),
+            sha256: subject.sha256,
+            expires_ms: u64::try_from(subject.expires_s).unwrap_or(0).saturating_mul(1_000),
+        }
+    }
+}
+
+/// The certificate that clients see, and the CAs of theirs.
+pub struct ClientTls {
+    files: CertificateFiles,
+    ca: Option<PathBuf>,
+    /// The advertised client address.
+    address: String,
+    state: Mutex<State>,
+}
+
+struct State {
+    loaded: Loaded,
+    /// The chains of the open connections that have one, and the times of their handshakes.
+    sessions: Sessions<(Vec<CertificateDer<'static>>, UnixTime)>,
+}
+
+/// The node's certificate and the CA bundle.
+type Source = (PemIdentity, Option<PemFile>);
+
+struct Loaded {
+    source: Source,
+    verifier: Arc<dyn ClientCertVerifier>,
+    config: Arc<ServerConfig>,
+    expires_s: i64,
+}
+
+impl Loaded {
+    fn new(source: Source, address: &str) -> Result<Self, TlsError> {
+        let own = source.0.parse()?;
+        let verifier = match &source.1 {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(ca) => WebPkiClientVerifier::builder_with_provider(Arc::new(ca.roots()?), provider())
+                .allow_unauthenticated()
+                .build()?,
+        };
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(own.resolver());
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        // A resumed session would skip the verifier.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let leaf = ParsedCertificate::try_from(&own.key.cert[0])?;
+        if !ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
+            tracing::warn!(
+                host,
+                "tls.cert_file does not cover the advertised client host, so clients that are sent there will reject \
+                 it: add the host to the certificate, or set node.advertise_client"
+            );
+        }
+        Ok(Loaded { source, verifier, config: Arc::new(config), expires_s: own.expires_s })
+    }
+}
+
+fn read(files: &CertificateFiles, ca: Option<&PathBuf>) -> Result<Source, TlsError> {
+    let own = PemIdentity::read(["tls.cert_file", "tls.key_file"], files)?;
+    Ok((own, ca.map(|ca| PemFile::read("tls.ca_file", ca)).transpose()?))
+}
+
+impl ClientTls {
+    /// Reads the files. `address` is the advertised `host:port`, which the certificate should cover.
+    ///
+    /// # Errors
+    /// A file is unreadable or malformed, the certificate is not valid now, or the key does not match it.
+    pub fn load(files: CertificateFiles, ca: Option<PathBuf>, address: String) -> Result<Self, TlsError> {
+        let loaded = Loaded::new(read(&files, ca.as_ref())?, &address)?;
+        Ok(ClientTls { files, ca, address, state: Mutex::new(State { loaded, sessions: Sessions::new() }) })
+    }
+
+    /// Adopts changed files, and ends the connections of clients whose CA was removed.
+    ///
+    /// # Errors
+    /// As [`ClientTls::load`]. The previous files stay in use.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        let source = read(&self.files, self.ca.as_ref())?;
+        if source == self.state.lock().loaded.source {
+            return Ok(());
+        }
+        let loaded = Loaded::new(source, &self.address)?;
+        let mut state = self.state.lock();
+        if loaded.source.1 != state.loaded.source.1 {
+            state
+                .sessions
+                .revoke_if(|(chain, at)| loaded.verifier.verify_client_cert(&chain[0], &chain[1..], *at).is_err());
+        }
+        state.loaded = loaded;
+        tracing::info!(port = "client", "certificates reloaded");
+        Ok(())
+    }
+
+    /// When the certificate in use expires, in Unix seconds.
+    #[must_use]
+    pub fn expires_s(&self) -> i64 {
+        self.state.lock().loaded.expires_s
+    }
+
+    async fn accept(&self, start: StartHandshake<Buffered>) -> io::Result<Connection<TlsIdentity>> {
+        let config = self.state.lock().loaded.config.clone();
+        let stream = handshake::finish(start, config.clone()).await?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let Some((leaf, rest)) = chain.split_first() else { return Ok(Connection::new(stream, TlsIdentity::None)) };
+        let (identity, now) = (TlsIdentity::Certificate(Arc::new(ClientCertificate::of(leaf))), UnixTime::now());
+        let mut state = self.state.lock();
+        // The CA may have been removed during the handshake.
+        if !Arc::ptr_eq(&config, &state.loaded.config) {
+            state.loaded.verifier.verify_client_cert(leaf, rest, now).map_err(refusal)?;
+        }
+        Ok(Connection::new(stream, identity).with_revocation(state.sessions.add((chain, now))))
+    }
+}
+
+/// Runs the handshake of a connection to the client port.
+///
+/// # Errors
+/// The connection failed or was refused.
+pub async fn accept_client(tls: NodeTls, socket: TcpStream) -> io::Result<Connection<ClientConnection>> {
+    let remote = socket.peer_addr().ok();
+    let connection = match (handshake::first_byte(&socket).await?, &tls.client) {
+        (TLS_FIRST_BYTE, _) => accept_tls(&tls, socket).await?,
+        (_, Some(_)) => return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await),
+        (_, None) => Connection::new(socket, TlsIdentity::None),
+    };
+    let identity = connection.info.clone();
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+    Ok(connection.with_info(ClientConnection { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), remote, identity }))
+}
+
+async fn accept_tls(tls: &NodeTls, socket: TcpStream) -> io::Result<Connection<TlsIdentity>> {
+    let mut start = handshake::start(socket).await?;
+    if start.client_hello().alpn().into_iter().flatten().any(|protocol| protocol == Protocol::Grpc.alpn()) {
+        let connection = tls.peer.accept_tls(start).await?;
+        let identity = match connection.info.identity {
+            PeerIdentity::Node(node) => TlsIdentity::Node(node),
+            // It has the wrong port, which the answer to its call shows.
+            PeerIdentity::Joiner => TlsIdentity::None,
+            PeerIdentity::Forgotten(_) | PeerIdentity::Plaintext => return Err(refusal("it is not a member")),
+        };
+        return Ok(connection.with_info(identity));
+    }
+    if let Some(client) = &tls.client {
+        return client.accept(start).await;
+    }
+    start.io.write_all(HTTP2_SETTINGS).await?;
+    handshake::linger(start.io).await;
+    Err(refusal("it uses TLS, and tls.cert_file is not set"))
+}

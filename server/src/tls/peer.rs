@@ -1,0 +1,337 @@
+//! Mutual TLS between nodes: dials and accepts connections, and decides which of them may stay open.
+//!
+//! A node always tries TLS first. Plaintext serves only the upgrade from a build without TLS: it needs a feature
+//! version below [`TLS_FEATURE_VERSION`] or no cluster map yet, and a loopback address or `node.insecure`.
+//!
+//! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
+
+use super::{
+    credentials::{Credentials, Source},
+    files::TlsError,
+    handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
+    sessions::Sessions,
+};
+use crate::{
+    acceptor::Throttle,
+    cluster_key::ClusterKeys,
+    config::PeerCertificates,
+    connection::{Connection, Revocation},
+    peer::tcp,
+};
+use kvorum_api::{AdminError, NodeId};
+use kvorum_client::{Connector, Io};
+use kvorum_consensus::metadata::{ClusterMap, ClusterVersion};
+use parking_lot::Mutex;
+use rustls::{
+    CertificateError, CommonState,
+    pki_types::{CertificateDer, UnixTime},
+};
+use std::{io, net::SocketAddr, sync::Arc};
+use tokio::{io::AsyncBufReadExt as _, net::TcpStream};
+use tokio_rustls::{StartHandshake, TlsConnector};
+
+/// From this feature version on, every node speaks TLS.
+const TLS_FEATURE_VERSION: ClusterVersion = ClusterVersion(4);
+
+const TLS_REQUIRED: &str = "this peer port requires TLS: nodes need a newer build, and clients use the client port";
+
+/// What a connection between nodes carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// Length-prefixed frames: see `peer::tcp`.
+    Lane,
+    Grpc,
+}
+
+impl Protocol {
+    /// Not `h2`, so that the client port can distinguish nodes from clients before it chooses a certificate.
+    pub(super) fn alpn(self) -> &'static [u8] {
+        match self {
+            Protocol::Lane => b"kvorum-lane",
+            Protocol::Grpc => b"kvorum-grpc",
+        }
+    }
+}
+
+/// What the handshake proved about the other end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerIdentity {
+    /// Nothing: it runs a build without TLS.
+    Plaintext,
+    /// It has the cluster key and no id yet. It may only join.
+    Joiner,
+    /// The operator's own certificates name no id.
+    Node(Option<NodeId>),
+    /// It was removed from the cluster. It may only learn that.
+    Forgotten(NodeId),
+}
+
+/// The other end of a connection between nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerInfo {
+    pub remote: SocketAddr,
+    pub identity: PeerIdentity,
+    pub protocol: Protocol,
+}
+
+/// Why a connection to another node could not be secured.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error("{}", AdminError::WrongKey)]
+    WrongKey,
+    #[error("{0}: give all nodes certificates from a CA of tls.peer_ca_file that have the name tls.peer_name")]
+    Certificate(rustls::Error),
+    #[error(
+        "it does not speak TLS: check the address; a node of an older build is dialled only before the upgrade is \
+         finalized, and beyond loopback only with node.insecure"
+    )]
+    NoTls,
+    #[error("it is not a member of the cluster")]
+    NotMember,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// The TLS state of this node towards other nodes. Cheap to clone.
+#[derive(Clone)]
+pub struct PeerTls(Arc<Inner>);
+
+struct Inner {
+    files: Option<PeerCertificates>,
+    keys: ClusterKeys,
+    node: Option<NodeId>,
+    is_insecure: bool,
+    warnings: Throttle,
+    state: Mutex<State>,
+}
+
+struct State {
+    credentials: Arc<Credentials>,
+    map: Arc<ClusterMap>,
+    sessions: Sessions<Session>,
+}
+
+/// What admitted an open connection.
+struct Session {
+    identity: PeerIdentity,
+    /// The certificate chain and the time of the handshake; `None` without TLS.
+    proof: Option<(Vec<CertificateDer<'static>>, UnixTime)>,
+}
+
+impl PeerTls {
+    /// Without `files`, certificates are derived from `keys`. `node` is `None` until the node has joined.
+    ///
+    /// # Errors
+    /// A file cannot be used.
+    pub fn new(
+        files: Option<PeerCertificates>,
+        keys: ClusterKeys,
+        node: Option<NodeId>,
+        is_insecure: bool,
+    ) -> Result<Self, TlsError> {
+        let credentials = Arc::new(Credentials::new(Source::read(files.as_ref(), &keys)?, node)?);
+        let state = Mutex::new(State { credentials, map: Arc::default(), sessions: Sessions::new() });
+        Ok(PeerTls(Arc::new(Inner { files, keys, node, is_insecure, warnings: Throttle::default(), state })))
+    }
+
+    #[must_use]
+    pub fn keys(&self) -> &ClusterKeys {
+        &self.0.keys
+    }
+
+    /// When the certificate in use expires, in Unix seconds; `None` if it is derived.
+    #[must_use]
+    pub fn expires_s(&self) -> Option<i64> {
+        self.0.files.as_ref().map(|_| self.credentials().expires_s)
+    }
+
+    /// Adopts changed keys or files, and ends the connections that they do not admit.
+    ///
+    /// # Errors
+    /// A file cannot be used. The previous ones stay in use.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        if self.0.files.is_some() {
+            let now_s = UnixTime::now().as_secs() as i64;
+            self.0.state.lock().sessions.revoke_if(|session| {
+                let leaf = session.proof.as_ref().and_then(|(chain, _)| chain.first());
+                leaf.is_some_and(|leaf| super::files::Subject::of(leaf).expires_s < now_s)
+            });
+        }
+        let source = Source::read(self.0.files.as_ref(), &self.0.keys)?;
+        if source == self.credentials().source {
+            return Ok(());
+        }
+        let credentials = Arc::new(Credentials::new(source, self.0.node)?);
+        let is_rejected = |(chain, at): &(Vec<_>, _)| credentials.verifier.identify(chain, *at).is_err();
+        let mut state = self.0.state.lock();
+        state.sessions.revoke_if(|session| session.proof.as_ref().is_some_and(is_rejected));
+        state.credentials = credentials;
+        tracing::info!(port = "peer", "certificates reloaded");
+        Ok(())
+    }
+
+    /// Ends the connections that `map` does not admit: those of removed nodes, and plaintext ones once it is finalized.
+    pub fn set_map(&self, map: Arc<ClusterMap>) {
+        let mut state = self.0.state.lock();
+        state.sessions.revoke_if(|session| match session.identity {
+            PeerIdentity::Plaintext => map.feature_version >= TLS_FEATURE_VERSION,
+            PeerIdentity::Node(node) => node.is_some_and(|node| map.was_removed(node)),
+            PeerIdentity::Joiner | PeerIdentity::Forgotten(_) => false,
+        });
+        state.map = map;
+    }
+
+    /// Runs the handshake of a connection to the peer port.
+    ///
+    /// # Errors
+    /// The connection failed or was refused.
+    pub async fn accept(self, socket: TcpStream) -> io::Result<Connection<PeerInfo>> {
+        let (first, remote) = (handshake::first_byte(&socket).await?, socket.peer_addr()?);
+        if first == TLS_FIRST_BYTE {
+            return self.accept_tls(handshake::start(socket).await?).await;
+        }
+        let protocol = if first == tcp::PREAMBLE[0] { Protocol::Lane } else { Protocol::Grpc };
+        let Some(revocation) = self.admit_plaintext(remote) else {
+            return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await);
+        };
+        let info = PeerInfo { remote, identity: PeerIdentity::Plaintext, protocol };
+        Ok(Connection::new(socket, info).with_revocation(revocation))
+    }
+
+    pub(super) async fn accept_tls(&self, start: StartHandshake<Buffered>) -> io::Result<Connection<PeerInfo>> {
+        let remote = start.io.get_ref().peer_addr()?;
+        let stream = handshake::finish(start, self.credentials().server.clone()).await?;
+        let session = stream.get_ref().1;
+        let is_lane = session.alpn_protocol() == Some(Protocol::Lane.alpn());
+        let protocol = if is_lane { Protocol::Lane } else { Protocol::Grpc };
+        match (self.admit(session).map_err(refusal)?, protocol) {
+            ((PeerIdentity::Joiner, _), Protocol::Lane) => Err(refusal("it has not joined")),
+            ((PeerIdentity::Forgotten(node), _), Protocol::Grpc) => Err(refusal(format!("node {node} was forgotten"))),
+            ((identity, revocation), _) => {
+                Ok(Connection::new(stream, PeerInfo { remote, identity, protocol }).with_revocation(revocation))
+            }
+        }
+    }
+
+    /// Secures a new connection to the peer or client port of another node. The caller sets the time limit.
+    ///
+    /// # Errors
+    /// The connection failed, or one end rejected the other.
+    pub async fn connect(&self, socket: TcpStream, protocol: Protocol) -> Result<Connection<PeerInfo>, ConnectError> {
+        let remote = socket.peer_addr()?;
+        socket.set_nodelay(true)?;
+        let connected = self.connect_to(socket, remote, protocol).await;
+        if let Err(why) = &connected
+            && !matches!(why, ConnectError::Io(_))
+            && self.0.warnings.is_due()
+        {
+            tracing::warn!(%remote, %why, "cannot secure a connection to another node");
+        }
+        connected
+    }
+
+    /// How the embedded client reaches the client ports of other nodes, as a node.
+    #[must_use]
+    pub fn connector(&self) -> Connector {
+        let tls = self.clone();
+        Connector::new(move |address: String| {
+            let tls = tls.clone();
+            Box::pin(async move {
+                let connection = tls.connect(TcpStream::connect(address).await?, Protocol::Grpc).await;
+                Ok(Box::new(connection.map_err(io::Error::other)?) as Box<dyn Io>)
+            })
+        })
+    }
+
+    async fn connect_to(
+        &self,
+        socket: TcpStream,
+        remote: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<Connection<PeerInfo>, ConnectError> {
+        let connector = TlsConnector::from(self.credentials().client.clone());
+        let connecting = connector.with_alpn(vec![protocol.alpn().to_vec()]);
+        let connecting = connecting.connect(remote.ip().into(), handshake::buffered(socket));
+        let mut stream = match connecting.await.map_err(|error| self.explain(error)) {
+            Ok(stream) => stream,
+            // A build without TLS answers in HTTP/2, or only closes the connection.
+            Err(why @ (ConnectError::NoTls | ConnectError::Io(_))) => {
+                let revocation = self.admit_plaintext(remote).ok_or(why)?;
+                let socket = TcpStream::connect(remote).await?;
+                socket.set_nodelay(true)?;
+                let info = PeerInfo { remote, identity: PeerIdentity::Plaintext, protocol };
+                return Ok(Connection::new(socket, info).with_revocation(revocation));
+            }
+            Err(why) => return Err(why),
+        };
+        // In TLS 1.3 the verdict on this end's certificate follows the handshake. Both protocols start with the server.
+        stream.fill_buf().await.map_err(|error| self.explain(error))?;
+        match self.admit(stream.get_ref().1).map_err(ConnectError::Certificate)? {
+            (identity @ PeerIdentity::Node(_), revocation) => {
+                Ok(Connection::new(stream, PeerInfo { remote, identity, protocol }).with_revocation(revocation))
+            }
+            _ => Err(ConnectError::NotMember),
+        }
+    }
+
+    fn explain(&self, error: io::Error) -> ConnectError {
+        use rustls::{AlertDescription, Error};
+        match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+            None if error.kind() == io::ErrorKind::UnexpectedEof => io::Error::other("it closed the connection").into(),
+            Some(Error::InvalidMessage(_)) => ConnectError::NoTls,
+            Some(
+                Error::InvalidCertificate(CertificateError::UnknownIssuer)
+                | Error::AlertReceived(AlertDescription::UnknownCA),
+            ) if self.0.files.is_none() => ConnectError::WrongKey,
+            Some(why) => ConnectError::Certificate(why.clone()),
+            None => ConnectError::Io(error),
+        }
+    }
+
+    fn credentials(&self) -> Arc<Credentials> {
+        self.0.state.lock().credentials.clone()
+    }
+
+    /// Verifies the chain again, since the credentials may have changed during the handshake.
+    fn admit(&self, session: &CommonState) -> Result<(PeerIdentity, Arc<Revocation>), rustls::Error> {
+        let (chain, now) = (session.peer_certificates().unwrap_or_default().to_vec(), UnixTime::now());
+        let mut state = self.0.state.lock();
+        let identity = match state.credentials.verifier.identify(&chain, now)? {
+            PeerIdentity::Node(Some(node)) if state.map.was_removed(node) => PeerIdentity::Forgotten(node),
+            identity => identity,
+        };
+        Ok((identity, state.sessions.add(Session { identity, proof: Some((chain, now)) })))
+    }
+
+    fn admit_plaintext(&self, remote: SocketAddr) -> Option<Arc<Revocation>> {
+        let mut state = self.0.state.lock();
+        let is_trusted_network = self.0.is_insecure || remote.ip().to_canonical().is_loopback();
+        (is_trusted_network && state.map.feature_version < TLS_FEATURE_VERSION)
+            .then(|| state.sessions.add(Session { identity: PeerIdentity::Plaintext, proof: None }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_key::ClusterKey;
+    use tokio::io::AsyncReadExt as _;
+
+    fn tls(is_insecure: bool) -> PeerTls {
+        PeerTls::new(None, ClusterKey::new([1; 32]).into(), Some(NodeId(1)), is_insecure).unwrap()
+    }
+
+    #[tokio::test]
+    async fn plaintext_needs_a_trusted_network_and_ends_with_finalization() {
+        let (loopback, distant) = (SocketAddr::from(([127, 0, 0, 1], 1)), SocketAddr::from(([192, 0, 2, 1], 1)));
+        let at = |version| Arc::new(ClusterMap { feature_version: ClusterVersion(version), ..ClusterMap::default() });
+        assert!(tls(false).admit_plaintext(loopback).is_some() && tls(false).admit_plaintext(distant).is_none());
+        let tls = tls(true);
+        tls.set_map(at(3));
+        let (near, _far) = tokio::io::duplex(1);
+        let mut open = Connection::new(near, ()).with_revocation(tls.admit_plaintext(distant).unwrap());
+        let (read, ()) = tokio::join!(open.read_u8(), async { tls.set_map(at(4)) });
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+        assert!(tls.admit_plaintext(loopback).is_none());
+    }
+}
