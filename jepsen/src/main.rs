@@ -76,6 +76,9 @@ struct Run {
     /// Network between nodes and clients.
     #[arg(long, value_enum, default_value_t)]
     network: NetworkKind,
+    /// Run real nodes with TLS, access control, audit and encryption at rest, while certificates and keys rotate.
+    #[arg(long)]
+    secure: bool,
 }
 
 #[derive(Args)]
@@ -110,6 +113,9 @@ struct CampaignArguments {
     /// Network between nodes and clients.
     #[arg(long, value_enum, default_value_t)]
     network: NetworkKind,
+    /// Run real nodes with TLS, access control, audit and encryption at rest, while certificates and keys rotate.
+    #[arg(long)]
+    secure: bool,
     /// Ledger file. A line is appended for every fifty seeds and for every run.
     #[arg(long, default_value = default_ledger())]
     ledger: PathBuf,
@@ -289,8 +295,8 @@ fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
 
 /// Runs `jepsen run`.
 fn run_on_real_nodes(run: Run) -> ExitCode {
-    let Run { experiment, seconds, seed, nodes, kvd, shim, out, network } = run;
-    let spec = experiments::RunArgs { experiment, seconds, seed, nodes, kvd, shim, out, network };
+    let Run { experiment, seconds, seed, nodes, kvd, shim, out, network, secure } = run;
+    let spec = experiments::RunArgs { experiment, seconds, seed, nodes, kvd, shim, out, network, is_secure: secure };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let outcome = runtime
         .context("cannot start the async runtime")
@@ -312,6 +318,7 @@ fn campaign(arguments: CampaignArguments) -> ExitCode {
         kvd: arguments.kvd,
         shim: arguments.shim,
         network: arguments.network,
+        is_secure: arguments.secure,
         ledger: arguments.ledger,
     };
     if campaign.seeds.is_none() && campaign.runs == 0 {

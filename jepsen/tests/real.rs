@@ -51,16 +51,20 @@ fn left_running(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn leader_kill_and_partition_lose_no_acknowledged_write() {
+fn leader_kill_and_partition_lose_no_acknowledged_write_while_credentials_rotate() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    let output = jepsen(home.path(), &["run", "smoke", "--seed", "3", "--out", "run"]);
+    let output = jepsen(home.path(), &["run", "smoke", "--seed", "3", "--secure", "--out", "run"]);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let run = home.path().join("run");
     let result = result_of(&run);
     assert_eq!(result["verdict"], "ok");
     assert!(result["operations"]["ok"].as_u64().unwrap() > 200, "{result:#}");
+    for kind in ["certificates", "cluster_keys", "storage_keys"] {
+        assert!(result["rotations"][kind].as_u64().unwrap() > 0, "{kind}: {result:#}");
+    }
+    assert!(result["replay"].as_str().unwrap().ends_with(" --secure"), "{result:#}");
     let faults = result["faults"].as_array().unwrap();
     for name in ["kill leader", "partition leader"] {
         let is_it = |fault: &&Value| fault["fault"] == name && fault["outcome"] == "installed";
@@ -249,7 +253,8 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     let home = tempfile::tempdir().unwrap();
     let network = network::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
-    let cluster = Cluster::start(directory, network.clone(), (&kvd, &Preload::NotWanted), (3, 0), false).await.unwrap();
+    let program = (kvd.as_path(), &Preload::NotWanted);
+    let cluster = Cluster::start(directory, network.clone(), program, (3, 0), false, false).await.unwrap();
     let faults = LinkFaults { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..LinkFaults::default() };
     let links = (1..=3).flat_map(|from| (1..=3).map(move |to| Link::between(from, to)));
     links.for_each(|link| network.degrade(link, faults));

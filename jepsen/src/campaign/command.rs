@@ -49,6 +49,8 @@ pub struct Campaign {
     /// Path of the shim library; next to this executable by default.
     pub shim: Option<PathBuf>,
     pub network: NetworkKind,
+    /// As [`RunArgs::is_secure`].
+    pub is_secure: bool,
     /// The file that results are appended to.
     pub ledger: PathBuf,
 }
@@ -81,11 +83,12 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
             }))?;
         }
     }
+    let secure = if campaign.is_secure { " --secure" } else { "" };
     for (number, experiment) in (0..campaign.runs).zip(experiments.iter().cycle()) {
         let run = one_run(campaign, experiment, campaign.first_seed + number).await;
         let reason = run.reason.as_deref().map(|reason| format!(": {reason}")).unwrap_or_default();
         print(&format!(
-            "run {} of {}: {} seed {}: {}{reason}",
+            "run {} of {}: {} seed {}{secure}: {}{reason}",
             number + 1,
             campaign.runs,
             experiment,
@@ -118,6 +121,7 @@ async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
         shim: campaign.shim.clone(),
         out: None,
         network: campaign.network,
+        is_secure: campaign.is_secure,
     };
     let run = match experiments::run_experiment(&args).await {
         Ok(summary) => result_of(&summary.directory),

@@ -49,6 +49,8 @@ pub struct RunArgs {
     /// The run directory.
     pub out: Option<PathBuf>,
     pub network: NetworkKind,
+    /// As [`Request::is_secure`].
+    pub is_secure: bool,
 }
 
 /// The result of `jepsen run`.
@@ -84,8 +86,8 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
         Some(out) => RunDirectory::claim(out)?,
         None => RunDirectory::claim_new(Path::new(HOME), &format!("{}-{seed}", experiment.name))?,
     };
-    let request =
-        Request { experiment, seed, kvd, shim: args.shim.clone(), network: args.network, prints_progress: true };
+    let (shim, network, is_secure) = (args.shim.clone(), args.network, args.is_secure);
+    let request = Request { experiment, seed, kvd, shim, network, is_secure, prints_progress: true };
     progress::line(&format!("{}: {}", request.experiment.name, request.experiment.about));
     progress::line(&format!("seed {seed}, in {}; again: {}", directory.path().display(), replay(&request)));
     // Install the signal handlers before starting anything that needs cleanup.
@@ -110,6 +112,9 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     write("report.html", page(&request, &data, &evaluation))?;
     let verdict = evaluation.verdict;
     let mut text = format!("{}: {} (seed {seed})\n", request.experiment.name, verdict.as_str().to_uppercase());
+    if let Some(rotations) = &data.rotations {
+        let _ = writeln!(text, "  secure: {rotations}");
+    }
     for (verdict, reason) in &evaluation.reasons {
         let _ = writeln!(text, "  {verdict}: {reason}");
     }

@@ -46,6 +46,9 @@ pub fn page(request: &Request, data: &RunData, evaluation: &Evaluation) -> Strin
     if let Some(shim) = &data.shim {
         let _ = write!(page, "<p>Disks and clocks, through a shim between kvd and the C library: {}</p>", escape(shim));
     }
+    if let Some(rotations) = &data.rotations {
+        let _ = write!(page, "<p>With TLS, access control, audit and encryption at rest: {rotations}.</p>");
+    }
     if !evaluation.reasons.is_empty() {
         page.push_str("<h2>Why</h2><ul>");
         for (verdict, reason) in &evaluation.reasons {

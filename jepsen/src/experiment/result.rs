@@ -38,6 +38,7 @@ pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Js
             "instead_because": data.network.fallback_reason,
         },
         "shim": data.shim,
+        "rotations": data.rotations,
         "steady_state": {"before": claims(before), "after": claims(after)},
         "hypothesis": claims(hypothesis),
         "histories": evaluation.checked.iter().map(history).collect::<Vec<_>>(),
@@ -65,8 +66,9 @@ pub fn replay(request: &Request) -> String {
         NetworkKind::Namespaces => " --network namespaces",
         NetworkKind::Proxies => " --network proxies",
     };
+    let secure = if request.is_secure { " --secure" } else { "" };
     format!(
-        "jepsen run {} --seed {} --seconds {} --nodes {}{network}",
+        "jepsen run {} --seed {} --seconds {} --nodes {}{network}{secure}",
         experiment.name,
         request.seed,
         experiment.length.as_secs(),

@@ -21,6 +21,7 @@ use crate::{
         observer::{Observer, ReplicaHash},
         pending_ops::OperatorOutcomes,
         schedule::{self, Event},
+        secure::Rotations,
         shim::{Preload, layout::Part},
     },
     workload::{Caller, CallerConfig, Recorder, Sample, Workload},
@@ -55,6 +56,8 @@ pub struct Request {
     pub network: NetworkKind,
     /// Path of the shim library; next to this executable by default.
     pub shim: Option<PathBuf>,
+    /// Whether TLS, access control, audit and encryption at rest are on, with rotating certificates and keys.
+    pub is_secure: bool,
     /// Whether to print progress to stderr.
     pub prints_progress: bool,
 }
@@ -104,6 +107,8 @@ pub struct RunData {
     pub attempts: Vec<FaultAttempt>,
     /// What the shim covered, if any fault needed it.
     pub shim: Option<String>,
+    /// `None` unless the run was secure.
+    pub rotations: Option<Rotations>,
     /// Before, during and after the faults.
     pub phases: [Window; 3],
     /// The file and records of the replica hash history.
@@ -163,7 +168,7 @@ impl RunLog {
 /// # Errors
 /// A failure of the harness or the machine, which is not a verdict.
 pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> {
-    let Request { experiment, seed, .. } = request;
+    let Request { experiment, seed, is_secure, .. } = request;
     let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
     let CreatedNetwork { network: test_network, fallback_reason } =
         network::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
@@ -175,7 +180,8 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     let preload = preload(request);
     let program = (request.kvd.as_path(), &preload);
     let count = (experiment.nodes, experiment.joiners);
-    let mut cluster = Cluster::start(directory, test_network, program, count, experiment.has_leases).await?;
+    let mut cluster =
+        Cluster::start(directory, test_network, program, count, experiment.has_leases, *is_secure).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
         clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));
@@ -191,14 +197,14 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     clients.log.progress(&format!("{} faults over {} s", events.len(), experiment.length.as_secs()));
     for event in &events {
         let (at, hold) = (event.begin.as_secs_f64(), event.hold.as_secs_f64());
-        clients
-            .log
-            .progress(&format!("  at +{at:.1} s for {hold:.1} s: {}", experiment.faults[event.fault].plan.name()));
+        let name = experiment.faults[event.fault].plan.name();
+        clients.log.progress(&format!("  at +{at:.1} s for {hold:.1} s: {name}"));
     }
     let attempts = run_schedule(&mut cluster, &experiment.faults, &events, faults_from, &clients.log).await?;
     sleep_until(faults_from + experiment.length).await;
     let mut failures = cluster.heal().await?;
     let healed_ns = clients.log.now_ns();
+    failures.extend(cluster.ensure_storage_key_rotated().await?);
     for (what, outcomes) in &cluster.pending_ops.outcomes {
         clients.log.progress(&format!("operators, {what}: {}", outcomes.summary()));
     }
@@ -225,6 +231,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         samples,
         attempts,
         shim: shim_coverage(&cluster, &preload),
+        rotations: cluster.rotations()?,
         phases,
         hashes: hashes(&path, &cluster.observer)?,
         stable_after_ms: (quiet_ns - healed_ns) / 1_000_000,
@@ -341,6 +348,8 @@ impl Clients {
                 deadline: experiment.deadline,
                 recorder: recorder.clone(),
                 callers: load.clients + 1,
+                security: cluster.secure.as_ref().map(|secure| secure.workload.clone()).unwrap_or_default(),
+                admin_security: cluster.secure.as_ref().map(|secure| secure.admin.clone()),
             };
             let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.random()), config.clone());
             let first = caller(load.clients)?;

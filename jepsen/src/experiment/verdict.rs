@@ -3,7 +3,8 @@
 //! - Violation: a checker found one, a node panicked, a node exited or became poisoned without a disk fault, the
 //!   cluster did not recover, or a claim failed.
 //! - Unknown: a checker hit a limit, or there was no steady state before the faults.
-//! - Vacuous: a fault never took effect, a claim had nothing to measure, or a checker had nothing to check.
+//! - Vacuous: a fault never took effect, a claim had nothing to measure, a checker had nothing to check, or a
+//!   secure run missed a kind of rotation.
 //!
 //! The worst verdict wins, and every reason is reported.
 
@@ -90,6 +91,9 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
     reasons.extend(ineffective_faults(&names, &data.attempts));
     reasons.extend(unfinished_operators(&data.operators));
     reasons.extend(harmless_losses(&data.attempts, &data.samples));
+    if let Some(rotations) = data.rotations.filter(|rotations| !rotations.has_every_kind()) {
+        reasons.push((Verdict::Vacuous, format!("a kind of rotation never took effect: {rotations}")));
+    }
     let verdict = reasons.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Ok);
     Ok(Evaluation { verdict, reasons, checked, claims })
 }

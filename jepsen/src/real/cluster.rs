@@ -14,6 +14,7 @@ use super::{
     node::{MemberState, Node, Readiness},
     observer::Observer,
     pending_ops::{PendingOps, count_outcomes},
+    secure::{Rotations, Secure},
     shim::Preload,
 };
 use anyhow::{Context, Result, bail};
@@ -31,6 +32,9 @@ pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time allowed for admin operations to finish after healing.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The key file in the run directory.
+pub const CLUSTER_KEY: &str = "cluster.key";
 
 /// A CP keyspace with one range shard.
 pub const ORDERED: &str = "ordered";
@@ -58,6 +62,8 @@ pub struct Cluster {
     /// Tracks shard leaders.
     pub observer: Observer,
     pub pending_ops: PendingOps,
+    /// `None` without `--secure`.
+    pub secure: Option<Secure>,
     kvd: PathBuf,
     directory: RunDirectory,
 }
@@ -71,10 +77,11 @@ impl Cluster {
         program: (&Path, &Preload),
         (initial_members, joiners): (u64, u64),
         has_leases: bool,
+        is_secure: bool,
     ) -> Result<Self> {
         let (kvd, preload) = program;
         let kvd = kvd.canonicalize().with_context(|| kvd.display().to_string())?;
-        let key = directory.path().join("cluster.key");
+        let key = directory.path().join(CLUSTER_KEY);
         let made = Command::new(&kvd).arg("--new-cluster-key").arg(&key).output();
         let made = made.with_context(|| format!("{} cannot be started", kvd.display()))?;
         if !made.status.success() {
@@ -88,11 +95,20 @@ impl Cluster {
         let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, has_leases);
         let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
         nodes[initial_members as usize..].iter_mut().for_each(|node| node.join_via(seeds.clone()));
-        for node in &nodes {
-            node.configure(if node.member_state() == MemberState::Waiting { &join_config } else { &initial_config })?;
+        let secure = is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
+        for node in &mut nodes {
+            let mut config = String::new();
+            if let Some(secure) = &secure {
+                let channel = secure.channel(node.addresses.watch)?;
+                node.use_tls(channel);
+                config.push_str(&secure.config);
+            }
+            config.push_str(if node.member_state() == MemberState::Waiting { &join_config } else { &initial_config });
+            node.configure(&config)?;
         }
         let observer = Observer::start(nodes.iter().map(Node::admin_client).collect());
-        let mut cluster = Cluster { nodes, network, observer, pending_ops: PendingOps::default(), kvd, directory };
+        let mut cluster =
+            Cluster { nodes, network, observer, pending_ops: PendingOps::default(), secure, kvd, directory };
         for number in 1..=initial_members {
             cluster.launch(number)?;
         }
@@ -104,6 +120,10 @@ impl Cluster {
             }
         }
         cluster.wait_for_leaders().await?;
+        let endpoints = cluster.endpoints();
+        if let Some(secure) = &mut cluster.secure {
+            Box::pin(secure.enable(endpoints)).await.context("cannot switch access control on")?;
+        }
         Ok(cluster)
     }
 
@@ -134,13 +154,17 @@ impl Cluster {
     /// Starts a member's process, unless it is running (another fault may have restarted it) or a fault holds it down.
     pub fn launch(&mut self, number: u64) -> Result<()> {
         let (network, kvd) = (self.network.clone(), self.kvd.clone());
-        let node = self.node(number);
+        let node = &mut self.nodes[number as usize - 1];
         if node.is_running() || node.is_held_down() || node.member_state() != MemberState::Member {
             return Ok(());
         }
         node.check_exit()?;
         let kvd = node.program.clone().unwrap_or(kvd);
-        match node.start(network.as_ref(), &kvd)? {
+        let started = match &self.secure {
+            Some(secure) => secure.start_node(node, network.as_ref(), &kvd)?,
+            None => node.start(network.as_ref(), &kvd)?,
+        };
+        match started {
             Some(process) => self.directory.register(process),
             None => Ok(()),
         }
@@ -266,6 +290,26 @@ impl Cluster {
             }
         }
         Ok(failures)
+    }
+
+    /// In a secure run in which no fault restarted a node with a new storage key, restarts one. Returns a message if it
+    /// does not recover.
+    pub async fn ensure_storage_key_rotated(&mut self) -> Result<Option<String>> {
+        let is_due = self.rotations()?.is_some_and(|rotations| rotations.storage_keys == 0);
+        let Some(number) = self.members().first().copied().filter(|_| is_due) else { return Ok(None) };
+        self.node(number).kill()?;
+        self.launch(number)?;
+        Ok(match self.node(number).readiness(NODE_TIMEOUT).await {
+            Readiness::Ready => None,
+            Readiness::NotReady(why) | Readiness::Exited(why) => {
+                Some(format!("n{number} did not become ready with a new storage key: {why}"))
+            }
+        })
+    }
+
+    /// The rotations that nodes have loaded; `None` without `--secure`.
+    pub fn rotations(&mut self) -> Result<Option<Rotations>> {
+        self.secure.as_mut().map(Secure::rotations).transpose()
     }
 
     /// Applies the pending node states and waits for all operators to end.

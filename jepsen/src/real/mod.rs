@@ -6,6 +6,7 @@
 //! - Nemesis and schedule: the faults, and when a seed injects them. Fault locks keep conflicting faults apart.
 //! - Observer: tracks shard leaders.
 //! - Admin client and pending operations: membership changes and their outcomes.
+//! - Secure: TLS, access control and encryption at rest, with rotating certificates and keys.
 //! - Directory: the files of a run, and cleanup after a killed one.
 //!
 //! **Invariant.** Everything that was started is stopped, even after a killed run.
@@ -27,5 +28,6 @@ pub mod observer;
 pub mod pending_ops;
 pub mod power;
 pub mod schedule;
+pub mod secure;
 pub mod shim;
 pub mod units;

@@ -107,6 +107,7 @@ pub struct Node {
     /// The shim, or why there is none.
     shim: Result<Shim, String>,
     admin: AdminClient<Channel>,
+    has_tls: bool,
 }
 
 impl Node {
@@ -136,7 +137,13 @@ impl Node {
             log_bytes: 0,
             shim,
             admin,
+            has_tls: false,
         })
+    }
+
+    /// Sets the channel to a client port that has TLS. Call this before [`Node::configure`].
+    pub fn use_tls(&mut self, channel: Channel) {
+        (self.admin, self.has_tls) = (AdminClient::new(channel), true);
     }
 
     /// Marks the node as waiting. Once started, it joins through `seeds`.
@@ -224,7 +231,7 @@ impl Node {
                 false => format!("advertise_client = \"{client}\"\nadvertise_peer = \"{peer}\"\n"),
             },
             self.data().display(),
-            !is_loopback,
+            !is_loopback && !self.has_tls,
         );
         Ok(fs::write(self.directory.join("node.toml"), text)?)
     }
@@ -406,7 +413,9 @@ impl Node {
         self.admin.clone()
     }
 
-    fn log(&self) -> PathBuf {
+    /// The log file of all its processes.
+    #[must_use]
+    pub fn log(&self) -> PathBuf {
         self.directory.join("kvd.log")
     }
 

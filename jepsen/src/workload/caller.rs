@@ -7,7 +7,7 @@ use super::recorder::Recorder;
 use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
 use anyhow::{Result, bail};
 use futures::TryFutureExt as _;
-use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel};
+use kvorum_client::{Admin, Client, ClientError, Cp, Effect, Keyspace, Options, ReadLevel, Security};
 use rand::{Rng as _, rngs::SmallRng};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -33,6 +33,10 @@ pub struct CallerConfig {
     pub recorder: Arc<Recorder>,
     /// Number of callers that write to this history.
     pub callers: u64,
+    /// For reads and writes.
+    pub security: Security,
+    /// For creating and altering keyspaces, if `security` does not allow that.
+    pub admin_security: Option<Security>,
 }
 
 /// An operation to invoke and record.
@@ -88,6 +92,8 @@ pub struct Caller {
     config: CallerConfig,
     process: u64,
     clients: Vec<Client>,
+    /// The client with `admin_security`.
+    administrator: Option<Client>,
     values: i64,
 }
 
@@ -100,13 +106,19 @@ impl Caller {
             connect_timeout: CONNECT_MAX,
             ..Options::default()
         };
-        let clients = config.endpoints.iter().map(|endpoint| {
+        let connect = |endpoint: &String, security: &Security| {
             let others = config.endpoints.iter().filter(|other| config.knows_all && *other != endpoint);
-            let client = Client::new([endpoint].into_iter().chain(others).map(String::as_str), options.clone());
+            let endpoints = [endpoint].into_iter().chain(others).map(String::as_str);
+            let client = Client::new_secure(endpoints, options.clone(), security.clone());
             client.map(|client| client.with_routing(config.routing))
-        });
+        };
+        let clients = config.endpoints.iter().map(|endpoint| connect(endpoint, &config.security));
         let clients = clients.collect::<Result<Vec<_>, _>>()?;
-        Ok(Caller { number, rng, process: number, clients, config, values: 0 })
+        let administrator = match &config.admin_security {
+            Some(security) => Some(connect(&config.endpoints[number as usize % clients.len()], security)?),
+            None => None,
+        };
+        Ok(Caller { number, rng, process: number, clients, administrator, config, values: 0 })
     }
 
     /// A keyspace handle on this caller's own node.
@@ -124,7 +136,8 @@ impl Caller {
     /// An admin client on this caller's own node.
     #[must_use]
     pub fn admin(&self) -> Admin {
-        self.clients[self.number as usize % self.clients.len()].admin()
+        let own = &self.clients[self.number as usize % self.clients.len()];
+        self.administrator.as_ref().unwrap_or(own).admin()
     }
 
     /// Timeout of one operation.

@@ -89,6 +89,8 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
             deadline,
             recorder: recorder.clone(),
             callers,
+            security: Default::default(),
+            admin_security: None,
         };
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();

@@ -18,6 +18,11 @@ use std::{
     time::Duration,
 };
 
+/// The name of the CP keyspace.
+pub const FEED: &str = "feed";
+/// The name of the AP keyspace.
+pub const AP_FEED: &str = "ap-feed";
+
 const SHARDS: u32 = 3;
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this many aggregates the columnar mirror is switched off, or on again.
@@ -41,7 +46,7 @@ impl ClusterStore {
     /// The keyspace of this mode.
     #[must_use]
     pub fn new(mode: Mode) -> Self {
-        ClusterStore { mode, name: if mode == Mode::Cp { "feed" } else { "ap-feed" }, aggregates: AtomicU64::new(0) }
+        ClusterStore { mode, name: if mode == Mode::Cp { FEED } else { AP_FEED }, aggregates: AtomicU64::new(0) }
     }
 
     fn level(&self, in_ap: ReadLevel) -> ReadLevel {

@@ -9,7 +9,7 @@ mod watch;
 
 pub use aggregate::{AGGREGATES, Aggregates, FILTER, GROUP_BY};
 pub use cache::Caches;
-pub use cluster::ClusterStore;
+pub use cluster::{AP_FEED, ClusterStore, FEED};
 pub use watch::Watches;
 
 use super::{Call, CallError, Caller, value_of};
