@@ -109,11 +109,7 @@ impl Server {
             access: access.map_err(Fatal::of)?,
             router,
             node,
-            admission: Admission::new(
-                config.limits.request_bytes_in_flight_max,
-                config.limits.requests_in_flight_max,
-                config.limits.scans_max,
-            ),
+            admission: admission(&config.limits),
             forwarder: Forwarder::new(identity.node, &config.limits).with_connector(peer_tls.connector()),
             cluster: identity.cluster,
             id: identity.node,
@@ -240,6 +236,10 @@ impl Server {
 /// differently.
 fn too_old(map: &ClusterMap) -> Option<String> {
     build_too_old(map, ClusterVersion(FEATURE_VERSION))
+}
+
+fn admission(limits: &config::Limits) -> Admission {
+    Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, limits.scans_max)
 }
 
 async fn set_serving_status(health: &HealthReporter, is_ready: bool) {

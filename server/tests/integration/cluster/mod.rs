@@ -132,8 +132,11 @@ impl Kvd {
             command.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.shell_prefix)).arg(env!("CARGO_BIN_EXE_kvd"));
         }
         command.arg("--config").arg(self.directory.join("node.toml")).args(&self.flags);
-        command.env("KV__RAFT__HIBERNATE_AFTER", self.hibernate_after);
-        command.env("KV__LEADERLESS__TOMBSTONE_RETENTION", self.tombstone_retention);
+        // The released build has other names for these keys.
+        if self.program.is_none() {
+            command.env("KV__RAFT__HIBERNATE_AFTER", self.hibernate_after);
+            command.env("KV__LEADERLESS__TOMBSTONE_RETENTION", self.tombstone_retention);
+        }
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         self.child = Some(command.spawn().unwrap());
     }
