@@ -238,7 +238,7 @@ fn too_old(map: &ClusterMap) -> Option<String> {
     build_too_old(map, ClusterVersion(FEATURE_VERSION))
 }
 
-fn admission(limits: &config::Limits) -> Admission {
+fn admission(limits: &config::Limits) -> Arc<Admission> {
     Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, limits.scans_max)
 }
 
