@@ -181,8 +181,8 @@ impl Auth {
         self.change(Change::Revoke(Grants { role: role.to_owned(), grants })).await
     }
 
-    /// Revokes a client certificate, given the SHA-256 of its DER encoding and its end of validity in Unix
-    /// milliseconds.
+    /// Revokes a client certificate, given the SHA-256 of its DER `TBSCertificate` (the signed part) and its end of
+    /// validity in Unix milliseconds.
     pub async fn revoke_certificate(&self, sha256: [u8; 32], expires_ms: u64) -> Result<ChangeAuthReply, ClientError> {
         self.change(Change::RevokeCertificate(RevokedCertificate { sha256: sha256.to_vec().into(), expires_ms })).await
     }

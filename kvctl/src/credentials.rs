@@ -29,8 +29,8 @@ pub fn resolve(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
             None => credentials = credentials.or(context.credentials.clone()),
             Some(other) if is_given(matches, "context_name") => {
                 return Err(Usage(format!(
-                    "{other} is no endpoint of context {name}: leave out --endpoints and KVCTL_ENDPOINTS, or add it with \
-                     `kvctl context set`"
+                    "{other} is no endpoint of context {name}: leave out --endpoints and KVCTL_ENDPOINTS, or add it \
+                     with `kvctl context set`"
                 ))
                 .into());
             }
