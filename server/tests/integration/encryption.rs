@@ -2,9 +2,12 @@
 
 use crate::cluster::{
     CLUSTER, Cluster, Kvd, copy_directory,
-    program::{kvctl, kvctl_at},
+    program::{kvctl, kvctl_at, kvctl_json},
     small_config, wait_until,
 };
+use kvorum_api::ClusterId;
+use kvorum_server::datadir::map_file::MapFile;
+use serde_json::json;
 use std::{
     collections::BTreeMap,
     fs,
@@ -106,13 +109,22 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
         assert!(run(&endpoints, &format!("-k {keyspace} watch flushed --from begin --count 1")).await.contains(MARKER));
     }
 
+    // A short log would be replayed to a new replica, instead of a snapshot.
+    for _ in 0..3 {
+        run(&endpoints, &format!("-k cp put long {}", MARKER.repeat(6_000))).await;
+    }
     // The new node has another key, from a command.
     let mut joiner = cluster.prepare_joiner();
     let command = format!("{}{QUICK}[encryption]\nkey_command = \"printf %064d 2\"\n", small_config());
     start(&mut joiner, &command).await;
-    let shards = kvctl(&cluster, &["shard", "list", "-o", "json"]).await.ok().json();
-    let shard = shards["shards"].as_array().unwrap().iter().find(|shard| shard["keyspace"] == "cp").unwrap();
-    run(&endpoints, &format!("shard move cp/{} --from 1 --to 2 --wait", shard["id"])).await;
+    wait_until("the shard to be on the new node", || async {
+        let shards = kvctl_json(&cluster, &["shard", "list"]).await;
+        let shard = shards["shards"].as_array().unwrap().iter().find(|shard| shard["keyspace"] == "cp").unwrap();
+        // Refused if the balancer was first.
+        kvctl(&cluster, &["shard", "move", &format!("cp/{}", shard["id"]), "--from", "1", "--to", "2"]).await;
+        (shard["nodes"] == json!([2])).then_some(())
+    })
+    .await;
     assert!(joiner.log_count("installing a snapshot") > 0);
     joiner.kill();
     assert!(!contains(&joiner.data(), MARKER) && contains(&joiner.data().join("engine"), "flushed"));
@@ -138,7 +150,13 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
     assert_refused(cluster.node(1), &first, &["`kvctl cluster upgrade finalize`"]).await;
     cluster.nodes.iter().for_each(|node| node.configure(&plain));
     cluster.nodes.iter_mut().for_each(Kvd::start);
-    run(&endpoints, "cluster upgrade finalize").await;
+    // Finalizing raises nothing until every node has announced its build.
+    wait_until("every node to store feature version 4", || async {
+        kvctl(&cluster, &["cluster", "upgrade", "finalize"]).await;
+        let stored = |node: &Kvd| MapFile::new(&node.data(), ClusterId::parse(id.trim()).unwrap()).load();
+        cluster.nodes.iter().all(|node| stored(node).is_some_and(|map| map.feature_version.0 >= 4)).then_some(())
+    })
+    .await;
     create_keyspaces(&cluster, 3).await;
     write_markers(&endpoints, "before").await;
     let exports = async || {

@@ -396,7 +396,9 @@ fn corruption_is_reported_with_file_and_offset(fixture: &dyn Fixture) {
     journal.stop();
     drop(journal);
     let file = fixture.files().into_iter().find(|name| name.starts_with("segment")).expect("a segment");
-    let at = |bytes: &[u8]| bytes.windows(7).position(|window| window == b"entry 2").expect("the payload is there");
+    // The payload may be encrypted, so it is found by the kind, index and term before it.
+    let head = [&[1][..], &2_u64.to_be_bytes(), &record(2).term.to_be_bytes()].concat();
+    let at = |bytes: &[u8]| bytes.windows(17).position(|window| window == head).expect("the entry is there") + 17;
     fixture.damage(&file, &|bytes| {
         let position = at(bytes);
         bytes[position] ^= 1;
@@ -407,7 +409,7 @@ fn corruption_is_reported_with_file_and_offset(fixture: &dyn Fixture) {
     assert!(why.contains("kvctl node forget"), "{refused}");
     let offset = *offset;
     fixture.damage(&file, &|bytes| {
-        let position = bytes.windows(6).position(|window| window == b"ntry 2").expect("damaged, still there") - 1;
+        let position = at(bytes);
         assert!((offset as usize) < position && position - (offset as usize) < 128, "{offset} is the record's start");
         bytes[position] ^= 1;
     });
