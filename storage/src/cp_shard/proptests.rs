@@ -175,7 +175,9 @@ proptest! {
         for (number, (commands, step_ms)) in history.into_iter().enumerate() {
             prop_assert_eq!(left.state().rolling_hash == right.state().rolling_hash, number <= differs_at);
             (left.time_ms, right.time_ms) = (left.time_ms + step_ms, right.time_ms + step_ms);
-            let write = |operation| Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] });
+            let write = |operation| {
+                Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] })
+            };
             let differing = |value| write(put("differs", value));
             let values = if number == differs_at { ("left", "right") } else { ("same", "same") };
             left.apply([commands.clone(), vec![differing(values.0)]].concat());

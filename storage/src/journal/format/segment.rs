@@ -7,9 +7,9 @@
 //!   └────────────────┴───────────────┴────────┴────────┴───┴───────────────┴────────┴───┴──────────┘
 //! ```
 //!
-//! Segment header, 64 bytes: magic `KVJS`, version u8, 3 zeros, CRC-32, encryption u32 (0 none, 1 of entries), epoch u64,
-//! epoch of the segment it replaces u64 (0 = none), length of the file u64, number of the last batch before it u64, 16
-//! zeros.
+//! Segment header, 64 bytes: magic `KVJS`, version u8, 3 zeros, CRC-32, encryption u32 (0 none, 1 of entries), epoch
+//! u64, epoch of the segment it replaces u64 (0 = none), length of the file u64, number of the last batch before it
+//! u64, 16 zeros.
 //!
 //! Batch header, 48 bytes: magic `KVJB`, CRC-32, number u64, number of the batch before u64, number of the last batch
 //! known synced u64, its own offset u32, count of records u32, bytes of records u32, 4 zeros.
