@@ -75,6 +75,9 @@ impl Client {
     /// Replaces the token or password, for this client and all its clones and handles. Calls in flight finish with the
     /// old one; watches and near caches continue with the new one and miss nothing. It reconnects to every node.
     ///
+    /// A write whose outcome is unknown at that moment is not retried. Repeating it under its request id is safe only
+    /// as the same user, with a token of the same scope.
+    ///
     /// # Errors
     /// As [`Client::new_secure`]; the client is then unchanged.
     pub fn set_token(&self, token: impl Into<String>) -> Result<(), ClientError> {

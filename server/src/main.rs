@@ -5,6 +5,8 @@
 
 use clap::Parser;
 use kvorum_server::{
+    access::token::admin_token,
+    cluster_key::{self, ClusterKey, KeyError},
     config::{self, Config},
     observability::{logging::Logger, metrics},
     open_files, reload, run,
@@ -44,6 +46,11 @@ struct Arguments {
     #[arg(long, value_name = "FILE", exclusive = true)]
     new_cluster_key: Option<PathBuf>,
 
+    /// Print a token with every right, valid for 15 minutes, and exit. It is made from the cluster key, so it works
+    /// when all other credentials are lost.
+    #[arg(long, conflicts_with_all = ["join", "print_config"])]
+    admin_token: bool,
+
     /// Print the effective configuration and exit.
     #[arg(long)]
     print_config: bool,
@@ -67,9 +74,12 @@ fn main() -> ExitCode {
         Err(error) => return fail(EXIT_USAGE, &error),
     };
     if arguments.print_config {
-        return match io::stdout().write_all(config.to_toml().as_bytes()) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(1, &error),
+        return print(&config.to_toml());
+    }
+    if arguments.admin_token {
+        return match key_of(&arguments, &config) {
+            Ok(key) => print(&format!("{}\n", admin_token(&key, run::wall_clock(0).now_ms()))),
+            Err(error) => fail(1, &format!("{error}; --admin-token needs a node's --config, or --cluster-key FILE")),
         };
     }
     let logger = match Logger::start(&config.log) {
@@ -106,6 +116,15 @@ fn serve(arguments: Arguments, config: Config, logger: &Logger) -> Result<(), Fa
             outcome = Box::pin(run::run(config.clone(), options, recorder)) => outcome,
         }
     })
+}
+
+fn key_of(arguments: &Arguments, config: &Config) -> Result<ClusterKey, KeyError> {
+    let given = arguments.cluster_key.as_ref().or(config.key_file.as_ref());
+    ClusterKey::read(given.unwrap_or(&config.node.data.join(cluster_key::FILE)))
+}
+
+fn print(text: &str) -> ExitCode {
+    io::stdout().write_all(text.as_bytes()).map_or_else(|error| fail(1, &error), |()| ExitCode::SUCCESS)
 }
 
 fn peer_address(text: &str) -> Result<String, String> {

@@ -55,7 +55,9 @@ pub(crate) struct RetryState {
     pub(crate) unknown_keyspace: Option<Failure>,
     /// The latest failure, and the first with an unknown effect.
     last: Option<Failure>,
-    indeterminate: Option<Failure>,
+    pub(crate) indeterminate: Option<Failure>,
+    /// The pool's count of replaced credentials before the first attempt that may have been applied.
+    pub(crate) credential_changes: usize,
     /// Each node's last error, reported if nothing could be sent at all.
     node_errors: BTreeMap<Box<str>, String>,
     /// The nodes whose last error was one of TLS, and the first such error.

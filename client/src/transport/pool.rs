@@ -74,6 +74,8 @@ pub(crate) struct ConnectionPool {
     endpoints: Vec<Address>,
     known: Mutex<PoolState>,
     context: Arc<StreamContext>,
+    /// How often the credentials were replaced.
+    pub(crate) credential_changes: AtomicUsize,
     rotation: AtomicUsize,
     /// False as long as no request can need forwarding, which spares each of them the check.
     may_forward: AtomicBool,
@@ -118,6 +120,7 @@ impl ConnectionPool {
                 routing: Routing::default(),
             }),
             context: Arc::new(context),
+            credential_changes: AtomicUsize::new(0),
             rotation: AtomicUsize::new(0),
             may_forward: AtomicBool::new(false),
             options: options.clone(),
@@ -134,6 +137,7 @@ impl ConnectionPool {
         let mut known = self.known.lock();
         let channels = replace(known.channels.clone())?;
         self.endpoints.iter().try_for_each(|address| channels.check(address))?;
+        self.credential_changes.fetch_add(1, Ordering::Release);
         known.channels = channels;
         known.nodes.clear();
         Ok(())

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 use tempfile::TempDir;
-use tonic::{Code, Request, Status, codegen::http as http_types};
+use tonic::{Code, Request, Status, codegen::http as http_types, transport::Channel};
 use tower::ServiceExt as _;
 
 /// Starts a single node and waits until it is ready.
@@ -244,21 +244,26 @@ async fn unread_scan_times_out_with_error_and_releases_its_permit() {
     assert_eq!(rows, 200);
 }
 
-/// Sends raw bytes as the body of a call and returns the response status.
-async fn call(port: u16, method: &str, body: Vec<u8>) -> Status {
-    call_encoded(port, method, "identity", body).await
+fn peer_channel(node: &Kvd) -> Channel {
+    let tls = cluster::certificates::peer_tls(&node.data().join("cluster.key"), Some(2));
+    cluster::certificates::node_channel(&tls, node.ports.peer)
 }
 
-async fn call_encoded(port: u16, method: &str, encoding: &str, body: Vec<u8>) -> Status {
+/// Sends raw bytes as the body of a call and returns the response status.
+async fn call(channel: &Channel, method: &str, body: Vec<u8>) -> Status {
+    call_encoded(channel, method, "identity", body).await
+}
+
+async fn call_encoded(channel: &Channel, method: &str, encoding: &str, body: Vec<u8>) -> Status {
     let request = http_types::Request::builder()
         .method("POST")
-        .uri(format!("http://127.0.0.1:{port}/kv.v1.{method}"))
+        .uri(format!("http://127.0.0.1/kv.v1.{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("grpc-encoding", encoding)
         .body(tonic::body::Body::new(axum::body::Body::from(body)))
         .unwrap();
-    let mut response = cluster::channel(port).oneshot(request).await.unwrap();
+    let mut response = channel.clone().oneshot(request).await.unwrap();
     if let Some(status) = Status::from_header_map(response.headers()) {
         return status;
     }
@@ -286,29 +291,29 @@ async fn malformed_messages_are_rejected_with_no_effect() {
     let garbage = [0xff; 64];
     let mut cut = framed(b"a longer message than what follows");
     cut.truncate(12);
-    for (port, methods) in [
-        (node.ports.client, &["Kv/Put", "Kv/Get", "Kv/Scan", "Kv/Batch", "Admin/NodeStatus", "Kv/Handshake"][..]),
-        (node.ports.client, &["KvStream/Exchange"][..]),
-        (node.ports.peer, &["Peer/Lane", "Peer/Join"][..]),
+    for (channel, methods) in [
+        (node.channel(), &["Kv/Put", "Kv/Get", "Kv/Scan", "Kv/Batch", "Admin/NodeStatus", "Kv/Handshake"][..]),
+        (node.channel(), &["KvStream/Exchange"][..]),
+        (peer_channel(&node), &["Peer/Lane", "Peer/Join"][..]),
     ] {
         for method in methods {
             for body in [framed(&garbage), cut.clone(), vec![0, 0], vec![9; 5]] {
-                let status = call(port, method, body.clone()).await;
+                let status = call(&channel, method, body.clone()).await;
                 assert_ne!(status.code(), Code::Ok, "{method} took {body:?}");
                 assert!(!status.message().is_empty(), "{method} has an empty error message for {body:?}");
             }
-            let error = ErrorDetails::of(&call(port, method, framed(&garbage)).await);
+            let error = ErrorDetails::of(&call(&channel, method, framed(&garbage)).await);
             assert_eq!(
                 (error.code, error.reason.as_str(), error.effect()),
                 (Code::InvalidArgument, "MALFORMED", "none")
             );
         }
     }
-    let compressed = call_encoded(node.ports.client, "KvStream/Exchange", "gzip", framed(b"")).await;
+    let compressed = call_encoded(&node.channel(), "KvStream/Exchange", "gzip", framed(b"")).await;
     assert_eq!(compressed.code(), Code::Unimplemented);
     assert_eq!(compressed.metadata().get("grpc-accept-encoding").unwrap(), "identity");
     for method in ["Kv/Pout", "KvStream/Exchanged"] {
-        assert_eq!(call(node.ports.client, method, framed(b"")).await.code(), Code::Unimplemented);
+        assert_eq!(call(&node.channel(), method, framed(b"")).await.code(), Code::Unimplemented);
     }
     assert!(node.kv().put(calls::put("k", "v")).await.is_ok());
     let (_, metrics) = http(node.ports.admin, "/metrics").unwrap();
@@ -320,7 +325,7 @@ async fn malformed_messages_are_rejected_with_no_effect() {
 #[tokio::test]
 async fn malformed_envelope_gets_an_envelope_in_response() {
     let (_root, node) = node().await;
-    let mut peer = proto::peer_client::PeerClient::new(cluster::channel(node.ports.peer));
+    let mut peer = proto::peer_client::PeerClient::new(peer_channel(&node));
     for envelope in [vec![], vec![0xff; 3], vec![0; 4_096], b"GET / HTTP/1.1\r\n\r\n".to_vec()] {
         let call = proto::LaneCall { id: 7, envelope: envelope.into() };
         let calls = tokio_stream::once(proto::LaneFrame { calls: vec![call] });

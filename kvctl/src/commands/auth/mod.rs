@@ -151,7 +151,7 @@ async fn revoke_certificate(auth: &Auth, file: &Path) -> anyhow::Result<ChangeAu
         return Err(Usage(text).into());
     }
     let expires_ms = unix_ms(certificate.validity().not_after.to_datetime());
-    Ok(auth.revoke_certificate(Sha256::digest(&pem.contents).into(), expires_ms).await?)
+    Ok(auth.revoke_certificate(Sha256::digest(&certificate.tbs_certificate).into(), expires_ms).await?)
 }
 
 fn role_grants(flags: &Grants, keyspace: Option<&str>) -> Result<Vec<Grant>, Usage> {

@@ -120,7 +120,7 @@ fn request(method: &str) -> Vec<u8> {
             proto::CanIRequest { grant: Some(grant(Action::Read, "x", "")), user: "".into() }.encode_to_vec()
         }
         "Auth/CreateToken" => {
-            proto::CreateTokenRequest { user: "root".into(), ttl_ms: 9_999, scope: vec![] }.encode_to_vec()
+            proto::CreateTokenRequest { user: "another".into(), ttl_ms: 9_999, scope: vec![] }.encode_to_vec()
         }
         "Auth/Change" => {
             proto::ChangeAuthRequest { change: Some(proto::change_auth_request::Change::Disable(true)) }.encode_to_vec()
