@@ -178,8 +178,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         progress::line(&format!("network: {}", network.describe()));
     }
     let preload = preload(request);
-    let program = (request.kvd.as_path(), &preload);
-    let count = (experiment.nodes, experiment.joiners);
+    let (program, count) = ((request.kvd.as_path(), &preload), (experiment.nodes, experiment.joiners));
     let mut cluster =
         Cluster::start(directory, test_network, program, count, experiment.has_leases, *is_secure).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
@@ -192,8 +191,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     clients.log.progress(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
     sleep(experiment.warm_up).await;
 
-    let faults_from_ns = clients.log.now_ns();
-    let faults_from = Instant::now();
+    let (faults_from_ns, faults_from) = (clients.log.now_ns(), Instant::now());
     clients.log.progress(&format!("{} faults over {} s", events.len(), experiment.length.as_secs()));
     for event in &events {
         let (at, hold) = (event.begin.as_secs_f64(), event.hold.as_secs_f64());
