@@ -136,7 +136,7 @@ fn log_startup(config: &Config, identity: &Identity) {
         data = %node.data.display(), client = %node.listen_client, peer = %node.listen_peer, admin = %node.listen_admin,
         zone = %node.zone, "node starts"
     );
-    tracing::info!(config = %config.to_toml(), "effective configuration");
+    tracing::info!(config = %config.to_toml_for_log(), "effective configuration");
     for (field, address) in config.non_loopback_addresses() {
         tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");
     }

@@ -271,15 +271,12 @@ async fn try_node<C: Call>(
     state: &mut RetryState,
 ) -> Result<Option<CallResponse<C::Reply>>, Failure> {
     let left = || deadline.saturating_duration_since(Instant::now());
-    let credential_changes = || inner.pool.credential_changes.load(std::sync::atomic::Ordering::Acquire);
     if state.indeterminate.is_none() {
-        state.credential_changes = credential_changes();
+        state.credential_changes = inner.pool.credential_changes();
     }
     let node = inner.pool.connect_fast(address, call.keyspace(), left()).await?;
-    // Request ids are private to a user and scope, so a repeat under other credentials could be applied again.
-    if state.indeterminate.is_some() && state.credential_changes != credential_changes() {
-        let text = "the client's credentials were replaced, so the write was not repeated".to_owned();
-        return Err(Failure { retry: Retry::Never, ..Failure::not_sent("UNAVAILABLE", text, Some(address)) });
+    if state.indeterminate.is_some() {
+        inner.pool.check_same_credentials(state.credential_changes, address)?;
     }
     if state.is_unrouted && inner.pool.cache.can_route(call.keyspace()) {
         return Ok(None);

@@ -47,6 +47,10 @@ pub(crate) struct WriteCall {
     ticket: OnceLock<Ticket>,
     /// The id as sent. Created once the first stamp is known.
     id: parking_lot::Mutex<Option<RequestId>>,
+    /// The pool's count of replaced credentials when the write began.
+    credential_changes: usize,
+    /// An earlier call left the outcome unknown.
+    is_repeat: bool,
 }
 
 impl WriteCall {
@@ -56,7 +60,8 @@ impl WriteCall {
             Identity::Fresh | Identity::None => None,
         };
         let target = Target::Key(body.key());
-        WriteCall { context, body, target, ticket: OnceLock::new(), id: parking_lot::Mutex::new(id) }
+        let (id, credential_changes) = (parking_lot::Mutex::new(id), context.inner.pool.credential_changes());
+        WriteCall { context, body, target, ticket: OnceLock::new(), id, credential_changes, is_repeat: false }
     }
 
     /// Discards the id and all handshakes, so that the next attempt gets a new id and a fresh stamp.
@@ -115,7 +120,10 @@ impl WriteCall {
         }
         let id = if failure.effect == Effect::Unknown { self.id() } else { None };
         match id {
-            Some(id) => ClientError::Unknown(Box::new(UnknownWrite::new(self, id, failure, timeout))),
+            Some(id) => {
+                let call = WriteCall { is_repeat: true, ..self };
+                ClientError::Unknown(Box::new(UnknownWrite::new(call, id, failure, timeout)))
+            }
             None => {
                 if failure.effect == Effect::None {
                     self.complete();
@@ -211,6 +219,9 @@ impl Call for WriteCall {
     /// keyspaces keep no outcomes.
     async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {
         self.check_session(inner, node)?;
+        if self.is_repeat {
+            inner.pool.check_same_credentials(self.credential_changes, node)?;
+        }
         let is_leaderless = inner.pool.cache.mode(&self.context.keyspace) == Some(Mode::Ap);
         if is_leaderless || !matches!(self.context.identity, Identity::Fresh) {
             return Ok(());

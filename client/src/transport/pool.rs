@@ -75,7 +75,7 @@ pub(crate) struct ConnectionPool {
     known: Mutex<PoolState>,
     context: Arc<StreamContext>,
     /// How often the credentials were replaced.
-    pub(crate) credential_changes: AtomicUsize,
+    credential_changes: AtomicUsize,
     rotation: AtomicUsize,
     /// False as long as no request can need forwarding, which spares each of them the check.
     may_forward: AtomicBool,
@@ -126,6 +126,19 @@ impl ConnectionPool {
             options: options.clone(),
             tasks: Mutex::default(),
         })
+    }
+
+    pub(crate) fn credential_changes(&self) -> usize {
+        self.credential_changes.load(Ordering::Acquire)
+    }
+
+    /// Request ids are private to a user and scope, so a repeat under other credentials could be applied again.
+    pub(crate) fn check_same_credentials(&self, changes_before: usize, node: &str) -> Result<(), Failure> {
+        if changes_before == self.credential_changes() {
+            return Ok(());
+        }
+        let text = "the client's credentials were replaced, so the write was not repeated".to_owned();
+        Err(Failure { retry: kvorum_api::Retry::Never, ..Failure::not_sent("UNAVAILABLE", text, Some(node)) })
     }
 
     /// Replaces the TLS settings and credentials, and with them every connection: a stream keeps the identity that it

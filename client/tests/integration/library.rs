@@ -210,6 +210,20 @@ async fn unknown_write_is_resolved_through_its_handle() {
     assert_eq!(fake.seen("put").last().unwrap().lowest, 3, "resolved: nothing older is open");
 }
 
+/// Request ids are private to a user, so the shard would not recognize the repeat.
+#[tokio::test]
+async fn unknown_write_is_not_repeated_under_other_credentials() {
+    let fake = Fake::start(1);
+    let client = connected(&fake).await;
+    fake.fault(0, Fault::ApplyThenHang);
+    let error = client.keyspace("orders").increment("n", 1).timeout(SHORT).await.unwrap_err();
+    let ClientError::Unknown(unknown) = error else { panic!("{error}") };
+    client.set_security(kvorum_client::Security::default()).unwrap();
+    let error = unknown.retry_within(LONG_TIMEOUT).await.unwrap_err();
+    assert!(error.effect() == Effect::Unknown && error.to_string().contains("credentials were replaced"), "{error}");
+    assert_eq!(fake.seen("increment").len(), 1);
+}
+
 /// Dropping the handle raises the watermark, so the shard rejects a late copy.
 #[tokio::test]
 async fn late_copy_of_abandoned_write_cannot_overwrite_later_put() {

@@ -71,8 +71,9 @@ pub const FIELDS: &[Field] = &[
         "cluster id, 32 hexadecimal digits; required with `[[cluster.nodes]]`, otherwise generated at the first start \
          and stored in the data directory"),
     field("cluster", "key_file", Kind::Text, Some(""),
-        "file with the cluster key, 64 hexadecimal digits, the same on all nodes; required if `[[cluster.nodes]]` \
-         lists more than one node; a single node generates `cluster.key` in its data directory"),
+        "file with the cluster key, 64 hexadecimal digits, the same on all nodes; during a rotation up to 8 keys, \
+         one a line; required if `[[cluster.nodes]]` lists more than one node; a single node generates `cluster.key` \
+         in its data directory"),
     field("cluster.nodes", "id", Kind::Number(1, NODE_ID_MAX), None,
         "node id; never reused"),
     field("cluster.nodes", "client", Kind::Text, None,
@@ -127,7 +128,8 @@ pub const FIELDS: &[Field] = &[
     field("node", "listen_admin", Kind::Text, Some("127.0.0.1:7301"),
         "`ip:port` of the admin listener: `/metrics`, `/healthz`, `/readyz`"),
     field("node", "insecure", Kind::Flag, Some("false"),
-        "allow unencrypted connections on non-loopback addresses; logs a warning at each start"),
+        "allow unencrypted connections on non-loopback addresses: from clients, and from peers until the upgrade to \
+         feature version 4 is finalized; logs a warning at each start"),
     field("node", "advertise_client", Kind::Text, Some(""),
         "`host:port` at which clients reach this node; defaults to its entry in `[[cluster.nodes]]`, else \
          `listen_client`"),

@@ -281,6 +281,17 @@ impl Config {
         layers::print(&self.effective)
     }
 
+    /// As [`Config::to_toml`], without `encryption.key_command`, which may hold a credential.
+    #[must_use]
+    pub fn to_toml_for_log(&self) -> String {
+        let mut effective = self.effective.clone();
+        let command = effective.get_mut("encryption").and_then(|section| section.get_mut("key_command"));
+        if let Some(command) = command.filter(|command| command.as_str() != Some("")) {
+            *command = "(not logged)".into();
+        }
+        layers::print(&effective)
+    }
+
     /// The keys whose values differ in another configuration, as `section.field`.
     #[must_use]
     pub fn changed_keys(&self, other: &Config) -> BTreeSet<String> {

@@ -126,6 +126,7 @@ async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     })
     .await;
     assert!(joiner.log_count("installing a snapshot") > 0);
+    assert_eq!(joiner.log_count("printf"), 0, "the command may hold a credential");
     joiner.kill();
     assert!(!contains(&joiner.data(), MARKER) && contains(&joiner.data().join("engine"), "flushed"));
     start(&mut joiner, &command).await;
