@@ -3,8 +3,16 @@
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 
-const FILES: &[&str] =
-    &["kv.proto", "admin.proto", "auth.proto", "keyspaces.proto", "peer.proto", "query.proto", "watch.proto"];
+const FILES: &[&str] = &[
+    "kv.proto",
+    "admin.proto",
+    "auth.proto",
+    "keyspaces.proto",
+    "peer.proto",
+    "query.proto",
+    "txn.proto",
+    "watch.proto",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");

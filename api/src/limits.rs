@@ -31,6 +31,27 @@ pub const BATCH_BYTES_MAX: usize = 16 << 20;
 /// keyspace's value size limit.
 pub const BATCH_PREVIOUS_BYTES_MAX: usize = 48 << 20;
 
+/// Operations in one transaction.
+pub const TXN_OPERATIONS_MAX: usize = 1_000;
+
+/// Bytes of keys and values that one transaction sends, and that it reads.
+pub const TXN_BYTES_MAX: usize = 16 << 20;
+
+/// Rows that the ranges of one transaction read in one shard.
+pub const TXN_RANGE_ROWS_MAX: usize = 100_000;
+
+/// Shards that one transaction involves.
+pub const TXN_SHARDS_MAX: usize = 1_024;
+
+/// The shortest time to live of a lease, in milliseconds.
+pub const LEASE_TTL_MS_MIN: u64 = 1_000;
+
+/// The longest time to live of a lease, in milliseconds: a day.
+pub const LEASE_TTL_MS_MAX: u64 = 24 * 3_600 * 1_000;
+
+/// Leases of one keyspace.
+pub const LEASES_MAX: usize = 50_000;
+
 /// Maximum bytes of entries per scan message. A larger entry is sent alone.
 pub const SCAN_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
