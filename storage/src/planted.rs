@@ -109,6 +109,28 @@ pub const COMPILED_IN: &[&str] = &[
     "mirror-keeps-deleted",
     #[cfg(feature = "bug-mirror-not-caught-up")]
     "mirror-not-caught-up",
+    #[cfg(feature = "bug-read-ignores-intent")]
+    "read-ignores-intent",
+    #[cfg(feature = "bug-write-ignores-lock")]
+    "write-ignores-lock",
+    #[cfg(feature = "bug-range-check-skipped")]
+    "range-check-skipped",
+    #[cfg(feature = "bug-commit-after-abort")]
+    "commit-after-abort",
+    #[cfg(feature = "bug-decision-not-durable")]
+    "decision-not-durable",
+    #[cfg(feature = "bug-read-locks-skipped")]
+    "read-locks-skipped",
+    #[cfg(feature = "bug-intent-not-durable")]
+    "intent-not-durable",
+    #[cfg(feature = "bug-decision-forgotten-early")]
+    "decision-forgotten-early",
+    #[cfg(feature = "bug-abort-after-unknown-commit")]
+    "abort-after-unknown-commit",
+    #[cfg(feature = "bug-repeat-skips-primary")]
+    "repeat-skips-primary",
+    #[cfg(feature = "bug-lease-ends-early")]
+    "lease-ends-early",
 ];
 
 /// The active bugs, read once from the environment.
