@@ -57,6 +57,17 @@ pub const CATALOGUE: &[Bug] = &[
     Bug { name: "flush-returns-early", what: "a flush does not wait for the batch in flight" },
     Bug { name: "mirror-keeps-deleted", what: "the mirror ignores deletes" },
     Bug { name: "mirror-not-caught-up", what: "the mirror answers before it applies pending changes" },
+    Bug { name: "read-ignores-intent", what: "a read does not wait for a write intent" },
+    Bug { name: "write-ignores-lock", what: "a write does not wait for a transaction's lock" },
+    Bug { name: "range-check-skipped", what: "a range check always holds" },
+    Bug { name: "commit-after-abort", what: "the primary commits a transaction that it has reported as aborted" },
+    Bug { name: "decision-not-durable", what: "the commit record is kept in memory only" },
+    Bug { name: "read-locks-skipped", what: "a prepare does not lock what it only read" },
+    Bug { name: "intent-not-durable", what: "write intents are kept in memory only" },
+    Bug { name: "decision-forgotten-early", what: "the commit record is dropped before all shards are resolved" },
+    Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
+    Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
+    Bug { name: "lease-ends-early", what: "a client's lease ends before its time to live" },
 ];
 
 /// The bugs that are compiled in, in catalogue order.
