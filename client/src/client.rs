@@ -9,6 +9,7 @@ use crate::{
     retry::{hedge::HedgeBudget, inflight::InflightWrites, request_id::CLIENT_BYTES},
     security::Security,
     transport::{channel::ChannelFactory, pool::ConnectionPool},
+    txn::ClientIdPool,
 };
 use bytes::Bytes;
 use kvorum_api::{Stamp, proto};
@@ -142,7 +143,8 @@ pub(crate) struct Inner {
     pub(crate) client: [u8; CLIENT_BYTES],
     pub(crate) inflight: Arc<InflightWrites>,
     pub(crate) hedge_budget: HedgeBudget,
-    /// For jitter only.
+    pub(crate) txn_ids: ClientIdPool,
+    /// For jitter, and for the client ids of transactions.
     pub(crate) rng: Mutex<SmallRng>,
 }
 
@@ -158,6 +160,7 @@ impl Inner {
             client,
             inflight,
             hedge_budget: HedgeBudget::default(),
+            txn_ids: ClientIdPool::default(),
             rng: Mutex::new(seed),
         })
     }

@@ -103,12 +103,7 @@ impl fmt::Display for NotApplied {
         if self.answer.results.len() > 1 {
             write!(f, "operation {}: ", index + 1)?;
         }
-        let what = match result.status {
-            OperationStatus::ConditionFailed => "condition failed",
-            OperationStatus::NotANumber => "the value is not a decimal 64-bit signed integer",
-            OperationStatus::Overflow => "the sum does not fit a 64-bit signed integer",
-            OperationStatus::Applied | OperationStatus::Skipped => "not applied",
-        };
+        let what = result.status.problem();
         match &result.previous {
             Some(entry) => write!(f, "{what}: the key holds version {}", entry.version),
             None if result.status == OperationStatus::ConditionFailed => write!(f, "{what}: the key is absent"),

@@ -67,6 +67,7 @@ mod retry;
 mod routing;
 mod security;
 mod transport;
+pub mod txn;
 pub mod watch;
 
 pub use admin::operators::{NodeFate, NodeState};

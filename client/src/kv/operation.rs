@@ -19,7 +19,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    fn into_proto(self) -> proto::Condition {
+    pub(crate) fn into_proto(self) -> proto::Condition {
         use proto::condition::{Absent, Kind, Present};
         let kind = match self {
             Condition::Absent => Kind::Absent(Absent {}),

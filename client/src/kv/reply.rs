@@ -120,12 +120,24 @@ pub enum OperationStatus {
     Skipped,
 }
 
+impl OperationStatus {
+    /// Why the operation was not applied.
+    pub(crate) fn problem(self) -> &'static str {
+        match self {
+            OperationStatus::ConditionFailed => "condition failed",
+            OperationStatus::NotANumber => "the value is not a decimal 64-bit signed integer",
+            OperationStatus::Overflow => "the sum does not fit a 64-bit signed integer",
+            OperationStatus::Applied | OperationStatus::Skipped => "not applied",
+        }
+    }
+}
+
 pub(crate) fn entry_from(entry: proto::Entry) -> Entry {
     let proto::Entry { key, value, values, version, expires_ms } = entry;
     Entry { key, value, values, version: version_from(version), expires_ms }
 }
 
-fn version_from(version: Option<proto::Version>) -> Version {
+pub(crate) fn version_from(version: Option<proto::Version>) -> Version {
     let version = version.unwrap_or_default();
     Version {
         stamp: Stamp(version.stamp),
@@ -204,17 +216,20 @@ pub(crate) fn written_from(reply: proto::WriteReply, node: &str) -> Result<Write
     Ok(WriteResponse { meta, applied: reply.applied, repeated: reply.repeated_request, results })
 }
 
-fn result_from(result: proto::OperationResult) -> OperationResult {
+pub(crate) fn status_from(status: proto::operation_result::Status) -> OperationStatus {
     use proto::operation_result::Status;
-    let status = match result.status() {
+    match status {
         Status::Applied => OperationStatus::Applied,
         Status::ConditionFailed => OperationStatus::ConditionFailed,
         Status::NotANumber => OperationStatus::NotANumber,
         Status::Overflow => OperationStatus::Overflow,
         Status::Skipped => OperationStatus::Skipped,
-    };
+    }
+}
+
+fn result_from(result: proto::OperationResult) -> OperationResult {
     OperationResult {
-        status,
+        status: status_from(result.status()),
         previous: result.previous.map(entry_from),
         number: result.number,
         version: result.version.map(|version| version_from(Some(version))),

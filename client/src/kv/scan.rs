@@ -142,7 +142,7 @@ impl Scan {
 }
 
 /// The first key after all that begin with `prefix`; empty if there is none.
-fn after_prefix(prefix: &[u8]) -> Bytes {
+pub(crate) fn after_prefix(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Bytes::new() };
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;

@@ -23,8 +23,12 @@ impl SessionState {
     /// Merges a response's receipt. A higher keyspace id (the name was reused) replaces the token; a lower one comes
     /// from a lagging node and is ignored.
     pub(crate) fn observe(&self, keyspace: KeyspaceId, receipt: &Receipt) {
-        let update = SessionToken::of(keyspace, receipt);
-        let mut token = self.token.lock();
+        self.merge(SessionToken::of(keyspace, receipt));
+    }
+
+    /// As [`SessionState::observe`], for a token.
+    pub(crate) fn merge(&self, update: SessionToken) {
+        let (keyspace, mut token) = (update.keyspace, self.token.lock());
         match token.as_mut() {
             Some(token) if token.keyspace == keyspace => drop(token.merge(&update)),
             Some(token) if token.keyspace > keyspace => {}

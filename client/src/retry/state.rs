@@ -258,7 +258,7 @@ fn format_leader_hints(leader_hints: &BTreeMap<Box<str>, Option<String>>) -> Str
 }
 
 /// Exponential backoff after round `round` (from 1). Jitter takes off up to half, so that clients do not retry in step.
-fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
+pub(crate) fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> Duration {
     let doubled = kvorum_api::backoff::delay(min, max, round.saturating_sub(1));
     doubled.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0)
 }

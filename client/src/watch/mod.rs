@@ -126,6 +126,8 @@ pub struct Change {
     pub is_initial: bool,
     /// The user that wrote it; empty without access control, and for an expiry, an initial or a repaired row.
     pub principal: String,
+    /// The id of the transaction that wrote it; empty for any other change.
+    pub transaction: String,
     /// Resumes right after this change.
     pub cursor: Cursor,
 }

@@ -247,6 +247,7 @@ impl WatchStream {
             previous: image(previous, !event.previous_absent, self.with_previous),
             is_initial: event.initial,
             principal: event.principal,
+            transaction: event.transaction,
             cursor: self.cursor(),
         }))
     }

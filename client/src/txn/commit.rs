@@ -1,0 +1,245 @@
+//! One `Transact` call: its request id, its retries, and the handle for an unknown outcome.
+//!
+//! **Invariant.** A client id serves one transaction at a time, so a shard never evicts the outcome of a transaction
+//! that may still be retried. An id whose outcome is unknown does not return to the pool.
+
+use super::{
+    Committed, Transaction, TxnError,
+    error::TXN_CONFLICT,
+    reply::outcome_from,
+    rpc::{self, Destination},
+};
+use crate::{
+    Failure, RequestId,
+    admin::keyspace_options::needs_upgrade,
+    client::Inner,
+    failure::REQUEST_ID_EXPIRED,
+    kv::{
+        reply::unexpected_response,
+        write::{Identity, with_timeout},
+    },
+    retry::{Attempt, Call, RetryPolicy, request_id::CLIENT_BYTES, run, state::CallFailure},
+    routing::{selector::Route, shard_map::Target},
+};
+use kvorum_api::{Effect, ReadLevel, Retry, SessionToken, Stamp, proto};
+use parking_lot::Mutex;
+use rand::Rng as _;
+use std::{fmt, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// The last request id of each idle client id. It holds at most as many as transactions ran at once.
+#[derive(Debug, Default)]
+pub(crate) struct ClientIdPool(Mutex<Vec<RequestId>>);
+
+impl ClientIdPool {
+    fn take(&self, inner: &Inner) -> RequestId {
+        let idle = self.0.lock().pop();
+        let fresh = || (inner.rng.lock().random::<[u8; CLIENT_BYTES]>(), 1);
+        let (client, sequence) = idle.map_or_else(fresh, |last| (last.client, last.sequence + 1));
+        RequestId { client, sequence, first_sent: inner.pool.stamp() }
+    }
+}
+
+struct CommitCall {
+    transaction: Transaction,
+    destination: Destination,
+    policy: RetryPolicy,
+    progress: Mutex<Progress>,
+    /// The pool's count of replaced credentials when the call began.
+    credential_changes: usize,
+    /// An earlier call left the outcome unknown.
+    is_repeat: bool,
+}
+
+struct Progress {
+    /// A fresh id is taken at the first send, when a stamp is known.
+    id: Option<RequestId>,
+    reservation: Option<proto::Reservation>,
+    sends: u32,
+}
+
+/// Sends a validated transaction.
+pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, TxnError> {
+    let (timeout, started) = (transaction.timeout, Instant::now());
+    let (policy, id) = match transaction.identity {
+        _ if transaction.is_read_only() => (RetryPolicy::Always, None),
+        Identity::Fresh => (RetryPolicy::WithSameId, None),
+        Identity::Given(id) => (RetryPolicy::WithSameId, Some(id)),
+        Identity::None => (RetryPolicy::Never, None),
+    };
+    let call = CommitCall {
+        destination: Destination::primary(&transaction.inner, transaction.targets()),
+        policy,
+        progress: Mutex::new(Progress { id, reservation: transaction.reservation.take(), sends: 0 }),
+        credential_changes: transaction.inner.pool.credential_changes(),
+        is_repeat: false,
+        transaction,
+    };
+    let mut outcome = call.send_until(timeout).await;
+    // As for a write: an id that is expired at its first send (the machine was suspended) was never executed.
+    if id.is_none() && outcome.as_ref().is_err_and(|error| error.sent == 1 && error.failure.is(REQUEST_ID_EXPIRED)) {
+        call.transaction.inner.pool.reset_handshakes();
+        call.restamp();
+        outcome = call.send_until(timeout.saturating_sub(started.elapsed())).await;
+    }
+    outcome.unwrap_or_else(|error| Err(call.into_error(error.failure)))
+}
+
+impl CommitCall {
+    /// The outer error means that the call got no response.
+    async fn send_until(&self, timeout: Duration) -> Result<Result<Committed, TxnError>, CallFailure> {
+        let Transaction { inner, sessions, lock_checks, .. } = &self.transaction;
+        let reply = run(inner, self, timeout).await?.reply;
+        self.return_id();
+        inner.pool.observe(Stamp(reply.stamp));
+        for keyspace in sessions {
+            let token = reply.session_tokens.get(&*keyspace.name).and_then(|token| SessionToken::decode(token).ok());
+            if let Some((session, token)) = keyspace.session.as_ref().zip(token) {
+                session.merge(token);
+            }
+        }
+        let id = self.progress.lock().id;
+        Ok(outcome_from(reply, id).map_err(|failed| {
+            if lock_checks.contains(&failed.operation) { TxnError::LockLost } else { TxnError::NotCommitted(failed) }
+        }))
+    }
+
+    fn has_own_id(&self) -> bool {
+        self.policy == RetryPolicy::WithSameId && matches!(self.transaction.identity, Identity::Fresh)
+    }
+
+    fn return_id(&self) {
+        let id = self.progress.lock().id.filter(|_| self.has_own_id());
+        self.transaction.inner.txn_ids.0.lock().extend(id);
+    }
+
+    /// An id that the caller gave may have been sent before, so no failure proves that it had no effect.
+    fn into_error(self, failure: Failure) -> TxnError {
+        let mut failure = needs_upgrade(failure);
+        if self.is_repeat || matches!(self.transaction.identity, Identity::Given(_)) {
+            failure.effect = Effect::Unknown;
+        }
+        let id = self.progress.lock().id;
+        match id.filter(|_| failure.effect == Effect::Unknown) {
+            Some(id) => {
+                TxnError::Unknown(Box::new(UnknownCommit { call: CommitCall { is_repeat: true, ..self }, id, failure }))
+            }
+            None => {
+                self.return_id();
+                failure.into()
+            }
+        }
+    }
+
+    /// Returns the request, and whether it was sent before.
+    fn request(&self, inner: &Inner) -> (proto::TransactRequest, bool) {
+        let mut progress = self.progress.lock();
+        if progress.id.is_none() && self.has_own_id() {
+            progress.id = Some(inner.txn_ids.take(inner));
+        }
+        progress.sends += 1;
+        // The other requests of a client id that the caller gave are not known, so the shard may evict none.
+        let lowest_unanswered = |id: RequestId| if self.has_own_id() { id.sequence } else { 1 };
+        let request = proto::TransactRequest {
+            operations: self.transaction.operations.clone(),
+            request_id: progress.id.map(|id| id.to_proto(lowest_unanswered(id))),
+            stamp: inner.pool.stamp().0,
+            reservation: progress.reservation.clone(),
+        };
+        (request, progress.sends > 1)
+    }
+}
+
+impl Call for CommitCall {
+    type Reply = proto::TransactReply;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.destination.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.destination.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Leader
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        self.policy
+    }
+
+    fn bytes(&self) -> usize {
+        self.transaction.bytes()
+    }
+
+    async fn admit(&self, inner: &Inner, node: &str, _deadline: Instant) -> Result<(), Failure> {
+        if self.is_repeat { inner.pool.check_same_credentials(self.credential_changes, node) } else { Ok(()) }
+    }
+
+    fn restamp(&self) {
+        if self.has_own_id() && !self.is_repeat {
+            self.progress.lock().id = None;
+        }
+    }
+
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
+        let (node, (request, was_sent)) = (&*attempt.node.address, self.request(inner));
+        let reply = rpc::txn(attempt.node.channel.clone()).transact(with_timeout(request, attempt.budget)).await;
+        match reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, node)) {
+            Ok(reply) if reply.committed && reply.results.len() == self.transaction.operations.len() => Ok(reply),
+            Ok(reply) if !reply.committed && reply.failure.is_some() => Ok(reply),
+            Ok(_) => Err(unexpected_response(node)),
+            // The earlier copy may have committed and released the reservation. Without one, the answer is definite.
+            Err(failure) if failure.is(TXN_CONFLICT) && was_sent && self.policy == RetryPolicy::WithSameId => {
+                self.progress.lock().reservation = None;
+                Err(Failure { retry: Retry::Elsewhere, ..failure })
+            }
+            Err(failure) if failure.is(TXN_CONFLICT) => Err(Failure { retry: Retry::Never, ..failure }),
+            Err(failure) => Err(failure),
+        }
+    }
+}
+
+/// A transaction with an unknown outcome: it may have committed, and may still commit.
+pub struct UnknownCommit {
+    call: CommitCall,
+    id: RequestId,
+    failure: Failure,
+}
+
+impl UnknownCommit {
+    /// The request id, with which another process can repeat the transaction.
+    #[must_use]
+    pub fn request_id(&self) -> RequestId {
+        self.id
+    }
+
+    /// The failure that left the outcome unknown.
+    #[must_use]
+    pub fn failure(&self) -> &Failure {
+        &self.failure
+    }
+
+    /// Resends it with the same id and timeout. It commits at most once, and a duplicate returns the original outcome.
+    ///
+    /// # Errors
+    /// As the original call. For an interactive transaction, [`TxnError::NotCommitted`] means that it lost a conflict
+    /// and may be run again. Without a response the outcome stays unknown.
+    pub async fn retry(self) -> Result<Committed, TxnError> {
+        let outcome = Box::pin(self.call.send_until(self.call.transaction.timeout)).await;
+        outcome.unwrap_or_else(|error| Err(self.call.into_error(error.failure)))
+    }
+}
+
+impl fmt::Display for UnknownCommit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "outcome unknown: {}; request id {}", self.failure, self.id)
+    }
+}
+
+impl fmt::Debug for UnknownCommit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UnknownCommit").field("id", &self.id).field("failure", &self.failure).finish_non_exhaustive()
+    }
+}

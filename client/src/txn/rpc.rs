@@ -1,0 +1,91 @@
+//! Unary calls for reservations and leases, sent through the retry loop.
+
+use crate::{
+    admin::{ChannelRequest, keyspace_options::needs_upgrade},
+    client::Inner,
+    failure::Failure,
+    retry::{Attempt, Call, RetryPolicy, run},
+    routing::{selector::Route, shard_map::Target},
+    transport::{channel::Channel, connection::REPLY_BYTES_MAX},
+};
+use kvorum_api::{
+    ReadLevel,
+    proto::{leases_client::LeasesClient, txn_client::TxnClient},
+};
+use std::{marker::PhantomData, sync::Arc, time::Duration};
+
+pub(super) fn txn(channel: Channel) -> TxnClient<Channel> {
+    TxnClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+pub(super) fn leases(channel: Channel) -> LeasesClient<Channel> {
+    LeasesClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// The shard whose leader is tried first. Any node can serve the call; that one saves a hop.
+#[derive(Clone, Debug)]
+pub(super) struct Destination {
+    pub(super) keyspace: Arc<str>,
+    pub(super) target: Target,
+}
+
+impl Destination {
+    /// The shard with the highest id, which decides a transaction. A keyspace without a cached map comes before it, so
+    /// that the call fetches the map.
+    pub(super) fn primary<'a>(inner: &Inner, keys: impl Iterator<Item = (&'a str, Target)>) -> Self {
+        let rank = |(keyspace, target): &(&str, Target)| {
+            inner.pool.cache.route(keyspace, target).map_or(u64::MAX, |route| route.shard.0)
+        };
+        let (keyspace, target) = keys.max_by_key(rank).unwrap_or(("", Target::Placement(bytes::Bytes::new())));
+        Destination { keyspace: keyspace.into(), target }
+    }
+
+    /// Sends a request that is harmless to repeat. With [`RetryPolicy::Always`] a failure has no effect.
+    pub(super) async fn call<T: Send, F: ChannelRequest<T, Reply: Send> + Sync>(
+        &self,
+        inner: &Inner,
+        policy: RetryPolicy,
+        timeout: Duration,
+        send: F,
+    ) -> Result<T, Failure> {
+        let call = Rpc { destination: self, policy, send, reply: PhantomData };
+        let response = Box::pin(run(inner, &call, timeout)).await;
+        response.map(|response| response.reply).map_err(|error| needs_upgrade(error.failure))
+    }
+}
+
+struct Rpc<'a, T, F> {
+    destination: &'a Destination,
+    policy: RetryPolicy,
+    send: F,
+    reply: PhantomData<fn() -> T>,
+}
+
+impl<T: Send, F: ChannelRequest<T, Reply: Send> + Sync> Call for Rpc<'_, T, F> {
+    type Reply = T;
+
+    fn keyspace(&self) -> &Arc<str> {
+        &self.destination.keyspace
+    }
+
+    fn target(&self) -> &Target {
+        &self.destination.target
+    }
+
+    fn route(&self, _default: Option<ReadLevel>) -> Route {
+        Route::Leader
+    }
+
+    fn retry_policy(&self) -> RetryPolicy {
+        self.policy
+    }
+
+    fn bytes(&self) -> usize {
+        0
+    }
+
+    async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<T, Failure> {
+        let reply = (self.send)(attempt.node.channel.clone(), attempt.budget).await;
+        reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &attempt.node.address))
+    }
+}
