@@ -15,7 +15,7 @@
 //! | 130 | interrupted by Ctrl-C, in a watch, export or import that can be resumed |
 
 use crate::output::OutputClosed;
-use kvorum_client::{ClientError, Effect, Failure, FailureKind, NodeReport, Retry};
+use kvorum_client::{ClientError, Effect, Failure, FailureKind, NodeReport, Retry, txn::TxnError};
 use std::{io::Write as _, process::ExitCode};
 use thiserror::Error;
 
@@ -50,6 +50,20 @@ pub struct Incomplete(pub String);
 #[error("{0}")]
 pub struct RolledBack(pub String);
 
+/// Another client holds the lock, or may by now.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Conflict(pub String);
+
+/// Converts the error of a transaction or a lock to one whose exit code is known.
+pub fn of_txn(error: TxnError) -> anyhow::Error {
+    match error {
+        TxnError::Client(error) => error.into(),
+        TxnError::Unknown(_) | TxnError::Watch(_) => error.into(),
+        _ => Conflict(error.to_string()).into(),
+    }
+}
+
 /// Prints the error, if any, and returns the exit code.
 pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     let error = match outcome {
@@ -63,17 +77,22 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     let client = error.chain().find_map(|cause| cause.downcast_ref::<ClientError>());
     // The library and the server name the field of the request, not the flag.
     print_stderr(&format!("error: {error:#}").replace("set full_scan", "pass --full-scan"));
-    if let Some(id) = client.and_then(ClientError::request_id) {
+    let txn = error.downcast_ref::<TxnError>();
+    let failure = client.and_then(ClientError::failure).or(txn.and_then(TxnError::failure));
+    let id = client.and_then(ClientError::request_id).or(txn.and_then(TxnError::request_id));
+    if let Some(id) = id.filter(|_| failure.is_none_or(|failure| failure.reason != "REQUEST_ID_EXPIRED")) {
         print_stderr(&format!(
             "hint: it may have happened, or may still. Repeat the command with --request-id {id} within ten minutes: \
              it is applied at most once, and a duplicate returns the original outcome"
         ));
     }
-    if let Some(hint) = client.and_then(ClientError::failure).and_then(hint) {
+    if let Some(hint) = failure.and_then(hint) {
         print_stderr(&format!("hint: {hint}"));
     }
     let code = match client {
         Some(client) => code_of_client(client),
+        None if id.is_some() => UNKNOWN,
+        None if error.is::<Conflict>() => CONFLICT,
         None if error.chain().any(|cause| cause.is::<Usage>()) => USAGE,
         None if error.chain().any(|cause| cause.is::<NotFound>()) => NOT_FOUND,
         None if error.chain().any(|cause| cause.is::<Incomplete>()) => UNKNOWN,
@@ -87,6 +106,10 @@ fn hint(failure: &Failure) -> Option<String> {
     match (failure.reason.as_str(), failure.limit.as_deref(), failure.retry) {
         ("UNKNOWN_KEYSPACE", ..) => Some("choose one with -k NAME, or set KVCTL_KEYSPACE".to_owned()),
         ("QUOTA_EXCEEDED", Some("requests_per_second"), Retry::Later(pause)) => Some(format!("retry after {pause:?}")),
+        ("REQUEST_ID_EXPIRED", ..) => Some("read the keys to learn whether the first request was applied".to_owned()),
+        ("MALFORMED", ..) if failure.message.contains("different shards") => {
+            Some("`kvctl txn` applies the same file atomically across shards".to_owned())
+        }
         _ => None,
     }
 }
@@ -115,7 +138,7 @@ pub fn code_of_client(error: &ClientError) -> u8 {
         ClientError::NotApplied(_) => CONDITION_FAILED,
         ClientError::Unknown(_) => UNKNOWN,
         ClientError::Failed(failure) if failure.effect == Effect::Unknown => UNKNOWN,
-        ClientError::Failed(failure) if failure.reason == "NOT_FOUND" => NOT_FOUND,
+        ClientError::Failed(failure) if matches!(&*failure.reason, "NOT_FOUND" | "LEASE_NOT_FOUND") => NOT_FOUND,
         ClientError::Failed(failure) => match failure.kind {
             FailureKind::Request => USAGE,
             FailureKind::Denied => DENIED,

@@ -13,7 +13,7 @@ use crate::{TIMEOUT_DEFAULT, args::Globals, client, exit::print_stderr};
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use kvorum_api::SessionToken;
-use kvorum_client::{ClientError, Cp, Keyspace, Session};
+use kvorum_client::{Client, ClientError, Cp, Keyspace, Session};
 use std::{
     fs,
     io::ErrorKind,
@@ -23,21 +23,23 @@ use std::{
 
 /// A keyspace, and the session it is used in.
 pub struct KeyspaceAccess {
+    pub client: Client,
     keyspace: Keyspace<Cp>,
     session: Option<(Session<Cp>, PathBuf)>,
 }
 
 impl KeyspaceAccess {
     pub fn open(globals: &Globals) -> anyhow::Result<Self> {
-        let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
-        let Some(path) = &globals.session else { return Ok(KeyspaceAccess { keyspace, session: None }) };
+        let client = client(globals, TIMEOUT_DEFAULT)?;
+        let keyspace = client.keyspace(&globals.keyspace);
+        let Some(path) = &globals.session else { return Ok(KeyspaceAccess { client, keyspace, session: None }) };
         let session = match read(path)? {
             Some(token) => Session::from_token(&keyspace, &token.encode())?,
             None => keyspace.session(),
         };
         // Send nothing unless the token can be saved.
         write(path, &fs::read(path).unwrap_or_default())?;
-        Ok(KeyspaceAccess { keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
+        Ok(KeyspaceAccess { client, keyspace: Keyspace::clone(&session), session: Some((session, path.clone())) })
     }
 
     /// Saves the session and returns `outcome`. A request error takes precedence over a failure to save.

@@ -68,7 +68,7 @@ pub struct Transacted<T> {
     pub value: T,
     /// How often the closure ran.
     pub attempts: u32,
-    /// The commit, without results. It is empty if the closure wrote nothing and read at most once.
+    /// The commit, without results. It may be empty if the closure wrote nothing.
     pub committed: Committed,
 }
 
@@ -132,9 +132,9 @@ impl Client {
             }
             match (txn.commit(state).await, outcome) {
                 (Ok(None), _) => {}
-                (_, Err(error)) => return Err(error),
+                (Ok(Some(_)), Err(error)) => return Err(error),
                 (Ok(Some(committed)), Ok(value)) => return Ok(Transacted { value, attempts, committed }),
-                (Err(error), Ok(_)) => return Err(error.into()),
+                (Err(error), _) => return Err(error.into()),
             }
             let left = options.timeout.saturating_sub(started.elapsed());
             if attempts >= options.attempts_max || left.is_zero() {
@@ -345,13 +345,13 @@ impl Txn {
     async fn commit(&self, state: State) -> Result<Option<Committed>, TxnError> {
         let State { footprint, sessions, has_conflict, refused } = state;
         let transaction = Transaction { operations: footprint.operations(), sessions, ..self.transaction() };
-        // A single read is consistent by itself.
-        let is_trivial = transaction.is_read_only() && transaction.operations.len() <= 1;
+        // A single read is consistent by itself, but a session needs the token of a commit.
+        let reads_max = usize::from(transaction.sessions.is_empty());
+        let is_trivial = transaction.is_read_only() && transaction.operations.len() <= reads_max;
         let outcome = match refused {
             Some(refused) => Err(refused.into()),
             None if has_conflict => Ok(None),
-            None if is_trivial && transaction.sessions.is_empty() => Ok(Some(Committed::default())),
-            None if transaction.operations.is_empty() => Ok(Some(Committed::default())),
+            None if is_trivial => Ok(Some(Committed::default())),
             None => match transaction.await {
                 Ok(committed) => return Ok(Some(Committed { results: Vec::new(), ..committed })),
                 Err(TxnError::NotCommitted(_)) => return Ok(None),

@@ -3,7 +3,7 @@
 use super::parse;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use kvorum_client::{Version, WriteAck};
+use kvorum_client::{Version, WriteAck, txn::LeaseId};
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 #[derive(Debug, Args)]
@@ -63,6 +63,9 @@ pub struct Put {
     /// Time to live, a minimum: 500ms, 30s, 5m, 12h, 7d
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub ttl: Option<Duration>,
+    /// Delete the key when this lease ends, unless it is written again (cp)
+    #[arg(long, value_name = "ID", conflicts_with_all = ["context", "ack"])]
+    pub lease: Option<LeaseId>,
     #[command(flatten)]
     pub condition: If,
     /// Print the previous value

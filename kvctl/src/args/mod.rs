@@ -15,6 +15,7 @@ mod recover;
 mod repair;
 pub(crate) mod security;
 
+use crate::commands::lock::{Elect, LockArgs};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
@@ -136,6 +137,15 @@ pub enum Command {
     Watch(crate::commands::watch::Watch),
     /// Apply an atomic batch of operations from JSON Lines
     Batch(Batch),
+    /// Apply a transaction across shards and keyspaces from JSON Lines, or list the pending ones
+    Txn(crate::commands::txn::Txn),
+    /// Grant, keep alive, revoke and list leases; the keys of a lease are deleted when it ends
+    #[command(subcommand)]
+    Lease(crate::commands::lease::LeaseCommand),
+    /// Run a command while holding a lock
+    Lock(LockArgs),
+    /// Campaign in a leader election, or show its leader
+    Elect(Elect),
     /// Load CSV, TSV or JSON Lines, each row as one JSON value, or what `export` wrote
     Import(Import),
     /// Write keys and values as JSON Lines that `import` can load
@@ -204,8 +214,17 @@ fn unused(command: &Command) -> &'static [&'static str] {
         // A scan has its own stream, whatever the transport.
         Command::Scan(_) => &["request_id", "transport"],
         Command::Del(delete) if delete.key.is_none() => &["level", "request_id"],
+        Command::Put(Put { lease: Some(_), .. }) => &["level", "transport"],
         Command::Put(_) | Command::Del(_) | Command::Cas(_) | Command::Incr(_) | Command::Batch(_) => &["level"],
-        Command::Watch(_) => &["level", "request_id", "session", "transport"],
+        Command::Txn(txn) if !txn.is_list() => &["level", "transport"],
+        Command::Lock(LockArgs { holding, .. }) | Command::Elect(Elect { holding, .. })
+            if !holding.command.is_empty() =>
+        {
+            &["level", "request_id", "session", "transport", "output"]
+        }
+        Command::Watch(_) | Command::Txn(_) | Command::Lease(_) | Command::Lock(_) | Command::Elect(_) => {
+            &["level", "request_id", "session", "transport"]
+        }
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
         Command::Shard(Shard::List)
@@ -275,6 +294,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
         matches!(
             command,
             Command::Batch(_)
+                | Command::Lease(_)
                 | Command::Import(_)
                 | Command::Export(_)
                 | Command::Aggregate(_)
@@ -296,7 +316,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Cert(_)
                 | Command::Context(_)
                 | Command::Version
-        )
+        ) || matches!(command, Command::Txn(txn) if txn.is_list())
     };
     if is_raw && has_no_bytes(&cli.command) {
         return Err(format!("`kvctl {name}` has no keys or values to print raw: use -o table or -o json"));
@@ -334,6 +354,11 @@ mod tests {
             "kvctl completions bash -k x",
             "kvctl version --endpoints a:1",
             "kvctl export -o raw",
+            "kvctl txn f --level local",
+            "kvctl txn list -o raw",
+            "kvctl txn list --session f",
+            "kvctl lease list --session f",
+            "kvctl lock a -o json -- true",
             "kvctl auth user list -k x",
             "kvctl auth token list -o raw",
             "kvctl quota set user a 5 --level local",
@@ -370,6 +395,13 @@ mod tests {
             "kvctl get greeting -k demo -o json --level bounded(500ms)",
             "kvctl put a -5 --ttl 30s --if-absent",
             "kvctl cas a old new",
+            "kvctl put a b --lease 00000000000000ff --if-absent",
+            "kvctl txn - -o raw --request-id 00112233445566778899aabbccddeeff.1.5",
+            "kvctl txn -o json list -k orders",
+            "kvctl lease grant --ttl 30s",
+            "kvctl lock a --ttl 5s --wait 0s -- ls -l",
+            "kvctl elect a host-1 -- ls -l",
+            "kvctl elect a --observe -o json",
             "kvctl incr a -5",
             "kvctl incr a",
             "kvctl incr a --ack one",
@@ -461,6 +493,10 @@ mod tests {
             "kvctl put a b --ttl 30",
             "kvctl put a b --context %",
             "kvctl set a b",
+            "kvctl put a b --lease 7",
+            "kvctl put a b --lease 00000000000000ff --ack one",
+            "kvctl lock a ls",
+            "kvctl elect a b --observe",
             "kvctl --nonsense get a",
         ];
         for line in lines {

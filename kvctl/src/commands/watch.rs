@@ -180,8 +180,11 @@ impl Printer<'_> {
             },
             OutputFormat::Table => {
                 let previous = if self.prev { format!("\t{}", image_text(&change.previous)) } else { String::new() };
-                let line =
+                let mut line =
                     format!("{}\t{}\t{}{previous}", change.kind, escaped(&change.key), image_text(&change.entry));
+                if !change.transaction.is_empty() {
+                    line.push_str(&format!("\ttransaction {}", escaped(change.transaction.as_bytes())));
+                }
                 line.trim_end_matches('\t').as_bytes().to_vec()
             }
         };
@@ -218,6 +221,9 @@ fn change_json(change: &Change) -> Value {
     });
     if !change.principal.is_empty() {
         document["principal"] = json!(change.principal);
+    }
+    if !change.transaction.is_empty() {
+        document["transaction"] = json!(change.transaction);
     }
     for (image, values, not_kept) in
         [(&change.entry, "values", "value_not_kept"), (&change.previous, "previous_values", "previous_not_kept")]

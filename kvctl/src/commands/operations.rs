@@ -1,0 +1,314 @@
+//! Reads the operations of `kvctl batch` and `kvctl txn` from JSON Lines, one per line.
+//!
+//! ```text
+//!   {"op":"put", "key":"a", "value":"1", "ttl":"30s", "if_absent":true}
+//!   {"op":"put", "key":{"b64":"/wA="}, "value":{"utf8":"x"}, "if_value":"old", "prev":true}
+//!   {"op":"del", "key":"b", "if_version":"116139213283328000-1-1"}
+//!   {"op":"incr", "key":"n", "by":-5}
+//!   {"op":"get", "keyspace":"stock", "key":"kettle"}
+//!   {"op":"check", "key":"c", "if_present":true}
+//! ```
+
+use crate::{
+    args::{Globals, parse},
+    exit::Usage,
+};
+use anyhow::Context as _;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use kvorum_client::{Condition, Delete, Increment, Operation, Put};
+use serde::Deserialize;
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+
+/// Maximum input size: enough for the largest batch, including base64 and field names.
+const TEXT_BYTES_MAX: u64 = 32 << 20;
+
+/// One operation.
+#[derive(Debug)]
+pub struct Line {
+    /// In the file, from 1.
+    pub number: usize,
+    pub keyspace: Option<String>,
+    pub key: Bytes,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug)]
+pub enum Action {
+    Write(Operation),
+    Get,
+    Check(Condition),
+}
+
+impl Line {
+    /// Its own keyspace, or else that of the command line.
+    pub fn keyspace_or<'a>(&'a self, globals: &'a Globals) -> &'a str {
+        self.keyspace.as_deref().unwrap_or(&globals.keyspace)
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields, expecting = "a JSON object with an op and a key")]
+enum Fields {
+    Put {
+        keyspace: Option<String>,
+        key: Text,
+        value: Text,
+        ttl: Option<String>,
+        #[serde(default)]
+        if_absent: bool,
+        #[serde(default)]
+        if_present: bool,
+        if_version: Option<String>,
+        if_value: Option<Text>,
+        #[serde(default)]
+        prev: bool,
+    },
+    Del {
+        keyspace: Option<String>,
+        key: Text,
+        #[serde(default)]
+        if_absent: bool,
+        #[serde(default)]
+        if_present: bool,
+        if_version: Option<String>,
+        if_value: Option<Text>,
+        #[serde(default)]
+        prev: bool,
+    },
+    Incr {
+        keyspace: Option<String>,
+        key: Text,
+        #[serde(default = "one")]
+        by: i64,
+        #[serde(default)]
+        prev: bool,
+    },
+    Get {
+        keyspace: Option<String>,
+        key: Text,
+    },
+    Check {
+        keyspace: Option<String>,
+        key: Text,
+        #[serde(default)]
+        if_absent: bool,
+        #[serde(default)]
+        if_present: bool,
+        if_version: Option<String>,
+        if_value: Option<Text>,
+    },
+}
+
+fn one() -> i64 {
+    1
+}
+
+/// Plain text, or bytes as kvctl prints them.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+#[serde(expecting = "a key or value is a string in quotes, or an object with utf8 or b64")]
+enum Text {
+    Plain(String),
+    Utf8 { utf8: String },
+    Base64 { b64: String },
+}
+
+impl Text {
+    fn bytes(self) -> Result<Bytes, String> {
+        match self {
+            Text::Plain(text) | Text::Utf8 { utf8: text } => Ok(text.into()),
+            Text::Base64 { b64 } => {
+                BASE64_STANDARD.decode(b64).map(Bytes::from).map_err(|error| format!("b64: {error}"))
+            }
+        }
+    }
+}
+
+/// The conditions of a line, of which at most one may be given.
+struct Conditions {
+    if_absent: bool,
+    if_present: bool,
+    if_version: Option<String>,
+    if_value: Option<Text>,
+}
+
+impl Conditions {
+    fn one(self) -> Result<Option<Condition>, String> {
+        let version = self.if_version.map(|version| parse::version(&version)).transpose()?;
+        let value = self.if_value.map(Text::bytes).transpose()?;
+        let given = [
+            self.if_absent.then_some(Condition::Absent),
+            self.if_present.then_some(Condition::Present),
+            version.map(Condition::Version),
+            value.map(Condition::Value),
+        ];
+        let mut given = given.into_iter().flatten();
+        match (given.next(), given.next()) {
+            (condition, None) => Ok(condition),
+            (_, Some(_)) => Err("give one of if_absent, if_present, if_version, if_value".to_owned()),
+        }
+    }
+}
+
+/// Returns the operations and the size of the input.
+pub fn read(path: &Path) -> anyhow::Result<(Vec<Line>, usize)> {
+    let input: Box<dyn io::Read> = if path.as_os_str() == "-" {
+        Box::new(io::stdin().lock())
+    } else {
+        Box::new(File::open(path).with_context(|| format!("cannot open {}", path.display()))?)
+    };
+    let mut bytes = Vec::new();
+    input
+        .take(TEXT_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(Usage(format!("the input is longer than {TEXT_BYTES_MAX} bytes: split it")).into());
+    }
+    Ok((parse_all(&bytes).map_err(Usage)?, bytes.len()))
+}
+
+fn parse_all(bytes: &[u8]) -> Result<Vec<Line>, String> {
+    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.iter().take(2).any(|byte| *byte == 0) {
+        return Err("the input is UTF-16: save it as UTF-8".to_owned());
+    }
+    let mut lines = Vec::new();
+    for (text, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
+        let text = str::from_utf8(text).map_err(|_| format!("line {number}: not UTF-8: save the file as UTF-8"))?;
+        // Each of several joined files may begin with a byte order mark.
+        let text = text.trim_start_matches('\u{feff}');
+        if !text.trim().is_empty() {
+            lines.push(Line { number, ..parse(text).map_err(|problem| format!("line {number}: {problem}"))? });
+        }
+    }
+    Ok(lines)
+}
+
+fn json_problem(error: serde_json::Error) -> String {
+    let text = error.to_string().replace(" at line 1 column ", " at column ");
+    if error.is_data() { text } else { format!("{text}: write one JSON object on each line") }
+}
+
+fn parse(text: &str) -> Result<Line, String> {
+    if text.trim_start().starts_with('[') {
+        return Err("an array: write one JSON object on each line".to_owned());
+    }
+    let line = |keyspace, key, action| Ok(Line { number: 0, keyspace, key, action });
+    match serde_json::from_str(text).map_err(json_problem)? {
+        Fields::Put { keyspace, key, value, ttl, if_absent, if_present, if_version, if_value, prev } => {
+            let key = key.bytes()?;
+            let mut put = Put::new(&key, value.bytes()?);
+            if let Some(ttl) = ttl {
+                put = put.ttl(parse::duration(&ttl).map_err(|error| error.to_string())?);
+            }
+            if let Some(condition) = (Conditions { if_absent, if_present, if_version, if_value }).one()? {
+                put = put.condition(condition);
+            }
+            line(keyspace, key, Action::Write(if prev { put.return_previous() } else { put }.into()))
+        }
+        Fields::Del { keyspace, key, if_absent, if_present, if_version, if_value, prev } => {
+            let key = key.bytes()?;
+            let mut delete = Delete::new(&key);
+            if let Some(condition) = (Conditions { if_absent, if_present, if_version, if_value }).one()? {
+                delete = delete.condition(condition);
+            }
+            line(keyspace, key, Action::Write(if prev { delete.return_previous() } else { delete }.into()))
+        }
+        Fields::Incr { keyspace, key, by, prev } => {
+            let key = key.bytes()?;
+            let increment = Increment::new(&key, by);
+            line(keyspace, key, Action::Write(if prev { increment.return_previous() } else { increment }.into()))
+        }
+        Fields::Get { keyspace, key } => line(keyspace, key.bytes()?, Action::Get),
+        Fields::Check { keyspace, key, if_absent, if_present, if_version, if_value } => {
+            let condition = Conditions { if_absent, if_present, if_version, if_value }.one()?;
+            let missing = "a check needs a condition: add one of if_absent, if_present, if_version, if_value";
+            line(keyspace, key.bytes()?, Action::Check(condition.ok_or(missing)?))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn documented_lines_parse() {
+        let lines = [
+            r#"{"op":"put", "key":"a", "value":"1", "ttl":"30s", "if_absent":true}"#,
+            r#"{"op":"put", "key":{"b64":"/wA="}, "value":{"utf8":"x"}, "if_value":"old", "prev":true}"#,
+            r#"{"op":"del", "key":"b", "if_version":"116139213283328000-1-1"}"#,
+            r#"{"op":"incr", "key":"n", "by":-5}"#,
+            r#"{"op":"incr", "key":"n"}"#,
+            r#"{"op":"get", "keyspace":"stock", "key":"kettle"}"#,
+            r#"{"op":"check", "key":"c", "if_present":true}"#,
+        ];
+        for line in lines {
+            assert!(parse(line).is_ok(), "{line}: {:?}", parse(line));
+        }
+    }
+
+    #[test]
+    fn invalid_lines_are_rejected() {
+        let lines = [
+            r#"{"op":"put", "key":"a"}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "tttl":"30s"}"#,
+            r#"{"op":"put", "key":"a", "value":"1", "ttl":"30"}"#,
+            r#"{"op":"del", "key":"a", "if_absent":true, "if_present":true}"#,
+            r#"{"op":"put", "key":{"b64":"?"}, "value":"1"}"#,
+            r#"{"op":"drop", "key":"a"}"#,
+            r#"{"op":"check", "key":"a", "if_absent":false}"#,
+            r#"{"op":"get", "key":"a", "if_present":true}"#,
+            "put a 1",
+        ];
+        for line in lines {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn files_from_windows_are_read_or_refused_with_the_cause() {
+        let lines =
+            parse_all("\u{feff}{\"op\":\"get\",\"key\":\"é\"}\r\n\r\n{\"op\":\"get\",\"key\":\"b\"}".as_bytes());
+        let lines: Vec<_> = lines.unwrap().into_iter().map(|line| (line.number, line.key)).collect();
+        assert_eq!(lines, [(1, "é".into()), (3, "b".into())]);
+        assert!(parse_all(b"\xff\xfe{\0").unwrap_err().contains("UTF-16"));
+        assert!(parse_all(b"\n{\"op\":\"get\",\"key\":\"\xe9\"}").unwrap_err().starts_with("line 2: not UTF-8"));
+    }
+
+    /// A line that parses has a known operation and a key.
+    #[test]
+    fn fuzz_line_is_rejected_or_is_an_operation() {
+        let valid = [
+            r#"{"op":"put","key":"a","value":"1","ttl":"30s","if_absent":true}"#,
+            r#"{"op":"put","key":{"b64":"/wA="},"value":{"utf8":"x"},"if_value":"old","prev":true}"#,
+            r#"{"op":"del","key":"b","if_version":"116139213283328000-1-1"}"#,
+            r#"{"op":"incr","key":"n","by":-5}"#,
+        ];
+        bolero::check!().with_iterations(3_000).with_max_len(40).for_each(|input: &[u8]| {
+            let index = input.first().map_or(0, |byte| usize::from(*byte) % valid.len());
+            let rest = input.get(1..).unwrap_or_default();
+            for bytes in [input.to_vec(), crate::args::fuzz::mutate(valid[index], rest)] {
+                let line = String::from_utf8_lossy(&bytes);
+                if parse(&line).is_ok() {
+                    let read: serde_json::Value = serde_json::from_str(&line).unwrap();
+                    let op = read["op"].as_str().unwrap();
+                    assert!(["put", "del", "incr", "get", "check"].contains(&op) && !read["key"].is_null(), "{line}");
+                }
+            }
+        });
+    }
+
+    proptest! {
+        #[test]
+        fn parser_never_panics(line in ".*") {
+            let _ = parse(&line);
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! `kvctl txn`: a transaction read from JSON Lines, the list of pending transactions, and `put --lease`.
+
+use super::operations::{self, Action, Line};
+use crate::{
+    TIMEOUT_DEFAULT,
+    args::{Globals, OutputFormat},
+    client,
+    exit::{self, CONDITION_FAILED, UNAVAILABLE, Usage, print_stderr},
+    output::{
+        Output, bytes_json, entry_json, escaped, status_word,
+        table::{or_dash, table},
+    },
+    session::KeyspaceAccess,
+};
+use clap::Args;
+use kvorum_api::limits;
+use kvorum_client::{
+    Entry,
+    txn::{Committed, KeyspaceRef, NotCommitted, PendingTransaction, Transaction, TxnError, TxnResult},
+};
+use serde_json::{Value, json};
+use std::{path::PathBuf, process::ExitCode};
+
+#[derive(Debug, Args)]
+pub struct Txn {
+    /// JSON Lines as for `batch`, with "keyspace" and the ops get and check; `-` reads stdin. The word `list` shows
+    /// the transactions that hold locks now
+    #[arg(value_name = "FILE|list")]
+    file: PathBuf,
+}
+
+impl Txn {
+    pub fn is_list(&self) -> bool {
+        self.file.as_os_str() == "list"
+    }
+}
+
+pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
+    if txn.is_list() {
+        return list(globals, output, is_keyspace_given).await;
+    }
+    let (lines, bytes) = operations::read(&txn.file)?;
+    if globals.session.is_some() && !lines.iter().any(|line| line.keyspace_or(globals) == globals.keyspace) {
+        let name = &globals.keyspace;
+        return Err(Usage(format!("--session follows {name}, which no line uses: name its keyspace with -k")).into());
+    }
+    let access = KeyspaceAccess::open(globals)?;
+    let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT + limits::transfer_time(bytes));
+    let mut transaction = access.client.transaction().timeout(timeout);
+    for line in &lines {
+        let name = line.keyspace_or(globals);
+        let keyspace = if name == globals.keyspace { KeyspaceRef::from(&*access) } else { name.into() };
+        transaction = match line.action.clone() {
+            Action::Write(operation) => transaction.operation(keyspace, operation),
+            Action::Get => transaction.get(keyspace, &line.key),
+            Action::Check(condition) => transaction.check(keyspace, &line.key, condition),
+        };
+    }
+    match send(globals, &access, transaction).await? {
+        Ok(committed) => print_results(output, &lines, &committed),
+        Err(failed) => {
+            let mut failure = failure_json(&failed);
+            failure["operation"] = json!(failed.operation + 1);
+            let mut place = String::new();
+            if let Some(line) = lines.get(failed.operation) {
+                let keyspace = line.keyspace_or(globals);
+                place = format!("line {} (key \"{}\" in {keyspace}), ", line.number, escaped(&line.key));
+                (failure["line"], failure["keyspace"]) = (json!(line.number), json!(keyspace));
+                failure["key"] = bytes_json(&line.key);
+            }
+            print_stderr(&format!("error: {place}{failed}; no operation of the transaction was applied"));
+            print_failure(output, &failed, json!({ "failure": failure }))
+        }
+    }
+}
+
+/// Sends a put with a lease, and prints what `put` prints.
+pub async fn put(
+    globals: &Globals,
+    output: &Output,
+    access: &KeyspaceAccess,
+    (transaction, wants_previous): (Transaction, bool),
+) -> anyhow::Result<ExitCode> {
+    let committed = match send(globals, access, transaction).await? {
+        Ok(committed) => committed,
+        Err(failed) => {
+            if output.format != OutputFormat::Json {
+                print_stderr(&format!("error: {}", failed.to_string().trim_start_matches("operation 1: ")));
+            }
+            let mut document = json!({ "status": status_word(failed.status) });
+            failed.current.iter().for_each(|entry| document["previous"] = entry_json(entry));
+            return print_failure(output, &failed, document);
+        }
+    };
+    let result = &committed.results[0];
+    print_receipt(output, &committed);
+    match output.format {
+        OutputFormat::Json => output.json(&committed_json(&committed, write_json(result)))?,
+        OutputFormat::Raw => output.raw(result.entry.as_ref().map_or(&[], |entry| &entry.value))?,
+        OutputFormat::Table => {
+            output.line(if committed.repeated { "OK (applied before, under this id)" } else { "OK" })?;
+            if wants_previous {
+                let previous = result.entry.as_ref().map(|entry| value_text(entry, result.value_forgotten));
+                output.line(&format!("previous: {}", previous.as_deref().unwrap_or("none")))?;
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn send(
+    globals: &Globals,
+    access: &KeyspaceAccess,
+    mut transaction: Transaction,
+) -> anyhow::Result<Result<Committed, Box<NotCommitted>>> {
+    if let Some(id) = globals.request_id {
+        transaction = transaction.request_id(id);
+    }
+    let outcome = match transaction.await {
+        Ok(committed) => Ok(committed),
+        Err(TxnError::NotCommitted(failed)) => Err(failed),
+        Err(error) => return Err(exit::of_txn(error)),
+    };
+    access.save_session()?;
+    Ok(outcome)
+}
+
+fn print_receipt(output: &Output, committed: &Committed) {
+    if output.format == OutputFormat::Table && !output.quiet {
+        let repeated = if committed.repeated { " · applied before, under this id" } else { "" };
+        print_stderr(&match committed.version {
+            Some(version) => format!("cp · transaction {} · version {version}{repeated}", committed.id),
+            None => format!("cp · nothing written{repeated}"),
+        });
+    }
+}
+
+fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyhow::Result<ExitCode> {
+    let results = || lines.iter().zip(&committed.results);
+    print_receipt(output, committed);
+    match output.format {
+        OutputFormat::Json => {
+            let results: Vec<Value> = results().map(|(line, result)| result_json(line, result)).collect();
+            output.json(&committed_json(committed, json!({ "results": results })))?;
+        }
+        OutputFormat::Table => {
+            let row = |(index, (line, result))| format!("{}\t{}", index + 1, result_text(line, result));
+            output.line(&results().enumerate().map(row).collect::<Vec<_>>().join("\n"))?;
+        }
+        OutputFormat::Raw => {
+            let row = |(line, result): (&Line, &TxnResult)| match &result.entry {
+                Some(entry) if !result.value_forgotten => [&line.key[..], b"\t", &entry.value, b"\n"].concat(),
+                _ => [&line.key[..], b"\n"].concat(),
+            };
+            let gets = results().filter(|(line, _)| matches!(line.action, Action::Get));
+            output.raw(&gets.flat_map(row).collect::<Vec<u8>>())?;
+            if results().any(|(_, result)| result.value_forgotten) {
+                print_stderr("warning: a value was too large to remember for a repeated request, and is left out");
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// As for a single write, the current value is printed as data.
+fn print_failure(output: &Output, failed: &NotCommitted, mut document: Value) -> anyhow::Result<ExitCode> {
+    match (output.format, &failed.current) {
+        (OutputFormat::Json, _) => {
+            (document["applied"], document["repeated"]) = (json!(false), json!(failed.repeated));
+            document["request_id"] = json!(failed.request_id.map(|id| id.to_string()));
+            output.json(&document)?;
+        }
+        (OutputFormat::Table, Some(entry)) => output.line(&value_text(entry, failed.value_forgotten))?,
+        (OutputFormat::Raw, Some(entry)) => output.raw(&entry.value)?,
+        (_, None) => {}
+    }
+    Ok(ExitCode::from(CONDITION_FAILED))
+}
+
+fn value_text(entry: &Entry, is_forgotten: bool) -> String {
+    if is_forgotten { "(too large to remember for a repeated request)".to_owned() } else { escaped(&entry.value) }
+}
+
+fn result_text(line: &Line, result: &TxnResult) -> String {
+    let value = result.entry.as_ref().map(|entry| value_text(entry, result.value_forgotten));
+    match line.action {
+        Action::Get => value.map_or_else(|| "absent".to_owned(), |value| format!("found\t{value}")),
+        Action::Check(_) => "passed".to_owned(),
+        Action::Write(_) => {
+            let number = result.number.map(|number| format!("\t{number}")).unwrap_or_default();
+            format!("applied{number}{}", value.map(|value| format!("\tprevious: {value}")).unwrap_or_default())
+        }
+    }
+}
+
+fn kept_json(entry: &Entry, is_forgotten: bool) -> Value {
+    let mut document = entry_json(entry);
+    if is_forgotten {
+        (document["value"], document["value_forgotten"]) = (Value::Null, json!(true));
+    }
+    document
+}
+
+fn write_json(result: &TxnResult) -> Value {
+    let mut document = json!({ "status": "applied" });
+    result.number.iter().for_each(|number| document["number"] = json!(number));
+    result.entry.iter().for_each(|entry| document["previous"] = kept_json(entry, result.value_forgotten));
+    document
+}
+
+fn result_json(line: &Line, result: &TxnResult) -> Value {
+    match (&line.action, &result.entry) {
+        (Action::Write(_), _) => write_json(result),
+        (Action::Check(_), _) => json!({ "status": "passed" }),
+        (Action::Get, None) => json!({ "status": "absent", "key": bytes_json(&line.key) }),
+        (Action::Get, Some(entry)) => {
+            let mut document = kept_json(entry, result.value_forgotten);
+            document["status"] = json!("found");
+            document
+        }
+    }
+}
+
+fn committed_json(committed: &Committed, mut document: Value) -> Value {
+    (document["applied"], document["repeated"]) = (json!(true), json!(committed.repeated));
+    document["transaction"] = json!(Some(&committed.id).filter(|id| !id.is_empty()));
+    document["version"] = json!(committed.version.map(|version| version.to_string()));
+    document["request_id"] = json!(committed.request_id.map(|id| id.to_string()));
+    document
+}
+
+fn failure_json(failed: &NotCommitted) -> Value {
+    let current = failed.current.as_ref().map(|entry| kept_json(entry, failed.value_forgotten));
+    json!({ "status": status_word(failed.status), "current": current })
+}
+
+async fn list(globals: &Globals, output: &Output, is_keyspace_given: bool) -> anyhow::Result<ExitCode> {
+    let keyspace = is_keyspace_given.then_some(globals.keyspace.as_str());
+    let reply = client(globals, TIMEOUT_DEFAULT)?.transactions(keyspace).await?;
+    let primary = |pending: &PendingTransaction| Some(pending.primary_shard).filter(|shard| *shard != 0);
+    if output.format == OutputFormat::Json {
+        let document = |it: &PendingTransaction| {
+            json!({
+                "id": it.id, "keyspace": it.keyspace, "shard": it.shard, "state": it.state,
+                "coordinator": it.coordinator, "primary_shard": primary(it), "locks": it.locks, "age_ms": it.age_ms,
+            })
+        };
+        let transactions: Vec<Value> = reply.transactions.iter().map(document).collect();
+        output.json(&json!({ "transactions": transactions, "unreachable": reply.unreachable }))?;
+    } else {
+        let row = |it: &PendingTransaction| {
+            let [id, keyspace, state] = [&it.id, &it.keyspace, &it.state].map(|text| escaped(text.as_bytes()));
+            let [shard, coordinator, locks] = [it.shard, it.coordinator, it.locks.into()].map(|it| it.to_string());
+            [id, keyspace, shard, state, coordinator, or_dash(primary(it)), locks, format!("{} ms", it.age_ms)]
+        };
+        let header = ["TRANSACTION", "KEYSPACE", "SHARD", "STATE", "COORDINATOR", "PRIMARY SHARD", "LOCKS", "AGE"];
+        output.line(&table(header, reply.transactions.iter().map(row)))?;
+    }
+    reply.unreachable.iter().for_each(|why| print_stderr(&format!("warning: the list is incomplete: {why}")));
+    Ok(if reply.unreachable.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE) })
+}
