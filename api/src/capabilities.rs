@@ -72,7 +72,7 @@ impl Capability {
 
 /// Modes × features.
 pub const CAPABILITIES: &[Capability] = {
-    use Support::{Always, Default, NotInThisBuild as Later, Refused, Yes};
+    use Support::{Always, Default, Refused, Yes};
     &[
         Capability::of("keyspaces of this mode", Yes, Yes),
         Capability::of("read level linearizable", Default, Refused),
@@ -91,7 +91,8 @@ pub const CAPABILITIES: &[Capability] = {
         Capability::of("increments", Yes, Yes),
         Capability::of("atomic batches within a shard", Yes, Refused),
         Capability::of("lease reads", Yes, Refused),
-        Capability::of("transactions across shards", Later, Refused),
+        Capability::of("transactions across shards", Yes, Refused),
+        Capability::of("leases and locks", Yes, Refused),
         Capability::of("merge rule lww", Refused, Default),
         Capability::of("merge rule siblings", Refused, Yes),
         Capability::of("merge rule counter", Refused, Yes),

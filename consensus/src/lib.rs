@@ -6,12 +6,13 @@
 //! - `ap`: leaderless replication with quorums and anti-entropy.
 //! - `metadata`: the cluster map and the service that changes it.
 //! - `recovery`: unsafe recovery after the loss of a majority.
+//! - `txn`: transactions across CP shards, and leases.
 //! - `feed`: the change feed of a replica, for watches, caches and mirrors.
 //! - `net`: peer RPCs, handshakes and fencing.
 //! - `clock`: the hybrid logical clock and skew detection.
 //!
-//! Imports point one way: `node`, then `recovery` and `replicas`, then `cp`, `ap`, `metadata` and `hard_state`, then
-//! `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
+//! Imports point one way: `node`, then `recovery`, `txn` and `replicas`, then `cp`, `ap`, `metadata` and `hard_state`,
+//! then `context`, `net`, `clock` and the other shared modules. The tidy test checks this.
 //!
 //! **Invariant.** This crate opens no files or sockets and uses no ambient wall clock or randomness. All of that comes
 //! from [`Env`].
@@ -38,6 +39,7 @@ pub mod recovery;
 pub mod replicas;
 pub mod replicator;
 pub mod status;
+pub mod txn;
 pub mod worker;
 
 pub use env::{Clock, Env, IdleProbe};

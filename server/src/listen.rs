@@ -123,6 +123,7 @@ pub async fn serve_clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
+    let txn = crate::grpc::txn::TxnService::new(context.frontend.clone());
     let watch = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
@@ -130,6 +131,8 @@ pub async fn serve_clients(
         .layer(DecodeErrorLayer)
         .layer(AccessLayer(context.frontend.access.clone()))
         .add_service(kv)
+        .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(proto::leases_server::LeasesServer::new(txn))
         .add_service(proto::auth_server::AuthServer::new(AuthService(context.frontend.clone())))
         .add_service(StreamService::new(context.frontend.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))

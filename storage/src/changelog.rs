@@ -33,6 +33,7 @@ use crate::{
     command::ChangeImages,
     entry::Entry,
     error::StorageError,
+    txn::TxnId,
 };
 use bytes::Bytes;
 use kvorum_api::Version;
@@ -44,6 +45,7 @@ const IS_LAST_OF_BATCH: u8 = 1;
 const HAS_REQUEST: u8 = 2;
 const HAS_NEW: u8 = 4;
 const HAS_OLD: u8 = 8;
+const HAS_TRANSACTION: u8 = 16;
 
 /// The kind of a change. The numbers are stored on disk: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +79,8 @@ pub struct Change {
     pub request: Option<(u128, u64)>,
     /// The authenticated writer, in UTF-8. Empty if there was none, for an expiry, and for an AP row from repair.
     pub principal: Bytes,
+    /// The transaction that wrote it.
+    pub transaction: Option<TxnId>,
     /// The shard's logged time.
     pub time_ms: u64,
     /// The new entry, if the shard keeps new images.
@@ -118,7 +122,8 @@ impl Change {
     /// Upper bound of the size of [`Change::encode`]'s output.
     fn encoded_bytes_max(&self) -> usize {
         let image_bytes = |image: &Option<Entry>| image.as_ref().map_or(0, |entry| 4 + entry.encoded_bytes());
-        67 + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
+        let transaction = self.transaction.map_or(0, |_| Version::BYTES);
+        67 + transaction + self.principal.len() + self.key.len() + image_bytes(&self.new) + image_bytes(&self.old)
     }
 
     fn encode_into(&self, writer: &mut Writer) {
@@ -127,13 +132,17 @@ impl Change {
         writer.u8(flag(IS_LAST_OF_BATCH, self.is_last_of_batch)
             | flag(HAS_REQUEST, self.request.is_some())
             | flag(HAS_NEW, self.new.is_some())
-            | flag(HAS_OLD, self.old.is_some()));
+            | flag(HAS_OLD, self.old.is_some())
+            | flag(HAS_TRANSACTION, self.transaction.is_some()));
         writer.u8(self.kind as u8);
         writer.version(self.version);
         writer.u64(self.time_ms);
         if let Some((client, sequence)) = self.request {
             writer.u128(client);
             writer.u64(sequence);
+        }
+        if let Some(id) = self.transaction {
+            writer.version(id.0);
         }
         writer.bytes(&self.principal);
         writer.bytes(&self.key);
@@ -148,7 +157,7 @@ impl Change {
     /// Unknown format or malformed bytes.
     pub fn decode(seq: u64, bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("change", bytes, FORMAT)?;
-        let flags = reader.flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD)?;
+        let flags = reader.flags(IS_LAST_OF_BATCH | HAS_REQUEST | HAS_NEW | HAS_OLD | HAS_TRANSACTION)?;
         let kind = match reader.u8()? {
             1 => ChangeKind::Insert,
             2 => ChangeKind::Modify,
@@ -159,12 +168,13 @@ impl Change {
         };
         let (version, time_ms) = (reader.version()?, reader.u64()?);
         let request = if flags & HAS_REQUEST != 0 { Some((reader.u128()?, reader.u64()?)) } else { None };
+        let transaction = if flags & HAS_TRANSACTION != 0 { Some(TxnId(reader.version()?)) } else { None };
         let (principal, key) = (reader.bytes()?, reader.bytes()?);
         let new = if flags & HAS_NEW != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         let old = if flags & HAS_OLD != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         reader.end()?;
         let is_last_of_batch = flags & IS_LAST_OF_BATCH != 0;
-        Ok(Change { seq, is_last_of_batch, kind, key, version, request, principal, time_ms, new, old })
+        Ok(Change { seq, is_last_of_batch, kind, key, version, request, principal, transaction, time_ms, new, old })
     }
 }
 
@@ -191,6 +201,7 @@ pub(crate) mod tests {
             |((seq, is_last_of_batch, kind, key, entry), (request, principal, time_ms), (new, old))| Change {
                 seq,
                 is_last_of_batch,
+                transaction: None,
                 kind,
                 key,
                 version: entry.version,
@@ -232,6 +243,7 @@ pub(crate) mod tests {
         Change {
             seq: 9,
             is_last_of_batch: true,
+            transaction: None,
             kind: ChangeKind::Modify,
             key: "key".into(),
             version,
@@ -261,6 +273,7 @@ pub(crate) mod tests {
         let change = Change {
             seq: 9,
             is_last_of_batch: true,
+            transaction: None,
             kind: ChangeKind::Insert,
             key: "k".into(),
             version,

@@ -15,8 +15,10 @@
 //! Records have no checksums: the journal, the engine and snapshot chunks have their own.
 
 pub mod command;
+pub mod field;
 pub mod outcome;
 pub(crate) mod settings;
+pub(crate) mod txn;
 
 pub use command::{decode_proposal, encode_proposal, encoded_command_bytes};
 pub use outcome::{decode_outcomes, encode_outcomes};

@@ -6,6 +6,7 @@
 //! These types are deliberately separate from the client frame's operations (`api/src/frame/request.rs`): keys here are
 //! placement keys, and log entries must stay readable forever, while frames evolve with clients.
 
+use crate::txn::{TxnCommand, TxnOutcome};
 use bytes::Bytes;
 use kvorum_api::{Actor, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
@@ -94,6 +95,8 @@ pub enum Command {
     },
     /// Sets the shard's replicated settings. Every group's first command is a `Configure`.
     Configure(Settings),
+    /// A step of a transaction. Needs the cluster to be at feature version 4, as a principal does.
+    Txn(Arc<TxnCommand>),
 }
 
 /// Settings that change what `apply` does: replicated state, changed only by a logged `Configure`.
@@ -174,6 +177,11 @@ pub enum Outcome {
         /// The shard's epoch.
         epoch: u64,
     },
+    /// A transaction holds a key of this write. It had no effect and its request id is not recorded; the command is
+    /// returned so that the leader can propose it again.
+    Locked(Box<WriteCommand>),
+    /// The result of a transaction command.
+    Txn(Box<TxnOutcome>),
 }
 
 /// Why a request id was refused.

@@ -14,6 +14,9 @@
 //! | `meta` | 8 · shard u64 | an AP replica's state, see [`crate::ap_shard`] |
 //! | `meta` | 9 · shard u64 · replica u64 · placement key | a hint: the version of a write that the peer may lack |
 //! | `meta` | 10 · shard u64 | the bounds of an AP replica's changelog |
+//! | `meta` | 11 · shard u64 · transaction (24) | the locks and intents of a prepared transaction, or a reservation |
+//! | `meta` | 12 · shard u64 · transaction (24) | a commit record or an abort record |
+//! | `meta` | 13 · shard u64 · key | a row of the lease table, see [`crate::txn::lease`] |
 //!
 //! Integers are big-endian, so key order is numeric order.
 //!
@@ -26,9 +29,10 @@
 use crate::{
     cp_shard::ShardSpec,
     engine::{ColumnFamily, KeyRange},
+    txn::TxnId,
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId};
+use kvorum_api::{KeyspaceId, PlacementRange, ReplicaId, ShardId, Version};
 
 /// The first byte of a key in the `meta` column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,11 +58,17 @@ pub enum MetaKind {
     Hint = 9,
     /// The bounds of an AP replica's changelog.
     ApChangelog = 10,
+    /// Prepared transactions and reservations.
+    Prepared = 11,
+    /// Commit and abort records.
+    Decision = 12,
+    /// The lease table.
+    Lease = 13,
 }
 
 impl MetaKind {
     /// Every kind, in number order.
-    pub const ALL: [MetaKind; 10] = [
+    pub const ALL: [MetaKind; 13] = [
         MetaKind::Position,
         MetaKind::State,
         MetaKind::Expiry,
@@ -69,12 +79,23 @@ impl MetaKind {
         MetaKind::ApState,
         MetaKind::Hint,
         MetaKind::ApChangelog,
+        MetaKind::Prepared,
+        MetaKind::Decision,
+        MetaKind::Lease,
     ];
 
     /// The replicated kinds, which a snapshot carries, in number order. The position and the changelog are local to
     /// each replica, and AP replicas send no snapshots.
-    pub const REPLICATED: [MetaKind; 5] =
-        [MetaKind::State, MetaKind::Expiry, MetaKind::Client, MetaKind::Outcome, MetaKind::ClientAge];
+    pub const REPLICATED: [MetaKind; 8] = [
+        MetaKind::State,
+        MetaKind::Expiry,
+        MetaKind::Client,
+        MetaKind::Outcome,
+        MetaKind::ClientAge,
+        MetaKind::Prepared,
+        MetaKind::Decision,
+        MetaKind::Lease,
+    ];
 }
 
 /// Bytes of `kind · shard`.
@@ -258,6 +279,37 @@ pub fn client_age_range(shard: ShardId, before_ms: u64) -> KeyRange {
     KeyRange { start: client_age_key(shard, 0, 0).to_vec(), end: Some(client_age_key(shard, before_ms, 0).to_vec()) }
 }
 
+/// The key of a prepared row or a decision row.
+#[must_use]
+pub fn txn_key(kind: MetaKind, shard: ShardId, id: TxnId) -> Bytes {
+    let mut bytes = meta_prefix(kind, shard, Version::BYTES);
+    bytes.extend_from_slice(&id.0.to_bytes());
+    Bytes::from(bytes)
+}
+
+/// The transaction inside the key of a prepared row or a decision row.
+///
+/// # Panics
+/// If the key is malformed.
+#[must_use]
+pub fn parse_txn_key(key: &[u8]) -> TxnId {
+    TxnId(Version::from_bytes(key[META_PREFIX_BYTES..].try_into().expect("the key ends with a transaction id")))
+}
+
+/// The engine key of a row of the lease table.
+#[must_use]
+pub fn lease_key(shard: ShardId, key: &[u8]) -> Bytes {
+    let mut bytes = meta_prefix(MetaKind::Lease, shard, key.len());
+    bytes.extend_from_slice(key);
+    Bytes::from(bytes)
+}
+
+/// The reverse of [`lease_key`].
+#[must_use]
+pub fn parse_lease_key(key: &Bytes) -> Bytes {
+    key.slice(META_PREFIX_BYTES..)
+}
+
 /// The key of a hint that `replica` may lack a write to `key`.
 #[must_use]
 pub fn hint_key(shard: ShardId, replica: ReplicaId, key: &[u8]) -> Bytes {
@@ -306,7 +358,8 @@ pub fn is_meta_key(key: &[u8]) -> bool {
         | MetaKind::ApChangelog => more == 0,
         MetaKind::Expiry | MetaKind::Hint => more >= 8,
         MetaKind::Client => more == 16,
-        MetaKind::Outcome | MetaKind::ClientAge => more == 24,
+        MetaKind::Outcome | MetaKind::ClientAge | MetaKind::Prepared | MetaKind::Decision => more == 24,
+        MetaKind::Lease => more >= 9,
     }
 }
 

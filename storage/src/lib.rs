@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   cp_shard   the Raft state machine: apply(position, commands) makes every write
+//!   txn        its transaction commands, locks and leases
 //!   ap_shard   the store of a leaderless replica: merge(records)
 //!   journal    the write-ahead log of all groups, with group commit
 //!   engine     the ordered key-value store: rocks or mem, and a write buffer in front of either
@@ -33,6 +34,7 @@ pub mod keys;
 pub mod mutate;
 pub mod planted;
 pub mod runtime;
+pub mod txn;
 
 pub use ap_shard::ApShard;
 pub use command::{Command, Condition, Operation, OperationResult, Outcome, RequestId, WriteCommand};

@@ -71,6 +71,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::Wake
         | MessageKind::ReadIndex
         | MessageKind::HashCheck
+        | MessageKind::Transaction
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

@@ -12,7 +12,9 @@ use super::{
     consistency_check::check_consistency,
     detached_call::{DetachedCall, DetachedTasks},
     error::RpcError,
-    leadership, maintenance, metrics,
+    leadership,
+    lock_wait::LockQueue,
+    maintenance, metrics,
     read::{ReadPath, lease::campaign_after_guard, read_index::read_index},
     replication::{handler, network::Network, ticker::run_ticker},
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
@@ -85,6 +87,7 @@ pub struct Group {
     pub(crate) raft: Raft<Types, StateMachine>,
     pub(crate) writes: Arc<WritePath>,
     pub(crate) reads: ReadPath,
+    pub(crate) lock_queue: LockQueue,
     pub(crate) snapshot_receiver: SnapshotInbox,
     /// The proposer, ReadIndex rounds, timers and role watcher. They stop with the group.
     tasks: Mutex<JoinSet<()>>,
@@ -156,6 +159,7 @@ impl Group {
             core,
             raft,
             writes,
+            lock_queue: LockQueue::default(),
             tasks: Mutex::new(tasks),
             detached: DetachedTasks::default(),
         }))

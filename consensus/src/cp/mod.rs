@@ -24,6 +24,7 @@ pub mod error;
 pub mod group;
 pub(crate) mod hibernate;
 pub(crate) mod leadership;
+pub(crate) mod lock_wait;
 pub(crate) mod maintenance;
 pub(crate) mod membership;
 mod metrics;

@@ -5,6 +5,7 @@
 
 use super::{
     group::Group,
+    lock_wait::{propose_unlocked, read_unlocked},
     state::{GroupState, RaftRole},
     types::Metrics,
     write::queue::AppliedCommand,
@@ -14,15 +15,19 @@ use crate::replicator::{
     scan::{ShardRows, row_pages, to_read_error},
 };
 use bytes::Bytes;
-use futures::future::BoxFuture;
-use kvorum_api::{LogPosition, Mode, ReadError, ReadLevel, Receipt, Version, VersionVector, WriteError};
+use futures::future::{BoxFuture, join_all};
+use kvorum_api::{
+    LogPosition, Mode, PlacementRange, ReadError, ReadLevel, Receipt, ShardId, Version, VersionVector, WriteError,
+};
 use kvorum_storage::{
-    Outcome, StorageError, WriteCommand,
+    CpShard, Outcome, StorageError, WriteCommand,
     command::{Command, RequestExpiry},
     cp_shard::{GetResult, Lookup, ScanRange},
+    txn::Footprint,
 };
 use openraft::ServerState;
 use std::time::Duration;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 async fn write_batch(
@@ -33,47 +38,57 @@ async fn write_batch(
     // The frontend has validated the stamp. All later stamps will exceed it.
     let _ = group.core.context.hlc.observe(context.stamp);
     let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
-    let results = match group.core.reject_stale_epoch(&context) {
+    let time = (Instant::now(), context.timeout);
+    let mut results = match group.core.reject_stale_epoch(&context) {
         Some((epoch, why)) => {
             let shard = group.core.shard_id();
             vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
         }
         None => group.writes.propose_many(commands, context.timeout, &context.trace.into()).await,
     };
+    if results.iter().any(|result| matches!(result, Ok(AppliedCommand { outcome: Outcome::Locked(_), .. }))) {
+        let retries = results.into_iter().map(|result| async move {
+            match result {
+                Ok(AppliedCommand { outcome: Outcome::Locked(write), .. }) => {
+                    propose_unlocked(group, *write, time).await
+                }
+                other => other,
+            }
+        });
+        results = join_all(retries).await;
+    }
     results.into_iter().map(|result| result.and_then(|applied| to_write_result(group, applied))).collect()
 }
 
-fn to_write_result(group: &Group, applied: AppliedCommand) -> Result<WriteResult, WriteError> {
-    let AppliedCommand { outcome, position } = applied;
-    match &outcome {
-        Outcome::RequestIdExpired { why } => {
-            let why = match why {
-                RequestExpiry::TooOld => "it was first sent before the deduplication window",
-                RequestExpiry::BelowWatermark => {
-                    "it is below the client's acknowledged watermark or the oldest request that the shard \
-                     remembers"
-                }
-            };
-            Err(WriteError::RequestIdExpired { why: why.to_owned() })
-        }
-        Outcome::Written { results, .. } => {
-            let version = results.iter().filter_map(|result| result.version).max();
-            let receipt = Receipt {
-                level: None,
-                durable_replicas: group.core.majority(),
-                at_risk: None,
-                ..receipt(group, position, version, None)
-            };
-            Ok(WriteResult { outcome, receipt })
+fn to_write_result(
+    group: &Group,
+    AppliedCommand { outcome, position }: AppliedCommand,
+) -> Result<WriteResult, WriteError> {
+    let Outcome::Written { results, .. } = &outcome else {
+        return Err(reject_outcome(group.core.shard_id(), &outcome));
+    };
+    let version = results.iter().filter_map(|result| result.version).max();
+    let receipt = Receipt { durable_replicas: group.core.majority(), ..receipt(group, position, version, None) };
+    Ok(WriteResult { outcome, receipt })
+}
+
+/// The error for a write or a transaction command that was not evaluated.
+pub(crate) fn reject_outcome(shard: ShardId, outcome: &Outcome) -> WriteError {
+    let why = match outcome {
+        Outcome::RequestIdExpired { why: RequestExpiry::TooOld } => "it was first sent before the deduplication window",
+        Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark } => {
+            "it is below the client's acknowledged watermark or the oldest request that the shard remembers"
         }
         Outcome::OutOfRange { epoch } => {
             let why = "a key of the write is outside this shard's range".to_owned();
-            Err(WriteError::StaleEpoch { shard: group.core.shard_id(), epoch: *epoch, why })
+            return WriteError::StaleEpoch { shard, epoch: *epoch, why };
         }
-        Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
-            unreachable!("a write command yields a write outcome")
+        Outcome::Written { .. } | Outcome::Txn(_) => "it was used for another kind of request",
+        Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } | Outcome::Locked(_) => {
+            unreachable!("not the final outcome of a request")
         }
-    }
+    };
+    WriteError::RequestIdExpired { why: why.to_owned() }
 }
 
 /// Reads a key from the cache, or else on the blocking pool.
@@ -131,11 +146,15 @@ impl Replicator for Group {
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         let span = span(self, level.as_str(), &context);
         let found = async move {
+            let time = (Instant::now(), context.timeout);
             let look_up = || async {
+                let is_current = self.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
                 let result = look_up_key(self, key.clone()).await;
-                result.map_err(|error| to_read_error(self.core.shard_id(), error))
+                Ok((result.map_err(|error| to_read_error(self.core.shard_id(), error))?, is_current))
             };
-            let (GetResult { entry, position }, staleness) = self.reads.read(level, &context, look_up).await?;
+            let ((GetResult { entry, position }, is_current), staleness) =
+                self.reads.read(level, &context, look_up).await?;
+            let staleness = staleness.filter(|_| is_current);
             let version = entry.as_ref().map(|entry| entry.version);
             let receipt =
                 Receipt { level: Some(level), ..receipt(self, position.unwrap_or_default(), version, staleness) };
@@ -152,12 +171,23 @@ impl Replicator for Group {
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         let span = span(self, level.as_str(), &context);
         let rows = async move {
+            let footprint =
+                || Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() });
+            let time = (Instant::now(), context.timeout);
             let look_up = || async {
+                let is_current = self.reads.pass_intents(level, footprint, time).await?;
                 let (shard, range) = (self.shard().clone(), range.clone());
                 let scan = self.core.context.env.blocking.run(move || shard.scan(range)).await;
-                scan.map_err(|error| to_read_error(self.core.shard_id(), error))
+                Ok((scan.map_err(|error| to_read_error(self.core.shard_id(), error))?, is_current))
             };
-            let (scan, staleness) = self.reads.read(level, &context, look_up).await?;
+            let (scan, staleness) = if level == ReadLevel::Linearizable {
+                let range = range.clone();
+                let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone());
+                read_unlocked(self, (footprint(), None), &context, read).await?
+            } else {
+                let ((scan, is_current), staleness) = self.reads.read(level, &context, look_up).await?;
+                (scan, staleness.filter(|_| is_current))
+            };
             let blocking = self.core.context.env.blocking.clone();
             let position = scan.position().unwrap_or_default();
             let receipt = Receipt { level: Some(level), ..receipt(self, position, None, staleness) };

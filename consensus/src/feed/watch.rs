@@ -359,6 +359,7 @@ fn initial_event(Row { key, entry }: Row) -> WatchEvent {
     let change = Change {
         seq: 0,
         is_last_of_batch: true,
+        transaction: None,
         kind: ChangeKind::Insert,
         key,
         version: entry.version,

@@ -42,6 +42,8 @@ pub enum MessageKind {
     Recover = 15,
     /// Leader to follower: compares state hashes at the same log index.
     HashCheck = 16,
+    /// Node to node: a coordinator's call to the leader of a shard.
+    Transaction = 17,
     /// AP: stores writes and adds dots to the version vector.
     Replicate = 20,
     /// AP: reads one key.
@@ -85,6 +87,7 @@ impl MessageKind {
             14 => MessageKind::Heartbeats,
             15 => MessageKind::Recover,
             16 => MessageKind::HashCheck,
+            17 => MessageKind::Transaction,
             20 => MessageKind::Replicate,
             21 => MessageKind::Read,
             22 => MessageKind::GetVector,

@@ -2,7 +2,8 @@
 //!
 //! The server implements it over TCP, and the simulator with a seeded network.
 //!
-//! **Invariant.** A call that returns an error may still have been received; the layers above tolerate that.
+//! **Invariant.** A call that returns an error may still have been received; the layers above tolerate that. A
+//! transaction call is never delivered twice, so a refusal proves that it had no effect.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! Dispatches inbound peer messages to the handshake, metadata, recovery, Raft and AP handlers.
+//! Dispatches inbound peer messages to the handshake, metadata, recovery, transaction, Raft and AP handlers.
 //!
 //! **Invariant.** A replica whose data may have been wiped does not respond.
 
@@ -47,6 +47,7 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         | MessageKind::EnterJoint
         | MessageKind::GcFence => dispatch_to_ap_replica(node, &request).await,
         MessageKind::Heartbeats => return handle_heartbeats(node, &request).await,
+        MessageKind::Transaction => node.transactions.handle(request.envelope.payload.clone()).await.map_err(refused),
         MessageKind::Recover => Participant::new(&node.reconciler).handle(&request).await.map_err(refused),
     };
     match result {

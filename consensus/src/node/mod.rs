@@ -45,6 +45,7 @@ use crate::{
     recovery::{Coordinator, RecoveryPlan},
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
     replicator::Replicator,
+    txn::Transactions,
     worker::Workers,
 };
 use bytes::Bytes;
@@ -104,6 +105,7 @@ pub struct Node {
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
     reconciler: Reconciler,
+    transactions: Transactions,
     handshakes: HandshakeTracker,
     workers: Workers,
 }
@@ -145,6 +147,7 @@ impl Node {
             static_shards: config.shards,
             eligibility: EligibilityMonitor::new(Arc::clone(&context), guarded_clock),
             reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
+            transactions: Transactions::new(&context, &replicas, &metadata),
             context,
             hard_state,
             replicas,
@@ -217,6 +220,11 @@ impl Node {
             replica.request_full_repair().await?;
         }
         Ok(wanted.iter().map(|replica| replica.shard_id()).collect())
+    }
+
+    /// The transaction and lease service.
+    pub fn transactions(&self) -> &Transactions {
+        &self.transactions
     }
 
     /// The metadata service.

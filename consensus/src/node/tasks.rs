@@ -8,6 +8,7 @@
 //!   watch        100 ms   checks leader eligibility: poison, clock skew, overdue sync
 //!   fitness      100 ms   enables elections or transfers leadership accordingly
 //!   expiry       250 ms   leaders propose the expiry of due keys
+//!   transactions 250 ms   leaders resolve abandoned transactions and end overdue leases
 //!   retention    1 s      flushes, purges logs, trims the changelog
 //!   closing      500 ms   hibernates idle groups
 //!   records      1 s      wakes groups with work due, proposes settings, reports bootstrapped shards
@@ -61,6 +62,7 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "hello", 250, run_handshakes);
     start(node, "founding", 250, bootstrap_groups);
     start(node, "expiry", 250, expire);
+    start(node, "transactions", 250, |node| async move { node.transactions.maintain() });
     start(node, "retention", 1_000, run_retention);
     start(node, "liveness", 100, |node| async move {
         node.replicas.liveness_round();

@@ -53,6 +53,7 @@ pub(crate) use hibernate::HandleError;
 pub use hibernate::policy::HibernatedState;
 pub use operator::transfer_leader::TransferError;
 pub(crate) use reconciler::Reconciler;
+pub(crate) use service::RequiredRole;
 pub use tasks::ReadyReport;
 
 /// The registry of this node's replicas.

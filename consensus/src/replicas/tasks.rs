@@ -13,7 +13,7 @@
 use super::{
     ReplicaRegistry,
     cp_replica::CpReplica,
-    hibernate::policy::{WakeMode, Waker, wakes_for_expiry},
+    hibernate::policy::{HibernatedState, WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
     cp::{
@@ -112,7 +112,7 @@ impl ReplicaRegistry {
             let is_idle = replica.idle_for() >= idle_after && replica.may_request_hibernate();
             let may_hibernate =
                 !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
-            is_ours && may_hibernate && is_idle
+            is_ours && may_hibernate && is_idle && !replica.shard.needs_leader()
         });
         for replica in idle.take(HIBERNATIONS_PER_ROUND_MAX) {
             let instances = self.instances.clone();
@@ -126,7 +126,7 @@ impl ReplicaRegistry {
         flushed
     }
 
-    /// Wakes hibernated groups that have keys due or outdated settings, updates settings, and reports ready shards.
+    /// Wakes hibernated groups that have work to do, updates settings, and reports ready shards.
     pub(crate) async fn maintenance_round(&self) -> StepResult {
         let now_ms = self.context.hlc.physical_ms();
         let hibernated = self.all().into_iter().filter(|replica| replica.is_hibernated());
@@ -148,7 +148,7 @@ impl ReplicaRegistry {
     /// The wake mode for a hibernated group that has work to do, if this node should wake it.
     fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
         let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        if is_due {
+        if is_due || replica.shard.needs_leader() || replica.has_unapplied_entries() {
             let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), self.context.me());
             let waker = replica.waker();
             return match waker {
@@ -207,6 +207,13 @@ impl ReplicaRegistry {
 }
 
 impl CpReplica {
+    /// Whether a crash left entries in the log that only a leader can commit again. They may hold locks or leases.
+    fn has_unapplied_entries(&self) -> bool {
+        let HibernatedState { is_clean, position, .. } = self.hibernated_state();
+        let last = || self.context.env.journal.group(self.group_id()).entries.map(|(_, last)| last);
+        !is_clean && last() > position.map(|position| position.index)
+    }
+
     fn was_last_leader(&self) -> bool {
         self.hibernated_state.lock().leader == Some(self.id)
     }

@@ -3,11 +3,11 @@
 use crate::{Source, dependencies::code_only};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
-const LAYERS: [&[&str]; 3] = [&["node"], &["recovery", "replicas"], &["ap", "cp", "hard_state", "metadata"]];
+const LAYERS: [&[&str]; 3] = [&["node"], &["recovery", "replicas", "txn"], &["ap", "cp", "hard_state", "metadata"]];
 
 /// The imports allowed within a layer, as (importer, imported).
-const WITHIN_LAYER: [(&str, &str); 4] =
-    [("recovery", "replicas"), ("ap", "metadata"), ("hard_state", "metadata"), ("metadata", "cp")];
+const WITHIN_LAYER: [(&str, &str); 5] =
+    [("recovery", "replicas"), ("txn", "replicas"), ("ap", "metadata"), ("hard_state", "metadata"), ("metadata", "cp")];
 
 /// What the crate root re-exports from `node`.
 const NODE_EXPORTS: [&str; 2] = ["Node", "NodeConfig"];

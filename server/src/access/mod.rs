@@ -22,7 +22,7 @@ pub mod token;
 
 pub use caller::{Caller, Credential};
 pub use error::Denial;
-pub use grant::Need;
+pub use grant::{Need, reveals_value};
 pub use policy::Policy;
 pub use quota::{Resource, Share};
 pub use session::Session;

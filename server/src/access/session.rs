@@ -48,6 +48,18 @@ impl Session<'_> {
         self.grants().iter().any(|grant| grant.keyspace.is_empty() || grant.keyspace == keyspace)
     }
 
+    /// Whether the caller may write some key of a keyspace.
+    #[must_use]
+    pub fn writes_in(&self, keyspace: &str) -> bool {
+        self.grants().iter().any(|grant| self.allows(Need { action: Action::Write, keyspace, prefix: &grant.prefix }))
+    }
+
+    /// Identifies the user together with its token's scope; 0 for an anonymous caller.
+    #[must_use]
+    pub fn id_space(&self) -> u128 {
+        self.principal.id_space
+    }
+
     /// Refuses a caller that does not [see](Self::sees) a keyspace.
     ///
     /// # Errors
@@ -231,10 +243,16 @@ impl Session<'_> {
     /// outcome, and a write that reveals no value cannot reach the outcome of one that does.
     #[must_use]
     pub fn bind_client(&self, client: u128, operations: &[Operation]) -> u128 {
+        self.bind_client_of(client, self.principal.name.is_some() && operations.iter().any(reveals_value))
+    }
+
+    /// [`Session::bind_client`] for a request that does or does not reveal a value.
+    #[must_use]
+    pub fn bind_client_of(&self, client: u128, reveals_value: bool) -> u128 {
         if self.principal.name.is_none() {
             return client;
         }
-        let mut input = [u8::from(operations.iter().any(reveals_value)); 33];
+        let mut input = [u8::from(reveals_value); 33];
         input[..16].copy_from_slice(&self.principal.id_space.to_be_bytes());
         input[16..32].copy_from_slice(&client.to_be_bytes());
         u128::from_be_bytes(*Sha256::digest(input).first_chunk().expect("a SHA-256 has 32 bytes"))

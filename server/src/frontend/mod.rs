@@ -14,6 +14,7 @@ pub mod router;
 pub(crate) mod scan_plan;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod txn;
 
 use crate::{access::Access, config::Limits, frontend::forward::Forwarder};
 use admission::{Admission, Permit};

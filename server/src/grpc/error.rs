@@ -26,6 +26,7 @@ use kvorum_api::{
     error::LeaderHint,
     frame::{Failure, FrameDecodeError},
 };
+use kvorum_consensus::txn::TxnError;
 use prost::Message as _;
 use std::collections::BTreeMap;
 use tonic::{Code, Status};
@@ -117,6 +118,19 @@ impl From<Denial> for Status {
     fn from(denial: Denial) -> Status {
         to_status(denial.into())
     }
+}
+
+#[must_use]
+#[expect(clippy::needless_pass_by_value, reason = "made for map_err")]
+pub fn txn_failure(error: TxnError) -> Failure {
+    let (code, reason, retry) = match &error {
+        TxnError::Write(error) => return from_write_error(error),
+        TxnError::NoLease => (Code::NotFound, "LEASE_NOT_FOUND", Retry::Never),
+        TxnError::Conflict => (Code::Aborted, "TXN_CONFLICT", Retry::Never),
+        TxnError::Unavailable { effect: Effect::None, .. } => (Code::Unavailable, "TXN_UNAVAILABLE", RETRY_SOON),
+        TxnError::Unavailable { .. } => (Code::Unavailable, "TXN_UNAVAILABLE", Retry::SameRequestId),
+    };
+    ErrorDetails::new(code, reason).finish(error.to_string(), error.effect(), retry)
 }
 
 /// Encodes a shard's current routing entry, for a client with a stale epoch.

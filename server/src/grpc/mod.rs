@@ -21,6 +21,7 @@ pub mod kv;
 pub mod query;
 pub mod scan;
 pub mod stream;
+pub mod txn;
 pub mod watch;
 
 use kvorum_api::limits;

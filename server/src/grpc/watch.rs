@@ -145,6 +145,7 @@ fn event(change: Change) -> proto::WatchEvent {
         initial: change.is_initial,
         seq: 0,
         principal: change.principal,
+        transaction: change.transaction,
     }
 }
 

@@ -48,10 +48,24 @@ pub enum Op {
     Increment,
     Batch,
     Scan,
+    Txn,
+    Reserve,
+    Lease,
 }
 
 impl Op {
-    const ALL: [Op; 7] = [Op::Handshake, Op::Get, Op::Put, Op::Delete, Op::Increment, Op::Batch, Op::Scan];
+    const ALL: [Op; 10] = [
+        Op::Handshake,
+        Op::Get,
+        Op::Put,
+        Op::Delete,
+        Op::Increment,
+        Op::Batch,
+        Op::Scan,
+        Op::Txn,
+        Op::Reserve,
+        Op::Lease,
+    ];
 
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -63,6 +77,9 @@ impl Op {
             Op::Increment => "increment",
             Op::Batch => "batch",
             Op::Scan => "scan",
+            Op::Txn => "txn",
+            Op::Reserve => "reserve",
+            Op::Lease => "lease",
         }
     }
 }

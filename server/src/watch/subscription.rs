@@ -376,7 +376,7 @@ impl Follower {
             ENTRY_BYTES + entry.key.len() + entry.value.len() + entry.values.iter().map(Bytes::len).sum::<usize>()
         };
         let entries = events.iter().flat_map(|event| event.entry.iter().chain(&event.previous));
-        let principals = events.iter().map(|event| event.principal.len());
+        let principals = events.iter().map(|event| event.principal.len() + event.transaction.len());
         let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
         self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
         let (position, mark) = (Some((&position).into()), mark.unwrap_or(0));
@@ -406,6 +406,7 @@ impl Follower {
             previous_absent: matches!(change.kind, ChangeKind::Insert | ChangeKind::RemoveAbsent),
             initial: is_initial,
             principal: String::from_utf8_lossy(&change.principal).into_owned(),
+            transaction: change.transaction.map(|id| id.to_string()).unwrap_or_default(),
             seq: if self.mode == Mode::Cp { change.seq } else { dot.map_or(0, |dot| dot.number) },
         }
     }

@@ -80,6 +80,7 @@ impl PendingChanges {
         self.changes.push(Change {
             seq: 0,
             is_last_of_batch: true,
+            transaction: None,
             kind,
             key,
             version,

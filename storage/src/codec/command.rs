@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   command    1 write │ request? │ count │ operation …      2 expire │ up_to_ms      3 configure │ settings
-//!              4 write │ principal │ request? │ count │ operation …
+//!              4 write │ principal │ request? │ count │ operation …           5 transaction │ see `txn`
 //!   request?   0                    1 │ client │ sequence │ first sent │ lowest unanswered
 //!   operation  1 put │ flags │ ttl_ms? │ condition │ key │ value
 //!              2 delete │ flags │ condition │ key            3 increment │ flags │ key │ delta
@@ -10,8 +10,11 @@
 //! ```
 
 use super::{
-    Reader, Writer, flag,
+    Reader, Writer,
+    field::Field,
+    flag,
     settings::{put_settings, settings, settings_bytes},
+    txn,
 };
 use crate::{
     command::{Command, Condition, Operation, Proposal, RequestId, WriteCommand},
@@ -29,6 +32,7 @@ const WRITE: u8 = 1;
 const EXPIRE: u8 = 2;
 const CONFIGURE: u8 = 3;
 const WRITE_WITH_PRINCIPAL: u8 = 4;
+const TXN: u8 = 5;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -75,6 +79,7 @@ pub fn encoded_command_bytes(command: &Command) -> usize {
         }
         Command::Expire { .. } => 1 + 8,
         Command::Configure(settings) => 1 + settings_bytes(settings),
+        Command::Txn(command) => 1 + txn::command_bytes(command),
     }
 }
 
@@ -101,7 +106,7 @@ fn condition_bytes(condition: &Condition) -> usize {
     }
 }
 
-fn put_command(writer: &mut Writer, command: &Command) {
+pub(super) fn put_command(writer: &mut Writer, command: &Command) {
     match command {
         Command::Write(write) => {
             match principal_of(write) {
@@ -125,10 +130,14 @@ fn put_command(writer: &mut Writer, command: &Command) {
             writer.u8(CONFIGURE);
             put_settings(writer, settings);
         }
+        Command::Txn(command) => {
+            writer.u8(TXN);
+            command.put(writer);
+        }
     }
 }
 
-fn command(reader: &mut Reader) -> Result<Command, StorageError> {
+pub(super) fn command(reader: &mut Reader) -> Result<Command, StorageError> {
     Ok(match reader.u8()? {
         kind @ (WRITE | WRITE_WITH_PRINCIPAL) => {
             let principal = match kind {
@@ -142,11 +151,12 @@ fn command(reader: &mut Reader) -> Result<Command, StorageError> {
         }
         EXPIRE => Command::Expire { up_to_ms: reader.u64()? },
         CONFIGURE => Command::Configure(settings(reader)?),
+        TXN => Command::Txn(Field::get(reader)?),
         other => return Err(reader.format_error(format!("command {other}"))),
     })
 }
 
-fn put_request(writer: &mut Writer, request: Option<&RequestId>) {
+pub(super) fn put_request(writer: &mut Writer, request: Option<&RequestId>) {
     let Some(request) = request else { return writer.u8(0) };
     writer.u8(1);
     writer.u128(request.client);
@@ -155,7 +165,7 @@ fn put_request(writer: &mut Writer, request: Option<&RequestId>) {
     writer.u64(request.lowest_unanswered);
 }
 
-fn request(reader: &mut Reader) -> Result<Option<RequestId>, StorageError> {
+pub(super) fn request(reader: &mut Reader) -> Result<Option<RequestId>, StorageError> {
     if reader.flags(1)? == 0 {
         return Ok(None);
     }
@@ -167,7 +177,7 @@ fn request(reader: &mut Reader) -> Result<Option<RequestId>, StorageError> {
     }))
 }
 
-fn put_operation(writer: &mut Writer, operation: &Operation) {
+pub(super) fn put_operation(writer: &mut Writer, operation: &Operation) {
     match operation {
         Operation::Put { key, value, ttl_ms, condition, return_previous } => {
             writer.u8(PUT);
@@ -194,7 +204,7 @@ fn put_operation(writer: &mut Writer, operation: &Operation) {
     }
 }
 
-fn operation(reader: &mut Reader) -> Result<Operation, StorageError> {
+pub(super) fn operation(reader: &mut Reader) -> Result<Operation, StorageError> {
     Ok(match reader.u8()? {
         PUT => {
             let flags = reader.flags(RETURN_PREVIOUS | HAS_TTL)?;
@@ -216,7 +226,7 @@ fn operation(reader: &mut Reader) -> Result<Operation, StorageError> {
     })
 }
 
-fn put_condition(writer: &mut Writer, condition: &Condition) {
+pub(super) fn put_condition(writer: &mut Writer, condition: &Condition) {
     match condition {
         Condition::Always => writer.u8(0),
         Condition::Absent => writer.u8(1),
@@ -236,7 +246,7 @@ fn put_condition(writer: &mut Writer, condition: &Condition) {
     }
 }
 
-fn condition(reader: &mut Reader) -> Result<Condition, StorageError> {
+pub(super) fn condition(reader: &mut Reader) -> Result<Condition, StorageError> {
     Ok(match reader.u8()? {
         0 => Condition::Always,
         1 => Condition::Absent,

@@ -4,13 +4,18 @@
 //!   outcome    1 written │ flags │ count │ result …     2 request id expired │ why
 //!              3 expired │ removed │ more               4 configured
 //!              5 out of range │ epoch                   6 configure refused │ epoch
+//!              7 locked │ command                       8 transaction │ see `txn`
 //!   result     status │ flags │ number? │ version? │ previous
 //!   previous   0 not requested   1 absent   2 found │ entry   3 value omitted │ version
 //! ```
 
-use super::{Reader, Writer};
+use super::{
+    Reader, Writer,
+    command::{command, put_command},
+    field::Field,
+};
 use crate::{
-    command::{OperationResult, OperationStatus, Outcome, Previous, RequestExpiry},
+    command::{Command, OperationResult, OperationStatus, Outcome, Previous, RequestExpiry},
     entry::Entry,
     error::StorageError,
 };
@@ -25,6 +30,8 @@ const EXPIRED: u8 = 3;
 const CONFIGURED: u8 = 4;
 const OUT_OF_RANGE: u8 = 5;
 const CONFIGURE_REFUSED: u8 = 6;
+const LOCKED: u8 = 7;
+const TXN: u8 = 8;
 
 const APPLIED: u8 = 1;
 const REPEATED: u8 = 2;
@@ -78,6 +85,14 @@ pub(crate) fn put_outcome(writer: &mut Writer, outcome: &Outcome) {
             writer.u8(CONFIGURE_REFUSED);
             writer.u64(*epoch);
         }
+        Outcome::Locked(write) => {
+            writer.u8(LOCKED);
+            put_command(writer, &Command::Write((**write).clone()));
+        }
+        Outcome::Txn(outcome) => {
+            writer.u8(TXN);
+            outcome.put(writer);
+        }
     }
 }
 
@@ -108,6 +123,11 @@ pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {
         CONFIGURED => Outcome::Configured,
         OUT_OF_RANGE => Outcome::OutOfRange { epoch: reader.u64()? },
         CONFIGURE_REFUSED => Outcome::ConfigureRefused { epoch: reader.u64()? },
+        LOCKED => match command(reader)? {
+            Command::Write(write) => Outcome::Locked(Box::new(write)),
+            _ => return Err(reader.format_error("a locked command that is no write")),
+        },
+        TXN => Outcome::Txn(Box::new(Field::get(reader)?)),
         other => return Err(reader.format_error(format!("outcome {other}"))),
     })
 }
@@ -122,7 +142,11 @@ fn put_result(writer: &mut Writer, result: &OperationResult) {
     if let Some(version) = result.version {
         writer.version(version);
     }
-    match &result.previous {
+    put_previous(writer, &result.previous);
+}
+
+pub(super) fn put_previous(writer: &mut Writer, previous: &Previous) {
+    match previous {
         Previous::NotRequested => writer.u8(0),
         Previous::Absent => writer.u8(1),
         Previous::Found(entry) => {
@@ -148,14 +172,17 @@ fn result(reader: &mut Reader) -> Result<OperationResult, StorageError> {
     let flags = reader.flags(HAS_NUMBER | HAS_VERSION)?;
     let number = if flags & HAS_NUMBER != 0 { Some(reader.i64()?) } else { None };
     let version = if flags & HAS_VERSION != 0 { Some(reader.version()?) } else { None };
-    let previous = match reader.u8()? {
+    Ok(OperationResult { status, previous: previous(reader)?, number, version })
+}
+
+pub(super) fn previous(reader: &mut Reader) -> Result<Previous, StorageError> {
+    Ok(match reader.u8()? {
         0 => Previous::NotRequested,
         1 => Previous::Absent,
         2 => Previous::Found(Entry::decode(reader.bytes()?)?),
         3 => Previous::VersionOnly(reader.version()?),
         other => return Err(reader.format_error(format!("previous {other}"))),
-    };
-    Ok(OperationResult { status, previous, number, version })
+    })
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@
 //! flushed. There is no flush here, because each one creates small files that the engine must soon compact.
 
 use super::{CpShard, snapshot::receive::StagedSnapshot};
-use crate::error::StorageError;
+use crate::{error::StorageError, txn::table::Records};
 
 impl CpShard {
     /// Deletes the shard's rows, changelog, replicated state and position, and the snapshot `stages`. `open_install` is
@@ -27,6 +27,7 @@ impl CpShard {
         let mut dedup = self.writer.lock();
         self.begin_installing();
         dedup.clear();
+        self.txns.replace(Records::default());
         self.ring.get().iter().for_each(|ring| ring.close());
         self.remove_rows(open_install.and_then(|open_install| open_install.range.as_ref()))?;
         stages.iter().try_for_each(|stage| self.engine.discard_stage(*stage))?;

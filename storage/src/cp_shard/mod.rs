@@ -43,6 +43,7 @@ mod changelog_retention;
 mod destroy;
 #[cfg(test)]
 mod isolation_tests;
+mod locks;
 pub mod orphans;
 #[cfg(test)]
 mod proptests;
@@ -54,11 +55,15 @@ pub mod suite;
 
 use crate::{
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
-    command::{Command, Outcome, WriteCommand},
+    command::{Command, Outcome, RequestId},
     engine::{Cached, ColumnFamily, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
+    txn::{
+        Table, Target, TxnCommand,
+        table::{Records, TxnTable},
+    },
 };
 pub use apply::log_entry::{LogPayload, LoggedEntry};
 use apply::{ApplyContext, dedup::DedupTable, require_supported};
@@ -104,6 +109,7 @@ pub struct CpShard {
     engine: Arc<dyn Engine>,
     /// The writer lock, which also guards the deduplication cache.
     writer: Mutex<DedupTable>,
+    txns: TxnTable,
     /// Serializes changelog trimming and caches the oldest page.
     trim_lock: Mutex<OldestPage>,
     /// The state as of the last written batch.
@@ -136,6 +142,7 @@ impl CpShard {
             ring: RingSlot::default(),
             engine,
             writer: Mutex::new(DedupTable::new(spec.shard)),
+            txns: TxnTable::default(),
             trim_lock: Mutex::default(),
             state: RwLock::new(ShardState::default()),
             installs: AtomicU64::new(0),
@@ -171,8 +178,9 @@ impl CpShard {
         }
         let applied = self.apply_to(state, entries, &mut dedup);
         if applied.is_err() {
-            // The cache may hold changes that were never written.
+            // The cache and the lock table may hold changes that were never written.
             dedup.clear();
+            self.txns.replace(Records::in_view(&*self.engine.view(), self.spec.shard)?);
         }
         applied
     }
@@ -192,21 +200,30 @@ impl CpShard {
                 && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
         };
         let (mut operations_left, mut data_key) = (INLINE_OPERATIONS_MAX, Vec::new());
-        let mut is_cached = |write: &WriteCommand| {
-            let Some(left) = operations_left.checked_sub(write.operations.len()) else { return false };
+        let mut is_cached = |key: &Bytes| {
+            let Some(left) = operations_left.checked_sub(1) else { return false };
             operations_left = left;
-            write.request.as_ref().is_none_or(|request| dedup.is_cached(request.client))
-                && write.operations.iter().all(|operation| {
-                    keys::write_data_key(&mut data_key, self.spec.keyspace, operation.key());
-                    let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
-                    matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
-                })
+            keys::write_data_key(&mut data_key, self.spec.keyspace, key);
+            let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
+            matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
         };
+        let is_known = |request: &Option<RequestId>| request.is_none_or(|request| dedup.is_cached(request.client));
         entries.iter().all(|entry| match &entry.payload {
             LogPayload::Blank | LogPayload::Membership(_) => true,
             LogPayload::Commands(proposal) if dedup.may_evict(&state, proposal.time_ms) => false,
             LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| match command {
-                Command::Write(write) => is_cached(write),
+                Command::Write(write) => {
+                    is_known(&write.request) && write.operations.iter().all(|operation| is_cached(operation.key()))
+                }
+                Command::Txn(command) => match &**command {
+                    TxnCommand::Commit(commit) if !is_known(&commit.request) => false,
+                    TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
+                        prepared.intents.iter().all(|intent| intent.key.0 == Table::Data && is_cached(&intent.key.1))
+                    }),
+                    other => other.part().iter().flat_map(|part| &part.steps).all(
+                        |(_, step)| matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key)),
+                    ),
+                },
                 Command::Expire { .. } | Command::Configure(_) => false,
             }),
         })
@@ -218,7 +235,7 @@ impl CpShard {
         entries: &[LoggedEntry],
         dedup: &mut DedupTable,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let mut context = ApplyContext::new(&*self.engine, self.spec, state, dedup);
+        let mut context = ApplyContext::new(self, state, dedup);
         if self.ring.get().is_some() {
             context.collect_changes();
         }
@@ -230,6 +247,7 @@ impl CpShard {
                 self.push_to_ring(changes, &state);
             }
             self.publish(state);
+            self.txns.end_batch();
         });
         self.batches.fetch_add(1, Ordering::SeqCst);
         written.map(|()| outcomes)
@@ -281,7 +299,7 @@ impl CpShard {
         let stable = self.unless_installing(|| {
             self.between_batches(|| {
                 let Some(read_point) = self.read_point(key)? else { return Ok(GetResult::default()) };
-                read_point.resolve(self.engine.read_row(&data_key, &self.row_cache)?)
+                self.resolve(key, &read_point, self.engine.read_row(&data_key, &self.row_cache)?)
             })
         })?;
         match stable {
@@ -300,7 +318,7 @@ impl CpShard {
             self.between_batches(|| {
                 let Some(read_point) = self.read_point(key)? else { return Ok(Lookup::Known(GetResult::default())) };
                 match self.engine.read_row_cached(&data_key, &self.row_cache)? {
-                    Cached::Known(stored) => read_point.resolve(stored).map(Lookup::Known),
+                    Cached::Known(stored) => self.resolve(key, &read_point, stored).map(Lookup::Known),
                     Cached::WouldBlock => Ok(Lookup::WouldBlock),
                 }
             })
@@ -311,10 +329,22 @@ impl CpShard {
     /// Reads row and position from one view: the fallback when a batch is written concurrently.
     fn get_pinned(&self, key: &[u8], data_key: &[u8]) -> Result<GetResult, StorageError> {
         let (view, state) = self.pinned()?;
-        match ReadPoint::of(&state, key)? {
-            Some(read_point) => read_point.resolve(view.get(ColumnFamily::Data, data_key)?),
-            None => Ok(GetResult::default()),
+        let Some(read_point) = ReadPoint::of(&state, key)? else { return Ok(GetResult::default()) };
+        let entry = view.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()?;
+        if entry.as_ref().is_some_and(|entry| entry.is_expired_at(read_point.time_ms)) {
+            // A lock may keep it alive, and the lock table is not part of the view.
+            let _writer = self.writer.lock();
+            return self.get(key);
         }
+        Ok(GetResult { entry, position: read_point.position })
+    }
+
+    /// Decodes the stored entry and drops it if it has expired.
+    fn resolve(&self, key: &[u8], point: &ReadPoint, stored: Option<Bytes>) -> Result<GetResult, StorageError> {
+        let is_alive = |entry: &Entry| {
+            entry.expires_ms.is_none_or(|at_ms| at_ms > point.time_ms || self.txns.read().delays_expiry(key, at_ms))
+        };
+        Ok(GetResult { entry: stored.map(Entry::decode).transpose()?.filter(is_alive), position: point.position })
     }
 
     /// Scans the part of `range` that the shard owns, at one log position.
@@ -401,11 +431,12 @@ impl CpShard {
         ReadPoint::of(&self.state.read(), key)
     }
 
-    /// Loads the state from the engine.
+    /// Loads the state and the lock table from the engine.
     fn load(&self) -> Result<ShardState, StorageError> {
         let view = self.engine.view();
         let mut state = ShardState::in_view(&*view, self.spec)?;
         state.next_expiry_ms = ShardState::first_expiry(&*view, self.spec.shard)?;
+        self.txns.replace(Records::in_view(&*view, self.spec.shard)?);
         Ok(state)
     }
 
@@ -438,11 +469,5 @@ impl ReadPoint {
             return Err(StorageError::OutOfRange { epoch: settings.epoch });
         }
         Ok(Some(ReadPoint { time_ms: state.logged_time_ms, position: state.applied.position }))
-    }
-
-    /// Decodes the stored entry and drops it if it has expired.
-    fn resolve(&self, stored: Option<Bytes>) -> Result<GetResult, StorageError> {
-        let entry = stored.map(Entry::decode).transpose()?;
-        Ok(GetResult { entry: entry.filter(|entry| !entry.is_expired_at(self.time_ms)), position: self.position })
     }
 }

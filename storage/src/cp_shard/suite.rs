@@ -5,6 +5,7 @@
 //!   expiry     logged time, the index, `expire`         snapshots   chunks, installing, power lost at every step
 //!   requests   deduplication                     crashes     flush and replay
 //!   ranges     shards of one keyspace                   orphans     leftovers of dropped shards
+//!   transactions   locks and decisions
 //! ```
 //!
 //! A case can only restart the engine on its disk. Performance is not tested, and the engine has its own suite.
@@ -20,6 +21,7 @@ mod orphans;
 mod ranges;
 mod requests;
 mod snapshots;
+mod transactions;
 mod writes;
 
 pub use failpoint::FaultyEngine;
@@ -41,7 +43,7 @@ pub type Case = (&'static str, fn(&mut dyn Fixture));
 
 #[must_use]
 pub fn cases() -> Vec<Case> {
-    let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES].concat();
+    let data = [writes::CASES, expiry::CASES, requests::CASES, changelog::CASES, transactions::CASES].concat();
     let lifecycle = [snapshots::CASES, crashes::CASES, ranges::CASES, orphans::CASES].concat();
     [data, lifecycle].concat()
 }

@@ -20,13 +20,14 @@ pub(crate) mod staleness;
 
 use super::{
     codec::read_index::{decode_read_index_request, encode_read_index_reply},
+    lock_wait::wait_for_intents,
     state::{GroupState, RaftRole},
     write::path::WritePath,
 };
 use crate::{cp::error::RpcError, replicator::RequestContext};
 use bytes::Bytes;
-use kvorum_api::{Mode, ReadError, ReadLevel, Refused, error::LeaderHint};
-use kvorum_storage::{command::Command, planted};
+use kvorum_api::{Mode, PlacementRange, ReadError, ReadLevel, Refused, error::LeaderHint};
+use kvorum_storage::{command::Command, planted, txn::Footprint};
 use read_index::{ReadIndex, ReadIndexResult};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -104,8 +105,10 @@ impl ReadPath {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Option<Duration>, ReadError> {
+        let (all, time) = (|| Footprint::of_scan(PlacementRange::all()), (Instant::now(), context.timeout));
         if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
-            return Ok(self.read(level, context, || async { Ok(()) }).await?.1);
+            let (is_current, staleness) = self.read(level, context, || self.pass_intents(level, all, time)).await?;
+            return Ok(staleness.filter(|_| is_current));
         }
         let shard = self.core.shard_id();
         if let Some((epoch, why)) = self.core.reject_stale_epoch(context) {
@@ -114,10 +117,27 @@ impl ReadPath {
         let caught_up = async {
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
             self.wait_for_applied(index).await?;
+            self.pass_intents(level, all, time).await?;
             Ok(Some(since.elapsed()))
         };
         let timeout_error = ReadError::DeadlineExceeded { shard, deadline: context.timeout };
         timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(timeout_error))
+    }
+
+    /// Waits for the intents on what a read covers, because their transactions may be acknowledged already. A local read
+    /// does not wait; the result is then false, and its staleness unknown.
+    pub(crate) async fn pass_intents(
+        &self,
+        level: ReadLevel,
+        footprint: impl FnOnce() -> Footprint,
+        time: (Instant, Duration),
+    ) -> Result<bool, ReadError> {
+        let shard = &self.core.store.shard;
+        match level {
+            _ if !shard.has_locks() => Ok(true),
+            ReadLevel::Local => Ok(shard.blockers(&footprint(), None).is_empty()),
+            _ => Box::pin(wait_for_intents(&self.core, footprint(), time)).await.map(|()| true),
+        }
     }
 
     async fn prove(

@@ -81,6 +81,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::EnterJoint
         | MessageKind::GcFence
         | MessageKind::Heartbeats
+        | MessageKind::Transaction
         | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.

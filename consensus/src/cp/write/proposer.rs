@@ -38,6 +38,7 @@ use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
     command::{Command, Proposal},
+    txn::{Step, Table},
 };
 use openraft::{
     Raft, ReadPolicy,
@@ -177,7 +178,7 @@ impl Proposer {
             {
                 return Some(WriteError::DiskFull { why });
             }
-            if causes.draining && matches!(command, Command::Write(_)) {
+            if causes.draining && is_client_request(command) {
                 return Some(Refused::Draining.into());
             }
         }
@@ -309,5 +310,13 @@ fn needs_disk_space(command: &Command) -> bool {
         }
         Command::Expire { .. } => false,
         Command::Configure(_) => true,
+        // Ending a transaction or a lease must be possible on a full disk.
+        Command::Txn(command) => command.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
+            matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))
+        }),
     }
+}
+
+fn is_client_request(command: &Command) -> bool {
+    matches!(command, Command::Write(_)) || matches!(command, Command::Txn(command) if command.part().is_some())
 }

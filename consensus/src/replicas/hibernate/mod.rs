@@ -47,7 +47,7 @@ impl CpReplica {
     pub(crate) async fn try_hibernate(&self) -> Result<(), StayAwakeReason> {
         let Some(_guard) = self.gate.try_shut() else { return Err(StayAwakeReason::Busy) };
         let Some(group) = self.group() else { return Ok(()) };
-        if membership::is_changing(&group) || self.assignment().has_operator {
+        if membership::is_changing(&group) || self.assignment().has_operator || self.shard.needs_leader() {
             return Err(StayAwakeReason::Busy);
         }
         let inputs = self.hibernate_inputs(&group).await;
@@ -156,6 +156,7 @@ impl CpReplica {
             | MessageKind::UncleanRestart
             | MessageKind::EnterJoint
             | MessageKind::GcFence
+            | MessageKind::Transaction
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

@@ -31,7 +31,8 @@ pub(crate) fn can_serve_hibernated(
             ReadLevel::Session => {
                 let seen = context.session.as_ref().and_then(|token| token.shards.get(&shard.spec().shard).copied());
                 let applied = *shard.watch_applied().borrow();
-                seen.is_none_or(|seen| seen.incarnation == incarnation && applied >= Some(seen.position))
+                let has_reached = seen.is_none_or(|it| it.incarnation == incarnation && applied >= Some(it.position));
+                has_reached && !shard.has_locks()
             }
             ReadLevel::Linearizable | ReadLevel::Bounded(_) | ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => {
                 false

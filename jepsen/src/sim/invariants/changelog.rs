@@ -104,6 +104,7 @@ mod tests {
         Change {
             seq,
             is_last_of_batch: true,
+            transaction: None,
             kind,
             key: Bytes::from_static(b"\xffk"),
             version: Version { stamp: Stamp(stamp), actor: Actor::default() },

@@ -67,7 +67,7 @@ pub fn operation(operation: proto::Operation) -> Result<Operation, Refused> {
     }
 }
 
-fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> {
+pub(super) fn condition(condition: Option<proto::Condition>) -> Result<Condition, Refused> {
     let Some(condition) = condition else { return Ok(Condition::None) };
     match condition.kind {
         None => {

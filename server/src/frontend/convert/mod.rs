@@ -19,10 +19,11 @@ pub mod response;
 #[cfg(test)]
 mod tests;
 pub mod to_proto;
+pub mod txn;
 pub mod validate;
 
 use kvorum_api::Refused;
 
-fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
+pub(super) fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
     Refused::Malformed { field, problem: problem.into() }
 }

@@ -50,7 +50,12 @@ fn not_attempted_error(outcome: Outcome, shard: ShardId) -> WriteError {
         Outcome::OutOfRange { epoch } => {
             WriteError::StaleEpoch { shard, epoch, why: "a key lies outside the shard's range".to_owned() }
         }
-        Outcome::Written { .. } | Outcome::Expired { .. } | Outcome::Configured | Outcome::ConfigureRefused { .. } => {
+        Outcome::Written { .. }
+        | Outcome::Expired { .. }
+        | Outcome::Configured
+        | Outcome::ConfigureRefused { .. }
+        | Outcome::Locked(_)
+        | Outcome::Txn(_) => {
             unreachable!("apply returns a write outcome for a client write")
         }
     }

@@ -51,7 +51,7 @@ fn ttl_ms(ttl_ms: Option<u64>) -> Result<Option<u64>, Refused> {
     }
 }
 
-fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {
+pub(super) fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, Refused> {
     Ok(match condition {
         frame::Condition::None => Condition::Always,
         frame::Condition::Absent => Condition::Absent,
@@ -66,8 +66,17 @@ fn condition(condition: frame::Condition, limits: &Limits) -> Result<Condition, 
 }
 
 fn operation(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Operation, Refused> {
+    placed(operation, keyspace, keyspace.sharding)
+}
+
+/// Validates an operation of a transaction, which keeps the user's key.
+pub(super) fn unplaced(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Operation, Refused> {
+    placed(operation, keyspace, Sharding::Range)
+}
+
+fn placed(operation: frame::Operation, keyspace: &KeyspaceRow, sharding: Sharding) -> Result<Operation, Refused> {
     let limits = &keyspace.limits;
-    let key = placement(operation.key(), limits, keyspace.sharding)?;
+    let key = placement(operation.key(), limits, sharding)?;
     if keyspace.merge != MergeRule::Lww {
         if let frame::Operation::Put { value: new, .. } | frame::Operation::Add { element: new, .. } = &operation {
             value("value", new.clone(), limits)?;
@@ -94,7 +103,7 @@ fn operation(operation: frame::Operation, keyspace: &KeyspaceRow) -> Result<Oper
     })
 }
 
-fn operation_bytes(operation: &Operation) -> usize {
+pub(super) fn operation_bytes(operation: &Operation) -> usize {
     let condition_bytes = |condition: &Condition| match condition {
         Condition::Value(value) => value.len(),
         Condition::Always | Condition::Absent | Condition::Present | Condition::Version(_) => 0,
@@ -178,7 +187,7 @@ pub fn batch(
     Ok(WriteCommand { request, principal: None, operations })
 }
 
-fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {
+pub(crate) fn request_id(id: FullRequestId) -> Result<RequestId, Refused> {
     if id.parts.sequence == 0 {
         return Err(malformed("request_id.sequence", "is 0: the first request of a client is number 1"));
     }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::calls::{get_from, header_of, put_in, refusal};
-use kvorum_api::frame;
+use kvorum_api::{frame, proto::txn_operation::Kind as Step};
 use prost::Message;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tonic::Code;
@@ -20,6 +20,16 @@ const FOR_ANY_USER: [&str; 7] = [
     "Keyspaces/ListOptions",
     "Auth/WhoAmI",
     "Auth/CanI",
+];
+
+/// What a user may call that can write some key of the keyspace.
+const FOR_ANY_WRITER: [&str; 6] = [
+    "Txn/Renew",
+    "Txn/Release",
+    "Leases/GrantLease",
+    "Leases/KeepLeaseAlive",
+    "Leases/RevokeLease",
+    "Leases/ListLeases",
 ];
 
 const READS: [&str; 8] = [
@@ -78,6 +88,15 @@ pub(super) fn scan(start: &'static str, end: &'static str) -> proto::ScanRequest
     proto::ScanRequest { header: header_of(SHOP), start: start.into(), end: end.into(), ..Default::default() }
 }
 
+fn put_step(key: &'static str) -> Step {
+    Step::Put(proto::Put { key: key.into(), value: "changed".into(), ..Default::default() })
+}
+
+fn transact<const N: usize>(steps: [Step; N]) -> proto::TransactRequest {
+    let operation = |step| proto::TxnOperation { keyspace: SHOP.to_owned(), kind: Some(step), lease: 0 };
+    proto::TransactRequest { operations: steps.map(operation).into(), ..Default::default() }
+}
+
 pub(super) fn exchange(body: frame::Body) -> Vec<u8> {
     let calls = vec![frame::Call { id: 1, deadline_ms: 0, epoch: 0, ack: None, body }];
     let request = frame::Request { keyspace: SHOP.to_owned(), calls, ..Default::default() };
@@ -101,6 +120,16 @@ fn request(method: &str) -> Vec<u8> {
             let operations = [allowed, proto::operation::Kind::Delete(delete)];
             let operations = operations.map(|kind| proto::Operation { kind: Some(kind) }).into();
             proto::BatchRequest { header, request_id: None, operations }.encode_to_vec()
+        }
+        "Txn/Transact" => transact([put_step("app0/x"), put_step(KEY)]).encode_to_vec(),
+        "Txn/Reserve" => {
+            let keys = vec![proto::ReservedKeys { keyspace, kind: Some(proto::reserved_keys::Kind::Key(key)) }];
+            proto::ReserveRequest { keys }.encode_to_vec()
+        }
+        "Txn/Renew" | "Txn/Release" => {
+            // Any id, in shard 2.
+            let token = [&[1; 25][..], &1u32.to_be_bytes(), &2u64.to_be_bytes()].concat().into();
+            proto::Reservation { token }.encode_to_vec()
         }
         "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
         "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
@@ -127,6 +156,11 @@ fn request(method: &str) -> Vec<u8> {
         }
         // Their first field is the keyspace's name.
         "Query/Mirrors"
+        | "Txn/ListTransactions"
+        | "Leases/GrantLease"
+        | "Leases/KeepLeaseAlive"
+        | "Leases/RevokeLease"
+        | "Leases/ListLeases"
         | "Keyspaces/Create"
         | "Keyspaces/Alter"
         | "Admin/CreateKeyspace"
@@ -193,6 +227,8 @@ async fn no_method_lets_a_user_past_its_grants() {
             if FOR_ANY_USER.contains(&method.as_str()) {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");
+            } else if FOR_ANY_WRITER.contains(&method.as_str()) && !["wrong keyspace", "read-only"].contains(name) {
+                assert!(!secured.is_denied(&who, method, request(method)).await, "{method} as {name}");
             } else if *name == "read-only" && is_read {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(!contains(&reply, "DENIED"), "{method} as {name}");
@@ -289,4 +325,42 @@ async fn writer_learns_no_value_from_previous_conditions_or_replays() {
         let reply = send(0, who, &put).await;
         assert!(!reply.repeated_request && !contains(&reply.encode_to_vec(), MARKER), "{reply:?}");
     }
+}
+
+#[tokio::test]
+async fn transactions_and_leases_reach_nothing_past_the_grants() {
+    let secured = Secured::start(1, "").await;
+    let owner = Who::token(&secured.user("owner", read_write(SHOP, "app/")).await);
+    let writer = Who::token(&secured.user("writer", vec![grant(Action::Write, SHOP, "")]).await);
+    let range = |end: &'static str| Some(proto::KeyRange { start: "app/".into(), end: end.into() });
+    let present = Some(proto::Condition { kind: Some(proto::condition::Kind::Present(Default::default())) });
+    let reads = |end| {
+        [
+            Step::Scan(proto::TxnScan { range: range(end), limit: 0 }),
+            Step::RangeCheck(proto::TxnRangeCheck { range: range(end), fingerprint: Bytes::new() }),
+            Step::Get(proto::TxnGet { key: KEY.into() }),
+            Step::Check(proto::TxnCheck { key: KEY.into(), condition: present.clone() }),
+        ]
+    };
+    for step in reads("app0") {
+        assert!(secured.is_denied(&writer, "Txn/Transact", transact([step.clone()]).encode_to_vec()).await);
+        secured.call::<proto::TransactReply>(&owner, "Txn/Transact", transact([step])).await.unwrap();
+    }
+    for step in reads("b").into_iter().take(2) {
+        assert!(secured.is_denied(&owner, "Txn/Transact", transact([step]).encode_to_vec()).await);
+    }
+
+    let grant = proto::GrantLeaseRequest { keyspace: SHOP.to_owned(), ttl_ms: 60_000 };
+    let lease: proto::Lease = secured.call(&owner, "Leases/GrantLease", grant).await.unwrap();
+    let named = proto::LeaseRequest { keyspace: SHOP.to_owned(), id: lease.id };
+    for method in ["Leases/KeepLeaseAlive", "Leases/RevokeLease"] {
+        assert_eq!(refusal(secured.call::<()>(&writer, method, named.clone()).await).reason, "LEASE_NOT_FOUND");
+    }
+    for (who, count) in [(&writer, 0), (&owner, 1)] {
+        let list = proto::ListLeasesRequest { keyspace: SHOP.to_owned() };
+        let listed: proto::ListLeasesReply = secured.call(who, "Leases/ListLeases", list).await.unwrap();
+        assert_eq!(listed.leases.len(), count);
+    }
+    let revoked: proto::Lease = secured.call(&owner, "Leases/RevokeLease", named).await.unwrap();
+    assert_eq!(revoked.owner, "owner");
 }

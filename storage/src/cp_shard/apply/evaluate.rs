@@ -67,7 +67,7 @@ pub(crate) struct RowChange {
 }
 
 /// The effect of one operation on its row.
-enum RowAction {
+pub(super) enum RowAction {
     Nothing,
     Remove,
     Put { value: Bytes, expires_ms: Option<u64>, number: Option<i64> },
@@ -125,7 +125,7 @@ pub(crate) fn evaluate(
     Ok(Evaluation { is_applied: true, results, rows, last_version: context.last_version })
 }
 
-fn evaluate_operation(
+pub(super) fn evaluate_operation(
     operation: &Operation,
     found: Option<&Entry>,
     time_ms: u64,
@@ -152,7 +152,7 @@ fn evaluate_operation(
     }
 }
 
-fn require(condition: &Condition, found: Option<&Entry>) -> Result<(), OperationStatus> {
+pub(super) fn require(condition: &Condition, found: Option<&Entry>) -> Result<(), OperationStatus> {
     let holds = match condition {
         Condition::Always => true,
         Condition::Absent => found.is_none(),
@@ -172,7 +172,7 @@ fn number(entry: &Entry) -> Option<i64> {
     if text.starts_with('+') { None } else { text.parse().ok() }
 }
 
-fn returns_previous(operation: &Operation) -> bool {
+pub(super) fn returns_previous(operation: &Operation) -> bool {
     match operation {
         Operation::Put { return_previous, .. }
         | Operation::Delete { return_previous, .. }
@@ -180,7 +180,7 @@ fn returns_previous(operation: &Operation) -> bool {
     }
 }
 
-fn previous(found: Option<&Entry>) -> Previous {
+pub(super) fn previous(found: Option<&Entry>) -> Previous {
     found.cloned().map_or(Previous::Absent, Previous::Found)
 }
 

@@ -12,16 +12,22 @@
 pub(crate) mod dedup;
 mod evaluate;
 pub(crate) mod log_entry;
-mod overlay;
+pub(super) mod overlay;
+pub(super) mod steps;
+mod txn;
 
-use super::state::{ShardSpec, ShardState};
+use super::{
+    CpShard,
+    state::{ShardSpec, ShardState},
+};
 use crate::{
     changelog::{Change, ChangeKind, page::Page, principal_bytes},
     command::{ChangeImages, Command, Outcome, Proposal, Settings, WriteCommand},
-    engine::{Batch, ColumnFamily, Engine},
+    engine::{Batch, ColumnFamily},
     entry::Entry,
     error::StorageError,
     keys, planted,
+    txn::{Footprint, TxnId, table::TxnTable},
 };
 use bytes::Bytes;
 use dedup::DedupTable;
@@ -34,7 +40,8 @@ use overlay::BatchOverlay;
 ///
 /// - 2: applies like 1; every node of the cluster supports AP keyspaces.
 /// - 3: the changelog has multi-change pages.
-/// - 4: applies like 3; every node supports keyspace options, AP changelogs and writes with a principal.
+/// - 4: applies like 3; every node supports keyspace options, AP changelogs, writes with a principal
+///   and transactions.
 pub const FEATURE_VERSION: u32 = 4;
 
 /// The most entries that one `Expire` removes.
@@ -45,6 +52,7 @@ pub(super) struct ApplyContext<'a> {
     spec: ShardSpec,
     overlay: BatchOverlay<'a>,
     dedup: &'a mut DedupTable,
+    txns: &'a TxnTable,
     state: ShardState,
     /// The state before the batch, which a planted bug writes instead.
     before: Option<ShardState>,
@@ -61,7 +69,8 @@ pub(super) struct ApplyContext<'a> {
 }
 
 impl<'a> ApplyContext<'a> {
-    pub(super) fn new(engine: &'a dyn Engine, spec: ShardSpec, state: ShardState, dedup: &'a mut DedupTable) -> Self {
+    pub(super) fn new(shard: &'a CpShard, state: ShardState, dedup: &'a mut DedupTable) -> Self {
+        let (engine, spec, txns) = (&*shard.engine, shard.spec, &shard.txns);
         let expiry_min_ms = state.next_expiry_ms;
         let before = planted!("bug-position-outside-batch").then(|| state.clone());
         let (overlay, data_key, page) = (BatchOverlay::new(engine), Vec::new(), Page::default());
@@ -69,6 +78,7 @@ impl<'a> ApplyContext<'a> {
             spec,
             overlay,
             dedup,
+            txns,
             state,
             before,
             expiry_min_ms,
@@ -145,6 +155,7 @@ impl<'a> ApplyContext<'a> {
         match command {
             Command::Write(write) => self.request(proposal, write, images),
             Command::Expire { up_to_ms } => self.expire(*up_to_ms, images),
+            Command::Txn(command) => txn::apply(self, proposal, command, images),
             Command::Configure(_) => unreachable!("handled above"),
         }
     }
@@ -170,14 +181,14 @@ impl<'a> ApplyContext<'a> {
         images: ChangeImages,
     ) -> Result<Outcome, StorageError> {
         let Some(request) = &write.request else {
-            return self.out_of_range(write).map_or_else(|| self.write(proposal, write, images), Ok);
+            return self.refusal(write).map_or_else(|| self.write(proposal, write, images), Ok);
         };
         if let Some(known_outcome) = self.dedup.admit(&mut self.overlay, &self.state, request)?
             && !planted!("bug-request-ids-ignored")
         {
             return Ok(known_outcome);
         }
-        if let Some(refused) = self.out_of_range(write) {
+        if let Some(refused) = self.refusal(write) {
             return Ok(refused);
         }
         let outcome = self.write(proposal, write, images)?;
@@ -186,11 +197,16 @@ impl<'a> ApplyContext<'a> {
         Ok(outcome)
     }
 
-    /// Rejects the whole write if any key is outside the shard's range.
-    fn out_of_range(&self, write: &WriteCommand) -> Option<Outcome> {
+    /// Rejects the whole write if any key is outside the shard's range, or locked.
+    fn refusal(&self, write: &WriteCommand) -> Option<Outcome> {
         let Settings { range, epoch, .. } = self.state.settings.as_ref()?;
-        let is_own = write.operations.iter().all(|operation| range.contains(operation.key()));
-        (!is_own).then_some(Outcome::OutOfRange { epoch: *epoch })
+        if !write.operations.iter().all(|operation| range.contains(operation.key())) {
+            return Some(Outcome::OutOfRange { epoch: *epoch });
+        }
+        let is_locked = self.txns.has_locks()
+            && !planted!("bug-write-ignores-lock")
+            && self.txns.read().blocks(&Footprint::of_write(write), None, self.state.logged_time_ms);
+        is_locked.then(|| Outcome::Locked(Box::new(write.clone())))
     }
 
     fn write(
@@ -211,15 +227,21 @@ impl<'a> ApplyContext<'a> {
             overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
         })?;
         self.state.last_version = evaluated.last_version;
-        let last = evaluated.rows.len().saturating_sub(1);
-        for (at, row) in evaluated.rows.into_iter().enumerate() {
-            self.change_row(row, write, images, at == last);
-        }
+        let request = write.request.map(|request| (request.client, request.sequence));
+        let author = Author { request, principal: write.principal.as_deref(), transaction: None };
+        self.change_rows(evaluated.rows, author, images);
         Ok(Outcome::Written { applied: evaluated.is_applied, repeated: false, results: evaluated.results })
     }
 
+    fn change_rows(&mut self, rows: Vec<RowChange>, author: Author<'_>, images: ChangeImages) {
+        let last = rows.len().saturating_sub(1);
+        for (at, row) in rows.into_iter().enumerate() {
+            self.change_row(row, author, images, at == last);
+        }
+    }
+
     /// Writes one row change and records it in the changelog.
-    fn change_row(&mut self, row: RowChange, write: &WriteCommand, images: ChangeImages, is_last_of_batch: bool) {
+    fn change_row(&mut self, row: RowChange, author: Author<'_>, images: ChangeImages, is_last_of_batch: bool) {
         let RowChange { key, stored, was_expired, after, version } = row;
         let data_key = keys::data_key(self.spec.keyspace, &key);
         match &after {
@@ -241,14 +263,14 @@ impl<'a> ApplyContext<'a> {
             (Some(_), Some(_)) => ChangeKind::Modify,
             (Some(_), None) => ChangeKind::Remove,
         };
-        let request = write.request.map(|request| (request.client, request.sequence));
-        let principal = principal_bytes(write.principal.as_deref());
-        let pending = PendingChange { kind, key, version, request, principal, new: after, old };
+        let pending = PendingChange { kind, key, version, author, new: after, old };
         self.record_change(pending, images, is_last_of_batch);
     }
 
     fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {
         self.state.raise_time(up_to_ms);
+        // Locked entries stay until their transactions are resolved.
+        let up_to_ms = self.txns.read().first_locked_expiry().map_or(up_to_ms, |locked| up_to_ms.min(locked - 1));
         let (mut scanned, mut removed) = (0, 0);
         let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
             return Ok(Outcome::Expired { removed, more: false });
@@ -299,8 +321,7 @@ impl<'a> ApplyContext<'a> {
             kind: ChangeKind::Expire,
             key,
             version: expired.version,
-            request: None,
-            principal: Bytes::new(),
+            author: Author::default(),
             new: None,
             old: Some(expired),
         };
@@ -308,7 +329,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Appends a change to the changelog.
-    fn record_change(&mut self, pending: PendingChange, images: ChangeImages, is_last_of_batch: bool) {
+    fn record_change(&mut self, pending: PendingChange<'_>, images: ChangeImages, is_last_of_batch: bool) {
         let seq = self.state.change_next_seq;
         let change = Change {
             seq,
@@ -316,8 +337,9 @@ impl<'a> ApplyContext<'a> {
             kind: pending.kind,
             key: pending.key,
             version: pending.version,
-            request: pending.request,
-            principal: pending.principal,
+            request: pending.author.request,
+            principal: principal_bytes(pending.author.principal),
+            transaction: pending.author.transaction,
             time_ms: self.state.logged_time_ms,
             new: pending.new,
             old: pending.old,
@@ -340,13 +362,20 @@ impl<'a> ApplyContext<'a> {
     }
 }
 
+/// The origin of a change.
+#[derive(Clone, Copy, Default)]
+struct Author<'a> {
+    request: Option<(u128, u64)>,
+    principal: Option<&'a str>,
+    transaction: Option<TxnId>,
+}
+
 /// A change before it gets its seq and time.
-struct PendingChange {
+struct PendingChange<'a> {
     kind: ChangeKind,
     key: Bytes,
     version: Version,
-    request: Option<(u128, u64)>,
-    principal: Bytes,
+    author: Author<'a>,
     new: Option<Entry>,
     old: Option<Entry>,
 }

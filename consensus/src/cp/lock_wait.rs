@@ -1,0 +1,174 @@
+//! Waiting for transaction locks on a shard's leader, first come first served.
+//!
+//! A request waits for the conflicting locks, and behind every earlier waiter whose locks would conflict with it. So a
+//! request for many keys is not overtaken for ever by requests for few.
+//!
+//! **Invariant.** The queue affects liveness only: `apply` checks the locks again.
+
+use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
+use crate::replicator::{RequestContext, scan::to_read_error};
+use bytes::Bytes;
+use kvorum_api::{Effect, ReadError, ReadLevel, WriteError};
+use kvorum_storage::{
+    Command, CpShard, Outcome, StorageError, WriteCommand,
+    txn::{Footprint, Hold, Release, TxnCommand, TxnId, TxnOutcome},
+};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+/// How often a waiter checks that this replica still leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The requests that wait for locks or are taking them, by arrival.
+#[derive(Default)]
+pub(crate) struct LockQueue(Mutex<BTreeMap<u64, Waiter>>);
+
+struct Waiter {
+    footprint: Footprint,
+    signal: watch::Sender<()>,
+}
+
+/// A place in the queue, given up on drop.
+struct Place<'a> {
+    queue: &'a LockQueue,
+    ticket: u64,
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.queue.0.lock().remove(&self.ticket);
+    }
+}
+
+impl LockQueue {
+    fn join(&self, footprint: Footprint) -> Place<'_> {
+        let mut waiters = self.0.lock();
+        let ticket = waiters.last_key_value().map_or(0, |(last, _)| last + 1);
+        waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()) });
+        Place { queue: self, ticket }
+    }
+}
+
+impl Place<'_> {
+    /// The next thing to wait for. The holder of a reservation skips the queue, which may be waiting for it.
+    fn blocker(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
+        let waiters = self.queue.0.lock();
+        let own = &waiters[&self.ticket].footprint;
+        let conflicts = |other: &&Waiter| {
+            (own.hold, other.footprint.hold) != (Hold::Nothing, Hold::Nothing) && own.conflicts_with(&other.footprint)
+        };
+        let earlier = waiters.range(..self.ticket).rev().map(|(_, waiter)| waiter);
+        let ahead = earlier.take_while(|_| reservation.is_none()).find(conflicts);
+        ahead.map(|waiter| Release::of(&waiter.signal)).or_else(|| shard.blockers(own, reservation).pop())
+    }
+
+    /// Waits for its turn, or until this replica no longer leads. Returns false at `until`.
+    async fn wait(&self, core: &GroupState, reservation: Option<TxnId>, until: Instant) -> bool {
+        while let Some(blocker) = self.blocker(&core.store.shard, reservation).filter(|_| core.is_leading()) {
+            let now = Instant::now();
+            if now >= until {
+                return false;
+            }
+            let _ = timeout_at(until.min(now + LEADER_CHECK_INTERVAL), blocker.wait()).await;
+        }
+        true
+    }
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+/// Proposes a transaction command once its keys are free. The outcome is `Locked` if they are not by `wait_until`.
+pub(crate) async fn propose_txn(
+    group: &Group,
+    command: Arc<TxnCommand>,
+    wait_until: Instant,
+    deadline: Instant,
+) -> Result<AppliedCommand, WriteError> {
+    let reservation = command.part().and_then(|part| part.reservation);
+    loop {
+        let mut held_place = None;
+        if let Some(footprint) = command.footprint() {
+            let takes_locks = footprint.hold != Hold::Nothing;
+            let place = group.lock_queue.join(footprint);
+            if !place.wait(&group.core, reservation, wait_until).await {
+                let outcome = Outcome::Txn(Box::new(TxnOutcome::Locked));
+                return Ok(AppliedCommand { outcome, position: group.core.applied() });
+            }
+            // Until its locks are in the table, the place stands in for them.
+            held_place = takes_locks.then_some(place);
+        }
+        let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), Bytes::new()).await?;
+        drop(held_place);
+        let is_locked = matches!(&applied.outcome, Outcome::Txn(outcome) if **outcome == TxnOutcome::Locked);
+        if !is_locked || Instant::now() >= wait_until {
+            return Ok(applied);
+        }
+    }
+}
+
+/// Proposes a write that met a lock again, until it meets none.
+pub(super) async fn propose_unlocked(
+    group: &Group,
+    mut write: WriteCommand,
+    (started, time_limit): (Instant, Duration),
+) -> Result<AppliedCommand, WriteError> {
+    let deadline = started + time_limit;
+    loop {
+        let place = group.lock_queue.join(Footprint::of_write(&write));
+        if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {
+            let shard = group.core.shard_id();
+            return Err(WriteError::DeadlineExceeded { shard, deadline: time_limit, effect: Effect::None });
+        }
+        drop(place);
+        match group.writes.propose(Command::Write(write), left(deadline), Bytes::new()).await? {
+            AppliedCommand { outcome: Outcome::Locked(again), .. } => write = *again,
+            applied => return Ok(applied),
+        }
+    }
+}
+
+/// A linearizable read of several rows at a moment when none has an intent; `read` returns `None` if one has. Unlike
+/// a read of one row, it cannot pass a newer intent: it might then show a write that followed that transaction.
+pub(crate) async fn read_unlocked<T: Send + 'static>(
+    group: &Group,
+    (footprint, reservation): (Footprint, Option<TxnId>),
+    context: &RequestContext,
+    read: impl Fn(&CpShard) -> Result<Option<T>, StorageError> + Clone + Send + Sync + 'static,
+) -> Result<(T, Option<Duration>), ReadError> {
+    let (shard, deadline) = (group.core.shard_id(), Instant::now() + context.timeout);
+    let look_up = || async {
+        let (store, read) = (group.shard().clone(), read.clone());
+        group.core.context.env.blocking.run(move || read(&store)).await.map_err(|error| to_read_error(shard, error))
+    };
+    let mut place = None;
+    loop {
+        let remaining = RequestContext { timeout: left(deadline), ..context.clone() };
+        if let (Some(found), staleness) = group.reads.read(ReadLevel::Linearizable, &remaining, look_up).await? {
+            return Ok((found, staleness));
+        }
+        let place = place.get_or_insert_with(|| group.lock_queue.join(footprint.clone()));
+        if !place.wait(&group.core, reservation, deadline).await || left(deadline).is_zero() {
+            return Err(ReadError::DeadlineExceeded { shard, deadline: context.timeout });
+        }
+    }
+}
+
+/// Waits for the intents that exist now, on any replica. A later one belongs to a transaction that commits after the
+/// read's proof, so the read may come before it.
+pub(crate) async fn wait_for_intents(
+    core: &GroupState,
+    footprint: Footprint,
+    (started, time_limit): (Instant, Duration),
+) -> Result<(), ReadError> {
+    for blocker in core.store.shard.blockers(&footprint, None) {
+        let expired = |_| ReadError::DeadlineExceeded { shard: core.shard_id(), deadline: time_limit };
+        timeout_at(started + time_limit, blocker.wait()).await.map_err(expired)?;
+    }
+    Ok(())
+}

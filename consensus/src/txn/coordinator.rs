@@ -1,0 +1,446 @@
+//! The coordinator: two-phase commit, with the shard of the highest id as the last resource.
+//!
+//! ```text
+//!   prepare the other shards ─▶ commit at the primary ─▶ reply ─▶ resolve the others ─▶ forget the commit record
+//!     all at once without waiting; after a conflict one by one, waiting
+//! ```
+//!
+//! Locks are waited for in shard order only, so transactions cannot deadlock. A reservation's holder may ask for a key
+//! out of order; every wait therefore has a limit, which doubles with each attempt.
+//!
+//! **Invariant.** The coordinator keeps nothing durable. It aborts a participant on its own only if no commit of this
+//! attempt can be applied; otherwise it asks the primary.
+
+use super::{
+    Reservation, TxnError,
+    router::{Delivery, Router},
+    wire::{Answer, Call, ShardError},
+};
+use futures::future::join_all;
+use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
+use kvorum_storage::{
+    RequestId,
+    command::Previous,
+    planted,
+    txn::{
+        Cause, Commit, Failure, Finished, Footprint, Hold, Part, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict,
+        without_large_values,
+    },
+};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+
+/// How often locks are shown to be in use.
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The first limit of a wait for locks.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+
+/// How long a command is retried in the background. After that the resolver takes over.
+pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The pause before another attempt, unless the last one only met a lock.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+pub(super) type Parts = BTreeMap<ShardId, Part>;
+
+/// A final outcome, with the position at which a session must read each shard to see it.
+pub(super) struct Outcome {
+    pub(super) finished: Finished,
+    pub(super) positions: BTreeMap<ShardId, LogPosition>,
+}
+
+/// Why an attempt has no final outcome.
+enum Interruption {
+    Locked(ShardId),
+    /// A resolver took it for abandoned.
+    Aborted(ShardId),
+    Shard(ShardId, ShardError),
+}
+
+impl Interruption {
+    fn of(shard: ShardId, result: Result<Answer, ShardError>) -> Self {
+        match result {
+            Ok(Answer::Outcome(TxnOutcome::Locked, _)) => Interruption::Locked(shard),
+            Ok(_) => Interruption::Aborted(shard),
+            Err(error) => Interruption::Shard(shard, error),
+        }
+    }
+
+    /// Pauses before the next attempt, or returns the error if there is none.
+    async fn pause(self, deadline: Instant) -> Result<(), TxnError> {
+        let is_final = matches!(
+            self,
+            Interruption::Shard(_, ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped)
+        );
+        if !is_final && Instant::now() + RETRY_PAUSE < deadline {
+            if !matches!(self, Interruption::Locked(_)) {
+                sleep(RETRY_PAUSE).await;
+            }
+            return Ok(());
+        }
+        let why = match self {
+            Interruption::Locked(shard) => {
+                format!("a key in shard {shard} was locked until the deadline: `kvctl txn list` shows by what")
+            }
+            Interruption::Aborted(shard) => format!("shard {shard} took the transaction for abandoned"),
+            Interruption::Shard(shard, error) => return Err(error.into_txn_error(shard)),
+        };
+        Err(TxnError::Unavailable { why, effect: Effect::None })
+    }
+}
+
+/// One attempt at a transaction.
+struct Attempt<'a> {
+    id: TxnId,
+    parts: &'a Parts,
+    primary: ShardId,
+    request: Option<RequestId>,
+    deadline: Instant,
+    /// The limit of each wait for locks.
+    wait: Duration,
+    /// The shards that may hold its locks.
+    locked: Vec<ShardId>,
+    positions: BTreeMap<ShardId, LogPosition>,
+    /// Whether a commit was sent that may have been applied, or may still be.
+    is_in_doubt: bool,
+}
+
+pub(super) struct Coordinator {
+    pub(super) router: Router,
+    last_stamp: Mutex<Stamp>,
+    /// Request ids for transactions that come without one. Each client id serves one transaction at a time, so that a
+    /// slow one never falls below its watermark.
+    idle_ids: Mutex<Vec<(u128, u64)>>,
+    /// Commit records that are no longer needed, by primary.
+    pub(super) forgettable: Mutex<BTreeMap<ShardId, Vec<TxnId>>>,
+}
+
+impl Coordinator {
+    pub(super) fn new(router: Router) -> Self {
+        Coordinator { router, last_stamp: Mutex::default(), idle_ids: Mutex::default(), forgettable: Mutex::default() }
+    }
+
+    pub(super) fn new_id(&self) -> TxnId {
+        // The clock repeats a stamp while it waits at its persisted bound.
+        let mut last = self.last_stamp.lock();
+        *last = self.router.context.hlc.now().max(last.next());
+        TxnId(Version { stamp: *last, actor: self.router.context.actor })
+    }
+
+    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.router.context.tasks.spawn(work);
+    }
+
+    /// Runs a transaction to its outcome.
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        parts: Parts,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Outcome, TxnError> {
+        if parts.len() == 1 {
+            return self.run_with_id(&parts, request, deadline).await;
+        }
+        // A task of its own, so that a caller that goes away leaves no locks behind.
+        let ((sender, receiver), me) = (oneshot::channel(), self.clone());
+        self.spawn(async move { drop(sender.send(me.run_with_id(&parts, request, deadline).await)) });
+        let stopped = |_| TxnError::Unavailable { why: "the node is stopping".to_owned(), effect: Effect::Unknown };
+        receiver.await.map_err(stopped)?
+    }
+
+    async fn run_with_id(
+        self: &Arc<Self>,
+        parts: &Parts,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Outcome, TxnError> {
+        if request.is_some() || !parts.values().any(Part::writes) {
+            return self.retry(parts, request, deadline).await;
+        }
+        let Version { stamp, actor } = self.new_id().0;
+        let fresh = u128::from(stamp.0) << 64 | u128::from(actor.node.0 << 32 ^ actor.start.0);
+        let (client, sequence) = self.idle_ids.lock().pop().unwrap_or((fresh, 1));
+        let request = RequestId { client, sequence, first_sent: stamp, lowest_unanswered: sequence };
+        let mut outcome = self.retry(parts, Some(request), deadline).await?;
+        self.idle_ids.lock().push((client, sequence + 1));
+        outcome.finished.repeated = false;
+        Ok(outcome)
+    }
+
+    async fn retry(
+        self: &Arc<Self>,
+        parts: &Parts,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Outcome, TxnError> {
+        let primary = *parts.keys().last().expect("a transaction has an operation");
+        let (mut wait, mut may_have_committed) = (WAIT_MIN, false);
+        let mut is_parallel = parts.len() > 2;
+        let error = loop {
+            let (id, locked, positions) = (self.new_id(), Vec::new(), BTreeMap::new());
+            let mut attempt =
+                Attempt { id, parts, primary, request, deadline, wait, locked, positions, is_in_doubt: false };
+            let interruption = match self.attempt(&mut attempt, is_parallel).await {
+                Ok(finished) => return self.finish(attempt, finished).await,
+                Err(interruption) => interruption,
+            };
+            may_have_committed |= attempt.is_in_doubt && request.is_some();
+            self.abandon(attempt);
+            if matches!(interruption, Interruption::Locked(_)) && !std::mem::take(&mut is_parallel) {
+                if parts[&primary].reservation.is_some() {
+                    break TxnError::Conflict;
+                }
+                wait = wait.saturating_mul(2).min(deadline.saturating_duration_since(Instant::now()));
+            }
+            if let Err(error) = interruption.pause(deadline).await {
+                break error;
+            }
+        };
+        match error {
+            error if may_have_committed && error.effect() == Effect::None => {
+                Err(TxnError::Unavailable { why: error.to_string(), effect: Effect::Unknown })
+            }
+            error => Err(error),
+        }
+    }
+
+    async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<Finished, Interruption> {
+        let (id, primary) = (attempt.id, attempt.primary);
+        let others: Vec<ShardId> = attempt.parts.keys().copied().filter(|shard| *shard != primary).collect();
+        if others.is_empty() {
+            return match attempt.request {
+                Some(_) => self.commit(attempt, Stamp::default(), Ok(Vec::new())).await,
+                None => self.read(attempt).await,
+            };
+        }
+        let work = async {
+            let (after, verdict) = self.prepare(attempt, &others, is_parallel).await?;
+            // A repeated request may fail a condition just because it has committed. Only the primary knows.
+            if verdict.is_err() && (attempt.request.is_none() || planted!("bug-repeat-skips-primary")) {
+                return Ok(Finished { id, version: None, repeated: false, verdict });
+            }
+            self.commit(attempt, after, verdict).await
+        };
+        self.while_renewing(id, &others, work).await
+    }
+
+    async fn read(&self, attempt: &mut Attempt<'_>) -> Result<Finished, Interruption> {
+        let call = Call::Read(Arc::new(attempt.parts[&attempt.primary].clone()));
+        match self.router.call(attempt.primary, &call, attempt.deadline).await.result {
+            Ok(Answer::Outcome(TxnOutcome::Prepared { verdict, .. }, position)) => {
+                attempt.positions.insert(attempt.primary, position);
+                Ok(Finished { id: attempt.id, version: None, repeated: false, verdict })
+            }
+            other => Err(Interruption::of(attempt.primary, other)),
+        }
+    }
+
+    /// Returns the highest prepare stamp and the joint verdict.
+    async fn prepare(
+        &self,
+        attempt: &mut Attempt<'_>,
+        shards: &[ShardId],
+        is_parallel: bool,
+    ) -> Result<(Stamp, Verdict), Interruption> {
+        let Attempt { id, parts, primary, deadline, wait, .. } = *attempt;
+        let (wait, at_once) = if is_parallel { (Duration::ZERO, shards.len()) } else { (wait, 1) };
+        let (mut after, mut results, mut failures) = (Stamp::default(), Vec::new(), Vec::new());
+        for shards in shards.chunks(at_once) {
+            let prepare = |shard: &ShardId| {
+                let command = TxnCommand::Prepare { id, primary, part: parts[shard].clone() };
+                self.propose(*shard, command, wait, deadline)
+            };
+            let mut interruption = None;
+            for (shard, delivery) in shards.iter().zip(join_all(shards.iter().map(prepare)).await) {
+                match delivery.result {
+                    Ok(Answer::Outcome(TxnOutcome::Prepared { stamp, verdict }, position)) => {
+                        after = after.max(stamp);
+                        attempt.positions.insert(*shard, position);
+                        attempt.locked.extend(verdict.is_ok().then_some(*shard));
+                        verdict.map_or_else(|failure| failures.push(failure), |passed| results.extend(passed));
+                    }
+                    other => {
+                        attempt.locked.extend(delivery.has_unknown_try.then_some(*shard));
+                        interruption = Some(Interruption::of(*shard, other));
+                    }
+                }
+            }
+            if let Some(last) =
+                results.last().filter(|_| results.iter().map(StepResult::bytes).sum::<usize>() > TXN_BYTES_MAX)
+            {
+                failures.push(Failure { at: last.at, cause: Cause::TooManyBytes, found: Previous::NotRequested });
+            }
+            if let Some(first) = failures.drain(..).min_by_key(|failure| failure.at) {
+                return Ok((after, Err(first)));
+            }
+            interruption.map_or(Ok(()), Err)?;
+        }
+        Ok((after, Ok(results)))
+    }
+
+    async fn commit(&self, attempt: &mut Attempt<'_>, after: Stamp, others: Verdict) -> Result<Finished, Interruption> {
+        let Attempt { id, parts, primary, request, deadline, wait, .. } = *attempt;
+        let participants = attempt.locked.iter().copied().filter(|shard| parts[shard].writes()).collect();
+        let stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
+        let commit = Commit { id, request, part: parts[&primary].clone(), participants, after, others: stored };
+        let Delivery { result, has_unknown_try } =
+            self.propose(primary, TxnCommand::Commit(commit), wait, deadline).await;
+        attempt.is_in_doubt = has_unknown_try;
+        let (mut finished, position) = match result {
+            Ok(Answer::Outcome(TxnOutcome::Finished(finished), position)) => (finished, position),
+            other => return Err(Interruption::of(primary, other)),
+        };
+        attempt.positions.insert(primary, position);
+        if finished.id == id {
+            finished.repeated = false;
+            match (&mut finished.verdict, others) {
+                // The full values replace those that were cut for the log.
+                (Ok(results), Ok(others)) if request.is_some() => {
+                    results.retain(|result| others.iter().all(|other| other.at != result.at));
+                    results.extend(others);
+                }
+                (Ok(results), Ok(others)) => results.extend(others),
+                (Err(failure), Err(other)) if failure.at == other.at => *failure = other,
+                _ => {}
+            }
+        }
+        Ok(finished)
+    }
+
+    /// Tells the participants the outcome.
+    async fn finish(self: &Arc<Self>, attempt: Attempt<'_>, finished: Finished) -> Result<Outcome, TxnError> {
+        let Attempt { id, parts, primary, deadline, locked, mut positions, .. } = attempt;
+        let Some(version) = finished.version.filter(|_| parts.len() > 1) else {
+            self.spawn_broadcast(locked, TxnCommand::Resolve { id, commit: None });
+            return Ok(Outcome { finished, positions });
+        };
+        let writes = |shard: &ShardId| *shard != primary && parts[shard].writes();
+        let participants: Vec<ShardId> = parts.keys().copied().filter(writes).collect();
+        let other_locks = locked.into_iter().filter(|shard| finished.id != id || !writes(shard));
+        self.spawn_broadcast(other_locks.collect(), TxnCommand::Resolve { id, commit: None });
+        // The commit record goes with the primary's keyspace if that is dropped, so another keyspace must not need it
+        // after the reply. A repeated request learns the positions this way.
+        let map = self.router.map();
+        let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
+        if finished.id != id || participants.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary)) {
+            let resolved = self.complete(finished.id, version, (primary, &participants), deadline).await;
+            let why = |error| format!("the transaction has committed, but is not complete: {error}");
+            positions.extend(resolved.map_err(|it| TxnError::Unavailable { why: why(it), effect: Effect::Unknown })?);
+        } else if !participants.is_empty() {
+            let (me, deadline) = (self.clone(), Instant::now() + BACKGROUND_TIMEOUT);
+            self.spawn(async move { drop(me.complete(id, version, (primary, &participants), deadline).await) });
+        }
+        Ok(Outcome { finished, positions })
+    }
+
+    /// Frees the locks of an attempt that has no final outcome.
+    fn abandon(self: &Arc<Self>, Attempt { id, primary, locked, is_in_doubt, request, .. }: Attempt<'_>) {
+        if !is_in_doubt || request.is_none() || planted!("bug-abort-after-unknown-commit") {
+            self.spawn_broadcast(locked, TxnCommand::Resolve { id, commit: None });
+        } else if !locked.is_empty() {
+            let me = self.clone();
+            self.spawn(async move { me.settle(id, primary, &locked).await });
+        }
+    }
+
+    /// Aborts a transaction at its primary unless it has committed, and resolves `shards` accordingly.
+    pub(super) async fn settle(&self, id: TxnId, primary: ShardId, shards: &[ShardId]) {
+        let deadline = Instant::now() + BACKGROUND_TIMEOUT;
+        let commit = match self.propose(primary, TxnCommand::Abort { id }, Duration::ZERO, deadline).await.result {
+            Ok(Answer::Outcome(TxnOutcome::Decided(commit), _)) => commit,
+            Err(ShardError::Dropped) => None,
+            _ => return,
+        };
+        self.broadcast(shards, &TxnCommand::Resolve { id, commit }, Instant::now() + BACKGROUND_TIMEOUT).await;
+    }
+
+    /// Resolves the participants of a committed transaction; then its commit record can go. Returns their positions.
+    pub(super) async fn complete(
+        &self,
+        id: TxnId,
+        version: Version,
+        (primary, participants): (ShardId, &[ShardId]),
+        deadline: Instant,
+    ) -> Result<Vec<(ShardId, LogPosition)>, TxnError> {
+        let forget = || self.forgettable.lock().entry(primary).or_default().push(id);
+        if planted!("bug-decision-forgotten-early") {
+            forget();
+        }
+        let deliveries =
+            self.broadcast(participants, &TxnCommand::Resolve { id, commit: Some(version) }, deadline).await;
+        let mut positions = Vec::with_capacity(participants.len());
+        for (shard, delivery) in participants.iter().zip(deliveries) {
+            match delivery.result {
+                Ok(Answer::Outcome(_, position)) => positions.push((*shard, position)),
+                Ok(Answer::Pending(_)) | Err(ShardError::Dropped) => {}
+                Err(error) => return Err(error.into_txn_error(*shard)),
+            }
+        }
+        forget();
+        Ok(positions)
+    }
+
+    /// Takes a reservation in every shard, in order.
+    pub(super) async fn reserve(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, TxnError> {
+        let (shards, mut wait): (Vec<ShardId>, _) = (parts.keys().copied().collect(), WAIT_MIN);
+        loop {
+            let id = self.new_id();
+            wait = wait.saturating_mul(2).min(deadline.saturating_duration_since(Instant::now()));
+            let work = async {
+                for (shard, part) in parts {
+                    let footprint = Footprint::of_steps(&part.steps, Hold::Reservation);
+                    match self.propose(*shard, TxnCommand::Reserve { id, footprint }, wait, deadline).await.result {
+                        Ok(Answer::Outcome(TxnOutcome::Done, _)) => {}
+                        other => return Err((*shard, Interruption::of(*shard, other))),
+                    }
+                }
+                Ok(())
+            };
+            let Err((last, interruption)) = self.while_renewing(id, &shards, work).await else {
+                return Ok(Reservation { id, shards });
+            };
+            let reached = shards.iter().copied().filter(|shard| *shard <= last).collect();
+            self.spawn_broadcast(reached, TxnCommand::Release { id });
+            interruption.pause(deadline).await?;
+        }
+    }
+
+    async fn while_renewing<T>(&self, id: TxnId, shards: &[ShardId], work: impl Future<Output = T>) -> T {
+        let renewals = async {
+            loop {
+                sleep(RENEW_INTERVAL).await;
+                Box::pin(self.renew(id, shards, false)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            never = renewals => match std::convert::identity::<Infallible>(never) {},
+        }
+    }
+
+    pub(super) async fn renew(&self, id: TxnId, shards: &[ShardId], only_reservation: bool) {
+        let (call, deadline) = (Call::Renew(id, only_reservation), Instant::now() + RENEW_INTERVAL);
+        join_all(shards.iter().map(|shard| self.router.call(*shard, &call, deadline))).await;
+    }
+
+    async fn propose(&self, shard: ShardId, command: TxnCommand, wait: Duration, deadline: Instant) -> Delivery {
+        self.router.call(shard, &Call::Propose(Arc::new(command), wait.as_millis() as u64), deadline).await
+    }
+
+    async fn broadcast(&self, shards: &[ShardId], command: &TxnCommand, deadline: Instant) -> Vec<Delivery> {
+        join_all(shards.iter().map(|shard| self.propose(*shard, command.clone(), Duration::ZERO, deadline))).await
+    }
+
+    pub(super) fn spawn_broadcast(self: &Arc<Self>, shards: Vec<ShardId>, command: TxnCommand) {
+        if !shards.is_empty() {
+            let (me, deadline) = (self.clone(), Instant::now() + BACKGROUND_TIMEOUT);
+            self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Transactions across CP shards, and the leases that are built on them.
+//!
+//! ```text
+//!   request ─▶ plan: a part per shard ─▶ coordinator: prepare, commit, resolve ─▶ router ─▶ the shards' leaders
+//!                                                                   resolver, on every leader: what was abandoned
+//! ```
+//!
+//! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
+
+mod coordinator;
+mod leases;
+mod participant;
+mod plan;
+mod resolver;
+mod router;
+mod wire;
+
+pub use kvorum_storage::txn::{
+    Cause, Failure, PendingState, TxnId,
+    lease::{Lease, LeaseId},
+};
+pub use leases::{LeaseInfo, Leases};
+
+use crate::{context::NodeContext, metadata::MetadataService, replicas::ReplicaRegistry, worker::StepResult};
+use bytes::Bytes;
+use coordinator::Coordinator;
+use futures::{StreamExt as _, stream};
+use kvorum_api::{Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Version, WriteError};
+use kvorum_storage::{
+    Condition, Entry, Operation, RequestId, StorageError,
+    command::Previous,
+    txn::{Pending, TxnCommand},
+};
+use participant::Participant;
+use plan::Plan;
+use router::Router;
+use std::{sync::Arc, time::Duration};
+use thiserror::Error;
+use tokio::time::Instant;
+use wire::{Answer, Call};
+
+/// Shards that are asked for their transactions at once.
+const LIST_CONCURRENCY: usize = 64;
+
+/// One operation of a transaction. Keys are the user's, not placement keys.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// A put can attach its key to a lease of its keyspace.
+    Write(Operation, Option<LeaseId>),
+    Get(Bytes),
+    Check(Bytes, Condition),
+    /// The first rows of a range in key order; a limit of 0 returns all. Only in a read-only transaction.
+    Scan(PlacementRange, u32),
+    CheckRange(RangeCheck),
+}
+
+/// What a scan has seen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeCheck {
+    pub range: PlacementRange,
+    pub fingerprint: Bytes,
+}
+
+/// A one-shot transaction, or the commit of an interactive one.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// Only for a transaction that writes.
+    pub id: Option<RequestId>,
+    pub principal: Option<Arc<str>>,
+    /// Released afterwards, unless all actions are scans.
+    pub reservation: Option<Reservation>,
+    pub actions: Vec<(KeyspaceId, Action)>,
+}
+
+/// The result of one action.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ActionResult {
+    /// Gets, and writes that ask for the previous entry.
+    pub found: Previous,
+    /// Increments.
+    pub number: Option<i64>,
+    /// Scans: the rows by the user's key, and the check that they are unchanged.
+    pub rows: Vec<(Bytes, Entry)>,
+    pub range_check: Option<RangeCheck>,
+}
+
+/// The outcome of a transaction.
+#[derive(Clone, Debug)]
+pub struct Reply {
+    pub id: TxnId,
+    /// The version of its writes; `None` if it failed or is read-only.
+    pub version: Option<Version>,
+    /// Whether this is the outcome of an earlier request with the same id.
+    pub repeated: bool,
+    /// One result per action, or the action whose condition or increment failed.
+    pub results: Result<Vec<ActionResult>, Failure>,
+    /// One per keyspace.
+    pub sessions: Vec<SessionToken>,
+}
+
+/// Keys that are kept free for one client's next transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reservation {
+    id: TxnId,
+    shards: Vec<ShardId>,
+}
+
+impl Reservation {
+    #[must_use]
+    pub fn shards(&self) -> &[ShardId] {
+        &self.shards
+    }
+}
+
+/// One shard's part of an unfinished transaction.
+#[derive(Clone, Debug)]
+pub struct PendingPart {
+    pub pending: Pending,
+    /// How long the shard's leader has known it.
+    pub age: Duration,
+}
+
+/// Why a transaction has no outcome.
+#[derive(Clone, Debug, Error)]
+pub enum TxnError {
+    /// A refusal, a full disk or an expired request id.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("the lease does not exist or has ended: grant a new one")]
+    NoLease,
+    #[error("the transaction needs a locked key outside its reservation: reserve again, with that key")]
+    Conflict,
+    #[error("{why}")]
+    Unavailable { why: String, effect: Effect },
+}
+
+impl From<Refused> for TxnError {
+    fn from(refused: Refused) -> Self {
+        TxnError::Write(refused.into())
+    }
+}
+
+impl TxnError {
+    /// Whether the transaction may have committed.
+    #[must_use]
+    pub fn effect(&self) -> Effect {
+        match self {
+            TxnError::Write(error) => error.effect(),
+            TxnError::NoLease | TxnError::Conflict => Effect::None,
+            TxnError::Unavailable { effect, .. } => *effect,
+        }
+    }
+}
+
+/// A node's transaction service. Any node can coordinate any transaction.
+pub struct Transactions {
+    coordinator: Arc<Coordinator>,
+    reaper: leases::Reaper,
+}
+
+impl Transactions {
+    pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
+        let router = Router::new(context.clone(), map.clone(), Participant::new(replicas.clone()));
+        Transactions { coordinator: Arc::new(Coordinator::new(router)), reaper: leases::Reaper::default() }
+    }
+
+    fn router(&self) -> &Router {
+        &self.coordinator.router
+    }
+
+    /// Runs a transaction. A failed condition is an outcome, not an error.
+    ///
+    /// # Errors
+    /// It is invalid or had no outcome in time; see [`TxnError::effect`].
+    pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
+        let (map, deadline) = (self.router().map(), Instant::now() + time_limit);
+        let outcome = async {
+            let plan = Plan::of_request(&map, &request)?;
+            let committed = self.coordinator.run(plan.parts, request.id, deadline).await?;
+            plan.layout.reply(&request.actions, committed, self.router().context.hlc.now_advertised())
+        };
+        let outcome = outcome.await;
+        if !request.actions.iter().all(|(_, action)| matches!(action, Action::Scan(..))) {
+            request.reservation.into_iter().for_each(|reservation| self.release(reservation));
+        }
+        outcome
+    }
+
+    /// Reserves what these gets and scans name. It lasts while it is renewed, for at most a minute.
+    ///
+    /// # Errors
+    /// It is invalid, or the keys were not free in time.
+    pub async fn reserve(
+        &self,
+        keys: Vec<(KeyspaceId, Action)>,
+        time_limit: Duration,
+    ) -> Result<Reservation, TxnError> {
+        let request = Request { actions: keys, ..Request::default() };
+        let parts = Plan::of_request(&self.router().map(), &request)?.parts;
+        self.coordinator.reserve(&parts, Instant::now() + time_limit).await
+    }
+
+    /// Extends a reservation, if it still exists.
+    pub async fn renew(&self, reservation: &Reservation) {
+        self.coordinator.renew(reservation.id, &reservation.shards, true).await;
+    }
+
+    /// Ends a reservation in the background.
+    pub fn release(&self, Reservation { id, shards }: Reservation) {
+        self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
+    }
+
+    /// The unfinished transactions of each shard. Wakes no shard.
+    ///
+    /// # Errors
+    /// The cluster does not have transactions yet.
+    pub async fn pending(
+        &self,
+        shards: Vec<ShardId>,
+        time_limit: Duration,
+    ) -> Result<Vec<(ShardId, Result<Vec<PendingPart>, TxnError>)>, TxnError> {
+        plan::check_supported(&self.router().map())?;
+        let deadline = Instant::now() + time_limit;
+        let list = |shard| async move {
+            let parts = match self.router().call(shard, &Call::List, deadline).await.result {
+                Ok(Answer::Pending(parts)) => Ok(parts),
+                Ok(Answer::Outcome(..)) => Ok(Vec::new()),
+                Err(error) => Err(error.into_txn_error(shard)),
+            };
+            let part = |(pending, age_ms)| PendingPart { pending, age: Duration::from_millis(age_ms) };
+            (shard, parts.map(|parts| parts.into_iter().map(part).collect()))
+        };
+        Ok(stream::iter(shards).map(list).buffered(LIST_CONCURRENCY).collect().await)
+    }
+
+    /// The leases of a keyspace.
+    #[must_use]
+    pub fn leases(&self, keyspace: KeyspaceId, time_limit: Duration) -> Leases {
+        Leases::new(self.coordinator.clone(), keyspace, Instant::now() + time_limit)
+    }
+
+    /// Serves a call from another node.
+    pub(crate) async fn handle(&self, payload: Bytes) -> Result<Bytes, StorageError> {
+        let (shard, timeout, call) = wire::decode_call(payload)?;
+        Ok(wire::encode_answer(self.router().participant.serve(shard, &call, timeout).await))
+    }
+
+    /// Resolves abandoned transactions and ends expired leases in the shards led here. Called every 250 ms.
+    pub(crate) fn maintain(&self) -> StepResult {
+        let led = self.router().participant.led_shards();
+        resolver::run_round(&self.coordinator, &led);
+        Ok(self.reaper.run_round(&self.coordinator, &led)?)
+    }
+}

@@ -1,0 +1,96 @@
+//! Serves a coordinator's calls on the local replica of a shard, and keeps the timers of its transactions.
+
+use super::wire::{Answer, Call, ShardError};
+use crate::{
+    cp::{lock_wait, service::reject_outcome},
+    replicas::{CpReplica, ReplicaRegistry, RequiredRole},
+    replicator::RequestContext,
+};
+use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
+use kvorum_storage::{
+    CpShard, Outcome,
+    txn::{Footprint, Hold, TxnId, TxnOutcome},
+};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// When this leader first saw a transaction, and when it was last renewed.
+#[derive(Clone, Copy)]
+pub(super) struct Timer {
+    pub(super) first_seen: Instant,
+    pub(super) renewed: Instant,
+    pub(super) is_reservation: bool,
+}
+
+pub(super) struct Participant {
+    replicas: Arc<ReplicaRegistry>,
+    /// The resolver adds and removes them.
+    pub(super) timers: Mutex<BTreeMap<(ShardId, TxnId), Timer>>,
+}
+
+impl Participant {
+    pub(super) fn new(replicas: Arc<ReplicaRegistry>) -> Self {
+        Participant { replicas, timers: Mutex::default() }
+    }
+
+    pub(super) fn replica(&self, shard: ShardId) -> Option<Arc<CpReplica>> {
+        self.replicas.get(GroupId::from(shard))
+    }
+
+    /// The shards led here that have transactions or leases.
+    pub(super) fn led_shards(&self) -> Vec<Arc<CpShard>> {
+        let is_led = |replica: &CpReplica| replica.group().is_some_and(|group| group.core.is_leading());
+        let active = self.replicas.active().into_iter();
+        active.filter(|it| it.shard().needs_leader() && is_led(it)).map(|it| it.shard().clone()).collect()
+    }
+
+    pub(super) async fn serve(&self, shard: ShardId, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {
+        let now = Instant::now();
+        let replica = self.replica(shard).ok_or(ShardError::NotLeader(None))?;
+        let is_leading = || replica.group().is_some_and(|group| group.core.is_leading());
+        match call {
+            Call::List if replica.is_hibernated() || is_leading() => return Ok(self.list(replica.shard())),
+            Call::Renew(id, only_reservation) if is_leading() => {
+                let mut timers = self.timers.lock();
+                let timer = timers.get_mut(&(shard, *id)).filter(|timer| timer.is_reservation || !only_reservation);
+                timer.into_iter().for_each(|timer| timer.renewed = now);
+                return Ok(Answer::Outcome(TxnOutcome::Done, LogPosition::default()));
+            }
+            Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
+            Call::Propose(..) | Call::Read(_) => replica.touch(),
+        }
+        let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
+        let active = active.map_err(|error| replica.write_error(error, timeout))?;
+        match call {
+            Call::Propose(command, wait_ms) => {
+                let wait_until = now + timeout.min(Duration::from_millis(*wait_ms));
+                let applied = lock_wait::propose_txn(&active.group, command.clone(), wait_until, now + timeout).await?;
+                match applied.outcome {
+                    Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
+                    other => Err(reject_outcome(shard, &other).into()),
+                }
+            }
+            Call::Read(part) => {
+                let context = RequestContext { timeout: timeout.saturating_sub(now.elapsed()), ..Default::default() };
+                let (locks, part) = ((Footprint::of_steps(&part.steps, Hold::Nothing), part.reservation), part.clone());
+                let read = move |shard: &CpShard| shard.read_unless_locked(&part);
+                match lock_wait::read_unlocked(&active.group, locks, &context, read).await {
+                    Ok(((verdict, position), _)) => {
+                        Ok(Answer::Outcome(TxnOutcome::Prepared { stamp: Stamp::default(), verdict }, position))
+                    }
+                    Err(ReadError::NotLeader { leader, .. }) => Err(ShardError::NotLeader(leader.map(|it| it.node.0))),
+                    Err(error) => Err(ShardError::Unavailable(error.to_string())),
+                }
+            }
+            Call::List | Call::Renew(..) => unreachable!("answered above"),
+        }
+    }
+
+    fn list(&self, shard: &CpShard) -> Answer {
+        let timers = self.timers.lock();
+        let age_ms =
+            |id| timers.get(&(shard.spec().shard, id)).map_or(0, |it| it.first_seen.elapsed().as_millis() as u64);
+        Answer::Pending(shard.pending_transactions().into_iter().map(|it| (it.clone(), age_ms(it.id))).collect())
+    }
+}

@@ -1,0 +1,265 @@
+//! Splits a transaction into one part per shard, and joins the parts' results into its reply.
+
+use super::{
+    Action, ActionResult, RangeCheck, Reply, Request, TxnError,
+    coordinator::{Outcome, Parts},
+};
+use crate::metadata::{ClusterMap, ShardRow};
+use bytes::{Buf as _, BufMut as _, Bytes};
+use kvorum_api::{
+    KeyspaceId, Mode, PlacementRange, Refused, SessionToken, ShardId, Sharding, Stamp, Version,
+    limits::{LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX, TXN_SHARDS_MAX},
+    token::ShardPosition,
+};
+use kvorum_storage::{
+    Condition, Operation,
+    command::Previous,
+    cp_shard::Row,
+    txn::{Cause, FEATURE_VERSION_MIN, Failure, Key, Part, Span, Step, Table, fingerprint},
+};
+use std::collections::{BTreeMap, btree_map::Entry};
+
+/// Bytes of one shard's share of a range fingerprint: its id and the fingerprint of its rows.
+const FINGERPRINT_BYTES: usize = 8 + 16;
+
+/// The shards of one CP keyspace, in placement order.
+pub(super) struct Shards<'a> {
+    sharding: Sharding,
+    rows: Vec<&'a ShardRow>,
+}
+
+impl<'a> Shards<'a> {
+    /// # Errors
+    /// The keyspace cannot take part in a transaction.
+    pub(super) fn of(map: &'a ClusterMap, keyspace: KeyspaceId) -> Result<Self, Refused> {
+        let refuse = |problem: String| Err(Refused::Malformed { field: "keyspace", problem });
+        let rows = map.shards_of(keyspace);
+        let Some(row) = map.keyspaces.get(&keyspace).filter(|_| !rows.is_empty()) else {
+            return refuse(format!("keyspace number {keyspace} was dropped"));
+        };
+        if row.mode == Mode::Ap {
+            return refuse(format!("{} is an AP keyspace: transactions and leases need one with --mode cp", row.name));
+        }
+        check_supported(map)?;
+        Ok(Shards { sharding: row.sharding, rows })
+    }
+
+    /// The shard of a placement key.
+    pub(super) fn holding(&self, key: &Bytes) -> ShardId {
+        self.rows[self.rows.partition_point(|row| row.range.start <= *key).saturating_sub(1)].shard
+    }
+
+    /// The shard with the lease table.
+    pub(super) fn lease_home(&self) -> ShardId {
+        self.rows[0].shard
+    }
+
+    fn place(&self, key: &Bytes) -> (ShardId, Key) {
+        let key = self.sharding.placement_key(key);
+        (self.holding(&key), Key(Table::Data, key))
+    }
+
+    fn spanned(&self, range: &PlacementRange) -> impl Iterator<Item = (ShardId, Span)> {
+        let overlaps = |row: &&&ShardRow| {
+            let shared = row.range.intersection(range);
+            self.sharding == Sharding::Hash || shared.contains(&shared.start) || row.range.contains(&range.start)
+        };
+        let span = || Span { table: Table::Data, sharding: self.sharding, bounds: range.clone() };
+        self.rows.iter().filter(overlaps).map(move |row| (row.shard, span()))
+    }
+
+    fn steps(&self, action: &Action) -> Result<Vec<(ShardId, Step)>, Refused> {
+        let single = |key: &Bytes, step: &dyn Fn(Key) -> Step| {
+            let (shard, key) = self.place(key);
+            vec![(shard, step(key))]
+        };
+        Ok(match action {
+            Action::Get(key) => single(key, &Step::Get),
+            Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
+            Action::Write(operation, lease) => {
+                let (shard, Key(table, placed)) = self.place(operation.key());
+                let mut operation = operation.clone();
+                let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
+                    &mut operation;
+                *key = placed.clone();
+                let attach = lease.iter().flat_map(|lease| {
+                    [
+                        Step::Check(lease.live_row(), Condition::Present),
+                        put(lease.attachment_row(&placed), Bytes::new()),
+                    ]
+                });
+                attach.map(|step| (self.lease_home(), step)).chain([(shard, Step::Write(table, operation))]).collect()
+            }
+            Action::Scan(range, limit) => {
+                self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()
+            }
+            Action::CheckRange(RangeCheck { range, fingerprint }) => {
+                let entry = |mut bytes: &[u8]| (ShardId(bytes.get_u64()), bytes.get_u128());
+                let mut seen: BTreeMap<_, _> = fingerprint.chunks_exact(FINGERPRINT_BYTES).map(entry).collect();
+                let check = |(shard, span)| (shard, Step::CheckSpan(span, seen.remove(&shard).unwrap_or(0)));
+                let steps = self.spanned(range).map(check).collect();
+                if !seen.is_empty() || !fingerprint.len().is_multiple_of(FINGERPRINT_BYTES) {
+                    let problem = "is not of this keyspace and range: pass a scan's range check unchanged".to_owned();
+                    return Err(Refused::Malformed { field: "range_check", problem });
+                }
+                steps
+            }
+        })
+    }
+
+    /// Orders the rows from all shards, cuts them at the limit, and describes what they cover.
+    fn join_scan(&self, mut rows: Vec<Row>, range: &PlacementRange, limit: usize, result: &mut ActionResult) {
+        rows.sort_by_cached_key(|row| self.sharding.key(&row.key));
+        let mut range = range.clone();
+        if let Some(last) = limit.checked_sub(1).and_then(|at| rows.get(at)) {
+            range.end = Some([&self.sharding.key(&last.key)[..], &[0]].concat().into());
+            rows.truncate(limit);
+        }
+        let mut by_shard: BTreeMap<ShardId, Vec<&Row>> = BTreeMap::new();
+        rows.iter().for_each(|row| by_shard.entry(self.holding(&row.key)).or_default().push(row));
+        let mut bytes = Vec::with_capacity(by_shard.len() * FINGERPRINT_BYTES);
+        for (shard, rows) in by_shard {
+            bytes.put_u64(shard.0);
+            bytes.put_u128(fingerprint(rows));
+        }
+        result.range_check = Some(RangeCheck { range, fingerprint: bytes.into() });
+        result.rows = rows.into_iter().map(|row| (self.sharding.key(&row.key), row.entry)).collect();
+    }
+}
+
+pub(super) fn check_supported(map: &ClusterMap) -> Result<(), Refused> {
+    if map.feature_version.0 >= FEATURE_VERSION_MIN {
+        return Ok(());
+    }
+    let problem = format!(
+        "transactions and leases need feature version {FEATURE_VERSION_MIN}: upgrade every node, then run `kvctl \
+         cluster upgrade finalize`"
+    );
+    Err(Refused::Malformed { field: "cluster", problem })
+}
+
+/// An unconditional put without an expiry.
+pub(super) fn put(Key(table, key): Key, value: Bytes) -> Step {
+    Step::Write(
+        table,
+        Operation::Put { key, value, ttl_ms: None, condition: Condition::Always, return_previous: false },
+    )
+}
+
+/// The keyspaces of a transaction.
+pub(super) struct Layout<'a>(BTreeMap<KeyspaceId, Shards<'a>>);
+
+pub(super) struct Plan<'a> {
+    pub(super) parts: Parts,
+    pub(super) layout: Layout<'a>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
+        check_shape(request)?;
+        let (mut parts, mut keyspaces) = (Parts::new(), BTreeMap::new());
+        let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
+        for (at, (keyspace, action)) in (0..).zip(&request.actions) {
+            let shards = match keyspaces.entry(*keyspace) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(Shards::of(map, *keyspace)?),
+            };
+            for (shard, step) in shards.steps(action)? {
+                let new = || Part { principal: request.principal.clone(), reservation, steps: Vec::new() };
+                parts.entry(shard).or_insert_with(new).steps.push((at, step));
+            }
+            if parts.len() > TXN_SHARDS_MAX {
+                return Err(over_limit("shards", parts.len(), "txn_shards_max", TXN_SHARDS_MAX, "use narrower ranges"));
+            }
+        }
+        Ok(Plan { parts, layout: Layout(keyspaces) })
+    }
+}
+
+fn check_shape(request: &Request) -> Result<(), Refused> {
+    let has = |wanted: fn(&Action) -> bool| request.actions.iter().any(|(_, action)| wanted(action));
+    let writes = has(|action| matches!(action, Action::Write(..)));
+    let (field, problem) = match request.id {
+        _ if request.actions.is_empty() => ("operations", "is empty: a transaction has at least one"),
+        Some(_) if !writes => ("request_id", "a read-only transaction is safe to repeat without one: leave it out"),
+        _ if writes && has(|action| matches!(action, Action::Scan(..))) => {
+            ("operations", "a transaction that writes cannot scan: scan in a read-only one, and pass its range check")
+        }
+        _ => return Ok(()),
+    };
+    Err(Refused::Malformed { field, problem: problem.to_owned() })
+}
+
+fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
+    Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
+}
+
+/// The error for a failure that is not the outcome of a condition or an increment.
+pub(super) fn check_failure(failure: &Failure) -> Result<(), TxnError> {
+    let exceeded = |field, limit, max: usize, fix| Err(over_limit(field, max + 1, limit, max, fix).into());
+    match failure.cause {
+        Cause::Condition | Cause::NotANumber | Cause::Overflow => Ok(()),
+        Cause::NoLease => Err(TxnError::NoLease),
+        Cause::TooManyBytes => exceeded("what was read so far", "txn_bytes_max", TXN_BYTES_MAX, "read fewer values"),
+        Cause::TooManyRows => exceeded(
+            "the count of rows read in one shard so far",
+            "txn_range_rows_max",
+            TXN_RANGE_ROWS_MAX,
+            "use a narrower range; in a hash-sharded keyspace every row counts",
+        ),
+        Cause::TooManyLeases => exceeded("leases", "leases_max", LEASES_MAX, "revoke some, or share one among keys"),
+    }
+}
+
+impl Layout<'_> {
+    pub(super) fn reply(
+        &self,
+        actions: &[(KeyspaceId, Action)],
+        Outcome { finished, positions }: Outcome,
+        stamp: Stamp,
+    ) -> Result<Reply, TxnError> {
+        let session = |(keyspace, shards): (&KeyspaceId, &Shards<'_>)| {
+            let seen = |row: &&ShardRow| {
+                Some((row.shard, ShardPosition { incarnation: row.incarnation, position: *positions.get(&row.shard)? }))
+            };
+            SessionToken {
+                stamp,
+                shards: shards.rows.iter().filter_map(seen).collect(),
+                ..SessionToken::new(*keyspace)
+            }
+        };
+        let results = match finished.verdict {
+            Err(failure) => check_failure(&failure).map(|()| Err(failure))?,
+            Ok(steps) => {
+                let none =
+                    ActionResult { found: Previous::NotRequested, number: None, rows: vec![], range_check: None };
+                let (mut results, mut rows) = (vec![none; actions.len()], BTreeMap::<usize, Vec<Row>>::new());
+                for step in steps {
+                    // A request id that is reused for other operations returns the results of the first ones.
+                    let Some(result) = results.get_mut(step.at as usize) else { continue };
+                    (result.found, result.number) = (with_version(step.found, finished.version), step.number);
+                    rows.entry(step.at as usize).or_default().extend(step.rows);
+                }
+                for (at, (keyspace, action)) in actions.iter().enumerate() {
+                    if let Action::Scan(range, limit) = action {
+                        let rows = rows.remove(&at).unwrap_or_default();
+                        self.0[keyspace].join_scan(rows, range, *limit as usize, &mut results[at]);
+                    }
+                }
+                Ok(results)
+            }
+        };
+        let sessions = self.0.iter().map(session).collect();
+        Ok(Reply { id: finished.id, version: finished.version, repeated: finished.repeated, results, sessions })
+    }
+}
+
+/// Gives an entry that the transaction itself wrote its commit version.
+fn with_version(mut found: Previous, commit: Option<Version>) -> Previous {
+    if let Previous::Found(kvorum_storage::Entry { version, .. }) | Previous::VersionOnly(version) = &mut found
+        && *version == Version::default()
+    {
+        *version = commit.unwrap_or_default();
+    }
+    found
+}

@@ -1,0 +1,59 @@
+//! The resolver: each leader finishes the transactions in its shard whose coordinator or client has gone silent.
+//!
+//! **Invariant.** A timeout only starts the question; the primary's log answers it.
+
+use super::{
+    coordinator::{BACKGROUND_TIMEOUT, Coordinator},
+    participant::Timer,
+};
+use kvorum_api::ShardId;
+use kvorum_storage::{
+    CpShard,
+    txn::{Pending, PendingState, TxnCommand},
+};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A transaction or reservation that was not renewed for this long is taken for abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(2);
+
+/// The longest that a reservation lasts under one leader.
+const RESERVATION_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Starts resolving what is overdue in these shards, and drops the commit records that this node is done with.
+pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
+    let now = Instant::now();
+    let mut timers = coordinator.router.participant.timers.lock();
+    let mut current = BTreeMap::new();
+    for store in led {
+        let shard = store.spec().shard;
+        for pending in store.pending_transactions() {
+            let (key, is_reservation) = ((shard, pending.id), pending.state == PendingState::Reserved);
+            let mut timer = timers.remove(&key).unwrap_or(Timer { first_seen: now, renewed: now, is_reservation });
+            let is_too_old = is_reservation && now - timer.first_seen > RESERVATION_AGE_MAX;
+            if is_too_old || now.saturating_duration_since(timer.renewed) >= ABANDONED_AFTER {
+                timer.renewed = now;
+                resolve(coordinator, shard, pending);
+            }
+            current.insert(key, timer);
+        }
+    }
+    *timers = current;
+    drop(timers);
+    for (primary, ids) in std::mem::take(&mut *coordinator.forgettable.lock()) {
+        coordinator.spawn_broadcast(vec![primary], TxnCommand::Forget { ids });
+    }
+    coordinator.router.forget_dropped_shards();
+}
+
+fn resolve(coordinator: &Arc<Coordinator>, shard: ShardId, Pending { id, state, .. }: Pending) {
+    tracing::debug!(%shard, transaction = %id, ?state, "resolving an abandoned transaction");
+    let me = coordinator.clone();
+    match state {
+        PendingState::Reserved => coordinator.spawn_broadcast(vec![shard], TxnCommand::Release { id }),
+        PendingState::Prepared { primary } => coordinator.spawn(async move { me.settle(id, primary, &[shard]).await }),
+        PendingState::Committed { version, participants } => coordinator.spawn(async move {
+            drop(me.complete(id, version, (shard, &participants), Instant::now() + BACKGROUND_TIMEOUT).await);
+        }),
+    }
+}

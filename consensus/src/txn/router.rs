@@ -1,0 +1,160 @@
+//! Finds a shard's leader and delivers a transaction call to it, on this node or over the peer connections.
+//!
+//! **Invariant.** A command that takes locks is sent again only if the last try certainly had no effect.
+
+use super::{
+    participant::Participant,
+    wire::{self, Answer, Call, ShardError},
+};
+use crate::{
+    context::NodeContext,
+    metadata::{ClusterMap, MetadataService, ShardRow},
+    net::{
+        peers::{MessageKind, Outgoing},
+        transport::Lane,
+    },
+};
+use kvorum_api::{NodeId, ReplicaId, ShardId, limits::transfer_time};
+use kvorum_storage::{
+    journal::NODE_GROUP,
+    txn::{Step, TxnCommand},
+};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
+
+/// How long a leader may take for one call, besides its wait for locks and the transfer of large values.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for a leader's answer to arrive, so that a call that times out there reports its exact effect.
+const ANSWER_MARGIN: Duration = Duration::from_millis(100);
+
+const PAUSE_STEP: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Larger calls travel with snapshots, so that one that waits for a lock cannot hold up Raft's messages.
+const DATA_LANE_BYTES_MAX: usize = 16 << 10;
+
+/// The result of a call with all its tries.
+pub(super) struct Delivery {
+    pub(super) result: Result<Answer, ShardError>,
+    /// Whether some try may have been applied, or may still be.
+    pub(super) has_unknown_try: bool,
+}
+
+pub(super) struct Router {
+    pub(super) context: Arc<NodeContext>,
+    pub(super) participant: Participant,
+    metadata: Arc<MetadataService>,
+    /// Where a shard last answered.
+    leaders: Mutex<BTreeMap<ShardId, NodeId>>,
+}
+
+impl Router {
+    pub(super) fn new(context: Arc<NodeContext>, metadata: Arc<MetadataService>, participant: Participant) -> Self {
+        Router { context, participant, metadata, leaders: Mutex::default() }
+    }
+
+    pub(super) fn map(&self) -> Arc<ClusterMap> {
+        self.metadata.map()
+    }
+
+    /// Calls the shard's leader, until `deadline`.
+    pub(super) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
+        let takes_locks = matches!(call, Call::Propose(command, _)
+            if matches!(**command, TxnCommand::Prepare { .. } | TxnCommand::Reserve { .. }));
+        let (mut hint, mut has_unknown_try) = (None, false);
+        for tries in 0.. {
+            let map = self.map();
+            let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
+                Some(node) => self.try_node(node, shard, call, deadline).await,
+                None if shard < map.counters.next_shard && !map.shards.contains_key(&shard) => Err(ShardError::Dropped),
+                None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
+            };
+            has_unknown_try |= matches!(result, Err(ShardError::Unknown(_)));
+            let is_final = match &result {
+                Err(ShardError::NotLeader(leader)) => {
+                    hint = leader.map(NodeId);
+                    false
+                }
+                Err(ShardError::Unavailable(_)) => false,
+                Err(ShardError::Unknown(_)) => takes_locks,
+                Ok(_) | Err(ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped) => true,
+            };
+            let pause = PAUSE_MAX.min(PAUSE_STEP * tries);
+            if is_final || Instant::now() + pause >= deadline {
+                return Delivery { result, has_unknown_try };
+            }
+            sleep(pause).await;
+        }
+        unreachable!("the deadline ends the loop")
+    }
+
+    /// The best guess at the leader; after that has failed, each live replica in turn.
+    fn choose_node(&self, row: &ShardRow, hint: Option<NodeId>, tries: u32) -> Option<NodeId> {
+        let is_reachable = |node: &NodeId| !self.context.liveness.is_lost(*node);
+        let known = || {
+            let replica = self.participant.replica(row.shard);
+            let local = replica.and_then(|replica| replica.node_of(replica.group()?.core.known_leader().1?));
+            local.or_else(|| self.leaders.lock().get(&row.shard).copied()).or(Some(row.preferred_leader))
+        };
+        let guess = hint.or_else(|| if tries.is_multiple_of(2) { known() } else { None });
+        guess.filter(|node| is_reachable(node) && row.replicas.iter().any(|it| it.node == *node)).or_else(|| {
+            let nodes: Vec<NodeId> = row.replicas.iter().map(|it| it.node).filter(is_reachable).collect();
+            nodes.get((tries as usize / 2).checked_rem(nodes.len())?).copied()
+        })
+    }
+
+    async fn try_node(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<Answer, ShardError> {
+        let (wait, bytes) = match call {
+            Call::Propose(command, wait_ms) => {
+                let steps = command.part().iter().flat_map(|part| &part.steps).map(|(_, step)| value_bytes(step)).sum();
+                (Duration::from_millis(*wait_ms), steps)
+            }
+            Call::Read(_) => (CALL_TIMEOUT, 0),
+            Call::Renew(..) | Call::List => (Duration::ZERO, 0),
+        };
+        let timeout =
+            deadline.saturating_duration_since(Instant::now()).min(wait + CALL_TIMEOUT + transfer_time(bytes));
+        if node == self.context.me() {
+            return self.participant.serve(shard, call, timeout).await;
+        }
+        if let Some(why) = self.context.peers.send_block_reason(MessageKind::Transaction) {
+            return Err(ShardError::Unavailable(why));
+        }
+        let payload = wire::encode_call(shard, timeout, call);
+        let answer = self.context.peers.call(Outgoing {
+            to: node,
+            lane: if payload.len() <= DATA_LANE_BYTES_MAX { Lane::Data } else { Lane::Bulk },
+            group: NODE_GROUP,
+            from_replica: ReplicaId(0),
+            to_replica: ReplicaId(0),
+            kind: MessageKind::Transaction,
+            payload,
+            timeout: timeout + ANSWER_MARGIN,
+        });
+        let unknown = |why: String| ShardError::Unknown(format!("node {node}: {why}"));
+        let answer = answer.await.map_err(|error| unknown(error.to_string()))?;
+        let answer = wire::decode_answer(answer).map_err(|error| unknown(error.to_string()))??;
+        self.leaders.lock().insert(shard, node);
+        Ok(answer)
+    }
+
+    /// Drops the leaders of shards that no longer exist.
+    pub(super) fn forget_dropped_shards(&self) {
+        let (map, mut leaders) = (self.map(), self.leaders.lock());
+        if leaders.len() > map.shards.len() {
+            leaders.retain(|shard, _| map.shards.contains_key(shard));
+        }
+    }
+}
+
+fn value_bytes(step: &Step) -> usize {
+    if let Step::Write(_, kvorum_storage::Operation::Put { value, .. }) = step { value.len() } else { 0 }
+}

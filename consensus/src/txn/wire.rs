@@ -1,0 +1,164 @@
+//! The calls of a coordinator to a shard's leader, and reservation tokens, with their encoding.
+//!
+//! ```text
+//!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait ms   2 read: part   3 renew: id, flag   4 list │
+//!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending │          │ 1 │ 1 │ error │
+//! ```
+
+use super::{Reservation, TxnError};
+use bytes::Bytes;
+use kvorum_api::{Effect, LogPosition, Refused, ShardId, WriteError, limits::TXN_SHARDS_MAX};
+use kvorum_storage::{
+    StorageError,
+    codec::{Reader, Writer, field::Field},
+    record, tagged,
+    txn::{Part, Pending, TxnCommand, TxnId, TxnOutcome},
+};
+use std::{sync::Arc, time::Duration};
+
+const FORMAT: u8 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    /// Logs a command, after waiting at most so many milliseconds for its keys.
+    Propose(Arc<TxnCommand>, u64),
+    /// Evaluates a read-only part without a log entry.
+    Read(Arc<Part>),
+    /// Shows that a transaction is not abandoned. The flag limits it to a reservation.
+    Renew(TxnId, bool),
+    List,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    Outcome(TxnOutcome, LogPosition),
+    /// Each with its age in milliseconds.
+    Pending(Vec<(Pending, u64)>),
+}
+
+/// Why a shard has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ShardError {
+    /// With the leader's node, if it is known.
+    NotLeader(Option<u64>),
+    /// Nothing was proposed.
+    Unavailable(String),
+    /// The command may have been applied, or may still be.
+    Unknown(String),
+    DiskFull(String),
+    RequestIdExpired(String),
+    /// Its keyspace no longer exists.
+    Dropped,
+}
+
+type Response = Result<Answer, ShardError>;
+
+record!(Reservation { id, shards });
+tagged!(Call {
+    1 => Propose { 0: command, 1: wait_ms },
+    2 => Read { 0: part },
+    3 => Renew { 0: id, 1: is_reservation },
+    4 => List {},
+});
+tagged!(Answer { 1 => Outcome { 0: outcome, 1: position }, 2 => Pending { 0: parts } });
+tagged!(ShardError {
+    1 => NotLeader { 0: node },
+    2 => Unavailable { 0: why },
+    3 => Unknown { 0: why },
+    4 => DiskFull { 0: why },
+    5 => RequestIdExpired { 0: why },
+    6 => Dropped {},
+});
+
+impl From<WriteError> for ShardError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::NotLeader { leader, .. } => ShardError::NotLeader(leader.map(|hint| hint.node.0)),
+            WriteError::DiskFull { why } => ShardError::DiskFull(why),
+            WriteError::RequestIdExpired { why } => ShardError::RequestIdExpired(why),
+            error if error.effect() == Effect::None => ShardError::Unavailable(error.to_string()),
+            error => ShardError::Unknown(error.to_string()),
+        }
+    }
+}
+
+impl ShardError {
+    /// The error of a transaction that has not sent a commit with an unknown outcome.
+    pub(super) fn into_txn_error(self, shard: ShardId) -> TxnError {
+        let why = match self {
+            ShardError::NotLeader(_) => "it has no leader".to_owned(),
+            ShardError::Unavailable(why) | ShardError::Unknown(why) => why,
+            ShardError::DiskFull(why) => return WriteError::DiskFull { why }.into(),
+            ShardError::RequestIdExpired(why) => return WriteError::RequestIdExpired { why }.into(),
+            ShardError::Dropped => {
+                let problem = format!("the keyspace of shard {shard} was dropped during the transaction");
+                return Refused::Malformed { field: "keyspace", problem }.into();
+            }
+        };
+        TxnError::Unavailable { why: format!("shard {shard} did not answer in time: {why}"), effect: Effect::None }
+    }
+}
+
+fn decode<T: Field>(what: &'static str, bytes: Bytes) -> Result<T, StorageError> {
+    let mut reader = Reader::open(what, bytes, FORMAT)?;
+    let value = T::get(&mut reader)?;
+    reader.end()?;
+    Ok(value)
+}
+
+fn encode(value: &impl Field) -> Bytes {
+    let mut writer = Writer::new(FORMAT, 256);
+    value.put(&mut writer);
+    writer.finish()
+}
+
+pub(super) fn encode_call(shard: ShardId, timeout: Duration, call: &Call) -> Bytes {
+    encode(&((shard, timeout.as_millis() as u32), call.clone()))
+}
+
+pub(super) fn decode_call(bytes: Bytes) -> Result<(ShardId, Duration, Call), StorageError> {
+    let ((shard, timeout_ms), call): ((_, u32), _) = decode("transaction call", bytes)?;
+    Ok((shard, Duration::from_millis(timeout_ms.into()), call))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the answer is not needed afterwards")]
+pub(super) fn encode_answer(response: Response) -> Bytes {
+    encode(&response)
+}
+
+pub(super) fn decode_answer(bytes: Bytes) -> Result<Response, StorageError> {
+    decode("transaction answer", bytes)
+}
+
+impl Reservation {
+    /// The token that a client holds.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        encode(self)
+    }
+
+    /// The reverse of [`Reservation::encode`].
+    ///
+    /// # Errors
+    /// It is not such a token.
+    pub fn decode(token: Bytes) -> Result<Self, Refused> {
+        let reservation = decode::<Self>("reservation", token).ok().filter(|it| it.shards.len() <= TXN_SHARDS_MAX);
+        let problem = "is not a reservation: pass the token from the reply to Reserve unchanged".to_owned();
+        reservation.ok_or(Refused::Malformed { field: "reservation", problem })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_golden_bytes() {
+        let call = encode_call(ShardId(2), Duration::from_millis(3), &Call::List);
+        assert_eq!(call, [1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 4][..]);
+        assert_eq!(decode_call(call).unwrap(), (ShardId(2), Duration::from_millis(3), Call::List));
+        let error = Err(ShardError::Unknown("x".to_owned()));
+        assert_eq!(encode_answer(error.clone()), [1, 1, 3, 0, 0, 0, 1, b'x'][..]);
+        assert_eq!(decode_answer(encode_answer(error.clone())).unwrap(), error);
+    }
+}

@@ -1,0 +1,233 @@
+//! The frontend's part of transactions and leases: authorization, admission and validation.
+//!
+//! **Invariant.** Every operation is authorized before any keyspace is looked up, and all are validated before any runs.
+
+use super::{
+    Frontend,
+    admission::Permit,
+    convert::{
+        from_proto, malformed,
+        txn::{self as convert, Requested},
+        validate,
+    },
+};
+use crate::{
+    access::{Need, Session, Share},
+    grpc::error::{self, txn_failure},
+};
+use kvorum_api::{
+    KeyspaceId, Mode, Refused, Stamp,
+    frame::Failure,
+    proto::{self, Action as Right},
+};
+use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
+use std::{slice, time::Duration};
+
+/// One admitted call about transactions or leases. Its methods fail with the failure to send.
+pub struct TxnCall<'a> {
+    frontend: &'a Frontend,
+    session: &'a Session<'a>,
+    timeout: Duration,
+    _admitted: (Option<Share>, Permit),
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "made for map_err")]
+fn refused(error: Refused) -> Failure {
+    error::refusal(&error)
+}
+
+#[expect(clippy::missing_errors_doc, reason = "stated once, on the type")]
+impl<'a> TxnCall<'a> {
+    pub fn admit(
+        frontend: &'a Frontend,
+        session: &'a Session<'a>,
+        bytes: usize,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        frontend.observe(Stamp::default()).map_err(refused)?;
+        let admitted = (session.admit_request(bytes)?, frontend.admit(bytes).map_err(refused)?);
+        Ok(TxnCall { frontend, session, timeout, _admitted: admitted })
+    }
+
+    pub async fn transact(&self, request: proto::TransactRequest) -> Result<proto::TransactReply, Failure> {
+        convert::check_count(request.operations.len()).map_err(refused)?;
+        let requested = request.operations.into_iter().map(convert::requested);
+        let requested: Vec<_> = requested.collect::<Result<_, _>>().map_err(refused)?;
+        let mut reveals_value = false;
+        for (keyspace, operation) in &requested {
+            reveals_value |= self.authorize(keyspace, operation)?;
+        }
+        let id = request.request_id.map(|id| validate::request_id(from_proto::request_id(&id)?));
+        let mut id = id.transpose().map_err(refused)?;
+        id.iter_mut().for_each(|id| id.client = self.session.bind_client_of(id.client, reveals_value));
+        let stamp = Stamp(request.stamp).max(id.map(|id| id.first_sent).unwrap_or_default());
+        self.frontend.observe(stamp).map_err(refused)?;
+        let reservation = request.reservation.map(|it| Reservation::decode(it.token)).transpose().map_err(refused)?;
+        let actions = self.actions(requested).await?;
+        let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
+        let request = Request { id, principal: self.session.author(), reservation, actions };
+        let mut reply = self.frontend.node.transactions().transact(request, self.timeout).await.map_err(txn_failure)?;
+        let map = self.frontend.node.map();
+        let tokens = std::mem::take(&mut reply.sessions).into_iter();
+        let tokens =
+            tokens.filter_map(|token| Some((map.keyspaces.get(&token.keyspace)?.name.clone(), token.encode())));
+        let (session_tokens, stamp) = (tokens.collect(), self.frontend.node.stamp().0);
+        Ok(proto::TransactReply { session_tokens, stamp, ..convert::reply(&keys, reply) })
+    }
+
+    /// A reservation keeps writers away, so it needs the right to write.
+    pub async fn reserve(&self, request: proto::ReserveRequest) -> Result<proto::Reservation, Failure> {
+        convert::check_count(request.keys.len()).map_err(refused)?;
+        let requested = request.keys.into_iter().map(convert::reserved).collect::<Result<Vec<_>, _>>();
+        let requested = requested.map_err(refused)?;
+        for (keyspace, keys) in &requested {
+            self.session.check(Need { action: Right::Write, ..need_to_read(keyspace, keys) })?;
+        }
+        let reservation = self
+            .frontend
+            .node
+            .transactions()
+            .reserve(self.actions(requested).await?, self.timeout)
+            .await
+            .map_err(txn_failure)?;
+        Ok(proto::Reservation { token: reservation.encode() })
+    }
+
+    /// Renews or releases a reservation. A forged token can only make another transaction retry.
+    pub async fn keep(&self, reservation: proto::Reservation, is_renewal: bool) -> Result<(), Failure> {
+        let reservation = Reservation::decode(reservation.token).map_err(refused)?;
+        let map = self.frontend.node.map();
+        for shard in reservation.shards() {
+            let keyspace = map.shards.get(shard).and_then(|row| map.keyspaces.get(&row.keyspace));
+            if !keyspace.is_some_and(|row| self.session.writes_in(&row.name)) {
+                return Err(self.session.forbid("does not hold this reservation").into());
+            }
+        }
+        match is_renewal {
+            true => self.frontend.node.transactions().renew(&reservation).await,
+            false => self.frontend.node.transactions().release(reservation),
+        }
+        Ok(())
+    }
+
+    pub async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Failure> {
+        self.session.check(Need::keyspace(Right::Admin, keyspace))?;
+        let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?) };
+        let map = self.frontend.node.map();
+        let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
+        let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
+        let mut reply = proto::ListTransactionsReply::default();
+        for (shard, parts) in
+            self.frontend.node.transactions().pending(shards, self.timeout).await.map_err(txn_failure)?
+        {
+            let keyspace = map.keyspaces.get(&map.shards[&shard].keyspace).map_or("", |row| &row.name);
+            for part in
+                parts.inspect_err(|why| reply.unreachable.push(format!("{keyspace}: {why}"))).unwrap_or_default()
+            {
+                let (state, primary) = match part.pending.state {
+                    PendingState::Reserved => ("reserved", 0),
+                    PendingState::Prepared { primary } => ("prepared", primary.0),
+                    PendingState::Committed { .. } => ("committed", shard.0),
+                };
+                reply.transactions.push(proto::PendingTransaction {
+                    id: part.pending.id.to_string(),
+                    keyspace: keyspace.to_owned(),
+                    shard: shard.0,
+                    state: state.to_owned(),
+                    coordinator: part.pending.id.0.actor.node.0,
+                    primary_shard: primary,
+                    locks: part.pending.locks,
+                    age_ms: part.age.as_millis() as u64,
+                });
+            }
+        }
+        Ok(reply)
+    }
+
+    pub async fn grant_lease(&self, request: proto::GrantLeaseRequest) -> Result<proto::Lease, Failure> {
+        let lease = Lease { ttl_ms: request.ttl_ms, owner: self.session.author(), scope: self.session.id_space() };
+        let keyspace = self.lease_keyspace(&request.keyspace).await?;
+        Ok(convert::lease(
+            self.frontend.node.transactions().leases(keyspace, self.timeout).grant(lease).await.map_err(txn_failure)?,
+        ))
+    }
+
+    /// Keeps a lease alive, or revokes it. The lease of another user is not found.
+    pub async fn keep_lease(&self, request: proto::LeaseRequest, is_renewal: bool) -> Result<proto::Lease, Failure> {
+        let leases =
+            self.frontend.node.transactions().leases(self.lease_keyspace(&request.keyspace).await?, self.timeout);
+        let found = Some(leases.get(LeaseId(request.id)).await.map_err(txn_failure)?)
+            .filter(|lease| self.owns(&request.keyspace, lease));
+        let mut lease = found.ok_or_else(|| txn_failure(TxnError::NoLease))?;
+        match is_renewal {
+            true => lease.renewed = leases.keep_alive(lease.id).await.map_err(txn_failure)?,
+            false => leases.revoke(lease.id).await.map_err(txn_failure)?,
+        }
+        Ok(convert::lease(lease))
+    }
+
+    pub async fn list_leases(&self, keyspace: &str) -> Result<proto::ListLeasesReply, Failure> {
+        let leases = self.frontend.node.transactions().leases(self.lease_keyspace(keyspace).await?, self.timeout);
+        let leases = leases.list().await.map_err(txn_failure)?.into_iter().filter(|lease| self.owns(keyspace, lease));
+        Ok(proto::ListLeasesReply { leases: leases.map(convert::lease).collect() })
+    }
+
+    /// Revoking deletes keys, so a narrower token of the same user is not enough.
+    fn owns(&self, keyspace: &str, lease: &LeaseInfo) -> bool {
+        lease.lease.scope == self.session.id_space() || self.session.allows(Need::keyspace(Right::Admin, keyspace))
+    }
+
+    async fn lease_keyspace(&self, name: &str) -> Result<KeyspaceId, Failure> {
+        if !self.session.writes_in(name) {
+            self.session.check(Need::keyspace(Right::Write, name))?;
+        }
+        self.cp_keyspace(name).await
+    }
+
+    async fn cp_keyspace(&self, name: &str) -> Result<KeyspaceId, Failure> {
+        let table = self.frontend.table_for(name, 0, self.timeout).await.map_err(refused)?;
+        let row = &table.keyspace(name).map_err(refused)?.row;
+        check_cp(row.mode, name).map(|()| row.id)
+    }
+
+    /// Returns whether the operation's outcome reveals a value.
+    fn authorize(&self, keyspace: &str, operation: &Requested) -> Result<bool, Failure> {
+        let Requested::Write(write, _) = operation else {
+            return Ok(self.session.authorize(need_to_read(keyspace, operation)).map(|()| true)?);
+        };
+        self.session.authorize_write(keyspace, slice::from_ref(write))?;
+        Ok(crate::access::reveals_value(write))
+    }
+
+    async fn actions(&self, requested: Vec<(String, Requested)>) -> Result<Vec<(KeyspaceId, Action)>, Failure> {
+        let (mut table, mut bytes) = (self.frontend.router.table(), 0);
+        let mut actions = Vec::with_capacity(requested.len());
+        for (name, operation) in requested {
+            if table.keyspace(&name).is_err() {
+                table = self.frontend.table_for(&name, 0, self.timeout).await.map_err(refused)?;
+            }
+            let row = &table.keyspace(&name).map_err(refused)?.row;
+            check_cp(row.mode, &name)?;
+            if let Requested::Write(write, _) = &operation {
+                self.session.check_room(row, slice::from_ref(write))?;
+            }
+            actions.push((row.id, convert::action(operation, row, &mut bytes).map_err(refused)?));
+        }
+        Ok(actions)
+    }
+}
+
+fn check_cp(mode: Mode, name: &str) -> Result<(), Failure> {
+    let problem = || format!("{name} is an AP keyspace: transactions and leases need one with --mode cp");
+    if mode == Mode::Cp { Ok(()) } else { Err(refused(malformed("keyspace", problem()))) }
+}
+
+fn need_to_read<'a>(keyspace: &'a str, operation: &'a Requested) -> Need<'a> {
+    match operation {
+        Requested::Write(write, _) => Need::read(keyspace, write.key()),
+        Requested::Get(key) | Requested::Check(key, _) => Need::read(keyspace, key),
+        Requested::Scan(range, _) | Requested::CheckRange(range, _) => {
+            Need::read_range(keyspace, &range.start, &range.end)
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Binary encoding of transaction commands, their outcomes and their rows.
+//!
+//! ```text
+//!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
+//!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids    6 reserve │ id │ footprint    7 release │ id
+//!   part      principal │ reservation? │ count │ (number │ step) …
+//!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
+//!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
+//!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
+//!             3 locked    4 aborted    5 decided │ version?    6 done
+//!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
+//!
+//!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
+//!   decision row   │ 1 │ 0 │ for an abort,  │ 1 │ 1 │ version │ shards │ for a commit
+//! ```
+
+use super::{
+    Reader, Writer,
+    command::{condition, operation, put_condition, put_operation, put_request, request},
+    field::{Decoded, Field, with},
+    outcome::{previous, put_previous},
+};
+use crate::{
+    cp_shard::Row,
+    entry::Entry,
+    record, tagged,
+    txn::{
+        Cause, Commit, Failure, Finished, Footprint, Hold, Key, Part, Pending, PendingState, Span, Step, StepResult,
+        Table, TxnCommand, TxnId, TxnOutcome,
+        table::{CommitRecord, Intent, Prepared},
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{ShardId, Sharding};
+
+/// The format of the rows this build writes.
+const FORMAT: u8 = 1;
+
+with!(Entry, |writer, it| it.encode_into(writer), |reader| Entry::decode(reader.bytes()?));
+with!(crate::Operation, put_operation, operation);
+with!(crate::Condition, put_condition, condition);
+with!(crate::command::Previous, put_previous, previous);
+with!(Option<crate::RequestId>, |writer, it| put_request(writer, it.as_ref()), request);
+with!(kvorum_api::PlacementRange, |writer, it| writer.range(Some(it)), |reader| {
+    reader.range()?.ok_or_else(|| reader.format_error("a span without a range"))
+});
+with!(Footprint, |writer, it| (it.hold.put(writer), it.keys.put(writer), it.spans.put(writer)).2, |reader| {
+    let (hold, keys, spans): (_, Vec<(Key, bool)>, _) = (Field::get(reader)?, Field::get(reader)?, Field::get(reader)?);
+    match keys.is_sorted_by(|left, right| left.0 < right.0) {
+        true => Ok(Footprint { hold, keys, spans }),
+        false => Err(reader.format_error("locks out of order")),
+    }
+});
+
+record!(ShardId { 0 });
+record!(TxnId { 0 });
+record!(Key { 0, 1 });
+record!(Span { table, sharding, bounds });
+record!(Row { key, entry });
+record!(Part { principal, reservation, steps });
+record!(Commit { id, request, part, participants, after, others });
+record!(StepResult { at, found, number, rows });
+record!(Failure { at, cause, found });
+record!(Finished { id, version, repeated, verdict });
+record!(Intent { key, value, expires_ms, has_ttl });
+record!(Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
+record!(CommitRecord { version, participants });
+record!(Pending { id, state, locks });
+
+tagged!(Table { 0 => Data {}, 1 => Leases {} });
+tagged!(Sharding { 0 => Range {}, 1 => Hash {} });
+tagged!(Hold { 0 => Nothing {}, 1 => Locks {}, 2 => Reservation {} });
+tagged!(Cause {
+    1 => Condition {},
+    2 => NotANumber {},
+    3 => Overflow {},
+    4 => TooManyBytes {},
+    5 => TooManyRows {},
+    6 => TooManyLeases {},
+    7 => NoLease {},
+});
+tagged!(Step {
+    1 => Write { 0: table, 1: operation },
+    2 => Get { 0: key },
+    3 => Check { 0: key, 1: condition },
+    4 => Touch { 0: key },
+    5 => DeleteVersion { 0: key, 1: version },
+    6 => Scan { 0: span, 1: limit },
+    7 => CheckSpan { 0: span, 1: fingerprint },
+});
+tagged!(TxnCommand {
+    1 => Prepare { id: txn, primary: shard, part: steps },
+    2 => Commit { 0: commit },
+    3 => Resolve { id: txn, commit: version },
+    4 => Abort { id: txn },
+    5 => Forget { ids: txns },
+    6 => Reserve { id: txn, footprint: locks },
+    7 => Release { id: txn },
+});
+tagged!(TxnOutcome {
+    1 => Prepared { stamp: highest, verdict: results },
+    2 => Finished { 0: finished },
+    3 => Locked {},
+    4 => Aborted {},
+    5 => Decided { 0: version },
+    6 => Done {},
+});
+tagged!(PendingState {
+    1 => Reserved {},
+    2 => Prepared { primary: shard },
+    3 => Committed { version: commit, participants: shards },
+});
+
+/// Encodes a prepared row or a decision row.
+pub(crate) fn encode_row(row: &impl Field) -> Bytes {
+    let mut writer = Writer::new(FORMAT, 256);
+    row.put(&mut writer);
+    writer.finish()
+}
+
+fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> Decoded<T> {
+    let mut reader = Reader::open(what, bytes, FORMAT)?;
+    let row = T::get(&mut reader)?;
+    reader.end()?;
+    Ok(row)
+}
+
+pub(crate) fn decode_prepared(bytes: Bytes) -> Decoded<Prepared> {
+    decode_row("prepared transaction", bytes)
+}
+
+/// `None` is an abort record.
+pub(crate) fn decode_decision(bytes: Bytes) -> Decoded<Option<CommitRecord>> {
+    decode_row("transaction decision", bytes)
+}
+
+/// The size of an encoded command.
+pub(super) fn command_bytes(command: &TxnCommand) -> usize {
+    let mut writer = Writer::with_capacity(512);
+    command.put(&mut writer);
+    writer.as_slice().len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Condition, Operation, command::Previous, mutate::raw_and_mutated};
+    use kvorum_api::{PlacementRange, Stamp, Version};
+
+    const ID: TxnId = TxnId(Version {
+        stamp: Stamp(7),
+        actor: kvorum_api::Actor { node: kvorum_api::NodeId(1), start: kvorum_api::StartCount(2) },
+    });
+
+    fn commands() -> Vec<TxnCommand> {
+        let (key, span) = (Key(Table::Data, "k".into()), Span::of(Table::Leases, PlacementRange::all()));
+        let steps = [
+            Step::Write(Table::Data, Operation::Increment { key: "n".into(), delta: -1, return_previous: true }),
+            Step::Get(key.clone()),
+            Step::Check(key.clone(), Condition::Absent),
+            Step::Touch(key.clone()),
+            Step::DeleteVersion(key, ID.0),
+            Step::Scan(span.clone(), 3),
+            Step::CheckSpan(span, 4),
+        ];
+        let part = Part { principal: Some("u".into()), reservation: Some(ID), steps: (0..).zip(steps).collect() };
+        let others = Ok(vec![StepResult { at: 9, found: Previous::Absent, number: Some(1), rows: Vec::new() }]);
+        let participants = vec![ShardId(5)];
+        vec![
+            TxnCommand::Reserve { id: ID, footprint: Footprint::of_steps(&part.steps, Hold::Reservation) },
+            TxnCommand::Prepare { id: ID, primary: ShardId(6), part: part.clone() },
+            TxnCommand::Commit(Commit { id: ID, request: None, part, participants, after: Stamp(8), others }),
+            TxnCommand::Resolve { id: ID, commit: Some(ID.0) },
+            TxnCommand::Abort { id: ID },
+            TxnCommand::Forget { ids: vec![ID] },
+            TxnCommand::Release { id: ID },
+        ]
+    }
+
+    #[test]
+    fn fuzz_commands_are_rejected_or_round_trip() {
+        let valid = encode_row(&commands());
+        assert_eq!(decode_row::<Vec<TxnCommand>>("", valid.clone()).unwrap(), commands());
+        bolero::check!().with_iterations(2_000).with_max_len(80).for_each(|input: &[u8]| {
+            for bytes in raw_and_mutated(&valid, input) {
+                if let Ok(commands) = decode_row::<Vec<TxnCommand>>("", bytes.clone()) {
+                    assert_eq!(encode_row(&commands), bytes);
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn format_1_golden_bytes() {
+        let hex = |bytes: Bytes| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        let version = "000000000000000700000000000000010000000000000002";
+        let record = Some(CommitRecord { version: ID.0, participants: vec![ShardId(5)] });
+        assert_eq!(hex(encode_row(&record)), format!("0101{version}000000010000000000000005"));
+        let key = Key(Table::Data, "k".into());
+        let prepared = Prepared {
+            primary: Some(ShardId(6)),
+            principal: None,
+            time_ms: 3,
+            expires_ms: None,
+            footprint: Footprint::new(Hold::Locks, vec![(key.clone(), true)], Vec::new()),
+            intents: vec![Intent { key, value: Some("v".into()), expires_ms: Some(4), has_ttl: true }],
+        };
+        let fixture = "01 010000000000000006 00000000 0000000000000003 00 01 00000001 00000000016b01 00000000 \
+                       00000001 00000000016b 010000000176 010000000000000004 01";
+        assert_eq!(hex(encode_row(&prepared)), fixture.replace(' ', ""));
+        let failure = Failure { at: 1, cause: Cause::Overflow, found: Previous::Absent };
+        let finished = TxnOutcome::Finished(Finished { id: ID, version: None, repeated: true, verdict: Err(failure) });
+        assert_eq!(hex(encode_row(&finished)), format!("0102{version}000101000000010301"));
+        assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 0);
+    }
+}

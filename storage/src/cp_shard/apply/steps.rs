@@ -1,0 +1,250 @@
+//! Evaluates the steps of a transaction against a shard's rows.
+//!
+//! **Invariant.** Evaluation edits nothing, and reads a bounded number of rows and bytes.
+
+use super::{
+    evaluate::{RowAction, evaluate_operation, previous, require, returns_previous},
+    overlay::BatchOverlay,
+};
+use crate::{
+    command::Previous,
+    cp_shard::{Row, ShardSpec, ShardState},
+    engine::{ColumnFamily, KeyRange},
+    entry::Entry,
+    error::StorageError,
+    keys::{self, MetaKind},
+    planted,
+    txn::{
+        Cause, Failure, Key, Span, Step, StepResult, Table, Target, Verdict, fingerprint, lease::LeaseId, table::Intent,
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{
+    MergeRule, PlacementRange, Sharding, Version,
+    limits::{LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX},
+};
+use std::collections::BTreeMap;
+
+/// What a part would do.
+pub(crate) struct Evaluation {
+    pub(crate) verdict: Verdict,
+    /// The final state of each written row; empty if a step failed.
+    pub(super) intents: Vec<Intent>,
+    /// When the first entry that was read expires.
+    pub(super) expires_ms: Option<u64>,
+}
+
+/// Why a step has no result.
+enum Stop {
+    Failed(Cause, Previous),
+    Storage(StorageError),
+}
+
+impl From<StorageError> for Stop {
+    fn from(error: StorageError) -> Self {
+        Stop::Storage(error)
+    }
+}
+
+struct Evaluator<'a, 'b> {
+    overlay: &'a mut BatchOverlay<'b>,
+    spec: ShardSpec,
+    state: &'a ShardState,
+    leases: usize,
+    staged: BTreeMap<Key, Intent>,
+    expires_ms: Option<u64>,
+    rows_read: usize,
+    bytes_read: usize,
+}
+
+/// The engine's key of a row.
+pub(super) fn engine_key(spec: ShardSpec, Key(table, key): &Key) -> (ColumnFamily, Bytes) {
+    match table {
+        Table::Data => (ColumnFamily::Data, keys::data_key(spec.keyspace, key)),
+        Table::Leases => (ColumnFamily::Meta, keys::lease_key(spec.shard, key)),
+    }
+}
+
+/// The entry that an intent writes.
+pub(super) fn entry_of(intent: &Intent, version: Version) -> Option<Entry> {
+    let value = Some(intent.value.clone()?);
+    Some(Entry { version, value, expires_ms: intent.expires_ms, number: 0, rule: MergeRule::Lww })
+}
+
+/// Whether the shard owns every key that the steps name.
+pub(crate) fn is_in_range(steps: &[(u32, Step)], range: &PlacementRange) -> bool {
+    steps.iter().all(|(_, step)| match step.target() {
+        Target::Row { table: Table::Data, key, .. } => range.contains(key),
+        Target::Row { .. } | Target::Span(_) => true,
+    })
+}
+
+/// Evaluates the steps in a shard that has `leases` leases.
+pub(crate) fn evaluate_steps(
+    overlay: &mut BatchOverlay<'_>,
+    (spec, state, leases): (ShardSpec, &ShardState, usize),
+    steps: &[(u32, Step)],
+) -> Result<Evaluation, StorageError> {
+    let staged = BTreeMap::new();
+    let mut evaluator =
+        Evaluator { overlay, spec, state, leases, staged, expires_ms: None, rows_read: 0, bytes_read: 0 };
+    let mut results = Vec::new();
+    for (at, step) in steps {
+        let mut result = StepResult { at: *at, found: Previous::NotRequested, number: None, rows: Vec::new() };
+        match evaluator.step(step, &mut result) {
+            Ok(()) if result.found == Previous::NotRequested && result.number.is_none() && result.rows.is_empty() => {}
+            Ok(()) => results.push(result),
+            Err(Stop::Storage(error)) => return Err(error),
+            Err(Stop::Failed(cause, found)) => {
+                let verdict = Err(Failure { at: *at, cause, found });
+                return Ok(Evaluation { verdict, intents: Vec::new(), expires_ms: None });
+            }
+        }
+    }
+    let intents = evaluator.staged.into_values().collect();
+    Ok(Evaluation { verdict: Ok(results), intents, expires_ms: evaluator.expires_ms })
+}
+
+impl Evaluator<'_, '_> {
+    fn step(&mut self, step: &Step, result: &mut StepResult) -> Result<(), Stop> {
+        match step {
+            Step::Write(table, operation) => {
+                let key = Key(*table, operation.key().clone());
+                let found = self.find(&key)?;
+                let action = evaluate_operation(operation, found.as_ref(), self.state.logged_time_ms);
+                match action.map_err(|status| failure(&key, status.into(), found.as_ref()))? {
+                    RowAction::Nothing => {}
+                    RowAction::Remove => self.stage(key, None, None, false),
+                    RowAction::Put { value, expires_ms, number } => {
+                        self.check_lease_count(&key, found.is_none())?;
+                        let has_ttl = number.is_none() || self.staged.get(&key).is_some_and(|it| it.has_ttl);
+                        self.stage(key, Some(value), expires_ms, has_ttl);
+                        result.number = number;
+                    }
+                }
+                if returns_previous(operation) {
+                    result.found = previous(found.as_ref());
+                }
+            }
+            Step::Get(key) => result.found = previous(self.find(key)?.as_ref()),
+            Step::Check(key, condition) => {
+                let found = self.find(key)?;
+                require(condition, found.as_ref()).map_err(|_| failure(key, Cause::Condition, found.as_ref()))?;
+            }
+            Step::Touch(key) => {
+                let found = self.find(key)?.ok_or_else(|| failure(key, Cause::Condition, None))?;
+                self.stage(key.clone(), found.value, found.expires_ms, false);
+            }
+            Step::DeleteVersion(key, version) => {
+                if self.find(key)?.is_some_and(|found| found.version == *version) {
+                    self.stage(key.clone(), None, None, false);
+                }
+            }
+            Step::Scan(span, limit) => result.rows = self.scan(span, *limit as usize)?,
+            Step::CheckSpan(span, expected) => {
+                let mut sum = 0u128;
+                self.visit(span, |row| {
+                    sum = sum.wrapping_add(fingerprint([&row]));
+                    true
+                })?;
+                if sum != *expected && !planted!("bug-range-check-skipped") {
+                    return Err(Stop::Failed(Cause::Condition, Previous::NotRequested));
+                }
+            }
+        }
+        self.bytes_read += result.bytes();
+        if self.bytes_read > TXN_BYTES_MAX {
+            Err(Stop::Failed(Cause::TooManyBytes, Previous::NotRequested))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_lease_count(&self, key: &Key, is_new: bool) -> Result<(), Stop> {
+        let is_grant = is_new && key.0 == Table::Leases && matches!(LeaseId::of_row(&key.1), Some((_, true)));
+        match is_grant && self.leases >= LEASES_MAX {
+            true => Err(Stop::Failed(Cause::TooManyLeases, Previous::NotRequested)),
+            false => Ok(()),
+        }
+    }
+
+    fn stage(&mut self, key: Key, value: Option<Bytes>, expires_ms: Option<u64>, has_ttl: bool) {
+        self.staged.insert(key.clone(), Intent { key, value, expires_ms, has_ttl });
+    }
+
+    fn find(&mut self, key: &Key) -> Result<Option<Entry>, StorageError> {
+        if let Some(intent) = self.staged.get(key) {
+            return Ok(entry_of(intent, Version::default()));
+        }
+        let (column, row) = engine_key(self.spec, key);
+        let stored = self.overlay.get(column, &row)?.map(Entry::decode).transpose()?;
+        Ok(stored.filter(|entry| self.observe(entry)))
+    }
+
+    /// Notes an entry's expiry, and returns whether it is alive.
+    fn observe(&mut self, entry: &Entry) -> bool {
+        let is_alive = !entry.is_expired_at(self.state.logged_time_ms);
+        if is_alive {
+            self.expires_ms = self.expires_ms.into_iter().chain(entry.expires_ms).min();
+        }
+        is_alive
+    }
+
+    fn scan(&mut self, span: &Span, limit: usize) -> Result<Vec<Row>, Stop> {
+        let limit = if limit == 0 { usize::MAX } else { limit };
+        let (mut rows, mut bytes) = (BTreeMap::new(), 0);
+        self.visit(span, |row| {
+            bytes += row.bytes();
+            rows.insert(span.sharding.key(&row.key), row);
+            if rows.len() > limit {
+                bytes -= rows.pop_last().map_or(0, |(_, row)| row.bytes());
+            }
+            // Hashed rows come in no useful order, so a later one may still be among the first.
+            bytes <= TXN_BYTES_MAX && (rows.len() < limit || span.sharding == Sharding::Hash)
+        })?;
+        Ok(rows.into_values().collect())
+    }
+
+    /// Passes the live rows of a span to `visitor` until it returns false.
+    fn visit(&mut self, span: &Span, mut visitor: impl FnMut(Row) -> bool) -> Result<(), Stop> {
+        let (column, range) = self.engine_range(span);
+        let mut cursor = self.overlay.cursor(column, range);
+        while let Some((key, value)) = cursor.next(self.overlay)? {
+            self.rows_read += 1;
+            if self.rows_read > TXN_RANGE_ROWS_MAX {
+                return Err(Stop::Failed(Cause::TooManyRows, Previous::NotRequested));
+            }
+            let key = if span.table == Table::Data { keys::placement_key(&key) } else { keys::parse_lease_key(&key) };
+            if !span.contains(&Key(span.table, key.clone())) {
+                continue;
+            }
+            let entry = Entry::decode(value)?;
+            if self.observe(&entry) && !visitor(Row { key, entry }) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn engine_range(&self, span: &Span) -> (ColumnFamily, KeyRange) {
+        if span.table == Table::Leases {
+            let key = |key: &Bytes| keys::lease_key(self.spec.shard, key).to_vec();
+            let end = span.bounds.end.as_ref().map(key).or(keys::meta_range(MetaKind::Lease, self.spec.shard).end);
+            return (ColumnFamily::Meta, KeyRange { start: key(&span.bounds.start), end });
+        }
+        let range = match (self.state.range(), span.sharding) {
+            (Some(own), Sharding::Range) => keys::data_range(self.spec.keyspace, &own.intersection(&span.bounds)),
+            (Some(own), Sharding::Hash) => keys::data_range(self.spec.keyspace, own),
+            (None, _) => KeyRange::new([], Some([])),
+        };
+        (ColumnFamily::Data, range)
+    }
+}
+
+/// The rows of the lease table are not the caller's to see.
+fn failure(key: &Key, cause: Cause, found: Option<&Entry>) -> Stop {
+    match key.0 {
+        Table::Data => Stop::Failed(cause, previous(found)),
+        Table::Leases => Stop::Failed(Cause::NoLease, Previous::NotRequested),
+    }
+}

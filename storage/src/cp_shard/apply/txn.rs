@@ -1,0 +1,258 @@
+//! Applies transaction commands: two-phase commit as one shard sees it.
+//!
+//! **Invariant.** Every change to the lock table is also a row of the batch, so the table can be rebuilt from the
+//! engine. An abort record is dropped only once the request horizon refuses its transaction anyway.
+
+use super::{
+    ApplyContext, Author,
+    evaluate::RowChange,
+    steps::{Evaluation, engine_key, entry_of, evaluate_steps, is_in_range},
+};
+use crate::{
+    codec::txn::encode_row,
+    command::{ChangeImages, Outcome, Proposal},
+    engine::ColumnFamily,
+    entry::Entry,
+    error::StorageError,
+    keys::{self, MetaKind},
+    planted,
+    txn::{
+        Commit, Finished, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
+        table::{CommitRecord, Intent, Prepared},
+    },
+};
+use kvorum_api::{ShardId, Version};
+
+/// Applies one command to the batch of `context`.
+pub(super) fn apply(
+    context: &mut ApplyContext<'_>,
+    proposal: &Proposal,
+    command: &TxnCommand,
+    images: ChangeImages,
+) -> Result<Outcome, StorageError> {
+    let mut apply = TxnApply { context, proposal, images };
+    apply.drop_old_aborts();
+    Ok(Outcome::Txn(Box::new(match command {
+        TxnCommand::Prepare { id, primary, part } => return apply.prepare(*id, *primary, part),
+        TxnCommand::Commit(commit) => return apply.commit_once(commit),
+        TxnCommand::Resolve { id, commit } => apply.resolve(*id, Hold::Locks, *commit)?,
+        TxnCommand::Release { id } => apply.resolve(*id, Hold::Reservation, None)?,
+        TxnCommand::Abort { id } => apply.abort(*id),
+        TxnCommand::Forget { ids } => apply.forget(ids),
+        TxnCommand::Reserve { id, footprint } => apply.reserve(*id, footprint),
+    })))
+}
+
+struct TxnApply<'a, 'b> {
+    context: &'a mut ApplyContext<'b>,
+    proposal: &'a Proposal,
+    images: ChangeImages,
+}
+
+fn outcome(outcome: TxnOutcome) -> Outcome {
+    Outcome::Txn(Box::new(outcome))
+}
+
+impl TxnApply<'_, '_> {
+    fn prepare(&mut self, id: TxnId, primary: ShardId, part: &Part) -> Result<Outcome, StorageError> {
+        if self.context.txns.read().get(id).is_some() {
+            return Ok(outcome(TxnOutcome::Aborted));
+        }
+        let mut footprint = Footprint::of_steps(&part.steps, Hold::Locks);
+        if let Some(refused) = self.refusal(part, || footprint.clone()) {
+            return Ok(refused);
+        }
+        let Evaluation { verdict, intents, expires_ms } = self.evaluate(part)?;
+        if planted!("bug-read-locks-skipped") {
+            footprint.keys.retain(|(_, is_write)| *is_write);
+            footprint.spans.clear();
+        }
+        if verdict.is_ok() {
+            let (primary, principal) = (Some(primary), part.principal.clone());
+            let time_ms = self.context.state.logged_time_ms;
+            self.hold(id, Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
+        }
+        let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp);
+        Ok(outcome(TxnOutcome::Prepared { stamp, verdict }))
+    }
+
+    fn reserve(&mut self, id: TxnId, footprint: &Footprint) -> TxnOutcome {
+        let time_ms = self.context.state.logged_time_ms;
+        let records = self.context.txns.read();
+        if records.get(id).is_some() {
+            return TxnOutcome::Done;
+        }
+        if records.blocks(footprint, None, time_ms) {
+            return TxnOutcome::Locked;
+        }
+        drop(records);
+        let (footprint, intents) = (footprint.clone(), Vec::new());
+        self.hold(id, Prepared { primary: None, principal: None, time_ms, expires_ms: None, footprint, intents });
+        TxnOutcome::Done
+    }
+
+    fn hold(&mut self, id: TxnId, prepared: Prepared) {
+        if !planted!("bug-intent-not-durable") {
+            let row = keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id);
+            self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&prepared));
+        }
+        self.context.txns.insert(id, prepared);
+    }
+
+    fn resolve(&mut self, id: TxnId, hold: Hold, commit: Option<Version>) -> Result<TxnOutcome, StorageError> {
+        let mut records = self.context.txns.write();
+        let Some(prepared) = records.get(id).filter(|prepared| prepared.footprint.hold == hold) else {
+            return Ok(TxnOutcome::Done);
+        };
+        let (principal, waited_ms) = (prepared.principal.clone(), self.context.state.logged_time_ms - prepared.time_ms);
+        let mut intents = records.release(id);
+        drop(records);
+        self.context.overlay.delete(ColumnFamily::Meta, keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id));
+        if let Some(version) = commit {
+            for intent in intents.iter_mut().filter(|intent| intent.has_ttl) {
+                intent.expires_ms = intent.expires_ms.map(|expires_ms| expires_ms.saturating_add(waited_ms));
+            }
+            let author = Author { request: None, principal: principal.as_deref(), transaction: Some(id) };
+            self.write(&intents, version, author)?;
+        }
+        Ok(TxnOutcome::Done)
+    }
+
+    /// Commits with deduplication. Only a final outcome is stored, so that another attempt can use the request id.
+    fn commit_once(&mut self, commit: &Commit) -> Result<Outcome, StorageError> {
+        let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
+        if let Some(request) = &commit.request
+            && let Some(known) = dedup.admit(overlay, state, request)?
+        {
+            return Ok(known);
+        }
+        let is_aborted = self.context.txns.read().aborts.contains(&commit.id) || self.is_too_old(commit.id);
+        if is_aborted && !planted!("bug-commit-after-abort") {
+            return Ok(outcome(TxnOutcome::Aborted));
+        }
+        if let Some(refused) = self.refusal(&commit.part, || Footprint::of_steps(&commit.part.steps, Hold::Nothing)) {
+            return Ok(refused);
+        }
+        let finished = outcome(TxnOutcome::Finished(self.commit(commit)?));
+        if let Some(request) = &commit.request {
+            let key = commit.part.steps.iter().find_map(|(_, step)| match step.target() {
+                Target::Row { table: Table::Data, key, .. } => Some(&key[..]),
+                Target::Row { .. } | Target::Span(_) => None,
+            });
+            let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
+            dedup.record_outcome(overlay, state, request, (key.unwrap_or_default(), &finished));
+        }
+        Ok(finished)
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<Finished, StorageError> {
+        let Commit { id, request, part, participants, after, others } = commit;
+        let Evaluation { verdict, intents, .. } = self.evaluate(part)?;
+        let verdict = match (verdict, others) {
+            (Ok(own), Ok(others)) => Ok([own, others.clone()].concat()),
+            (Err(own), Err(other)) if own.at < other.at => Err(own),
+            (_, Err(other)) => Err(other.clone()),
+            (Err(own), Ok(_)) => Err(own),
+        };
+        if verdict.is_err() || request.is_none() {
+            return Ok(Finished { id: *id, version: None, repeated: false, verdict });
+        }
+        let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp.max(*after).next());
+        let version = Version { stamp, actor: self.proposal.actor };
+        let request = request.map(|request| (request.client, request.sequence));
+        self.write(
+            &intents,
+            version,
+            Author { request, principal: part.principal.as_deref(), transaction: Some(*id) },
+        )?;
+        if !participants.is_empty() {
+            let record = CommitRecord { version, participants: participants.clone() };
+            if !planted!("bug-decision-not-durable") {
+                self.put_decision(*id, Some(record.clone()));
+            }
+            self.context.txns.write().commits.insert(*id, record);
+        }
+        Ok(Finished { id: *id, version: Some(version), repeated: false, verdict })
+    }
+
+    fn abort(&mut self, id: TxnId) -> TxnOutcome {
+        let committed = self.context.txns.read().commits.get(&id).map(|record| record.version);
+        if committed.is_none() && !self.is_too_old(id) && self.context.txns.write().aborts.insert(id) {
+            self.put_decision(id, None);
+        }
+        TxnOutcome::Decided(committed)
+    }
+
+    fn forget(&mut self, ids: &[TxnId]) -> TxnOutcome {
+        for id in ids {
+            if self.context.txns.write().commits.remove(id).is_some() {
+                self.delete_decision(*id);
+            }
+        }
+        TxnOutcome::Done
+    }
+
+    fn drop_old_aborts(&mut self) {
+        loop {
+            let oldest = self.context.txns.read().aborts.first().copied();
+            let Some(id) = oldest.filter(|id| self.is_too_old(*id)) else { return };
+            self.context.txns.write().aborts.remove(&id);
+            self.delete_decision(id);
+        }
+    }
+
+    fn is_too_old(&self, id: TxnId) -> bool {
+        id.0.stamp.ms() < self.context.state.request_horizon_ms
+    }
+
+    fn put_decision(&mut self, id: TxnId, commit: Option<CommitRecord>) {
+        let row = keys::txn_key(MetaKind::Decision, self.context.spec.shard, id);
+        self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&commit));
+    }
+
+    fn delete_decision(&mut self, id: TxnId) {
+        self.context.overlay.delete(ColumnFamily::Meta, keys::txn_key(MetaKind::Decision, self.context.spec.shard, id));
+    }
+
+    /// The outcome of a part that cannot be evaluated now.
+    fn refusal(&self, part: &Part, footprint: impl FnOnce() -> Footprint) -> Option<Outcome> {
+        let ApplyContext { state, txns, .. } = &*self.context;
+        if let Some(settings) = state.settings.as_ref().filter(|settings| !is_in_range(&part.steps, &settings.range)) {
+            return Some(Outcome::OutOfRange { epoch: settings.epoch });
+        }
+        let is_locked = txns.has_locks() && txns.read().blocks(&footprint(), part.reservation, state.logged_time_ms);
+        is_locked.then(|| outcome(TxnOutcome::Locked))
+    }
+
+    fn evaluate(&mut self, part: &Part) -> Result<Evaluation, StorageError> {
+        let ApplyContext { overlay, spec, state, txns, .. } = &mut *self.context;
+        let leases = txns.read().leases.len();
+        evaluate_steps(overlay, (*spec, state, leases), &part.steps)
+    }
+
+    fn write(&mut self, intents: &[Intent], version: Version, author: Author<'_>) -> Result<(), StorageError> {
+        let context = &mut *self.context;
+        context.state.last_version = context.state.last_version.max(version);
+        let mut rows = Vec::with_capacity(intents.len());
+        for intent in intents {
+            let ((column, row), after) = (engine_key(context.spec, &intent.key), entry_of(intent, version));
+            let key = intent.key.1.clone();
+            if intent.key.0 == Table::Leases {
+                match &after {
+                    Some(entry) => context.overlay.put(column, row, entry.encode()),
+                    None => context.overlay.delete(column, row),
+                }
+                context.txns.write().set_lease_row(key, after);
+                continue;
+            }
+            let stored = context.overlay.get(column, &row)?.map(Entry::decode).transpose()?;
+            let was_expired = stored.as_ref().is_some_and(|entry| entry.is_expired_at(context.state.logged_time_ms));
+            // A put followed by a delete changes nothing if the key was absent.
+            if after.is_some() || stored.is_some() && !was_expired {
+                rows.push(RowChange { key, stored, was_expired, after, version });
+            }
+        }
+        context.change_rows(rows, author, self.images);
+        Ok(())
+    }
+}

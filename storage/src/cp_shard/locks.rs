@@ -1,0 +1,93 @@
+//! What readers and the leader ask of a CP shard's lock table.
+
+use super::{
+    CpShard, Scan, ScanRange,
+    apply::{
+        overlay::BatchOverlay,
+        steps::{evaluate_steps, is_in_range},
+    },
+};
+use crate::{
+    entry::Entry,
+    error::StorageError,
+    planted,
+    txn::{Footprint, Hold, Part, Pending, Release, TxnId, Verdict, lease::LeaseId},
+};
+use kvorum_api::{LogPosition, PlacementRange};
+
+impl CpShard {
+    /// Whether any transaction holds a lock here. One atomic load.
+    #[must_use]
+    pub fn has_locks(&self) -> bool {
+        self.txns.has_locks()
+    }
+
+    /// The locks that conflict with `footprint` now, except the reservation `own`.
+    #[must_use]
+    pub fn blockers(&self, footprint: &Footprint, own: Option<TxnId>) -> Vec<Release> {
+        let is_read = || footprint.hold == Hold::Nothing && footprint.keys.iter().all(|(_, is_write)| !is_write);
+        if !self.has_locks() || planted!("bug-read-ignores-intent") && is_read() {
+            return Vec::new();
+        }
+        let time_ms = self.state.read().logged_time_ms;
+        self.txns.read().blockers(footprint, own, time_ms)
+    }
+
+    /// As [`CpShard::scan`], or `None` if the range has an intent. May block on disk I/O.
+    ///
+    /// # Errors
+    /// As [`CpShard::scan`].
+    pub fn scan_unless_locked(&self, range: ScanRange) -> Result<Option<Scan>, StorageError> {
+        if let Some(phase) = self.txns.unlocked_phase() {
+            let scan = self.scan(range.clone())?;
+            if self.txns.unlocked_phase() == Some(phase) {
+                return Ok(Some(scan));
+            }
+        }
+        let _writer = self.writer.lock();
+        let footprint = Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() });
+        self.blockers(&footprint, None).is_empty().then(|| self.scan(range)).transpose()
+    }
+
+    /// Evaluates a read-only part at the applied position, or returns `None` if it meets an intent. May block on disk
+    /// I/O.
+    ///
+    /// # Errors
+    /// An engine error, `Installing`, or `OutOfRange`.
+    pub fn read_unless_locked(&self, part: &Part) -> Result<Option<(Verdict, LogPosition)>, StorageError> {
+        let _writer = self.writer.lock();
+        let state = self.state();
+        if state.is_installing {
+            return Err(StorageError::Installing);
+        }
+        if let Some(settings) = state.settings.as_ref().filter(|settings| !is_in_range(&part.steps, &settings.range)) {
+            return Err(StorageError::OutOfRange { epoch: settings.epoch });
+        }
+        if !self.blockers(&Footprint::of_steps(&part.steps, Hold::Nothing), None).is_empty() {
+            return Ok(None);
+        }
+        let evaluated = evaluate_steps(&mut BatchOverlay::new(&*self.engine), (self.spec, &state, 0), &part.steps)?;
+        Ok(Some((evaluated.verdict, state.applied.position.unwrap_or_default())))
+    }
+
+    /// The reservations, prepared transactions and commit records.
+    #[must_use]
+    pub fn pending_transactions(&self) -> Vec<Pending> {
+        self.txns.read().pending()
+    }
+
+    /// The row of every lease, with whether it is live or has ended.
+    #[must_use]
+    pub fn leases(&self) -> Vec<(LeaseId, bool, Entry)> {
+        let records = self.txns.read();
+        let row =
+            |(key, entry): (&bytes::Bytes, &Entry)| LeaseId::of_row(key).map(|(id, live)| (id, live, entry.clone()));
+        records.leases.iter().filter_map(row).collect()
+    }
+
+    /// Whether it has transactions or leases, which end only while a leader is awake.
+    #[must_use]
+    pub fn needs_leader(&self) -> bool {
+        self.txns.read().needs_leader()
+    }
+}

@@ -1,0 +1,190 @@
+//! Cases for transaction commands: locks, decisions, and what survives a restart or a snapshot.
+
+use super::{
+    Case, Fixture,
+    fixture::{SPEC, TestReplica, bytes, delete, increment, put, put_ttl},
+};
+use crate::{
+    command::{Command, Condition, Operation, Outcome, Previous, RequestId},
+    cp_shard::ScanRange,
+    txn::{
+        Cause, Commit, Finished, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
+        fingerprint,
+    },
+};
+use kvorum_api::{Actor, PlacementRange, ShardId, Stamp, Version};
+
+pub(super) const CASES: &[Case] = &[
+    ("locks_block_writers_until_resolved_across_a_restart", locks_block_writers_until_resolved_across_a_restart),
+    ("range_lock_blocks_phantoms", range_lock_blocks_phantoms),
+    ("commit_and_abort_exclude_each_other", commit_and_abort_exclude_each_other),
+    ("repeated_commit_returns_the_first_outcome", repeated_commit_returns_the_first_outcome),
+    ("locked_entry_does_not_expire", locked_entry_does_not_expire),
+    ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
+    ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
+];
+
+fn id(replica: &TestReplica<'_>, number: u64) -> TxnId {
+    TxnId(Version { stamp: Stamp(Stamp::from_ms(replica.time_ms).0 + number), actor: Actor::default() })
+}
+
+fn write(operation: Operation) -> Step {
+    Step::Write(Table::Data, operation)
+}
+
+fn get(key: &str) -> Step {
+    Step::Get(Key(Table::Data, bytes(key)))
+}
+
+fn part(steps: Vec<Step>) -> Part {
+    Part { steps: (0..).zip(steps).collect(), ..Part::default() }
+}
+
+fn run(replica: &mut TestReplica<'_>, command: TxnCommand) -> TxnOutcome {
+    match replica.apply(vec![Command::Txn(command.into())]).remove(0) {
+        Outcome::Txn(outcome) => *outcome,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn prepare(replica: &mut TestReplica<'_>, id: TxnId, steps: Vec<Step>) -> TxnOutcome {
+    run(replica, TxnCommand::Prepare { id, primary: ShardId(99), part: part(steps) })
+}
+
+fn commit(replica: &mut TestReplica<'_>, id: TxnId, request: RequestId, part: Part) -> TxnOutcome {
+    let (participants, after, others) = (vec![ShardId(1)], Stamp::from_ms(replica.time_ms + 5), Ok(Vec::new()));
+    run(replica, TxnCommand::Commit(Commit { id, request: Some(request), part, participants, after, others }))
+}
+
+fn finished(outcome: TxnOutcome) -> Finished {
+    let TxnOutcome::Finished(finished) = outcome else { panic!("{outcome:?}") };
+    finished
+}
+
+fn is_locked(replica: &mut TestReplica<'_>, key: &str) -> bool {
+    matches!(replica.write(vec![put(key, "plain")]), Outcome::Locked(_))
+}
+
+fn locks_block_writers_until_resolved_across_a_restart(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put("a", "1"), put("b", "1")]);
+    let (first, second) = (id(&replica, 1), id(&replica, 2));
+    let steps = vec![get("b"), write(delete("a")), write(put("a", "5")), write(increment("a", 1))];
+    let TxnOutcome::Prepared { stamp, verdict: Ok(_) } = prepare(&mut replica, first, steps) else { panic!() };
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert!(is_locked(&mut replica, "a") && is_locked(&mut replica, "b") && !is_locked(&mut replica, "c"));
+    assert_eq!(prepare(&mut replica, second, vec![get("a")]), TxnOutcome::Locked);
+    assert!(matches!(prepare(&mut replica, second, vec![get("b")]), TxnOutcome::Prepared { .. }), "reads share");
+    assert!(replica.shard.scan_unless_locked(ScanRange::default()).unwrap().is_none());
+    assert_eq!(replica.value("a").unwrap(), "1");
+
+    let (version, seq) = (Version { stamp: Stamp(stamp.0 + 99), ..first.0 }, replica.state().change_next_seq);
+    for _ in 0..2 {
+        run(&mut replica, TxnCommand::Resolve { id: first, commit: Some(version) });
+    }
+    run(&mut replica, TxnCommand::Resolve { id: second, commit: None });
+    assert_eq!(replica.value("a").unwrap(), "6");
+    let changes: Vec<_> = replica.changes(seq).iter().map(|change| (change.version, change.transaction)).collect();
+    assert_eq!(changes, [(version, Some(first))]);
+    assert!(!replica.shard.has_locks() && !replica.shard.needs_leader());
+    assert!(replica.write_ok(vec![put("a", "7")])[0].version > Some(version));
+}
+
+fn range_lock_blocks_phantoms(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put("b", "1"), put("z", "1")]);
+    let span = Span::of(Table::Data, PlacementRange { start: bytes("a"), end: Some(bytes("m")) });
+    let (read, _) = replica.shard.read_unless_locked(&part(vec![Step::Scan(span.clone(), 0)])).unwrap().unwrap();
+    let check = Step::CheckSpan(span, fingerprint(&read.unwrap()[0].rows));
+    let txn = id(&replica, 1);
+    assert!(matches!(prepare(&mut replica, txn, vec![check.clone()]), TxnOutcome::Prepared { verdict: Ok(_), .. }));
+    assert!(is_locked(&mut replica, "c") && !is_locked(&mut replica, "m"));
+    run(&mut replica, TxnCommand::Resolve { id: txn, commit: None });
+    replica.write_ok(vec![put("c", "phantom")]);
+    let TxnOutcome::Prepared { verdict: Err(failure), .. } = prepare(&mut replica, txn, vec![check]) else { panic!() };
+    assert_eq!((failure.cause, replica.shard.has_locks()), (Cause::Condition, false));
+}
+
+fn commit_and_abort_exclude_each_other(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (aborted, committed, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let part = part(vec![write(increment("n", 1))]);
+    assert_eq!(run(&mut replica, TxnCommand::Abort { id: aborted }), TxnOutcome::Decided(None));
+    assert_eq!(commit(&mut replica, aborted, request, part.clone()), TxnOutcome::Aborted);
+    let version = finished(commit(&mut replica, committed, request, part.clone())).version;
+    assert!(version.unwrap().stamp > Stamp::from_ms(replica.time_ms + 5), "above every prepare stamp");
+
+    // The abort record goes once its id is too old anyway; the commit record stays.
+    replica.time_ms += 3_600_000;
+    let request = replica.id(2, 1, 1);
+    assert_eq!(commit(&mut replica, aborted, request, part), TxnOutcome::Aborted);
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    assert!(replica.shard.txns.read().aborts.is_empty());
+    assert_eq!(run(&mut replica, TxnCommand::Abort { id: committed }), TxnOutcome::Decided(version));
+    run(&mut replica, TxnCommand::Forget { ids: vec![committed] });
+    assert_eq!((replica.value("n").unwrap().as_str(), replica.shard.needs_leader()), ("1", false));
+}
+
+fn repeated_commit_returns_the_first_outcome(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put("large", &"x".repeat(5_000))]);
+    let steps =
+        vec![Step::Check(Key(Table::Data, bytes("n")), Condition::Absent), write(increment("n", 1)), get("large")];
+    let (first, second, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let original = finished(commit(&mut replica, first, request, part(steps.clone())));
+    let repeat = finished(commit(&mut replica, second, request, part(steps)));
+    assert_eq!((repeat.id, repeat.version, repeat.repeated), (first, original.version, true));
+    assert!(matches!(original.verdict.unwrap()[1].found, Previous::Found(_)));
+    assert!(matches!(repeat.verdict.unwrap()[1].found, Previous::VersionOnly(_)));
+    assert_eq!(replica.value("n").unwrap(), "1");
+}
+
+fn locked_entry_does_not_expire(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    replica.write_ok(vec![put_ttl("a", "1", 100)]);
+    let (first, second) = (id(&replica, 1), id(&replica, 2));
+    prepare(&mut replica, first, vec![get("a"), write(put_ttl("b", "1", 100))]);
+    replica.time_ms += 200;
+    let expire = || vec![Command::Expire { up_to_ms: super::BEGIN_MS + 200 }];
+    assert_eq!(replica.apply(expire()), [Outcome::Expired { removed: 0, more: false }]);
+    assert_eq!(replica.value("a").unwrap(), "1");
+    assert_eq!(prepare(&mut replica, second, vec![get("a")]), TxnOutcome::Locked);
+    run(&mut replica, TxnCommand::Resolve { id: first, commit: Some(second.0) });
+    assert_eq!(replica.apply(expire()), [Outcome::Expired { removed: 1, more: false }]);
+    assert_eq!((replica.value("a"), replica.value("b")), (None, Some("1".to_owned())), "its ttl starts at the commit");
+}
+
+fn reservation_admits_only_its_holder(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (reservation, txn, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let footprint = Footprint::of_steps(&[(0, get("a"))], Hold::Reservation);
+    run(&mut replica, TxnCommand::Reserve { id: reservation, footprint });
+    assert!(is_locked(&mut replica, "a") && replica.shard.blockers(&Footprint::of_get(bytes("a")), None).is_empty());
+    assert_eq!(prepare(&mut replica, txn, vec![get("a")]), TxnOutcome::Locked);
+    let own = Part { reservation: Some(reservation), ..part(vec![write(put("a", "1"))]) };
+    assert!(finished(commit(&mut replica, txn, request, own.clone())).verdict.is_ok());
+    run(&mut replica, TxnCommand::Release { id: reservation });
+
+    // A token that names a prepared transaction neither passes nor releases it.
+    prepare(&mut replica, reservation, vec![write(put("a", "2"))]);
+    run(&mut replica, TxnCommand::Release { id: reservation });
+    let (txn, request) = (id(&replica, 3), replica.id(1, 2, 2));
+    assert_eq!(commit(&mut replica, txn, request, own), TxnOutcome::Locked);
+}
+
+fn snapshot_carries_locks_and_decisions(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (prepared, committed, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    prepare(&mut replica, prepared, vec![write(put("a", "1"))]);
+    commit(&mut replica, committed, request, part(vec![write(put("b", "1"))]));
+    let follower = crate::CpShard::open(crate::engine::mem::MemEngine::fresh(), SPEC).unwrap();
+    let (mut snapshot, mut receiver) = (replica.shard.snapshot().unwrap(), follower.receive_snapshot(1).unwrap());
+    while let Some(chunk) = snapshot.next_chunk(1 << 10).unwrap() {
+        receiver.put_chunk(&chunk).unwrap();
+    }
+    follower.install(&receiver.finish().unwrap()).unwrap();
+    assert_eq!(follower.pending_transactions().len(), 2);
+    assert_eq!(follower.pending_transactions(), replica.shard.pending_transactions());
+}

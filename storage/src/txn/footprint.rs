@@ -1,0 +1,121 @@
+//! The keys and ranges that a request reads and writes, and the rule for when two requests conflict.
+
+use super::{Key, Span, Step, Table, Target};
+use crate::command::WriteCommand;
+use bytes::Bytes;
+use kvorum_api::PlacementRange;
+
+/// What a request keeps after its command is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hold {
+    Nothing,
+    /// Shared locks on what it read, and exclusive ones on what it writes.
+    Locks,
+    /// As shared locks, but it also excludes every other holder, so that its transaction can write without a deadlock.
+    Reservation,
+}
+
+/// The keys and ranges of a request in one shard. Ranges are only read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Footprint {
+    pub hold: Hold,
+    /// Ascending and distinct, each with whether it is written.
+    pub(crate) keys: Vec<(Key, bool)>,
+    pub(crate) spans: Vec<Span>,
+}
+
+impl Footprint {
+    pub(crate) fn new(hold: Hold, mut keys: Vec<(Key, bool)>, spans: Vec<Span>) -> Self {
+        // A write sorts before a read of the same key, and so is the one that is kept.
+        keys.sort_by(|left, right| left.0.cmp(&right.0).then(right.1.cmp(&left.1)));
+        keys.dedup_by(|later, earlier| later.0 == earlier.0);
+        Footprint { hold, keys, spans }
+    }
+
+    #[must_use]
+    pub fn of_steps(steps: &[(u32, Step)], hold: Hold) -> Self {
+        let (mut keys, mut spans) = (Vec::with_capacity(steps.len()), Vec::new());
+        for (_, step) in steps {
+            match step.target() {
+                Target::Row { table, key, is_write } => keys.push((Key(table, key.clone()), is_write)),
+                Target::Span(span) => spans.push(span.clone()),
+            }
+        }
+        Footprint::new(hold, keys, spans)
+    }
+
+    #[must_use]
+    pub fn of_write(write: &WriteCommand) -> Self {
+        let keys = write.operations.iter().map(|operation| (Key(Table::Data, operation.key().clone()), true));
+        Footprint::new(Hold::Nothing, keys.collect(), Vec::new())
+    }
+
+    #[must_use]
+    pub fn of_get(key: Bytes) -> Self {
+        Footprint::new(Hold::Nothing, vec![(Key(Table::Data, key), false)], Vec::new())
+    }
+
+    #[must_use]
+    pub fn of_scan(range: PlacementRange) -> Self {
+        Footprint::new(Hold::Nothing, Vec::new(), vec![Span::of(Table::Data, range)])
+    }
+
+    /// Whether one of the two must wait for the other.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Footprint) -> bool {
+        let holds = [self.hold, other.hold];
+        self.overlaps(other, holds.contains(&Hold::Reservation) && !holds.contains(&Hold::Nothing))
+    }
+
+    /// Whether they share a key that one of them writes, or with `counts_reads`, any key.
+    pub(crate) fn overlaps(&self, other: &Footprint, counts_reads: bool) -> bool {
+        let (small, large) = if self.keys.len() <= other.keys.len() { (self, other) } else { (other, self) };
+        let shares_key = small.keys.iter().any(|(key, is_write)| {
+            let found = large.keys.binary_search_by(|(other, _)| other.cmp(key));
+            found.is_ok_and(|at| counts_reads || *is_write || large.keys[at].1)
+        });
+        let covers_key = |spans: &[Span], keys: &[(Key, bool)]| {
+            let counted = || keys.iter().filter(|(_, is_write)| counts_reads || *is_write);
+            spans.iter().any(|span| counted().any(|(key, _)| span.contains(key)))
+        };
+        shares_key
+            || covers_key(&self.spans, &other.keys)
+            || covers_key(&other.spans, &self.keys)
+            || counts_reads && self.spans.iter().any(|left| other.spans.iter().any(|right| may_overlap(left, right)))
+    }
+}
+
+fn may_overlap(left: &Span, right: &Span) -> bool {
+    let shared = left.bounds.intersection(&right.bounds);
+    left.table == right.table && (left.sharding != right.sharding || shared.contains(&shared.start))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn footprint() -> impl Strategy<Value = Footprint> {
+        let key = |number: u8| Bytes::from(vec![number]);
+        let keys = (0u8..8, any::<bool>()).prop_map(move |(at, is_write)| (Key(Table::Data, key(at)), is_write));
+        let spans = (0u8..8, 0u8..8).prop_map(move |(start, end)| {
+            Span::of(Table::Data, PlacementRange { start: key(start), end: Some(key(end)) })
+        });
+        (prop::collection::vec(keys, 0..4), prop::collection::vec(spans, 0..2))
+            .prop_map(|(keys, spans)| Footprint::new(Hold::Locks, keys, spans))
+    }
+
+    proptest! {
+        #[test]
+        fn overlap_agrees_with_a_check_of_every_key(left in footprint(), right in footprint(), counts_reads: bool) {
+            let access = |footprint: &Footprint, key: &Key| {
+                let named = footprint.keys.iter().find(|(own, _)| own == key).map(|(_, is_write)| *is_write);
+                named.or(footprint.spans.iter().any(|span| span.contains(key)).then_some(false))
+            };
+            let expected = (0u8..8).map(|at| Key(Table::Data, Bytes::from(vec![at]))).any(|key| {
+                access(&left, &key).zip(access(&right, &key)).is_some_and(|(a, b)| counts_reads || a || b)
+            });
+            prop_assert_eq!(left.overlaps(&right, counts_reads), expected);
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! The transaction commands of a CP shard and their outcomes.
+//!
+//! ```text
+//!   participant   Prepare ─▶ locks and intents ─────────────────────────────▶ Resolve ─▶ rows, or nothing
+//!   primary                          Commit ─▶ its rows and the commit record ───────────────▶ Forget
+//!                                    Abort ──▶ the commit record if there is one, else an abort record
+//! ```
+//!
+//! A transaction within one shard is a `Commit` without participants. `docs/adr/012-transactions.md` has the argument.
+//!
+//! **Invariant.** A key that a transaction has read or written does not change until the transaction is resolved. For
+//! one id, a primary applies a `Commit` or an `Abort` that finds no commit, never both.
+
+mod footprint;
+pub mod lease;
+pub(crate) mod table;
+
+pub use footprint::{Footprint, Hold};
+pub use table::{Pending, PendingState, Release};
+
+use crate::{
+    command::{Condition, Operation, OperationStatus, Previous, RequestId},
+    cp_shard::Row,
+};
+use bytes::Bytes;
+use kvorum_api::{PlacementRange, ShardId, Sharding, Stamp, Version, limits::OUTCOME_VALUE_BYTES_MAX};
+use std::{fmt, sync::Arc};
+use xxhash_rust::xxh3::Xxh3;
+
+/// The first feature version with transactions and leases.
+pub const FEATURE_VERSION_MIN: u32 = 4;
+
+/// One attempt at a transaction: when it began, and its coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TxnId(pub Version);
+
+impl fmt::Display for TxnId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The tables of a shard that a transaction can use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Table {
+    /// The user's rows, by placement key.
+    Data = 0,
+    /// Leases and their attached keys; see [`lease`]. Has no changelog and no expiry.
+    Leases = 1,
+}
+
+/// A row of a table.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Key(pub Table, pub Bytes);
+
+/// A range of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub table: Table,
+    /// With `Hash`, the bounds apply to what follows the hash, so every row must be examined.
+    pub sharding: Sharding,
+    pub bounds: PlacementRange,
+}
+
+impl Span {
+    /// A range of the table's own keys.
+    #[must_use]
+    pub fn of(table: Table, bounds: PlacementRange) -> Self {
+        Span { table, sharding: Sharding::Range, bounds }
+    }
+
+    #[must_use]
+    pub fn contains(&self, Key(table, key): &Key) -> bool {
+        let skipped = if self.sharding == Sharding::Hash { kvorum_api::placement::HASH_BYTES } else { 0 };
+        *table == self.table && self.bounds.contains(key.get(skipped..).unwrap_or_default())
+    }
+}
+
+/// One operation of a transaction in one shard. Later steps see the writes of earlier ones, except in spans.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    Write(Table, Operation),
+    Get(Key),
+    Check(Key, Condition),
+    /// Gives the row a new version; fails if it is absent.
+    Touch(Key),
+    /// Deletes the row if it has this version, and does nothing otherwise.
+    DeleteVersion(Key, Version),
+    /// Returns the first rows of a span in the order of its bounds; a limit of 0 returns all.
+    Scan(Span, u32),
+    /// Fails unless the rows of the span have this [`fingerprint`].
+    CheckSpan(Span, u128),
+}
+
+/// What a step reads or writes.
+pub(crate) enum Target<'a> {
+    Row { table: Table, key: &'a Bytes, is_write: bool },
+    Span(&'a Span),
+}
+
+impl Step {
+    pub(crate) fn target(&self) -> Target<'_> {
+        match self {
+            Step::Write(table, operation) => Target::Row { table: *table, key: operation.key(), is_write: true },
+            Step::Get(Key(table, key)) | Step::Check(Key(table, key), _) => {
+                Target::Row { table: *table, key, is_write: false }
+            }
+            Step::Touch(Key(table, key)) | Step::DeleteVersion(Key(table, key), _) => {
+                Target::Row { table: *table, key, is_write: true }
+            }
+            Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),
+        }
+    }
+
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(self.target(), Target::Row { is_write: true, .. })
+    }
+}
+
+/// Identifies a set of rows by their keys and versions, in any order. 0 for no rows.
+pub fn fingerprint<'a>(rows: impl IntoIterator<Item = &'a Row>) -> u128 {
+    rows.into_iter().fold(0, |sum, row| {
+        let mut hash = Xxh3::new();
+        hash.update(&row.entry.version.to_bytes());
+        hash.update(&row.key);
+        sum.wrapping_add(hash.digest128())
+    })
+}
+
+/// The share of a transaction that falls into one shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Part {
+    /// As in a write command.
+    pub principal: Option<Arc<str>>,
+    /// The transaction's own reservation, which does not block it.
+    pub reservation: Option<TxnId>,
+    /// Each with the number of the operation that it belongs to.
+    pub steps: Vec<(u32, Step)>,
+}
+
+impl Part {
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        self.steps.iter().any(|(_, step)| step.is_write())
+    }
+}
+
+/// The primary's command: evaluates its own part and decides the whole transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Commit {
+    pub id: TxnId,
+    /// Required if any shard writes: it keeps a command that is sent again from being applied again.
+    pub request: Option<RequestId>,
+    pub part: Part,
+    /// The other shards with intents, which must learn the decision.
+    pub participants: Vec<ShardId>,
+    /// The highest prepare stamp.
+    pub after: Stamp,
+    /// The verdict of the other shards, to be stored for a repeated request.
+    pub others: Verdict,
+}
+
+/// A transaction command in the replicated log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TxnCommand {
+    /// Evaluates a part, and holds its locks and intents until it is resolved.
+    Prepare {
+        id: TxnId,
+        primary: ShardId,
+        part: Part,
+    },
+    Commit(Commit),
+    /// Applies the intents of a prepared part with this version, or drops them.
+    Resolve {
+        id: TxnId,
+        commit: Option<Version>,
+    },
+    /// Makes sure that the transaction cannot commit, unless it has.
+    Abort {
+        id: TxnId,
+    },
+    /// Drops commit records whose participants are all resolved.
+    Forget {
+        ids: Vec<TxnId>,
+    },
+    /// Keeps writers and other transactions away. Affects liveness only.
+    Reserve {
+        id: TxnId,
+        footprint: Footprint,
+    },
+    /// Ends a reservation.
+    Release {
+        id: TxnId,
+    },
+}
+
+impl TxnCommand {
+    /// The steps that it evaluates.
+    #[must_use]
+    pub fn part(&self) -> Option<&Part> {
+        match self {
+            TxnCommand::Prepare { part, .. } | TxnCommand::Commit(Commit { part, .. }) => Some(part),
+            TxnCommand::Resolve { .. }
+            | TxnCommand::Abort { .. }
+            | TxnCommand::Forget { .. }
+            | TxnCommand::Reserve { .. }
+            | TxnCommand::Release { .. } => None,
+        }
+    }
+
+    /// What must be free of conflicting locks for it to be applied.
+    #[must_use]
+    pub fn footprint(&self) -> Option<Footprint> {
+        if let TxnCommand::Reserve { footprint, .. } = self {
+            return Some(footprint.clone());
+        }
+        let hold = if matches!(self, TxnCommand::Prepare { .. }) { Hold::Locks } else { Hold::Nothing };
+        self.part().map(|part| Footprint::of_steps(&part.steps, hold))
+    }
+}
+
+/// The results of the steps that have one, or the step that failed.
+pub type Verdict = Result<Vec<StepResult>, Failure>;
+
+/// What a step returns. An entry that the transaction itself wrote has the default version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepResult {
+    /// The number of its operation.
+    pub at: u32,
+    /// The row before the step.
+    pub found: Previous,
+    /// Increments: the new value.
+    pub number: Option<i64>,
+    /// Scans.
+    pub rows: Vec<Row>,
+}
+
+impl StepResult {
+    /// Bytes of keys and values.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let Previous::Found(entry) = &self.found else { return self.rows.iter().map(Row::bytes).sum() };
+        entry.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The step that made a transaction fail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The number of its operation.
+    pub at: u32,
+    pub cause: Cause,
+    /// The row that it found.
+    pub found: Previous,
+}
+
+/// Why a step failed. The numbers are stored on disk: append only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Cause {
+    Condition = 1,
+    NotANumber = 2,
+    Overflow = 3,
+    /// The steps read more than `TXN_BYTES_MAX`.
+    TooManyBytes = 4,
+    /// The spans have more than `TXN_RANGE_ROWS_MAX` rows.
+    TooManyRows = 5,
+    /// The keyspace has `LEASES_MAX` leases.
+    TooManyLeases = 6,
+    /// A check or renewal of a lease that has ended.
+    NoLease = 7,
+}
+
+impl From<OperationStatus> for Cause {
+    fn from(status: OperationStatus) -> Self {
+        match status {
+            OperationStatus::NotANumber => Cause::NotANumber,
+            OperationStatus::Overflow => Cause::Overflow,
+            OperationStatus::ConditionFailed | OperationStatus::Applied | OperationStatus::Skipped => Cause::Condition,
+        }
+    }
+}
+
+/// A verdict without the values that are too large to be stored with a request id.
+#[must_use]
+pub fn without_large_values(verdict: &Verdict) -> Verdict {
+    let trim = |found: &Previous| match found {
+        Previous::Found(entry) if entry.value.as_ref().is_some_and(|value| value.len() > OUTCOME_VALUE_BYTES_MAX) => {
+            Previous::VersionOnly(entry.version)
+        }
+        small => small.clone(),
+    };
+    match verdict {
+        Ok(results) => Ok(results.iter().map(|it| StepResult { found: trim(&it.found), ..it.clone() }).collect()),
+        Err(failure) => Err(Failure { found: trim(&failure.found), ..*failure }),
+    }
+}
+
+/// The final outcome of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finished {
+    /// The attempt that produced it.
+    pub id: TxnId,
+    /// The version of its writes; `None` if it failed or is read-only.
+    pub version: Option<Version>,
+    /// Whether this is the stored outcome of an earlier command.
+    pub repeated: bool,
+    pub verdict: Verdict,
+}
+
+/// The outcome of a [`TxnCommand`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TxnOutcome {
+    /// A part was evaluated. It holds locks only if it passed. Every version in the shard is at most `stamp`.
+    Prepared {
+        stamp: Stamp,
+        verdict: Verdict,
+    },
+    Finished(Finished),
+    /// Another transaction holds a conflicting lock. Nothing happened.
+    Locked,
+    /// This attempt can never commit.
+    Aborted,
+    /// The answer to `Abort`: the commit version, if it came too late.
+    Decided(Option<Version>),
+    Done,
+}
