@@ -34,4 +34,6 @@ mod sql;
 mod starting;
 mod stream;
 mod tls;
+mod txn_cli;
+mod txn_library;
 mod watch;
