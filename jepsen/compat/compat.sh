@@ -46,5 +46,5 @@ compat_upgrade() {
   say "a rolling upgrade from the released kvd under load, with a rollback"
   "$CARGO_TARGET_DIR/debug/jepsen" run rolling-upgrade --kvd "$released/target/debug/kvd"
   say "the change from plaintext to TLS between nodes"
-  KVORUM_TEST_RELEASED_KVD="$released/target/debug/kvd" run_tests --workspace --test integration -- --ignored released_cluster
+  KVORUM_TEST_RELEASED_KVD="$released/target/debug/kvd" run_tests --workspace --test integration -- released_cluster
 }

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 /// until it gets a request.
 const VERDICT_WAIT: Duration = Duration::from_secs(1);
 
-/// A connection that cannot be secured until somebody changes a certificate or a setting.
+/// A connection that cannot be secured until a certificate or a setting is changed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct TlsError(pub(crate) String);

@@ -141,7 +141,8 @@ fn is_metric_name(text: &str) -> bool {
 pub fn check_names(page: &Source, metrics: &BTreeSet<&str>) -> Vec<String> {
     let is_unknown_key = |quote: &str| {
         let Some((section, name)) = quote.rsplit_once('.') else { return false };
-        let is_key = fields::sections().contains(&section) && !["rs", "md", "toml", "key", "proto"].contains(&name);
+        let is_file = ["rs", "md", "toml", "key", "proto", "pem", "jsonl"].contains(&name);
+        let is_key = fields::sections().contains(&section) && !is_file;
         is_key && fields::find(section, name).is_none() && !fields::LISTS.contains(&quote)
     };
     let mut violations = Vec::new();

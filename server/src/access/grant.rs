@@ -154,7 +154,7 @@ mod tests {
         }
 
         #[test]
-        fn intersection_allows_what_both_allow(left in vec(grant(), 0..4), right in vec(grant(), 0..4), need in grant()) {
+        fn intersection_is_what_both_allow(left in vec(grant(), 0..4), right in vec(grant(), 0..4), need in grant()) {
             let allows = |grants: &[Grant]| Need::of(&need).met_by(grants).is_some();
             prop_assert_eq!(allows(&intersection(&left, &right)), allows(&left) && allows(&right));
         }

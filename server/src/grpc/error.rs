@@ -113,6 +113,12 @@ impl From<Denial> for Failure {
     }
 }
 
+/// The answer to a plaintext call on a port with TLS.
+#[must_use]
+pub fn tls_required(message: &str) -> Failure {
+    ErrorDetails::new(Code::Unauthenticated, "TLS_REQUIRED").finish(message.to_owned(), Effect::None, Retry::Never)
+}
+
 impl From<Denial> for Status {
     fn from(denial: Denial) -> Status {
         to_status(denial.into())
@@ -543,7 +549,15 @@ mod tests {
         let statuses = statuses.chain(every_read_error().iter().map(read_error).collect::<Vec<_>>());
         let statuses = statuses.chain(every_admin_error().iter().map(admin_error).collect::<Vec<_>>());
         let mut seen = std::collections::BTreeSet::new();
-        for status in statuses.chain([to_status(forward_failed(String::new()))]) {
+        let denials = [
+            Denial::Unauthenticated(String::new()),
+            Denial::Forbidden(String::new()),
+            Denial::Quota { why: String::new(), limit: "bytes_max", max: 1, retry_after: std::time::Duration::ZERO },
+            Denial::Stale,
+            Denial::Changed,
+        ];
+        let others = [forward_failed(String::new()), tls_required("")];
+        for status in statuses.chain(denials.map(Status::from)).chain(others.map(to_status)) {
             let (reason, metadata) = info(&status);
             let row =
                 rows.get(&reason).unwrap_or_else(|| panic!("docs/reference/errors.md does not describe {reason}"));

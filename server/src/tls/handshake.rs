@@ -2,7 +2,6 @@
 
 use crate::grpc::error;
 use futures::{future::ready, stream};
-use kvorum_api::frame::Failure;
 use rustls::ServerConfig;
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 use tokio::{
@@ -11,7 +10,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, server::TlsStream};
-use tonic::{Code, body::Body, transport::Server};
+use tonic::{body::Body, transport::Server};
 
 /// The content type of the record with which every TLS connection starts.
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
@@ -71,12 +70,7 @@ pub(super) fn refusal(why: impl ToString) -> io::Error {
 /// Answers every gRPC call of a plaintext connection with `TLS_REQUIRED`, for a few seconds.
 pub(super) async fn refuse_plaintext(mut socket: TcpStream, message: &'static str) -> io::Error {
     let refuse = move |_| {
-        let failure = Failure {
-            code: Code::Unauthenticated as u8,
-            reason: "TLS_REQUIRED".to_owned(),
-            message: message.to_owned(),
-            metadata: [("effect", "none"), ("retry", "never")].map(|(name, text)| (name.into(), text.into())).into(),
-        };
+        let failure = error::tls_required(message);
         ready(Ok::<_, Infallible>(error::to_status(failure).into_http::<Body>()))
     };
     // Tonic serves in a task of its own. The pipe ends that task when this future is dropped.

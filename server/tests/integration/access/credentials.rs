@@ -1,4 +1,4 @@
-//! Tokens, passwords, and the changes that would lock everybody out.
+//! Tokens, passwords, and the changes that would lock every user out.
 
 use super::*;
 use crate::cluster::calls::{get_from, refusal};
