@@ -328,12 +328,14 @@ impl Coordinator {
         let map = self.router.map();
         let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
         if finished.id != id || participants.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary)) {
-            let resolved = self.complete(finished.id, version, (primary, &participants), deadline).await;
+            // A request id may have been reused for other shards, so only the attempt that committed drops the record.
+            let record = (finished.id == id).then_some(primary);
+            let resolved = self.complete(finished.id, version, (record, &participants), deadline).await;
             let why = |error| format!("the transaction has committed, but is not complete: {error}");
             positions.extend(resolved.map_err(|it| TxnError::Unavailable { why: why(it), effect: Effect::Unknown })?);
         } else if !participants.is_empty() {
             let (me, deadline) = (self.clone(), Instant::now() + BACKGROUND_TIMEOUT);
-            self.spawn(async move { drop(me.complete(id, version, (primary, &participants), deadline).await) });
+            self.spawn(async move { drop(me.complete(id, version, (Some(primary), &participants), deadline).await) });
         }
         Ok(Outcome { finished, positions })
     }
@@ -359,15 +361,16 @@ impl Coordinator {
         self.broadcast(shards, &TxnCommand::Resolve { id, commit }, Instant::now() + BACKGROUND_TIMEOUT).await;
     }
 
-    /// Resolves the participants of a committed transaction; then its commit record can go. Returns their positions.
+    /// Resolves the participants of a committed transaction; then `primary` can drop its record. Returns their
+    /// positions.
     pub(super) async fn complete(
         &self,
         id: TxnId,
         version: Version,
-        (primary, participants): (ShardId, &[ShardId]),
+        (primary, participants): (Option<ShardId>, &[ShardId]),
         deadline: Instant,
     ) -> Result<Vec<(ShardId, LogPosition)>, TxnError> {
-        let forget = || self.forgettable.lock().entry(primary).or_default().push(id);
+        let forget = || primary.into_iter().for_each(|it| self.forgettable.lock().entry(it).or_default().push(id));
         if planted!("bug-decision-forgotten-early") {
             forget();
         }

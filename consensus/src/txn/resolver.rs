@@ -48,12 +48,13 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
 
 fn resolve(coordinator: &Arc<Coordinator>, shard: ShardId, Pending { id, state, .. }: Pending) {
     tracing::debug!(%shard, transaction = %id, ?state, "resolving an abandoned transaction");
+    metrics::counter!("kv_consensus_abandoned_transactions_total").increment(1);
     let me = coordinator.clone();
     match state {
         PendingState::Reserved => coordinator.spawn_broadcast(vec![shard], TxnCommand::Release { id }),
         PendingState::Prepared { primary } => coordinator.spawn(async move { me.settle(id, primary, &[shard]).await }),
         PendingState::Committed { version, participants } => coordinator.spawn(async move {
-            drop(me.complete(id, version, (shard, &participants), Instant::now() + BACKGROUND_TIMEOUT).await);
+            drop(me.complete(id, version, (Some(shard), &participants), Instant::now() + BACKGROUND_TIMEOUT).await);
         }),
     }
 }

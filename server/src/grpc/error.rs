@@ -570,7 +570,9 @@ mod tests {
             Denial::Stale,
             Denial::Changed,
         ];
-        let others = [forward_failed(String::new()), tls_required("")];
+        let unavailable = |effect| TxnError::Unavailable { why: String::new(), effect };
+        let txn = [TxnError::NoLease, TxnError::Conflict, unavailable(Effect::None), unavailable(Effect::Unknown)];
+        let others = [forward_failed(String::new()), tls_required("")].into_iter().chain(txn.map(txn_failure));
         for status in statuses.chain(denials.map(Status::from)).chain(others.map(to_status)) {
             let (reason, metadata) = info(&status);
             let row =

@@ -58,6 +58,7 @@ impl CorruptJournal {
 
 fn is_journal(file: &Path) -> bool {
     file.parent().and_then(Path::file_name).is_some_and(|directory| directory == "journal")
+        && file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"segment-"))
 }
 
 pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>> {
