@@ -92,6 +92,20 @@ fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
     assert_eq!(again.status.code(), Some(0), "{}", text(&again.stdout));
 }
 
+#[test]
+fn transactions_and_locks_hold_under_kills_and_pauses() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    // The built-in experiment, with shorter phases and faults.
+    let experiment = include_str!("../experiments/transactions.yaml");
+    let (head, _) = experiment.split_once("faults:").unwrap();
+    let faults = "warm_up: 1s\nquiet: 1s\nfaults: [{fault: kill, target: one, every: 1s, hold: 1s},\n\
+                  \x20 {fault: pause, target: one, every: 1s, hold: 2500ms}]\n";
+    fs::write(home.path().join("short.yaml"), format!("{head}{faults}")).unwrap();
+    let output = jepsen(home.path(), &["run", "short.yaml", "--seed", "1", "--seconds", "9", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+}
+
 /// The run's `result.json`.
 fn result_of(run: &Path) -> Value {
     serde_json::from_str(&fs::read_to_string(run.join("result.json")).unwrap()).unwrap()

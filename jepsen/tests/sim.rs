@@ -112,3 +112,27 @@ fn seeds_exercise_every_feed_workload() {
     }
     panic!("nothing to check in {missing:?}");
 }
+
+/// The transaction workloads pass, repeat, and give each of their checks results to verify.
+#[test]
+fn seeds_exercise_every_transaction_workload() {
+    let options = Options { length: Duration::from_secs(10), prints: false };
+    let mut missing = vec!["list-append", "rw-register", "long-fork", "bank", "mutex"];
+    for seed in 10_000..10_030 {
+        let report = if seed < 10_002 { replay::run_twice(seed, options) } else { replay::run(seed, options) };
+        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        for (file, records) in report.histories {
+            let Some(at) = missing.iter().position(|model| file.strip_suffix(".jsonl") == Some(model)) else {
+                continue;
+            };
+            let (history, check) = (History::from_records(records).unwrap(), check::find(missing[at]).unwrap());
+            if (check.run)(&history, &check::Options::default()).unwrap().coverage.checked > 5 {
+                missing.remove(at);
+            }
+        }
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("nothing to check in {missing:?}");
+}

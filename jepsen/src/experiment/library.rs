@@ -37,6 +37,9 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("slow-disk", include_str!("../../experiments/slow-disk.yaml")),
     ("slow-links", include_str!("../../experiments/slow-links.yaml")),
     ("smoke", include_str!("../../experiments/smoke.yaml")),
+    ("transactions-moves", include_str!("../../experiments/transactions-moves.yaml")),
+    ("transactions-power", include_str!("../../experiments/transactions-power.yaml")),
+    ("transactions", include_str!("../../experiments/transactions.yaml")),
     ("unreachable", include_str!("../../experiments/unreachable.yaml")),
 ];
 

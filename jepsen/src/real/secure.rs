@@ -11,7 +11,10 @@ use super::{
     network::Network,
     node::Node,
 };
-use crate::workload::feed::{AP_FEED, FEED};
+use crate::workload::{
+    feed::{AP_FEED, FEED},
+    txn::{TXN_HASH, TXN_RANGE},
+};
 use anyhow::{Context, Result, ensure};
 use hyper_util::rt::TokioIo;
 use kvorum_client::{
@@ -159,7 +162,7 @@ impl Secure {
         let options = Options { timeout: NODE_TIMEOUT, ..Options::default() };
         let client = Client::new_secure(endpoints, options, self.admin.clone())?;
         let auth = client.auth().with_timeout(NODE_TIMEOUT);
-        let keyspaces = [ORDERED, SPREAD, CARTS, TAGS, LIKES, FEED, AP_FEED];
+        let keyspaces = [ORDERED, SPREAD, CARTS, TAGS, LIKES, FEED, AP_FEED, TXN_RANGE, TXN_HASH];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;
         auth.add_role(USER).await?;

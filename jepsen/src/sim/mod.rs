@@ -3,7 +3,8 @@
 //! - Driver: `command` starts runs through `replay`; `world` holds the state of one run.
 //! - Scenario: the cluster, the workloads and the fault schedule, derived from the seed.
 //! - Environment: machines, network, disks, clocks and random streams.
-//! - Actors: CP, LWW and CRDT clients, changelog readers, watch and cache workloads, administrators.
+//! - Actors: CP, LWW and CRDT clients, changelog readers, watch, cache and transaction workloads,
+//!   administrators.
 //! - Invariants: checked at every step and after all faults are healed. A panic is also a violation.
 //! - Trace: a hash of every event.
 //!
@@ -25,5 +26,6 @@ pub mod replay;
 pub mod report;
 pub mod scenario;
 pub mod trace;
+pub mod txn;
 pub mod verdict;
 pub mod world;

@@ -2,7 +2,7 @@
 //!
 //! A run that exercised too little is marked as vacuous.
 
-use super::trace::TraceHash;
+use super::{feed, trace::TraceHash, txn};
 use crate::history::Record;
 use std::{fmt, time::Duration};
 
@@ -52,9 +52,13 @@ impl fmt::Display for Report {
         if let Some(ap_decided) = self.ap_decided {
             write!(f, ", {ap_decided} decided without a leader")?;
         }
-        match super::feed::answered(&self.histories) {
-            0 => {}
-            answered => write!(f, ", {answered} of watches, caches and aggregates")?,
+        for (specs, what) in
+            [(&feed::SPECS[..], "watches, caches and aggregates"), (&txn::SPECS, "transactions and locks")]
+        {
+            match feed::answered(specs, &self.histories) {
+                0 => {}
+                answered => write!(f, ", {answered} of {what}")?,
+            }
         }
         write!(f, ", {} resyncs, {crashes} crashes, {hibernations} groups closed and {wakeups} opened", self.resyncs)?;
         if self.idle_waits > 0 {

@@ -90,7 +90,7 @@ pub struct World {
     /// Operations of the LWW clients.
     pub(super) ap_history: Arc<Mutex<Vec<ApOpRecord>>>,
     pub(super) started_at: Instant,
-    /// The feed workloads while they run, and then their histories.
+    /// The feed and transaction workloads while they run, and then their histories.
     pub(super) feed: Vec<feed::Running>,
     pub(super) feed_histories: Vec<(&'static str, Vec<crate::history::Record>)>,
 }
@@ -229,10 +229,12 @@ impl World {
         ap_client::spawn_clients(&mut clients, self.seed, ctx);
         self.feed = feed::start(&mut clients, self.seed, ctx);
         let began = Instant::now();
+        self.network.stall_transactions(self.scenario.txn.as_ref().map_or(0, |txn| txn.stalled_per_mille));
         for (at, fault) in schedule.steps {
             self.check_until(began + at).await;
             self.inject(fault, ctx);
         }
+        self.network.stall_transactions(0);
         while !clients.is_empty() {
             self.check_invariants();
             let pause = Instant::now() + CHECK_INTERVAL;

@@ -136,8 +136,19 @@ impl Caller {
     /// An admin client on this caller's own node.
     #[must_use]
     pub fn admin(&self) -> Admin {
-        let own = &self.clients[self.number as usize % self.clients.len()];
-        self.administrator.as_ref().unwrap_or(own).admin()
+        self.administrator().admin()
+    }
+
+    /// A client on this caller's own node that may administer the cluster.
+    #[must_use]
+    pub fn administrator(&self) -> &Client {
+        self.administrator.as_ref().unwrap_or(&self.clients[self.number as usize % self.clients.len()])
+    }
+
+    /// One client per node.
+    #[must_use]
+    pub fn clients(&self) -> &[Client] {
+        &self.clients
     }
 
     /// Timeout of one operation.
@@ -177,6 +188,24 @@ impl Caller {
         call: Call,
         future: impl Future<Output = Result<(Value, Option<kvorum_client::Receipt>), CallError>>,
     ) -> Option<Value> {
+        self.record_outcome(call, future.map_ok(Some)).await
+    }
+
+    /// As [`Caller::record_with`], for an operation that returns `None` if its condition failed. The history has that
+    /// as `fail`, but the probes do not count it as an error.
+    pub async fn record_conditional(
+        &mut self,
+        call: Call,
+        future: impl Future<Output = Result<Option<Value>, CallError>>,
+    ) -> Option<Value> {
+        self.record_outcome(call, future.map_ok(|value| Some((value?, None)))).await
+    }
+
+    async fn record_outcome(
+        &mut self,
+        call: Call,
+        future: impl Future<Output = Result<Option<(Value, Option<kvorum_client::Receipt>)>, CallError>>,
+    ) -> Option<Value> {
         let record = |kind| Record {
             key: call.key.clone(),
             session: call.session.clone(),
@@ -185,7 +214,8 @@ impl Caller {
         let invoked = Record { value: call.value.clone(), level: call.level, ..record(RecordKind::Invoke) };
         let invoked_ns = self.config.recorder.write(invoked);
         let (ended, shard, result) = match future.await {
-            Ok((value, receipt)) => {
+            Ok(None) => (record(RecordKind::Fail), None, None),
+            Ok(Some((value, receipt))) => {
                 let shard = receipt.as_ref().map(|receipt| receipt.shard.0);
                 let receipt = receipt.as_ref().map(receipt_of);
                 (Record { value: value.clone(), receipt, ..record(RecordKind::Ok) }, shard, Some(value))

@@ -20,6 +20,7 @@ mod retry;
 mod scan;
 mod sessions;
 mod set;
+pub mod txn;
 
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
@@ -28,6 +29,7 @@ use anyhow::Result;
 use feed::{Aggregates, Caches, ClusterStore, Watches};
 use futures::future::BoxFuture;
 use kvorum_api::Mode;
+use txn::{Bank, Dependencies, LibraryLocks, Model, Mutexes};
 
 /// The behavior of one workload's clients.
 pub trait Workload: Send + Sync {
@@ -190,6 +192,41 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["aggregate"],
         clients: 4,
         make: || Box::new(Aggregates(ClusterStore::new(Mode::Ap))),
+    },
+    WorkloadKind {
+        name: "list-append",
+        about: "transactions that read, scan and append to lists in several shards of two keyspaces",
+        checks: &["list-append"],
+        clients: 5,
+        make: || Box::new(Dependencies::new(txn::ClusterStore, Model::ListAppend)),
+    },
+    WorkloadKind {
+        name: "rw-register",
+        about: "transactions that read, scan and write registers in several shards of two keyspaces",
+        checks: &["rw-register"],
+        clients: 5,
+        make: || Box::new(Dependencies::new(txn::ClusterStore, Model::RwRegister)),
+    },
+    WorkloadKind {
+        name: "long-fork",
+        about: "keys that are written once, and transactions that must see them appear in one order",
+        checks: &["long-fork"],
+        clients: 4,
+        make: || Box::new(Dependencies::new(txn::ClusterStore, Model::LongFork)),
+    },
+    WorkloadKind {
+        name: "bank",
+        about: "transfers between accounts, and reads of all accounts that must show the same total",
+        checks: &["bank"],
+        clients: 5,
+        make: || Box::new(Bank::new(txn::ClusterStore)),
+    },
+    WorkloadKind {
+        name: "mutex",
+        about: "locks with leases and fencing tokens, which are released, kept alive or left to expire",
+        checks: &["mutex"],
+        clients: 4,
+        make: || Box::new(LibraryLocks(Mutexes(txn::ClusterStore))),
     },
 ];
 

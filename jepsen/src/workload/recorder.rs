@@ -66,9 +66,9 @@ impl Recorder {
         self.put(record, |_| None)
     }
 
-    /// Appends an operation's completion.
+    /// Appends an operation's completion. One without an error is sampled as a success, even if it changed nothing.
     pub fn end(&self, record: Record, invoked_ns: u64, is_write: bool, shard: Option<u64>) {
-        let kind = record.kind;
+        let kind = if record.error.is_none() { RecordKind::Ok } else { record.kind };
         self.put(record, |ended_ns| Some(Sample { invoked_ns, ended_ns, kind, is_write, shard }));
     }
 

@@ -6,7 +6,8 @@
 //! Messages on one lane arrive in order, as on a connection, except for late ones, which are overtaken as if by a new
 //! connection. Connections are not modelled otherwise: faults hit each message independently, which is harsher.
 //!
-//! **Invariant.** The outcome of every message is drawn from the seed, in send order.
+//! **Invariant.** The outcome of every message is drawn from the seed, in send order. A transaction message is never
+//! duplicated: the real transport delivers a request at most once, and coordinators rely on that.
 
 use super::rng::SimRng;
 use crate::sim::{
@@ -90,6 +91,8 @@ struct State {
     rng: SimRng,
     link_faults: LinkFaults,
     filter: Filter,
+    /// Share of transaction messages that arrive seconds late or lose their reply.
+    stalled_per_mille: u32,
     nodes: BTreeMap<NodeId, (Arc<Node>, Boot)>,
     /// A link works unless one of these cuts contains it.
     cuts: BTreeMap<CutId, Links>,
@@ -143,6 +146,7 @@ impl Network {
                 rng: SimRng::new(seed, "network"),
                 link_faults: LinkFaults::NONE,
                 filter: Filter::default(),
+                stalled_per_mille: 0,
                 nodes: BTreeMap::new(),
                 cuts: BTreeMap::new(),
                 arrivals: BTreeMap::new(),
@@ -155,6 +159,11 @@ impl Network {
 
     pub fn set_link_faults(&self, link_faults: LinkFaults) {
         self.state.lock().link_faults = link_faults;
+    }
+
+    /// Sets the share of transaction messages that stall, which leaves transactions in doubt until they are resolved.
+    pub fn stall_transactions(&self, per_mille: u32) {
+        self.state.lock().stalled_per_mille = per_mille;
     }
 
     /// Replaces the filter.
@@ -238,6 +247,23 @@ impl Network {
         let factor = if is_late { 20 } else { 1 };
         let delay = state.rng.millis(0..link_faults.delay_ms_max * factor + 1);
         Delivery { is_lost: is_lost || is_cut, is_duplicated, is_late, delay }
+    }
+
+    /// Draws the outcome of a request, and whether its reply is lost.
+    fn draw_request(&self, route: &Route) -> (Delivery, bool) {
+        let delivery = self.draw_delivery(route.from, route.to);
+        let mut state = self.state.lock();
+        let State { rng, stalled_per_mille, .. } = &mut *state;
+        let is_transaction =
+            || Envelope::decode(&route.envelope).is_ok_and(|it| it.kind == MessageKind::Transaction as u8);
+        if !delivery.is_duplicated && *stalled_per_mille == 0 || !is_transaction() {
+            return (delivery, false);
+        }
+        let delivery = Delivery { is_duplicated: false, ..delivery };
+        match (rng.hits(*stalled_per_mille), rng.hits(300)) {
+            (true, false) => (Delivery { is_late: true, delay: rng.millis(500..5_000), ..delivery }, false),
+            (is_stalled, _) => (delivery, is_stalled),
+        }
     }
 
     /// Extends `delay` so that the message keeps its lane's order.
@@ -327,7 +353,7 @@ impl Transport for Link {
                 sleep(Duration::from_millis(1)).await;
                 return Err(TransportError::Unreachable { node: to, why: "the connection broke".to_owned() });
             }
-            let delivery = network.draw_delivery(route.from, to);
+            let (delivery, loses_reply) = network.draw_request(&route);
             if !route.sender.is_running() || delivery.is_lost {
                 sleep_until(deadline).await;
                 return lost;
@@ -340,7 +366,7 @@ impl Transport for Link {
                 let (discard, _) = oneshot::channel();
                 network.spawn(Arc::clone(&network).deliver(route.clone(), delivery.delay * 3, discard));
             }
-            if let Ok(Ok(response)) = timeout_at(deadline, response).await {
+            if !loses_reply && let Ok(Ok(response)) = timeout_at(deadline, response).await {
                 return Ok(response);
             }
             // The message was lost or the node is down: wait for the timeout, as on a real network.

@@ -1,10 +1,10 @@
 //! Runs the watch, cache and aggregate workloads in a simulated world, and judges their histories.
 //!
 //! The shard watch, the cache, the mirror and the query coordinator are the product's. What connects them over gRPC is
-//! replaced here, and tested on real nodes.
+//! replaced here, and tested on real nodes. The transaction workloads are run and judged in the same way.
 
 mod query;
-mod store;
+pub(super) mod store;
 mod watch;
 
 use super::{actors::cp_client::WorkloadContext, env::rng::SimRng, scenario::ap, verdict::run_checks_on_events};
@@ -37,19 +37,29 @@ pub struct Spec {
     pub name: &'static str,
     /// The mode of its keyspace.
     pub mode: Mode,
-    file: &'static str,
-    check: &'static str,
-    make: fn(SimStore) -> Arc<dyn Workload>,
+    pub(super) file: &'static str,
+    pub(super) check: &'static str,
+    pub(super) make: fn(SimStore) -> Arc<dyn Workload>,
+    pub(super) pause: Pause,
 }
 
-const fn spec(name: &'static str, mode: Mode, file: &'static str, check: &'static str) -> Spec {
-    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)) }
+/// Draws a client's pause from the time since the start and the workload's think time in milliseconds.
+type Pause = fn(&mut SimRng, Duration, u64) -> Duration;
+
+fn pause(rng: &mut SimRng, _: Duration, think_ms: u64) -> Duration {
+    // A long pause lets a watcher fall behind, and a cache stop its marks.
+    let pause_ms = if rng.hits(10) { 3_000 } else { think_ms };
+    rng.millis(0..pause_ms)
+}
+
+pub(super) const fn spec(name: &'static str, mode: Mode, file: &'static str, check: &'static str) -> Spec {
+    Spec { name, mode, file, check, make: |store| Arc::new(Watches::new(store)), pause }
 }
 
 const CACHES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Caches::new(store));
 const AGGREGATES: fn(SimStore) -> Arc<dyn Workload> = |store| Arc::new(Aggregates(store));
 
-static SPECS: [Spec; 6] = [
+pub(super) static SPECS: [Spec; 6] = [
     spec("watch", Mode::Cp, "watch.jsonl", "watch"),
     spec("ap-watch", Mode::Ap, "ap-watch.jsonl", "ap-watch"),
     Spec { make: CACHES, ..spec("cache", Mode::Cp, "cache.jsonl", "cache") },
@@ -76,7 +86,7 @@ pub struct Running {
 
 /// Starts the clients of every workload that was drawn.
 pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec<Running> {
-    let start = |spec: &&'static Spec| {
+    let start = |spec: &'static Spec| {
         let mut rng = SimRng::new(seed, spec.name);
         let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { ap::NAME };
         let workload = (spec.make)(SimStore::new(ctx, keyspace, rng.any())?);
@@ -95,20 +105,20 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
         for number in 0..CLIENTS {
-            let rng = SimRng::new(seed, &format!("{} {number}", spec.name));
-            clients.spawn(work(workload.clone(), caller(number)?, rng, think_ms, ctx.until));
+            let (mut rng, pause) = (SimRng::new(seed, &format!("{} {number}", spec.name)), spec.pause);
+            let began = ctx.began;
+            let pause = move || pause(&mut rng, began.elapsed(), think_ms);
+            clients.spawn(work(workload.clone(), caller(number)?, pause, ctx.until));
         }
         Some(Running { spec, workload, recorder, last: caller(CLIENTS)? })
     };
-    ctx.scenario.feed.iter().filter_map(start).collect()
+    ctx.scenario.workloads().filter_map(start).collect()
 }
 
-async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut rng: SimRng, think_ms: u64, until: Instant) {
+async fn work(workload: Arc<dyn Workload>, mut caller: Caller, mut pause: impl FnMut() -> Duration, until: Instant) {
     while Instant::now() < until {
         workload.step(&mut caller).await;
-        // A long pause lets a watcher fall behind, and a cache stop its marks.
-        let pause_ms = if rng.hits(10) { 3_000 } else { think_ms };
-        sleep(rng.millis(0..pause_ms)).await;
+        sleep(pause()).await;
     }
 }
 
@@ -126,7 +136,7 @@ impl Running {
 
 /// The operations of these workloads that were answered, among the histories of a run.
 #[must_use]
-pub fn answered(histories: &[(&'static str, Vec<Record>)]) -> usize {
-    let own = histories.iter().filter(|(file, _)| SPECS.iter().any(|spec| spec.file == *file));
+pub fn answered(specs: &[Spec], histories: &[(&'static str, Vec<Record>)]) -> usize {
+    let own = histories.iter().filter(|(file, _)| specs.iter().any(|spec| spec.file == *file));
     own.flat_map(|(_, history)| history).filter(|record| record.kind == RecordKind::Ok).count()
 }

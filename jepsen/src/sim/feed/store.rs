@@ -33,8 +33,8 @@ pub(super) const ATTEMPTS_MAX: usize = 6;
 /// A handle to the keyspace; clones share it.
 #[derive(Clone)]
 pub struct SimStore {
-    pub(super) workload: WorkloadContext,
-    pub(super) keyspace: Arc<KeyspaceRow>,
+    pub(in crate::sim) workload: WorkloadContext,
+    pub(in crate::sim) keyspace: Arc<KeyspaceRow>,
     pub(super) shards: Arc<[ShardId]>,
     rng: Arc<Mutex<SimRng>>,
     queries: Arc<Queries>,
@@ -48,7 +48,7 @@ pub(super) struct Replica {
 }
 
 /// A failure without effect.
-pub(super) fn failed(reason: impl Display) -> CallError {
+pub(in crate::sim) fn failed(reason: impl Display) -> CallError {
     CallError { reason: reason.to_string(), effect: Effect::None }
 }
 
@@ -58,7 +58,7 @@ pub(super) fn context() -> RequestContext {
 
 impl SimStore {
     /// `None` if no running node knows the keyspace.
-    pub(super) fn new(workload: &WorkloadContext, name: &str, seed: u64) -> Option<Self> {
+    pub(in crate::sim) fn new(workload: &WorkloadContext, name: &str, seed: u64) -> Option<Self> {
         let mut maps = workload.nodes().into_iter().filter_map(|node| Some(workload.network.node(node)?.0.map()));
         let map = maps.find(|map| map.keyspace(name).is_some())?;
         let keyspace = Arc::new(map.keyspace(name)?.clone());
@@ -68,7 +68,7 @@ impl SimStore {
     }
 
     /// A new stream of random numbers.
-    pub(super) fn rng(&self) -> SimRng {
+    pub(in crate::sim) fn rng(&self) -> SimRng {
         SimRng::new(self.rng.lock().any(), "request")
     }
 
@@ -91,7 +91,12 @@ impl SimStore {
     }
 
     /// The result of a request, unless its node crashes or is paused for too long.
-    pub(super) async fn call<T>(&self, node: NodeId, boot: &Boot, request: impl Future<Output = T>) -> Option<T> {
+    pub(in crate::sim) async fn call<T>(
+        &self,
+        node: NodeId,
+        boot: &Boot,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
         let is_awake = async || timeout(ATTEMPT_TIMEOUT, self.workload.network.wait_unpaused(node)).await.is_ok();
         let answered = async {
             is_awake().await.then_some(())?;
@@ -107,7 +112,7 @@ impl SimStore {
     }
 
     /// Sends a request to one replica after another, until one answers or it may have had an effect.
-    async fn send<T, F: Future<Output = Result<T, CallError>>>(
+    pub(in crate::sim) async fn send<T, F: Future<Output = Result<T, CallError>>>(
         &self,
         name: Bytes,
         if_unanswered: Effect,

@@ -1,7 +1,8 @@
 //! Convergence checks, run after all faults are healed.
 //!
-//! In order: the cluster becomes quiescent, all nodes have the same map, every shard accepts a write, every key is
-//! read, the history is checked, replicas agree, changelog readers catch up, and dropped shards leave no data on disk.
+//! In order: the cluster becomes quiescent, all nodes have the same map, transactions are resolved, every shard accepts
+//! a write, every key is read, the history is checked, replicas agree, changelog readers catch up, and dropped shards
+//! leave no data on disk.
 //!
 //! **Invariant.** Each step finishes within a bounded simulated time or reports a violation.
 
@@ -52,6 +53,7 @@ impl World {
         for violation in ctx.ledger.lock().violations(&map, &self.observer.names) {
             self.report_violation(violation);
         }
+        self.wait_until_resolved().await;
         let mut last = Client::new(self.scenario.clients + 1, self.seed, ctx.clone());
         ctx.ledger.lock().dropping.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
         last.touch_every_shard(&map).await;
@@ -68,6 +70,8 @@ impl World {
             let states: Vec<String> = self.running().map(|(id, node)| format!("{id}: {:?}", positions(node))).collect();
             self.report_violation(format!("replicas do not agree within {CONVERGE_TIMEOUT:?}: {}", states.join(", ")));
         }
+        // Now every replica is among the most advanced.
+        self.wait_until_resolved().await;
         for violation in self.membership_mismatches(&map) {
             self.report_violation(violation);
         }

@@ -16,6 +16,7 @@ pub mod leaked_data;
 pub mod log_matching;
 mod quiescence;
 pub mod staleness;
+mod transactions;
 
 use ap_dots::DotChecker;
 use ap_handoff::Handoff;
@@ -33,6 +34,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::AtomicUsize},
 };
+use transactions::LockTableChecker;
 
 /// A running node, as the observer sees it.
 pub struct ObservedNode<'a> {
@@ -51,6 +53,7 @@ pub struct Observer {
     logs: LogMatchingChecker,
     dots: DotChecker,
     handoff: Handoff,
+    lock_tables: LockTableChecker,
     /// Every AP shard that was ever on a map.
     pub leaderless: BTreeSet<ShardId>,
     /// The LWW shards among them, where a version identifies one write.
@@ -82,6 +85,7 @@ impl Default for Observer {
             logs: LogMatchingChecker::default(),
             dots: DotChecker::default(),
             handoff: Handoff::default(),
+            lock_tables: LockTableChecker::default(),
             leaderless: BTreeSet::new(),
             lww: BTreeSet::new(),
             hashes: BTreeMap::new(),
@@ -142,6 +146,7 @@ impl Observer {
         for replica in &status.replicas {
             if !self.is_dropped(replica.shard) {
                 self.check_replica(id, replica, &mut found);
+                found.extend(node.replica(replica.shard).and_then(|replica| self.lock_tables.check(id, &replica)));
             }
         }
         seen.extend(status.replicas.into_iter().map(|status| {

@@ -13,6 +13,7 @@ pub mod membership;
 use super::{
     env::{machine::timing_at, rng::SimRng},
     feed,
+    txn::TxnScenario,
 };
 use ap::ApScenario;
 use bytes::Bytes;
@@ -49,6 +50,8 @@ pub struct Scenario {
     pub leaderless: Option<ApScenario>,
     /// The watch, cache and aggregate workloads that run.
     pub feed: Vec<&'static feed::Spec>,
+    /// The transaction workloads, if any.
+    pub txn: Option<TxnScenario>,
     /// High-load parameters, if any.
     pub high_load: Option<HighLoad>,
     /// Number of CP clients.
@@ -99,6 +102,7 @@ impl Scenario {
             clients: high_load.map_or(CLIENTS, |_| high_load::CLIENTS),
             registers: high_load.map_or(2, |_| high_load::REGISTERS),
             feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
+            txn: TxnScenario::new(seed),
             leaderless,
             membership,
             changelog_readers: changelog_rng.within(1..4),
@@ -135,6 +139,11 @@ fn size(seed: u64, membership: Option<&MembershipScenario>) -> (u64, [Option<u32
 }
 
 impl Scenario {
+    /// The workloads that also run on real nodes.
+    pub fn workloads(&self) -> impl Iterator<Item = &'static feed::Spec> {
+        self.feed.iter().chain(self.txn.iter().flat_map(|txn| &txn.workloads)).copied()
+    }
+
     /// Whether the AP keyspace needs a changelog.
     #[must_use]
     pub fn has_ap_changelog(&self) -> bool {
@@ -195,7 +204,10 @@ impl fmt::Display for Scenario {
         if let Some(leaderless) = &self.leaderless {
             write!(f, ", {leaderless}")?;
         }
-        self.feed.iter().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
+        self.workloads().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
+        if let Some(txn) = &self.txn {
+            write!(f, ", {} ‰ of transaction messages stall", txn.stalled_per_mille)?;
+        }
         for (name, spec) in &self.keyspaces {
             let shards = spec.shards.unwrap_or(spec.split_at.len() as u32 + 1);
             let leases = if spec.has_leases == Some(true) { " with leases" } else { "" };

@@ -107,7 +107,7 @@ pub enum Event {
     Progress(Instant),
 }
 
-fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
+pub(super) fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
     Value::Map(fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect::<BTreeMap<_, _>>())
 }
 
@@ -166,7 +166,7 @@ async fn read_finally(store: &impl Store, caller: &mut Caller, keys: impl Iterat
 }
 
 /// Waits before the next attempt of a final operation, unless its time is over.
-async fn retry_finally(began: Instant, what: &str) -> Result<()> {
+pub(super) async fn retry_finally(began: Instant, what: &str) -> Result<()> {
     if began.elapsed() > FINAL_TIMEOUT {
         bail!("{what} did not succeed within {FINAL_TIMEOUT:?}");
     }
