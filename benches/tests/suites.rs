@@ -136,6 +136,10 @@ fn suite_writes_json_lines_report_and_document_section() {
                  drivers = [\"unary\", \"stream@session\", \"ap-stream@quorum\"]\n\
                  [[cells]]\nname = \"scan\"\nworkload = \"scan\"\nkeys = 100\nclients = 2\n\
                  drivers = [\"unary\", \"stream\"]\n\
+                 [[cells]]\nname = \"transfer\"\nworkload = \"transfer\"\nkeys = 100\nclients = 2\n\
+                 drivers = [\"unary\", \"stream\"]\n\
+                 [[cells]]\nname = \"swap\"\nworkload = \"swap\"\nkeys = 100\nclients = 2\n\
+                 drivers = [\"stream\"]\n\
                  [[cells]]\nname = \"open\"\nworkload = \"put\"\nkeys = 100\nclients = 4\nrate = 100\n\
                  drivers = [\"stream\"]\n\
                  [[budgets]]\nwhat = \"syncs\"\ncell = \"mix\"\ndriver = \"unary\"\nfigure = \"syncs-per-write\"\n\
@@ -145,7 +149,7 @@ fn suite_writes_json_lines_report_and_document_section() {
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let lines = fs::read_to_string(home.path().join("out/cells.jsonl")).unwrap();
     let cells: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(cells.len(), 6);
+    assert_eq!(cells.len(), 9);
     for cell in &cells {
         assert!(cell["operations"].as_u64().unwrap() > 0 && cell["errors"] == serde_json::json!({}), "{cell:#}");
         assert!(cell["server_cpu_seconds"].as_f64().unwrap() > 0.0, "{cell:#}");

@@ -5,9 +5,10 @@
 //!
 //! Each repetition inserts the same keys again, which all these systems handle like a put.
 
+use crate::drivers::key;
 use anyhow::{Result, bail};
 use clap::ValueEnum;
-use kvorum_api::limits::VALUE_BYTES_DEFAULT;
+use kvorum_api::{Sharding, limits::VALUE_BYTES_DEFAULT};
 use serde::{Deserialize, Serialize};
 use std::sync::{
     Arc,
@@ -33,6 +34,10 @@ pub enum Operation {
     Scan,
     /// Reads a key, then stores a value under it.
     ReadThenPut,
+    /// One transaction that writes two keys if both exist. With an even number of shards they lie in different ones.
+    Transfer,
+    /// An interactive transaction that reads two keys and exchanges their values, retried until it commits.
+    Swap,
 }
 
 /// The key distribution.
@@ -60,7 +65,7 @@ pub struct Mix {
 }
 
 /// All operation mixes.
-pub const MIXES: [Mix; 9] = [
+pub const MIXES: [Mix; 11] = [
     Mix { name: "put", mix: &[(Operation::Put, 100)], distribution: Distribution::Uniform },
     Mix { name: "get", mix: &[(Operation::Get, 100)], distribution: Distribution::Uniform },
     Mix { name: "scan", mix: &[(Operation::Scan, 100)], distribution: Distribution::Uniform },
@@ -74,6 +79,8 @@ pub const MIXES: [Mix; 9] = [
         mix: &[(Operation::Get, 50), (Operation::ReadThenPut, 50)],
         distribution: Distribution::Zipf,
     },
+    Mix { name: "transfer", mix: &[(Operation::Transfer, 100)], distribution: Distribution::Uniform },
+    Mix { name: "swap", mix: &[(Operation::Swap, 100)], distribution: Distribution::Uniform },
 ];
 
 impl Mix {
@@ -165,6 +172,10 @@ impl Workload {
         if !(1..=128).contains(&self.batch) {
             bail!("a batch of {}: 1 to 128 (etcd takes no more in one transaction)", self.batch);
         }
+        let is_transaction = self.kind.includes(Operation::Transfer) || self.kind.includes(Operation::Swap);
+        if is_transaction && (self.keys < 2 || self.batch > 1 || self.level.is_some()) {
+            bail!("{} is a transaction on two keys: give at least 2 keys, no batch and no level", self.kind.name);
+        }
         Ok(())
     }
 }
@@ -175,6 +186,8 @@ pub enum Request {
     Put(Vec<u64>),
     Get(Vec<u64>),
     ReadThenPut(Vec<u64>),
+    Transfer([u64; 2]),
+    Swap([u64; 2]),
     /// Up to `limit` entries starting at key `from`.
     Scan {
         from: u64,
@@ -183,18 +196,19 @@ pub enum Request {
 }
 
 impl Request {
-    /// The operations that this request counts as: one per key, and one for a scan.
+    /// The operations that this request counts as: one per key, and one for a scan or a transaction.
     pub fn operations(&self) -> u64 {
         match self {
             Request::Put(keys) | Request::Get(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
-            Request::Scan { .. } => 1,
+            Request::Scan { .. } | Request::Transfer(_) | Request::Swap(_) => 1,
         }
     }
 
-    /// The number of keys that it writes.
+    /// The number of its operations that write.
     pub fn writes(&self) -> u64 {
         match self {
             Request::Put(keys) | Request::ReadThenPut(keys) => keys.len() as u64,
+            Request::Transfer(_) | Request::Swap(_) => 1,
             Request::Get(_) | Request::Scan { .. } => 0,
         }
     }
@@ -238,20 +252,24 @@ impl RequestGenerator {
             drawn = drawn.saturating_sub(*share);
             is_it
         });
-        let operation = chosen.expect("shares add up to 100").0;
-        if operation == Operation::Scan {
-            return Request::Scan { from: self.key(), limit: 1 + self.rng.below(SCAN_MAX) };
+        let batch = 0..self.workload.batch;
+        match chosen.expect("shares add up to 100").0 {
+            Operation::Put => Request::Put(batch.map(|_| self.key()).collect()),
+            Operation::Insert => Request::Put(batch.map(|_| self.inserted.fetch_add(1, Ordering::Relaxed)).collect()),
+            Operation::Get => Request::Get(batch.map(|_| self.key()).collect()),
+            Operation::ReadThenPut => Request::ReadThenPut(batch.map(|_| self.key()).collect()),
+            Operation::Scan => Request::Scan { from: self.key(), limit: 1 + self.rng.below(SCAN_MAX) },
+            Operation::Transfer => Request::Transfer(self.pair(is_in_upper_half)),
+            Operation::Swap => Request::Swap(self.pair(|number| number)),
         }
-        let keys = (0..self.workload.batch).map(|_| match operation {
-            Operation::Insert => self.inserted.fetch_add(1, Ordering::Relaxed),
-            Operation::Put | Operation::Get | Operation::Scan | Operation::ReadThenPut => self.key(),
-        });
-        let keys = keys.collect();
-        match operation {
-            Operation::Put | Operation::Insert => Request::Put(keys),
-            Operation::Get | Operation::Scan => Request::Get(keys),
-            Operation::ReadThenPut => Request::ReadThenPut(keys),
-        }
+    }
+
+    /// Two different keys, of different classes if there is more than one.
+    fn pair<T: PartialEq>(&mut self, class_of: fn(u64) -> T) -> [u64; 2] {
+        let (first, drawn, keys) = (self.key(), self.key(), self.workload.keys);
+        let class = class_of(first);
+        let second = (drawn..drawn + keys).map(|number| number % keys).find(|number| class_of(*number) != class);
+        [first, second.unwrap_or((first + 1) % keys)]
     }
 
     fn key(&mut self) -> u64 {
@@ -267,6 +285,11 @@ impl RequestGenerator {
             }
         }
     }
+}
+
+/// Whether a key lies in the upper half of the shards of a hash-sharded keyspace.
+fn is_in_upper_half(number: u64) -> bool {
+    Sharding::Hash.placement_key(&key(number))[0] >= 0x80
 }
 
 /// A bijective 64-bit mixer (the finalizer of splitmix64).
@@ -358,6 +381,19 @@ mod tests {
         let requests: Vec<Request> = (0..10_000).map(|_| generator.next()).collect();
         let puts = requests.iter().filter(|request| matches!(request, Request::Put(_))).count();
         assert!((350..650).contains(&puts), "{puts} of 10,000 is not about 5 %");
+    }
+
+    #[test]
+    fn transfer_spans_two_shards_and_swap_two_keys() {
+        let shards = kvorum_api::PlacementRange::of_hashes(2);
+        let is_in_first = |number| shards[0].contains(&Sharding::Hash.placement_key(&key(number)));
+        let mut transfers = RequestGenerator::new(workload("transfer"), 1);
+        let mut swaps = RequestGenerator::new(Workload { keys: 2, ..workload("swap") }, 1);
+        for _ in 0..100 {
+            assert!(matches!(transfers.next(), Request::Transfer([from, to]) if is_in_first(from) != is_in_first(to)));
+            assert!(matches!(swaps.next(), Request::Swap([0, 1] | [1, 0])));
+        }
+        assert!(Workload { keys: 1, ..workload("swap") }.check().unwrap_err().to_string().contains("at least 2 keys"));
     }
 
     #[test]

@@ -3,8 +3,10 @@
 //! **Invariant.** A single-key request is a `Put` or a `Range` and a multi-key request is one `Txn`, as with etcd's own
 //! clients.
 
-use super::{CONNECTIONS_MAX, Values, channel, key};
+use super::{CONNECTIONS_MAX, REQUEST_TIMEOUT, Values, channel, key};
 use anyhow::{Result, bail};
+use bytes::Bytes;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 /// Generated.
@@ -14,8 +16,11 @@ pub mod interface {
 }
 
 use interface::{
-    PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest, kv_client::KvClient,
-    maintenance_client::MaintenanceClient, request_op, response_op,
+    Compare, PutRequest, RangeRequest, RequestOp, ResponseOp, StatusRequest, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
+    request_op, response_op,
 };
 
 /// One client.
@@ -65,7 +70,53 @@ fn reason(status: tonic::Status) -> String {
     format!("{:?}", status.code())
 }
 
+fn put_op(key: Bytes, value: Bytes) -> RequestOp {
+    RequestOp { request: Some(request_op::Request::RequestPut(PutRequest { key, value })) }
+}
+
+fn compare(key: Bytes, target: CompareTarget, result: CompareResult, with: TargetUnion) -> Compare {
+    Compare { key, target: target.into(), result: result.into(), target_union: Some(with) }
+}
+
 impl Etcd {
+    /// Writes both keys if both exist, in one `Txn`.
+    pub async fn transfer(&mut self, keys: [u64; 2]) -> Result<(), String> {
+        let keys = keys.map(key);
+        let exists = |key| compare(key, CompareTarget::Version, CompareResult::Greater, TargetUnion::Version(0));
+        let compare = keys.clone().map(exists).into();
+        let success = keys.map(|key| put_op(key, self.values.next_value())).into();
+        let reply = self.kv.txn(TxnRequest { compare, success, failure: Vec::new() }).await.map_err(reason)?;
+        if reply.into_inner().succeeded { Ok(()) } else { Err("not found".to_owned()) }
+    }
+
+    /// Exchanges two values optimistically. A lost attempt returns the current values, which saves the next its reads.
+    pub async fn swap(&mut self, keys: [u64; 2]) -> Result<(), String> {
+        let range = |number| RangeRequest { key: key(number), ..RangeRequest::default() };
+        let reads = keys.map(|number| RequestOp { request: Some(request_op::Request::RequestRange(range(number))) });
+        let entry = |response: ResponseOp| match response.response? {
+            response_op::Response::ResponseRange(mut range) => range.kvs.pop(),
+            response_op::Response::ResponsePut(_) => None,
+        };
+        let until = Instant::now() + REQUEST_TIMEOUT;
+        let first = TxnRequest { success: reads.to_vec(), ..TxnRequest::default() };
+        let mut reply = self.kv.txn(first).await.map_err(reason)?.into_inner();
+        while Instant::now() < until {
+            let entries: Vec<_> = reply.responses.into_iter().filter_map(entry).collect();
+            let [from, to] = &entries[..] else { return Err("not found".to_owned()) };
+            let unchanged = [from, to].map(|read| {
+                let revision = TargetUnion::ModRevision(read.mod_revision);
+                compare(read.key.clone(), CompareTarget::Mod, CompareResult::Equal, revision)
+            });
+            let success = vec![put_op(from.key.clone(), to.value.clone()), put_op(to.key.clone(), from.value.clone())];
+            let request = TxnRequest { compare: unchanged.into(), success, failure: reads.to_vec() };
+            reply = self.kv.txn(request).await.map_err(reason)?.into_inner();
+            if reply.succeeded {
+                return Ok(());
+            }
+        }
+        Err("conflicts until the timeout".to_owned())
+    }
+
     /// Stores a value under every key.
     pub async fn put(&mut self, keys: &[u64]) -> Result<(), String> {
         let put = |number: u64| PutRequest { key: key(number), value: self.values.next_value() };
@@ -78,7 +129,7 @@ impl Etcd {
         many.dedup();
         let operation = |number| RequestOp { request: Some(request_op::Request::RequestPut(put(number))) };
         let success = many.into_iter().map(operation).collect();
-        self.kv.txn(TxnRequest { success }).await.map(drop).map_err(reason)
+        self.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop).map_err(reason)
     }
 
     /// Reads the keys and returns whether all exist.
@@ -91,7 +142,7 @@ impl Etcd {
         }
         let operation = |number| RequestOp { request: Some(request_op::Request::RequestRange(range(number))) };
         let success = keys.iter().map(operation).collect();
-        let reply = self.kv.txn(TxnRequest { success }).await.map_err(reason)?.into_inner();
+        let reply = self.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.map_err(reason)?.into_inner();
         let found = reply.responses.iter().filter(|response| match &response.response {
             Some(response_op::Response::ResponseRange(range)) => !range.kvs.is_empty(),
             Some(response_op::Response::ResponsePut(_)) | None => false,

@@ -7,11 +7,16 @@ use super::{Driver, REQUEST_TIMEOUT, Target, Values, error_reason, key};
 use crate::workload::{Level, Workload};
 use anyhow::Result;
 use kvorum_api::{ReadLevel, WriteAck};
-use kvorum_client::{Ap, Client, ClientError, Cp, Keyspace, Options};
+use kvorum_client::{
+    Ap, Client, Condition, Cp, Keyspace, Options, Put,
+    txn::{TransactOptions, Txn, TxnError},
+};
 use std::time::Duration;
 
 /// One client.
 pub struct Library {
+    client: Client,
+    name: String,
     keyspace: Mode,
     values: Values,
 }
@@ -43,7 +48,7 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
                 read.map_or_else(|| Keyspace::clone(&keyspace.session()), |read| keyspace.clone().with_level(read)),
             )
         };
-        Library { keyspace, values }
+        Library { client: client.clone(), name: target.keyspace.clone(), keyspace, values }
     };
     Ok((0..clients).map(caller).collect())
 }
@@ -71,7 +76,7 @@ fn ap_levels(level: Option<Level>) -> (Option<ReadLevel>, WriteAck) {
     }
 }
 
-fn reason(error: ClientError) -> String {
+fn reason(error: impl std::error::Error) -> String {
     error_reason(&error.to_string())
 }
 
@@ -96,6 +101,28 @@ impl Library {
             }
         };
         done.map(drop).map_err(reason)
+    }
+
+    /// Writes both keys if both exist, in one transaction.
+    pub async fn transfer(&self, keys: [u64; 2]) -> Result<(), String> {
+        let [from, to] =
+            keys.map(|number| Put::new(key(number), self.values.next_value()).condition(Condition::Present));
+        let transaction = self.client.transaction().operation(&self.name, from).operation(&self.name, to);
+        transaction.timeout(REQUEST_TIMEOUT).await.map(drop).map_err(reason)
+    }
+
+    /// Exchanges two values in an interactive transaction.
+    pub async fn swap(&self, keys: [u64; 2]) -> Result<(), String> {
+        let body = |txn: Txn| async move {
+            let [from, to] = keys.map(key);
+            let read = futures::try_join!(txn.get(&self.name, from.clone()), txn.get(&self.name, to.clone()))?;
+            let (Some(first), Some(second)) = read else { return Ok(false) };
+            txn.put(&self.name, from, second);
+            txn.put(&self.name, to, first);
+            Ok::<_, TxnError>(true)
+        };
+        let swapped = self.client.transact_with(TransactOptions::default().timeout(REQUEST_TIMEOUT), body).await;
+        if swapped.map_err(reason)?.value { Ok(()) } else { Err("not found".to_owned()) }
     }
 
     /// Reads the keys concurrently and returns whether all exist.

@@ -113,9 +113,15 @@ impl Driver {
             let known = if known.is_empty() { "none at all".to_owned() } else { known.join(", ") };
             bail!("{name} has no level {:?}: {known}", level.name());
         }
-        let can_scan = matches!(self, Driver::Unary | Driver::Stream | Driver::Etcd);
-        if !can_scan && workload.kind.includes(Operation::Scan) {
+        let has_ranges_and_transactions = matches!(self, Driver::Unary | Driver::Stream | Driver::Etcd);
+        if !has_ranges_and_transactions && workload.kind.includes(Operation::Scan) {
             bail!("{name} has no scan in key order: leave it out of {}", workload.kind.name);
+        }
+        if !has_ranges_and_transactions && workload.kind.includes(Operation::Transfer) {
+            bail!("{name} has no transactions: run transfer with unary, stream or etcd");
+        }
+        if !matches!(self, Driver::Stream | Driver::Etcd) && workload.kind.includes(Operation::Swap) {
+            bail!("{name} has no interactive transactions: run swap with stream or etcd");
         }
         if self == Driver::ApUnary && workload.batch > 1 {
             bail!("a batch of {}: a leaderless keyspace has no atomic batches, use ap-stream", workload.batch);
@@ -215,6 +221,17 @@ impl Caller {
                 Caller::Etcd(etcd) => etcd.scan(*from, *limit).await,
                 Caller::Redis(_) | Caller::Zookeeper(_) => Err("no scan in key order".to_owned()),
             },
+            Request::Transfer(keys) => match self {
+                Caller::Unary(unary) => unary.transfer(*keys).await,
+                Caller::Library(library) => library.transfer(*keys).await,
+                Caller::Etcd(etcd) => etcd.transfer(*keys).await,
+                Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
+            },
+            Request::Swap(keys) => match self {
+                Caller::Library(library) => library.swap(*keys).await,
+                Caller::Etcd(etcd) => etcd.swap(*keys).await,
+                Caller::Unary(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
+            },
         }
     }
 
@@ -284,6 +301,8 @@ mod tests {
         assert!(error_of(Driver::Etcd, of("get", Some(Level::Quorum), 1)).contains("linearizable, local"));
         assert!(error_of(Driver::Unary, of("get", Some(Level::Session), 1)).contains("no level \"session\""));
         assert!(error_of(Driver::ApUnary, of("put", None, 2)).contains("no atomic batches"));
+        assert!(error_of(Driver::Redis, of("transfer", None, 1)).contains("no transactions"));
+        assert!(error_of(Driver::Unary, of("swap", None, 1)).contains("with stream or etcd"));
         Driver::ApStream.check(&of("put", Some(Level::Quorum), 16)).unwrap();
     }
 }

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding, proto};
 use kvorum_client::bench::{Channel, channel};
-use proto::kv_client::KvClient;
+use proto::{kv_client::KvClient, txn_client::TxnClient};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -35,9 +35,16 @@ pub struct Unary {
 struct RoutingTable {
     keyspace: String,
     sharding: Sharding,
-    shards: Vec<(PlacementRange, KvClient<Channel>)>,
+    shards: Vec<Route>,
     /// The highest stamp of any response.
     stamp: AtomicU64,
+}
+
+/// A shard and the connection to its leader.
+struct Route {
+    id: u64,
+    range: PlacementRange,
+    leader: Channel,
 }
 
 /// One caller per client, over a few connections.
@@ -73,19 +80,20 @@ async fn map(target: &Target) -> Result<RoutingTable> {
     Err(last.context("no endpoint was given")?)
 }
 
-async fn connect(target: &Target, address: &str) -> Result<(KvClient<Channel>, proto::HandshakeReply)> {
-    let mut kv = KvClient::new(channel(address, endpoint(address)?, &target.security)?);
+async fn connect(target: &Target, address: &str) -> Result<(Channel, proto::HandshakeReply)> {
+    let channel = channel(address, endpoint(address)?, &target.security)?;
+    let mut kv = KvClient::new(channel.clone());
     let request = proto::HandshakeRequest { stamp: 0, keyspaces: vec![target.keyspace.clone()] };
     let reply =
         kv.handshake(request).await.map_err(|status| anyhow!("cannot connect to {address}: {}", status.message()))?;
-    Ok((kv, reply.into_inner()))
+    Ok((channel, reply.into_inner()))
 }
 
 async fn routing_table_from(target: &Target, reply: proto::HandshakeReply) -> Result<RoutingTable> {
     let keyspace = target.keyspace.as_str();
     let found = reply.keyspaces.iter().find(|found| found.name == keyspace);
     let found = found.with_context(|| format!("there is no keyspace {keyspace:?}: create it first"))?;
-    let mut connections: BTreeMap<String, KvClient<Channel>> = BTreeMap::new();
+    let mut connections: BTreeMap<String, Channel> = BTreeMap::new();
     let mut shards = Vec::new();
     for shard in &found.shards {
         let leader = shard.replicas.iter().find(|replica| Some(replica.node) == shard.leader);
@@ -96,7 +104,7 @@ async fn routing_table_from(target: &Target, reply: proto::HandshakeReply) -> Re
             connections.insert(leader.address.clone(), connect(target, &leader.address).await?.0);
         }
         let range = PlacementRange { start: shard.start.clone(), end: shard.end.clone() };
-        shards.push((range, connections[&leader.address].clone()));
+        shards.push(Route { id: shard.id, range, leader: connections[&leader.address].clone() });
     }
     Ok(RoutingTable {
         keyspace: keyspace.to_owned(),
@@ -138,23 +146,49 @@ impl Unary {
         Some(proto::ReadLevel { kind: kind as i32, staleness_ms_max })
     }
 
-    fn leader_of(&self, key: &Bytes) -> KvClient<Channel> {
+    fn route(&self, key: &Bytes) -> &Route {
         let placement = self.map.sharding.placement_key(key);
-        let shard = self.map.shards.iter().find(|(range, _)| range.contains(&placement));
-        shard.expect("the shards of a keyspace cover every key").1.clone()
+        let shard = self.map.shards.iter().find(|shard| shard.range.contains(&placement));
+        shard.expect("the shards of a keyspace cover every key")
+    }
+
+    fn leader_of(&self, key: &Bytes) -> KvClient<Channel> {
+        KvClient::new(self.route(key).leader.clone())
+    }
+
+    fn next_request_id(&mut self) -> proto::RequestId {
+        self.sequence += 1;
+        proto::RequestId {
+            client: self.client.clone(),
+            sequence: self.sequence,
+            first_sent: self.map.stamp.load(Ordering::Relaxed),
+            lowest_unanswered: self.sequence,
+        }
+    }
+
+    /// Writes both keys if both exist, in one transaction at the leader of the shard that decides it.
+    pub async fn transfer(&mut self, keys: [u64; 2]) -> Result<(), String> {
+        let (request_id, keys) = (self.next_request_id(), keys.map(key));
+        let [from, to] = keys.each_ref().map(|key| self.route(key));
+        let mut primary = TxnClient::new(if from.id > to.id { from } else { to }.leader.clone());
+        let operations = keys.map(|key| {
+            let kind = Some(proto::condition::Kind::Present(proto::condition::Present {}));
+            let condition = Some(proto::Condition { kind });
+            let put = proto::Put { key, value: self.values.next_value(), condition, ..proto::Put::default() };
+            let kind = Some(proto::txn_operation::Kind::Put(put));
+            proto::TxnOperation { keyspace: self.map.keyspace.clone(), kind, lease: 0 }
+        });
+        let (stamp, request_id) = (request_id.first_sent, Some(request_id));
+        let request = proto::TransactRequest { operations: operations.into(), request_id, stamp, reservation: None };
+        let reply = primary.transact(request).await.map_err(|status| reason(&status))?.into_inner();
+        self.map.stamp.fetch_max(reply.stamp, Ordering::Relaxed);
+        if reply.committed { Ok(()) } else { Err("not found".to_owned()) }
     }
 
     /// Stores a value under every key, as one atomic batch if there are many.
     pub async fn put(&mut self, keys: &[u64]) -> Result<(), String> {
-        self.sequence += 1;
-        let stamp = self.map.stamp.load(Ordering::Relaxed);
         // AP keyspaces have no request deduplication; repeating a blind put is harmless.
-        let request_id = (!self.is_leaderless).then(|| proto::RequestId {
-            client: self.client.clone(),
-            sequence: self.sequence,
-            first_sent: stamp,
-            lowest_unanswered: self.sequence,
-        });
+        let request_id = (!self.is_leaderless).then(|| self.next_request_id());
         let put =
             |number: &u64| proto::Put { key: key(*number), value: self.values.next_value(), ..proto::Put::default() };
         let mut leader = self.leader_of(&key(keys[0]));
@@ -213,9 +247,9 @@ fn reason(status: &tonic::Status) -> String {
 
 /// Succeeds if every shard of the keyspace accepts a write.
 pub async fn is_ready(target: &Target) -> Result<()> {
-    let mut map = map(target).await?;
-    for (_, client) in &mut map.shards {
-        client.handshake(proto::HandshakeRequest::default()).await?;
+    let map = map(target).await?;
+    for shard in &map.shards {
+        KvClient::new(shard.leader.clone()).handshake(proto::HandshakeRequest::default()).await?;
     }
     let mut unary = Unary {
         map: Arc::new(map),
