@@ -8,7 +8,7 @@
 use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
 use crate::replicator::{RequestContext, scan::to_read_error};
 use bytes::Bytes;
-use kvorum_api::{Effect, ReadError, ReadLevel, WriteError};
+use kvorum_api::{Effect, ReadError, ReadLevel, Refused, WriteError};
 use kvorum_storage::{
     Command, CpShard, Outcome, StorageError, WriteCommand,
     txn::{Footprint, Hold, Release, TxnCommand, TxnId, TxnOutcome},
@@ -16,16 +16,27 @@ use kvorum_storage::{
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
-    sync::watch,
+    sync::{Semaphore, watch},
     time::{Instant, timeout_at},
 };
 
 /// How often a waiter checks that this replica still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Commands with ranges that a shard has in flight. Each is small in the log, but may read many rows on every replica.
+const RANGE_COMMANDS_MAX: usize = 4;
+
 /// The requests that wait for locks or are taking them, by arrival.
-#[derive(Default)]
-pub(crate) struct LockQueue(Mutex<BTreeMap<u64, Waiter>>);
+pub(crate) struct LockQueue {
+    waiters: Mutex<BTreeMap<u64, Waiter>>,
+    range_permits: Semaphore,
+}
+
+impl Default for LockQueue {
+    fn default() -> Self {
+        LockQueue { waiters: Mutex::default(), range_permits: Semaphore::new(RANGE_COMMANDS_MAX) }
+    }
+}
 
 struct Waiter {
     footprint: Footprint,
@@ -40,13 +51,13 @@ struct Place<'a> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.queue.0.lock().remove(&self.ticket);
+        self.queue.waiters.lock().remove(&self.ticket);
     }
 }
 
 impl LockQueue {
     fn join(&self, footprint: Footprint) -> Place<'_> {
-        let mut waiters = self.0.lock();
+        let mut waiters = self.waiters.lock();
         let ticket = waiters.last_key_value().map_or(0, |(last, _)| last + 1);
         waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()) });
         Place { queue: self, ticket }
@@ -56,7 +67,7 @@ impl LockQueue {
 impl Place<'_> {
     /// The next thing to wait for. The holder of a reservation skips the queue, which may be waiting for it.
     fn blocker(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
-        let waiters = self.queue.0.lock();
+        let waiters = self.queue.waiters.lock();
         let own = &waiters[&self.ticket].footprint;
         let conflicts = |other: &&Waiter| {
             (own.hold, other.footprint.hold) != (Hold::Nothing, Hold::Nothing) && own.conflicts_with(&other.footprint)
@@ -92,19 +103,27 @@ pub(crate) async fn propose_txn(
 ) -> Result<AppliedCommand, WriteError> {
     let reservation = command.part().and_then(|part| part.reservation);
     loop {
-        let mut held_place = None;
+        let (mut held_place, mut permit) = (None, None);
         if let Some(footprint) = command.footprint() {
-            let takes_locks = footprint.hold != Hold::Nothing;
+            let (takes_locks, has_spans) = (footprint.hold != Hold::Nothing, footprint.has_spans());
             let place = group.lock_queue.join(footprint);
             if !place.wait(&group.core, reservation, wait_until).await {
                 let outcome = Outcome::Txn(Box::new(TxnOutcome::Locked));
                 return Ok(AppliedCommand { outcome, position: group.core.applied() });
             }
+            if has_spans {
+                permit = timeout_at(deadline, group.lock_queue.range_permits.acquire()).await.ok();
+                if permit.is_none() {
+                    return Err(
+                        Refused::Overloaded { limit: "range_commands_max", max: RANGE_COMMANDS_MAX as u64 }.into()
+                    );
+                }
+            }
             // Until its locks are in the table, the place stands in for them.
             held_place = takes_locks.then_some(place);
         }
         let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), Bytes::new()).await?;
-        drop(held_place);
+        drop((held_place, permit));
         let is_locked = matches!(&applied.outcome, Outcome::Txn(outcome) if **outcome == TxnOutcome::Locked);
         if !is_locked || Instant::now() >= wait_until {
             return Ok(applied);

@@ -46,6 +46,9 @@ pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before another attempt, unless the last one only met a lock.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
+/// The shards that return rows at once; each may return all that a transaction can read.
+const READING_SHARDS_MAX: usize = 8;
+
 pub(super) type Parts = BTreeMap<ShardId, Part>;
 
 /// A final outcome, with the position at which a session must read each shard to see it.
@@ -191,8 +194,8 @@ impl Coordinator {
             };
             may_have_committed |= attempt.is_in_doubt && request.is_some();
             self.abandon(attempt);
-            if matches!(interruption, Interruption::Locked(_)) && !std::mem::take(&mut is_parallel) {
-                if parts[&primary].reservation.is_some() {
+            if !std::mem::take(&mut is_parallel) {
+                if matches!(interruption, Interruption::Locked(_)) && parts[&primary].reservation.is_some() {
                     break TxnError::Conflict;
                 }
                 wait = wait.saturating_mul(2).min(deadline.saturating_duration_since(Instant::now()));
@@ -248,7 +251,9 @@ impl Coordinator {
         is_parallel: bool,
     ) -> Result<(Stamp, Verdict), Interruption> {
         let Attempt { id, parts, primary, deadline, wait, .. } = *attempt;
-        let (wait, at_once) = if is_parallel { (Duration::ZERO, shards.len()) } else { (wait, 1) };
+        let steps = || parts.values().flat_map(|part| &part.steps);
+        let at_once = if steps().any(|(_, step)| step.returns_rows()) { READING_SHARDS_MAX } else { shards.len() };
+        let (wait, at_once) = if is_parallel { (Duration::ZERO, at_once) } else { (wait, 1) };
         let (mut after, mut results, mut failures) = (Stamp::default(), Vec::new(), Vec::new());
         for shards in shards.chunks(at_once) {
             let prepare = |shard: &ShardId| {
@@ -355,7 +360,15 @@ impl Coordinator {
         let deadline = Instant::now() + BACKGROUND_TIMEOUT;
         let commit = match self.propose(primary, TxnCommand::Abort { id }, Duration::ZERO, deadline).await.result {
             Ok(Answer::Outcome(TxnOutcome::Decided(commit), _)) => commit,
-            Err(ShardError::Dropped) => None,
+            Err(ShardError::Dropped) => {
+                // A primary that does not know of the drop yet may still commit. An abort record in each participant
+                // keeps that from being reported as a success.
+                let recorded = self.broadcast(shards, &TxnCommand::Abort { id }, deadline).await;
+                if recorded.iter().any(|it| !matches!(it.result, Ok(_) | Err(ShardError::Dropped))) {
+                    return;
+                }
+                None
+            }
             _ => return,
         };
         self.broadcast(shards, &TxnCommand::Resolve { id, commit }, Instant::now() + BACKGROUND_TIMEOUT).await;
@@ -379,6 +392,10 @@ impl Coordinator {
         let mut positions = Vec::with_capacity(participants.len());
         for (shard, delivery) in participants.iter().zip(deliveries) {
             match delivery.result {
+                Ok(Answer::Outcome(TxnOutcome::Aborted, _)) => {
+                    let why = format!("shard {shard} aborted its part, because another keyspace of it was dropped");
+                    return Err(TxnError::Unavailable { why, effect: Effect::Unknown });
+                }
                 Ok(Answer::Outcome(_, position)) => positions.push((*shard, position)),
                 Ok(Answer::Pending(_)) | Err(ShardError::Dropped) => {}
                 Err(error) => return Err(error.into_txn_error(*shard)),

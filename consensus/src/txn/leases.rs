@@ -12,6 +12,7 @@ use super::{
     plan::{Shards, check_failure, put},
 };
 use bytes::Bytes;
+use futures::future::join_all;
 use kvorum_api::{
     Effect, KeyspaceId, Refused, ShardId, Version,
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},
@@ -30,7 +31,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The keys of an ended lease that one transaction deletes.
-const KEYS_PER_TRANSACTION: u32 = 500;
+const KEYS_PER_TRANSACTION: usize = 500;
+
+/// The keys of an ended lease that are in memory at once.
+const KEYS_PER_ROUND_MAX: usize = 5_000;
 
 /// The leases that one round of the reaper starts to end.
 const ENDINGS_PER_ROUND_MAX: usize = 1_024;
@@ -77,7 +81,8 @@ impl Leases {
         // The stamp is unique on this node, and the node's id changes only bits that stay the same for centuries.
         let Version { stamp, actor } = self.coordinator.new_id().0;
         let id = LeaseId((stamp.0 ^ actor.node.0.reverse_bits()).max(1));
-        let steps = vec![Step::Check(id.live_row(), Condition::Absent), put(id.live_row(), lease.encode())];
+        let is_new = Step::Check(id.live_row(), Condition::Absent);
+        let steps = vec![is_new, put(id.live_row(), lease.encode()), put(id.open_row(), Bytes::new())];
         Ok(LeaseInfo { id, lease, renewed: self.run(steps).await?.0 })
     }
 
@@ -106,23 +111,43 @@ impl Leases {
     }
 
     async fn end(&self, id: LeaseId, condition: Condition) -> Result<(), TxnError> {
-        self.run(vec![delete(id.live_row(), condition), put(id.ended_row(), Bytes::new())]).await.map(drop)
+        let close = delete(id.open_row(), Condition::Always);
+        self.run(vec![delete(id.live_row(), condition), close, put(id.ended_row(), Bytes::new())]).await.map(drop)
     }
 
+    /// Deletes the keys of an ended lease, shard by shard, so that one that is down does not keep the others' keys.
     async fn delete_keys(&self, id: LeaseId) -> Result<(), TxnError> {
-        loop {
-            let (_, scanned) = self.run(vec![Step::Scan(id.attachments(), KEYS_PER_TRANSACTION)]).await?;
+        let (map, mut rest) = (self.coordinator.router.map(), id.attachments());
+        let (shards, mut deletions) = (Shards::of(&map, self.keyspace)?, BTreeMap::<ShardId, Vec<Step>>::new());
+        let mut read = 0;
+        while read < KEYS_PER_ROUND_MAX {
+            let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
             let rows: Vec<_> = scanned.into_iter().flat_map(|result| result.rows).collect();
-            let is_last = rows.len() < KEYS_PER_TRANSACTION as usize;
-            let steps = rows.into_iter().flat_map(|row| {
-                let key = Step::DeleteVersion(Key(Table::Data, lease::attached_key(&row.key)), row.entry.version);
-                [key, delete(Key(Table::Leases, row.key), Condition::Always)]
-            });
-            self.run(steps.chain(is_last.then(|| delete(id.ended_row(), Condition::Always))).collect()).await?;
+            let is_last = rows.len() < KEYS_PER_TRANSACTION;
+            read += rows.len();
+            for row in rows {
+                rest.bounds.start = [&row.key[..], &[0]].concat().into();
+                let key = lease::attached_key(&row.key);
+                deletions.entry(shards.holding(&key)).or_default().extend([
+                    Step::DeleteVersion(Key(Table::Data, key), row.entry.version),
+                    delete(Key(Table::Leases, row.key), Condition::Always),
+                ]);
+            }
             if is_last {
-                return Ok(());
+                break;
             }
         }
+        let of_shard = |steps: Vec<Step>| async move {
+            for steps in steps.chunks(2 * KEYS_PER_TRANSACTION) {
+                self.run(steps.to_vec()).await?;
+            }
+            Ok::<_, TxnError>(())
+        };
+        join_all(deletions.into_values().map(of_shard)).await.into_iter().collect::<Result<(), _>>()?;
+        if read >= KEYS_PER_ROUND_MAX {
+            return Box::pin(self.delete_keys(id)).await;
+        }
+        self.run(vec![delete(id.ended_row(), Condition::Always)]).await.map(drop)
     }
 
     /// Runs steps as one transaction, and returns its version and results.

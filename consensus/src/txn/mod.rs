@@ -202,12 +202,17 @@ impl Transactions {
 
     /// Extends a reservation, if it still exists.
     pub async fn renew(&self, reservation: &Reservation) {
-        self.coordinator.renew(reservation.id, &reservation.shards, true).await;
+        if plan::check_supported(&self.router().map()).is_ok() {
+            self.coordinator.renew(reservation.id, &reservation.shards, true).await;
+        }
     }
 
     /// Ends a reservation in the background.
     pub fn release(&self, Reservation { id, shards }: Reservation) {
-        self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
+        // Until the upgrade is finalized any token is forged, and an older replica could not decode the command.
+        if plan::check_supported(&self.router().map()).is_ok() {
+            self.coordinator.spawn_broadcast(shards, TxnCommand::Release { id });
+        }
     }
 
     /// The unfinished transactions of each shard. Wakes no shard.

@@ -22,6 +22,9 @@ use std::collections::{BTreeMap, btree_map::Entry};
 /// Bytes of one shard's share of a range fingerprint: its id and the fingerprint of its rows.
 const FINGERPRINT_BYTES: usize = 8 + 16;
 
+/// What a range costs in a shard besides its bounds.
+const SPAN_BYTES: usize = 256;
+
 /// The shards of one CP keyspace, in placement order.
 pub(super) struct Shards<'a> {
     sharding: Sharding,
@@ -68,7 +71,8 @@ impl<'a> Shards<'a> {
         self.rows.iter().filter(overlaps).map(move |row| (row.shard, span()))
     }
 
-    fn steps(&self, action: &Action) -> Result<Vec<(ShardId, Step)>, Refused> {
+    /// `is_final` says that no later action writes the same key, which would detach it from a lease.
+    fn steps(&self, action: &Action, is_final: impl Fn(&Bytes) -> bool) -> Result<Vec<(ShardId, Step)>, Refused> {
         let single = |key: &Bytes, step: &dyn Fn(Key) -> Step| {
             let (shard, key) = self.place(key);
             vec![(shard, step(key))]
@@ -78,13 +82,14 @@ impl<'a> Shards<'a> {
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
+                let is_attached = lease.is_some() && is_final(operation.key());
                 let mut operation = operation.clone();
                 let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
                     &mut operation;
                 *key = placed.clone();
-                let attach = lease.iter().flat_map(|lease| {
+                let attach = lease.iter().filter(|_| is_attached).flat_map(|lease| {
                     [
-                        Step::Check(lease.live_row(), Condition::Present),
+                        Step::Check(lease.open_row(), Condition::Present),
                         put(lease.attachment_row(&placed), Bytes::new()),
                     ]
                 });
@@ -157,16 +162,27 @@ pub(super) struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
-        let (mut parts, mut keyspaces) = (Parts::new(), BTreeMap::new());
+        let (mut parts, mut keyspaces, mut range_bytes) = (Parts::new(), BTreeMap::new(), 0);
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
-        for (at, (keyspace, action)) in (0..).zip(&request.actions) {
+        for (at, (keyspace, action)) in (0u32..).zip(&request.actions) {
             let shards = match keyspaces.entry(*keyspace) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(Shards::of(map, *keyspace)?),
             };
-            for (shard, step) in shards.steps(action)? {
+            let is_final = |key: &Bytes| {
+                let mut later = request.actions[at as usize + 1..].iter().filter(|(other, _)| other == keyspace);
+                !later.any(|(_, action)| matches!(action, Action::Write(operation, _) if operation.key() == key))
+            };
+            for (shard, step) in shards.steps(action, is_final)? {
+                if let Step::Scan(Span { bounds, .. }, _) | Step::CheckSpan(Span { bounds, .. }, _) = &step {
+                    range_bytes += SPAN_BYTES + bounds.start.len() + bounds.end.as_ref().map_or(0, Bytes::len);
+                }
                 let new = || Part { principal: request.principal.clone(), reservation, steps: Vec::new() };
                 parts.entry(shard).or_insert_with(new).steps.push((at, step));
+            }
+            if range_bytes > TXN_BYTES_MAX {
+                let field = "the size of the ranges, counted once per shard,";
+                return Err(over_limit(field, range_bytes, "txn_bytes_max", TXN_BYTES_MAX, "use fewer ranges"));
             }
             if parts.len() > TXN_SHARDS_MAX {
                 return Err(over_limit("shards", parts.len(), "txn_shards_max", TXN_SHARDS_MAX, "use narrower ranges"));

@@ -33,7 +33,7 @@ const PAUSE_STEP: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Larger calls travel with snapshots, so that one that waits for a lock cannot hold up Raft's messages.
-const DATA_LANE_BYTES_MAX: usize = 16 << 10;
+const DATA_LANE_BYTES_MAX: usize = 2 << 10;
 
 /// The result of a call with all its tries.
 pub(super) struct Delivery {
@@ -63,11 +63,11 @@ impl Router {
     pub(super) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
         let takes_locks = matches!(call, Call::Propose(command, _)
             if matches!(**command, TxnCommand::Prepare { .. } | TxnCommand::Reserve { .. }));
-        let (mut hint, mut has_unknown_try) = (None, false);
+        let (mut hint, mut has_unknown_try, mut allowance) = (None, false, CALL_TIMEOUT);
         for tries in 0.. {
             let map = self.map();
             let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
-                Some(node) => self.try_node(node, shard, call, deadline).await,
+                Some(node) => self.try_node((node, shard), call, (allowance, deadline)).await,
                 None if shard < map.counters.next_shard && !map.shards.contains_key(&shard) => Err(ShardError::Dropped),
                 None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
             };
@@ -78,7 +78,11 @@ impl Router {
                     false
                 }
                 Err(ShardError::Unavailable(_)) => false,
-                Err(ShardError::Unknown(_)) => takes_locks,
+                Err(ShardError::Unknown(_)) => {
+                    // A large answer may need longer on a slow link.
+                    allowance += CALL_TIMEOUT;
+                    takes_locks
+                }
                 Ok(_) | Err(ShardError::DiskFull(_) | ShardError::RequestIdExpired(_) | ShardError::Dropped) => true,
             };
             let pause = PAUSE_MAX.min(PAUSE_STEP * tries);
@@ -107,10 +111,9 @@ impl Router {
 
     async fn try_node(
         &self,
-        node: NodeId,
-        shard: ShardId,
+        (node, shard): (NodeId, ShardId),
         call: &Call,
-        deadline: Instant,
+        (allowance, deadline): (Duration, Instant),
     ) -> Result<Answer, ShardError> {
         let (wait, bytes) = match call {
             Call::Propose(command, wait_ms) => {
@@ -120,8 +123,7 @@ impl Router {
             Call::Read(_) => (CALL_TIMEOUT, 0),
             Call::Renew(..) | Call::List => (Duration::ZERO, 0),
         };
-        let timeout =
-            deadline.saturating_duration_since(Instant::now()).min(wait + CALL_TIMEOUT + transfer_time(bytes));
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(wait + allowance + transfer_time(bytes));
         if node == self.context.me() {
             return self.participant.serve(shard, call, timeout).await;
         }

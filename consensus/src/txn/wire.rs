@@ -142,7 +142,8 @@ impl Reservation {
     /// # Errors
     /// It is not such a token.
     pub fn decode(token: Bytes) -> Result<Self, Refused> {
-        let reservation = decode::<Self>("reservation", token).ok().filter(|it| it.shards.len() <= TXN_SHARDS_MAX);
+        let is_valid = |it: &Self| it.shards.len() <= TXN_SHARDS_MAX && it.shards.is_sorted_by(|a, b| a < b);
+        let reservation = decode::<Self>("reservation", token).ok().filter(is_valid);
         let problem = "is not a reservation: pass the token from the reply to Reserve unchanged".to_owned();
         reservation.ok_or(Refused::Malformed { field: "reservation", problem })
     }

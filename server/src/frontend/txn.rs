@@ -62,7 +62,7 @@ impl<'a> TxnCall<'a> {
         id.iter_mut().for_each(|id| id.client = self.session.bind_client_of(id.client, reveals_value));
         let stamp = Stamp(request.stamp).max(id.map(|id| id.first_sent).unwrap_or_default());
         self.frontend.observe(stamp).map_err(refused)?;
-        let reservation = request.reservation.map(|it| Reservation::decode(it.token)).transpose().map_err(refused)?;
+        let reservation = request.reservation.map(|token| self.reservation(token)).transpose()?;
         let actions = self.actions(requested).await?;
         let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
         let request = Request { id, principal: self.session.author(), reservation, actions };
@@ -93,16 +93,20 @@ impl<'a> TxnCall<'a> {
         Ok(proto::Reservation { token: reservation.encode() })
     }
 
-    /// Renews or releases a reservation. A forged token can only make another transaction retry.
-    pub async fn keep(&self, reservation: proto::Reservation, is_renewal: bool) -> Result<(), Failure> {
-        let reservation = Reservation::decode(reservation.token).map_err(refused)?;
-        let map = self.frontend.node.map();
-        for shard in reservation.shards() {
-            let keyspace = map.shards.get(shard).and_then(|row| map.keyspaces.get(&row.keyspace));
-            if !keyspace.is_some_and(|row| self.session.writes_in(&row.name)) {
-                return Err(self.session.forbid("does not hold this reservation").into());
-            }
+    /// A forged token can only make another writer of the same keyspace retry.
+    fn reservation(&self, reservation: proto::Reservation) -> Result<Reservation, Failure> {
+        let (reservation, map) = (Reservation::decode(reservation.token).map_err(refused)?, self.frontend.node.map());
+        let rows = reservation.shards().iter().filter_map(|shard| map.shards.get(shard));
+        let mut keyspaces = rows.filter_map(|row| map.keyspaces.get(&row.keyspace));
+        if !keyspaces.all(|row| self.session.writes_in(&row.name)) {
+            return Err(self.session.forbid("does not hold this reservation").into());
         }
+        Ok(reservation)
+    }
+
+    /// Renews or releases a reservation.
+    pub async fn keep(&self, reservation: proto::Reservation, is_renewal: bool) -> Result<(), Failure> {
+        let reservation = self.reservation(reservation)?;
         match is_renewal {
             true => self.frontend.node.transactions().renew(&reservation).await,
             false => self.frontend.node.transactions().release(reservation),

@@ -168,6 +168,19 @@ impl CpShard {
     /// # Panics
     /// If an entry was applied before, or a write precedes the group's first `Configure`.
     pub fn apply(&self, entries: &[LoggedEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
+        self.apply_awaited_from(entries, 0)
+    }
+
+    /// As [`CpShard::apply`], without the outcomes of the entries before `first_awaited`. Outcomes may hold many rows,
+    /// which must not pile up while a log is replayed.
+    ///
+    /// # Errors
+    /// As [`CpShard::apply`].
+    pub fn apply_awaited_from(
+        &self,
+        entries: &[LoggedEntry],
+        first_awaited: usize,
+    ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut dedup = self.writer.lock();
         let state = self.state();
         if state.is_installing {
@@ -176,7 +189,7 @@ impl CpShard {
         if let Some(settings) = &state.settings {
             require_supported(settings)?;
         }
-        let applied = self.apply_to(state, entries, &mut dedup);
+        let applied = self.apply_to(state, (entries, first_awaited), &mut dedup);
         if applied.is_err() {
             // The cache and the lock table may hold changes that were never written.
             dedup.clear();
@@ -232,14 +245,15 @@ impl CpShard {
     fn apply_to(
         &self,
         state: ShardState,
-        entries: &[LoggedEntry],
+        (entries, first_awaited): (&[LoggedEntry], usize),
         dedup: &mut DedupTable,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut context = ApplyContext::new(self, state, dedup);
         if self.ring.get().is_some() {
             context.collect_changes();
         }
-        let outcomes = entries.iter().map(|entry| context.entry(entry)).collect::<Result<_, _>>()?;
+        let apply = |(at, entry)| context.entry(entry).map(|it| if at < first_awaited { Vec::new() } else { it });
+        let outcomes = entries.iter().enumerate().map(apply).collect::<Result<_, _>>()?;
         let (batch, state, changes) = context.finish()?;
         self.batches.fetch_add(1, Ordering::SeqCst);
         let written = self.engine.write_consuming(batch).map(|()| {

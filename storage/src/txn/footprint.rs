@@ -60,6 +60,11 @@ impl Footprint {
         Footprint::new(Hold::Nothing, Vec::new(), vec![Span::of(Table::Data, range)])
     }
 
+    #[must_use]
+    pub fn has_spans(&self) -> bool {
+        !self.spans.is_empty()
+    }
+
     /// Whether one of the two must wait for the other.
     #[must_use]
     pub fn conflicts_with(&self, other: &Footprint) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! | key | value |
 //! |---|---|
+//! | `j` · lease u64 | empty: keys may be attached. Puts lock this row, and so never hold up a keep-alive |
 //! | `k` · lease u64 · key | empty: an attached key; its version is that of the put |
 //! | `l` · lease u64 | a [`Lease`]; its version is that of the last keep-alive |
 //! | `m` · lease u64 | empty: the lease has ended, and its keys are being deleted |
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 const FORMAT: u8 = 1;
 
+const OPEN: u8 = b'j';
 const ATTACHED: u8 = b'k';
 pub(crate) const LIVE: u8 = b'l';
 const ENDED: u8 = b'm';
@@ -34,6 +36,11 @@ impl std::fmt::Display for LeaseId {
 impl LeaseId {
     fn row(self, kind: u8, rest: &[u8]) -> Key {
         Key(Table::Leases, [&[kind][..], &self.0.to_be_bytes(), rest].concat().into())
+    }
+
+    #[must_use]
+    pub fn open_row(self) -> Key {
+        self.row(OPEN, &[])
     }
 
     #[must_use]

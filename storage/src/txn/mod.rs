@@ -113,6 +113,17 @@ impl Step {
         }
     }
 
+    /// Whether its result may hold values.
+    #[must_use]
+    pub fn returns_rows(&self) -> bool {
+        match self {
+            Step::Write(_, Operation::Put { return_previous, .. } | Operation::Delete { return_previous, .. }) => {
+                *return_previous
+            }
+            other => matches!(other, Step::Get(_) | Step::Scan(..)),
+        }
+    }
+
     #[must_use]
     pub fn is_write(&self) -> bool {
         matches!(self.target(), Target::Row { is_write: true, .. })

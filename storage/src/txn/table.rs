@@ -283,10 +283,15 @@ impl TxnTable {
         }
     }
 
-    /// Replaces the contents, and wakes every waiter.
-    pub(crate) fn replace(&self, records: Records) {
+    /// Replaces the contents, and wakes those who wait for a lock that is gone.
+    pub(crate) fn replace(&self, mut records: Records) {
         self.phase.fetch_or(1, Ordering::SeqCst);
-        *self.write() = records;
+        let mut old = self.write();
+        for (id, holder) in &mut records.holders {
+            old.holders.remove(id).into_iter().for_each(|old| holder.signal = old.signal);
+        }
+        *old = records;
+        drop(old);
         self.end_batch();
     }
 }

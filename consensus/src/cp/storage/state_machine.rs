@@ -114,7 +114,8 @@ impl StateMachine {
             None => BatchNumber::default(),
         };
         let ApplyBatch { entries, responders, bytes } = ready;
-        let outcomes = self.apply_entries(entries, batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
+        let first_awaited = responders.iter().take_while(|responder| responder.is_none()).count();
+        let outcomes = self.apply_entries((entries, first_awaited), batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         metrics::applied(outcomes.len());
         self.store.hash_history.record(self.store.shard.applied_hash());
@@ -131,7 +132,7 @@ impl StateMachine {
     /// more.
     async fn apply_entries(
         &self,
-        entries: Vec<Entry>,
+        (entries, first_awaited): (Vec<Entry>, usize),
         batch: BatchNumber,
         is_small: bool,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
@@ -139,7 +140,7 @@ impl StateMachine {
             move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
         let (shard, token) = (self.store.shard.clone(), self.token.clone());
         let apply = move |entries: &[LoggedEntry]| match token.enter() {
-            Some(_guard) => shard.apply(entries),
+            Some(_guard) => shard.apply_awaited_from(entries, first_awaited),
             None => Err(StorageError::Stopped),
         };
         if !is_small {

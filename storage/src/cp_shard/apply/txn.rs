@@ -102,7 +102,7 @@ impl TxnApply<'_, '_> {
     fn resolve(&mut self, id: TxnId, hold: Hold, commit: Option<Version>) -> Result<TxnOutcome, StorageError> {
         let mut records = self.context.txns.write();
         let Some(prepared) = records.get(id).filter(|prepared| prepared.footprint.hold == hold) else {
-            return Ok(TxnOutcome::Done);
+            return Ok(if records.aborts.contains(&id) { TxnOutcome::Aborted } else { TxnOutcome::Done });
         };
         let (principal, waited_ms) = (prepared.principal.clone(), self.context.state.logged_time_ms - prepared.time_ms);
         let mut intents = records.release(id);
