@@ -6,7 +6,7 @@ use kvorum_jepsen::{
     campaign::command::{self as campaigns, Campaign},
     check::{
         Verdict,
-        command::{self, CheckRequest},
+        command::{self, CheckRequest, TxnFlags},
     },
     experiment::command as experiments,
     history::Format,
@@ -159,7 +159,7 @@ struct Clean {
 
 #[derive(Args)]
 struct Check {
-    /// The history: JSON Lines, Jepsen's EDN, or a log of Porcupine's test data.
+    /// The history: JSON Lines, Jepsen's EDN or JSON, or a log of Porcupine's test data.
     file: PathBuf,
     /// Models to check, comma-separated (default: inferred from the operations).
     #[arg(long = "model", value_delimiter = ',')]
@@ -179,6 +179,8 @@ struct Check {
     /// Output format.
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
+    #[command(flatten)]
+    txn: TxnFlags,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -273,6 +275,7 @@ fn check_history(check: Check) -> ExitCode {
         memory_bytes_max: check.memory,
         time_max: check.seconds.map(Duration::from_secs),
         is_json: check.output == Output::Json,
+        txn: check.txn,
     };
     report(command::run(&request).map(|outcome| (outcome.text, outcome.verdict)))
 }

@@ -8,10 +8,11 @@ use super::{
     registry::{Check, REGISTRY, detect, find},
     report::{Options, Report, Verdict},
     timeline::timeline,
+    txn::{Forbidden, KeyOrder, TxnOptions},
     window::window,
 };
 use crate::history::{Format, History, load};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::{
     path::{Path, PathBuf},
@@ -38,6 +39,76 @@ pub struct CheckRequest {
     pub time_max: Option<Duration>,
     /// Whether to print JSON.
     pub is_json: bool,
+    /// The flags for transactions.
+    pub txn: TxnFlags,
+}
+
+/// The flags that apply to some of the models for transactions.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = "Transactions")]
+pub struct TxnFlags {
+    /// list-append, rw-register: the consistency models that must hold, comma-separated, such as serializable,
+    /// strong-session-snapshot-isolation or read-committed (default: strict-serializable, unless --anomalies is given).
+    #[arg(long, alias = "consistency-models", value_name = "MODELS")]
+    #[arg(value_delimiter = ',', value_parser = Forbidden::by_model)]
+    consistency: Vec<Forbidden>,
+    /// list-append, rw-register: anomalies to forbid with their special cases, comma-separated, such as G0, G1,
+    /// G-single, G2-realtime or internal. Without --consistency, only these are forbidden.
+    #[arg(long, value_delimiter = ',', value_parser = Forbidden::anomaly)]
+    anomalies: Vec<Forbidden>,
+    /// rw-register: assume that a transaction's write of a key follows its read. Implied by strict-serializable.
+    #[arg(long)]
+    wfr_keys: bool,
+    /// rw-register: assume that no client sees a key go back.
+    #[arg(long)]
+    sequential_keys: bool,
+    /// rw-register: assume that each key is linearizable. Implied by strict-serializable.
+    #[arg(long)]
+    linearizable_keys: bool,
+    /// bank: the sum of all balances (default: that of the history's init, or of its first read).
+    #[arg(long, allow_negative_numbers = true)]
+    total: Option<i64>,
+    /// bank: allow negative balances.
+    #[arg(long)]
+    negative_balances: bool,
+}
+
+impl TxnFlags {
+    /// Fails if none of `checks` uses a given flag.
+    fn options(&self, checks: &[&Check]) -> Result<TxnOptions> {
+        let (both, registers, bank): (&[_], &[_], &[_]) =
+            (&["list-append", "rw-register"], &["rw-register"], &["bank"]);
+        let flags = [
+            ("--consistency", !self.consistency.is_empty(), both),
+            ("--anomalies", !self.anomalies.is_empty(), both),
+            ("--wfr-keys", self.wfr_keys, registers),
+            ("--sequential-keys", self.sequential_keys, registers),
+            ("--linearizable-keys", self.linearizable_keys, registers),
+            ("--total", self.total.is_some(), bank),
+            ("--negative-balances", self.negative_balances, bank),
+        ];
+        for (flag, is_given, models) in flags {
+            if is_given && !checks.iter().any(|check| models.contains(&check.name)) {
+                bail!("{flag} applies only to --model {}: leave it out", models.join(" or "));
+            }
+        }
+        Ok(TxnOptions {
+            forbidden: self
+                .consistency
+                .iter()
+                .chain(&self.anomalies)
+                .copied()
+                .reduce(Forbidden::union)
+                .unwrap_or_default(),
+            key_order: KeyOrder {
+                writes_follow_reads: self.wfr_keys,
+                is_sequential: self.sequential_keys,
+                is_linearizable: self.linearizable_keys,
+            },
+            total: self.total,
+            allows_negative_balances: self.negative_balances,
+        })
+    }
 }
 
 /// The output and overall verdict of `jepsen check`.
@@ -58,8 +129,8 @@ pub fn run(request: &CheckRequest) -> Result<CheckOutput> {
         [] => vec![detect(&history).with_context(|| no_model_message(&name, &history))?],
         _ => checks,
     };
-    let options =
-        Options { memory_bytes_max: request.memory_bytes_max, time_max: request.time_max, ..Options::default() };
+    let CheckRequest { memory_bytes_max, time_max, .. } = *request;
+    let options = Options { memory_bytes_max, time_max, txn: request.txn.options(&checks)?, ..Options::default() };
     let started = now();
     let mut reports = Vec::new();
     for check in checks {
@@ -118,6 +189,9 @@ fn to_text(name: &str, history: &History, reports: &[Report], took: Duration) ->
             coverage.faults,
             took.as_millis(),
         ));
+        if !report.anomalies.is_empty() && !report.findings.is_empty() {
+            text.push_str(&format!("anomalies: {}\n", report.anomalies.join(", ")));
+        }
         for finding in report.findings.iter().take(FINDINGS_MAX) {
             text.push_str(&window(history, finding));
         }
@@ -127,9 +201,12 @@ fn to_text(name: &str, history: &History, reports: &[Report], took: Duration) ->
         for reason in report.reasons.iter().filter(|_| report.findings.is_empty()) {
             text.push_str(&format!("  {reason}\n"));
         }
+        for note in &report.notes {
+            text.push_str(&format!("  note: {note}\n"));
+        }
     }
-    text.truncate(text.trim_end().len());
-    text
+    // Names from the history must not reach the terminal as control sequences.
+    text.trim_end().replace(|ch: char| ch.is_control() && ch != '\n', "\u{fffd}")
 }
 
 fn to_json(name: &str, history: &History, reports: &[Report], verdict: Verdict, took: Duration) -> serde_json::Value {
@@ -170,6 +247,8 @@ fn report_to_json(history: &History, report: &Report) -> serde_json::Value {
         "verdict": report.verdict.as_str(),
         "reasons": report.reasons,
         "findings": findings,
+        "anomaly_types": report.anomalies,
+        "notes": report.notes,
         "coverage": {
             "operations": ended,
             "keys": coverage.keys,

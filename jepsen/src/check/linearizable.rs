@@ -192,15 +192,17 @@ fn check_keys<M: Model>(
     Report::new(name, Coverage::of(history, checked, "read that was answered"), findings, limits)
 }
 
-/// The number of writes whose result reveals the state: a CAS, or an increment that returns the new value.
+/// The number of writes whose result reveals the state: a CAS, an acquire, or an increment that returns the new value.
 fn observing_writes(history: &History) -> usize {
     let observes = |operation: &&Operation| {
-        operation.is_ok() && (operation.name == "cas" || (operation.name == "increment" && !operation.result.is_nil()))
+        let name = operation.name.as_str();
+        operation.is_ok() && (name == "cas" || name == "acquire" || (name == "increment" && !operation.result.is_nil()))
     };
     history.operations.iter().filter(observes).count()
 }
 
-fn undecided(key: Option<&str>, limit: Limit, options: &Options) -> String {
+/// Why a key, or the whole history, has no verdict.
+pub fn undecided(key: Option<&str>, limit: Limit, options: &Options) -> String {
     let key = key.map_or("the history".to_owned(), |key| format!("key {key:?}"));
     match limit {
         Limit::Memory => format!("{key} needs more memory than the {} bytes allowed", options.memory_bytes_max),

@@ -5,6 +5,7 @@
 //! - `set`, `counter`, `unique_ids`, `monotonic`, `sessions`, `hashes`, `versions`, `receipts` and the changelog
 //!   checker take one pass each.
 //! - `watch`, `cache` and `aggregate` compare results with the history's writes.
+//! - `txn` looks for cycles among transactions; `bank` and `mutex` check the invariants of transfers and locks.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
 //! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
@@ -12,10 +13,9 @@
 //!
 //! **Invariant.** A violation is proven from the history alone, assuming the most favourable outcome for every
 //! indeterminate operation. The reported excerpt is itself a violation.
-//!
-//! Multi-key transactions are not checked.
 
 mod aggregate;
+mod bank;
 mod budget;
 mod cache;
 mod changelog;
@@ -25,6 +25,7 @@ mod coverage;
 mod hashes;
 mod linearizable;
 mod monotonic;
+mod mutex;
 mod receipts;
 mod registry;
 mod report;
@@ -35,6 +36,7 @@ mod shrink;
 #[cfg(test)]
 pub(crate) mod testing;
 pub(crate) mod timeline;
+mod txn;
 mod unique_ids;
 mod unique_writes;
 mod versions;
@@ -47,4 +49,5 @@ pub use linearizable::{Method, linearizable, register};
 pub use registry::{Check, REGISTRY, UnknownModel, detect, find};
 pub use report::{Finding, InvalidHistory, Options, Report, Role, Row, Verdict};
 pub use timeline::timeline;
+pub use txn::{Forbidden, KeyOrder, TxnOptions, UnknownName};
 pub use window::window;

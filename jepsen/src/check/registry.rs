@@ -1,14 +1,14 @@
 //! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
-    aggregate, cache, changelog, counter, hashes,
+    aggregate, bank, cache, changelog, counter, hashes,
     linearizable::{Method, linearizable, register},
-    monotonic, receipts,
+    monotonic, mutex, receipts,
     report::{InvalidHistory, Options, Report},
-    sessions, set, unique_ids, versions, watch,
+    sessions, set, txn, unique_ids, versions, watch,
 };
 use crate::{
-    history::History,
+    history::{Function, History, Step, Value},
     model::{CounterModel, KvModel, SetModel},
 };
 use kvorum_api::Mode;
@@ -83,6 +83,11 @@ pub const REGISTRY: &[Check] = &[
         about: "totals are those of the rows at the receipt's positions",
         run: aggregate::check,
     },
+    Check { name: "list-append", about: "transactions on lists: no anomaly of Adya or Elle", run: txn::list_append },
+    Check { name: "rw-register", about: "the same for transactions on registers", run: txn::rw_register },
+    Check { name: "long-fork", about: "reads agree on the order of independent writes", run: txn::long_fork },
+    Check { name: "bank", about: "transfer and read: no money is made or lost", run: bank::check },
+    Check { name: "mutex", about: "acquire and release: one holder at a time, growing tokens", run: mutex::check },
 ];
 
 /// No check has the requested name.
@@ -112,8 +117,15 @@ pub fn detect(history: &History) -> Option<&'static Check> {
     let has = |name: &str| history.operations.iter().any(|operation| operation.name == name);
     let is_list_read =
         history.operations.iter().any(|operation| operation.result.as_list().is_some() && operation.name == "read");
+    let steps = || history.operations.iter().filter_map(|operation| Step::all(&operation.argument)).flatten();
+    let reads_map = history.operations.iter().any(|o| o.name == "read" && matches!(o.result, Value::Map(_)));
     let name = match () {
         () if history.operations.is_empty() => "register",
+        () if steps().any(|step| step.function == Function::Append) => "list-append",
+        () if steps().next().is_some() && has("read") && !has("txn") => "long-fork",
+        () if steps().next().is_some() => "rw-register",
+        () if has("transfer") || (reads_map && history.operations.iter().all(|o| o.name == "read")) => "bank",
+        () if has("acquire") => "mutex",
         () if has("aggregate") => "aggregate",
         // The operations do not record which mode a watch had, or that gets went through a cache.
         () if has("poll") || has("buffer") || has("flush") => return None,
@@ -165,5 +177,7 @@ mod tests {
         assert_eq!(fits("1-2 c1 add 1 ok\n3-4 c1 read - [1]"), Some("set"));
         assert_eq!(fits("1-2 c1 add 1 ok\n3-4 c1 read - 1"), Some("counter"));
         assert_eq!(fits("1-2 c1 txn [] ok"), None);
+        assert_eq!(fits("1-2 c1 txn [[\"append\",1,1]] ok"), Some("list-append"));
+        assert_eq!(fits("1-2 c1 txn [[\"w\",1,1]] ok"), Some("rw-register"));
     }
 }

@@ -3,7 +3,7 @@
 //! **Invariant.** A violation takes precedence over everything else. Hitting a limit gives unknown, never ok, and ok
 //! requires evidence.
 
-use super::coverage::Coverage;
+use super::{coverage::Coverage, txn::TxnOptions};
 use crate::model::InvalidOperation;
 use std::{fmt, time::Duration};
 
@@ -50,7 +50,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The limits of a check. Exceeding one makes the verdict unknown.
+/// The settings of a check. Exceeding a limit makes the verdict unknown.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// The memory limit of all searches together.
@@ -62,12 +62,15 @@ pub struct Options {
     /// Configurations to explore while shrinking a violation. A lower limit gives a longer but still valid
     /// counterexample.
     pub shrink_tries_max: u64,
+    /// What the checks of transactions require and assume.
+    pub txn: TxnOptions,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Options { memory_bytes_max: 1 << 30, time_max: None, threads: threads.min(8), shrink_tries_max: 500_000 }
+        let (threads, txn) = (threads.min(8), TxnOptions::default());
+        Options { memory_bytes_max: 1 << 30, time_max: None, threads, shrink_tries_max: 500_000, txn }
     }
 }
 
@@ -116,6 +119,12 @@ impl Finding {
         rows.dedup_by_key(|row| row.operation);
         Finding { key: key.map(str::to_owned), what, rows, ..Finding::default() }
     }
+
+    /// Makes it stand for `count` findings of its kind.
+    #[must_use]
+    pub fn counted(self, count: usize) -> Self {
+        if count > 1 { Finding { what: format!("{} (and {} more)", self.what, count - 1), ..self } } else { self }
+    }
 }
 
 /// A history does not fit a model: it has an unknown operation or a malformed value.
@@ -142,6 +151,10 @@ pub struct Report {
     pub coverage: Coverage,
     /// All violations found.
     pub findings: Vec<Finding>,
+    /// The names of the anomalies found, for checks that have such names.
+    pub anomalies: Vec<String>,
+    /// What was not checked although the user may expect it, one sentence each.
+    pub notes: Vec<String>,
 }
 
 impl Report {
@@ -158,6 +171,6 @@ impl Report {
         } else {
             (Verdict::Ok, Vec::new())
         };
-        Report { model: model.to_owned(), verdict, reasons, coverage, findings }
+        Report { model: model.to_owned(), verdict, reasons, coverage, findings, anomalies: vec![], notes: vec![] }
     }
 }

@@ -89,7 +89,15 @@ fn write_text(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
 
 /// Parses the records of a history with their line numbers. They may be top-level forms or elements of one list.
 pub fn read_forms(text: &str) -> Result<Vec<(usize, Edn)>, Malformed> {
-    let mut parser = Parser { chars: text.chars().collect(), at: 0, line: 1 };
+    read(Parser { chars: text.chars().collect(), at: 0, line: 1, is_json: false })
+}
+
+/// Like [`read_forms`] for JSON, which is EDN with colons as white space and `null` for `nil`. Names become keywords.
+pub fn read_json_forms(text: &str) -> Result<Vec<(usize, Edn)>, Malformed> {
+    read(Parser { chars: text.chars().collect(), at: 0, line: 1, is_json: true })
+}
+
+fn read(mut parser: Parser) -> Result<Vec<(usize, Edn)>, Malformed> {
     let mut forms = Vec::new();
     let is_list = parser.peek(0)?.is_some_and(|ch| ch == '[' || ch == '(');
     if is_list {
@@ -113,6 +121,7 @@ struct Parser {
     chars: Vec<char>,
     at: usize,
     line: usize,
+    is_json: bool,
 }
 
 impl Parser {
@@ -125,7 +134,7 @@ impl Parser {
                     self.line += 1;
                     self.at += 1;
                 }
-                Some(ch) if ch.is_whitespace() || *ch == ',' => self.at += 1,
+                Some(ch) if ch.is_whitespace() || *ch == ',' || (self.is_json && *ch == ':') => self.at += 1,
                 Some(';') => {
                     while self.chars.get(self.at).is_some_and(|ch| *ch != '\n') {
                         self.at += 1;
@@ -195,7 +204,10 @@ impl Parser {
         let mut pairs = Vec::new();
         while let Some(key) = members.next() {
             let Some(member) = members.next() else { return Err(self.error("a map with a key and no value")) };
-            pairs.push((key, member));
+            match key {
+                Edn::Text(name) if self.is_json => pairs.push((Edn::Keyword(name), member)),
+                key => pairs.push((key, member)),
+            }
         }
         Ok(Edn::Map(pairs))
     }
@@ -224,13 +236,15 @@ impl Parser {
             'n' => Ok('\n'),
             'r' => Ok('\r'),
             't' => Ok('\t'),
+            'b' => Ok('\u{8}'),
+            'f' => Ok('\u{c}'),
             'u' => {
                 let digits: String = self.chars.iter().skip(self.at).take(4).collect();
                 self.at += digits.chars().count();
                 let ch = u32::from_str_radix(&digits, 16).ok().and_then(char::from_u32);
                 ch.ok_or_else(|| self.error(format!("\\u{digits} is not a valid character")))
             }
-            '"' | '\\' => Ok(ch),
+            '"' | '\\' | '/' => Ok(ch),
             other => Err(self.error(format!("\\{other} in a text"))),
         }
     }
@@ -248,6 +262,7 @@ impl Parser {
         Ok(match word.as_str() {
             "" => return Err(self.error("an empty name")),
             "nil" => Edn::Nil,
+            "null" if self.is_json => Edn::Nil,
             "true" => Edn::Bool(true),
             "false" => Edn::Bool(false),
             name if name.starts_with(':') => Edn::Keyword(name[1..].to_owned()),

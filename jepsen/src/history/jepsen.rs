@@ -7,15 +7,16 @@
 //!
 //! If `:time` is missing or goes backwards (Jepsen's threads read the clock before they append to the history), line
 //! order decides. A value tagged `#jepsen.independent/tuple [key value]` is a value on that key. An operation without
-//! `:f` is a transaction, as in Elle's tests.
+//! `:f` is a transaction, as in Elle's tests; these may also lack `:process`, or overlap within one process.
 //!
 //! **Invariant.** Records read from EDN survive a round trip through EDN unchanged.
 
 use super::{
-    edn::{Edn, read_forms},
+    edn::{Edn, read_forms, read_json_forms},
     error::Malformed,
     jsonl::effect_word,
     record::{Process, Rank, Receipt, Record, RecordKind, parse_level},
+    steps::{Function, Step},
     value::Value,
 };
 use kvorum_api::{Effect, ReadLevel};
@@ -25,21 +26,61 @@ const TRANSACTION: &str = "txn";
 
 /// Parses every record of a text, with its line number.
 pub fn read_edn(text: &str) -> Result<Vec<(usize, Record)>, Malformed> {
-    let forms = read_forms(text)?;
-    let time_of = |form: &Edn| if let Some(Edn::Int(time)) = form.field("time") { Some(*time) } else { None };
-    let has_time = forms.iter().all(|(_, form)| time_of(form).is_some());
-    let goes_back = has_time && !forms.is_sorted_by_key(|(_, form)| time_of(form));
+    let is_json = text.trim_start_matches(|ch: char| ch.is_whitespace() || ch == '[' || ch == '{').starts_with('"');
+    let forms = if is_json { read_json_forms(text)? } else { read_forms(text)? };
+    // Jepsen prints -1 for an operation without a time.
+    let has_time = forms.iter().all(|(_, form)| matches!(form.field("time"), Some(Edn::Int(time)) if *time != -1));
     let mut records: Vec<(usize, Record)> = Vec::with_capacity(forms.len());
     for (at, (line, form)) in forms.into_iter().enumerate() {
         let time_ns = if has_time { None } else { Some(at as u64) };
-        let mut record = RecordForm { line, form: &form }.record(time_ns)?;
-        // Equal times would count as concurrent, so each line is put after the one before it.
-        if let Some((_, Record { time_ns: last, .. })) = records.last().filter(|_| goes_back) {
-            record.time_ns = record.time_ns.max(last.saturating_add(1));
+        records.push((line, RecordForm { line, form: &form }.record(time_ns)?));
+    }
+    let has_transactions = records.iter().any(|(_, record)| Step::all(&record.value).is_some());
+    // Equal times would count as concurrent, so each line is put after the one before it. Elle goes by lines alone.
+    if has_transactions || !records.is_sorted_by_key(|(_, record)| record.time_ns) {
+        for at in 1..records.len() {
+            records[at].1.time_ns = records[at].1.time_ns.max(records[at - 1].1.time_ns.saturating_add(1));
         }
-        records.push((line, record));
+    }
+    if has_transactions {
+        separate_overlaps(&mut records)?;
     }
     Ok(records)
+}
+
+/// Moves a transaction that begins while its process has another in flight to a new process. Its completion is the one
+/// with the same steps.
+fn separate_overlaps(records: &mut [(usize, Record)]) -> Result<(), Malformed> {
+    let number = |record: &Record| if let Process::Client(number) = record.process { Some(number) } else { None };
+    let mut highest = records.iter().filter_map(|(_, record)| number(record)).max().unwrap_or(0);
+    let mut in_flight: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+    for at in 0..records.len() {
+        let (line, record) = &records[at];
+        let Some(open) = number(record).map(|process| in_flight.entry(process).or_default()) else { continue };
+        if record.kind == RecordKind::Invoke {
+            if !open.is_empty() {
+                highest += 1;
+                records[at].1.process = Process::Client(highest);
+            }
+            open.push(at);
+        } else if !open.is_empty() {
+            let fits = |index: &usize| open.len() == 1 || requests(&records[open[*index]].1) == requests(record);
+            let [index] = (0..open.len()).filter(fits).collect::<Vec<_>>()[..] else {
+                let reason =
+                    format!("{} has several transactions in flight: give each its own process", record.process);
+                return Err(Malformed::new(*line, "process", reason));
+            };
+            records[at].1.process = records[open.remove(index)].1.process;
+        }
+    }
+    Ok(())
+}
+
+/// The steps of a transaction without the results of its reads.
+fn requests(record: &Record) -> Option<Vec<Step<'_>>> {
+    let mut steps = Step::all(&record.value)?;
+    steps.iter_mut().filter(|step| step.function == Function::Read).for_each(|step| step.value = &Value::Nil);
+    Some(steps)
 }
 
 struct RecordForm<'a> {
@@ -60,7 +101,10 @@ impl RecordForm<'_> {
                 Some(time_ns) => time_ns,
                 None => self.number("time")?.ok_or_else(|| self.error("time", "missing"))?,
             },
-            process: self.process()?,
+            process: match self.form.field("process") {
+                None | Some(Edn::Nil) if Step::all(&value).is_some() => Process::Client(0),
+                _ => self.process()?,
+            },
             kind: RecordKind::parse(&kind)
                 .ok_or_else(|| self.error("type", format!(":{kind} is none of :invoke, :ok, :fail, :info")))?,
             operation: self.word("f")?.unwrap_or_else(|| TRANSACTION.to_owned()),
@@ -86,6 +130,7 @@ impl RecordForm<'_> {
                 Err(_) => Err(self.error("process", format!("{number} is below 0"))),
             },
             Some(Edn::Keyword(_)) => Ok(Process::Nemesis),
+            Some(Edn::Text(name)) if name == "nemesis" => Ok(Process::Nemesis),
             Some(other) => Err(self.error("process", format!("{other} is neither a number nor a keyword"))),
             None => Err(self.error("process", "missing")),
         }

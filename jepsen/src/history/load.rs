@@ -16,6 +16,8 @@ use std::{
     path::Path,
 };
 
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// A history file format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
@@ -24,7 +26,7 @@ pub enum Format {
     Auto,
     /// The native format: one JSON object per line.
     Jsonl,
-    /// Jepsen's EDN.
+    /// Jepsen's EDN, or the same records as JSON.
     Edn,
     /// The etcd logs of Porcupine's test data.
     PorcupineEtcd,
@@ -43,6 +45,9 @@ pub fn parse(text: &str, format: Format) -> Result<History, HistoryError> {
 }
 
 fn read(mut reader: impl BufRead, format: Format) -> Result<History, HistoryError> {
+    if reader.fill_buf()?.starts_with(BYTE_ORDER_MARK) {
+        reader.consume(BYTE_ORDER_MARK.len());
+    }
     let mut start = Vec::new();
     let format = if format == Format::Auto { detect_format(&mut reader, &mut start)? } else { format };
     let mut reader = start.as_slice().chain(reader);
@@ -61,7 +66,7 @@ fn read(mut reader: impl BufRead, format: Format) -> Result<History, HistoryErro
     for (line, record) in records {
         pairing.push(line, record)?;
     }
-    Ok(pairing.finish())
+    Ok(History { is_foreign: true, ..pairing.finish() })
 }
 
 /// Reads lines into `start` until one identifies the format. An empty file is an empty JSON Lines history.
@@ -80,6 +85,7 @@ fn detect_format(reader: &mut impl BufRead, start: &mut Vec<u8>) -> Result<Forma
         }
         let inside = text.strip_prefix('{').map(str::trim_start);
         return match inside {
+            Some(inside) if inside.contains("\"type\"") && !inside.contains("\"kind\"") => Ok(Format::Edn),
             Some(inside) if inside.starts_with('"') || inside.starts_with('}') => Ok(Format::Jsonl),
             Some(_) => Ok(Format::Edn),
             None if text.starts_with(['[', '(', '#']) => Ok(Format::Edn),

@@ -18,6 +18,7 @@ pub(crate) mod load;
 mod operation;
 mod porcupine;
 mod record;
+mod steps;
 mod validate;
 mod value;
 
@@ -29,5 +30,6 @@ pub use load::{Format, load, parse};
 pub use operation::{Fault, History, HistoryBuilder, Operation, Outcome};
 pub use porcupine::read_etcd_log;
 pub use record::{Process, Rank, Receipt, Record, RecordKind, parse_level};
+pub use steps::{Function, Step};
 pub use validate::Validator;
 pub use value::{NotAnInteger, Value};

@@ -10,6 +10,7 @@
 use super::{
     error::Malformed,
     record::{Process, Receipt, Record, RecordKind},
+    steps::Step,
     validate::Validator,
     value::Value,
 };
@@ -96,13 +97,17 @@ impl Operation {
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
-        if !self.argument.is_nil() {
+        let steps = Step::all(&self.result).filter(|_| self.is_ok()).or_else(|| Step::all(&self.argument));
+        if let Some(steps) = &steps {
+            write!(f, " {}", steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))?;
+        } else if !self.argument.is_nil() {
             write!(f, " {}", self.argument)?;
         }
         if let Some(key) = &self.key {
             write!(f, " on {key}")?;
         }
         match self.outcome {
+            Outcome::Ok if steps.is_some() => f.write_str(" → ok"),
             Outcome::Ok if !self.argument.is_nil() && (self.result.is_nil() || self.result == self.argument) => {
                 f.write_str(" → ok")
             }
@@ -135,6 +140,10 @@ pub struct History {
     pub faults: Vec<Fault>,
     /// The time of the last record.
     pub end_ns: u64,
+    /// Whether only completions were recorded, so that the times say nothing about concurrency.
+    pub lacks_invocations: bool,
+    /// Whether it was read from another tool's format.
+    pub is_foreign: bool,
 }
 
 impl History {
@@ -182,7 +191,7 @@ impl HistoryBuilder {
     /// Returns the history. Operations still in flight remain indeterminate.
     #[must_use]
     pub fn finish(self) -> History {
-        self.history
+        History { lacks_invocations: self.validator.lacks_invocations(), ..self.history }
     }
 
     fn begin(&mut self, line: usize, process: u64, record: Record) {

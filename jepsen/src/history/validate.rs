@@ -47,6 +47,12 @@ impl Validator {
         if self.has_invocations { self.end(line, process, record) } else { Ok(()) }
     }
 
+    /// Whether there were completions, but no invocations.
+    #[must_use]
+    pub fn lacks_invocations(&self) -> bool {
+        self.records > 0 && !self.has_invocations
+    }
+
     fn begin(&mut self, line: usize, process: u64, record: &Record) -> Result<(), Malformed> {
         let open = InFlight { line, operation: record.operation.clone(), key: record.key.clone() };
         match self.open.insert(process, open) {

@@ -72,6 +72,12 @@ impl Value {
         }
     }
 
+    /// The value as the name of a key or an account: a text has no quotes.
+    #[must_use]
+    pub fn to_name(&self) -> String {
+        self.as_text().map_or_else(|| self.to_string(), str::to_owned)
+    }
+
     /// Converts from JSON. Fails on floats and on integers outside the i64 range.
     pub fn from_json(json: serde_json::Value) -> Result<Self, NotAnInteger> {
         Ok(match json {

@@ -8,11 +8,13 @@
 
 mod counter;
 mod kv;
+mod mutex;
 mod register;
 mod set;
 
 pub use counter::{CounterModel, number_of, step_of};
 pub use kv::KvModel;
+pub use mutex::MutexModel;
 pub use register::{RegisterCall, RegisterModel};
 pub use set::{SetModel, elements};
 
@@ -63,11 +65,11 @@ pub enum InvalidOperation {
     Value { line: usize, name: String, value: Value, expected: &'static str },
 }
 
-fn unknown_operation(operation: &Operation, known: &'static str) -> InvalidOperation {
+pub(crate) fn unknown_operation(operation: &Operation, known: &'static str) -> InvalidOperation {
     InvalidOperation::Unknown { line: operation.line, name: operation.name.clone(), known }
 }
 
-fn invalid_value(operation: &Operation, value: &Value, expected: &'static str) -> InvalidOperation {
+pub(crate) fn invalid_value(operation: &Operation, value: &Value, expected: &'static str) -> InvalidOperation {
     InvalidOperation::Value { line: operation.line, name: operation.name.clone(), value: value.clone(), expected }
 }
 

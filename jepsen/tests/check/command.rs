@@ -14,7 +14,7 @@ fn check(file: &Path, arguments: &[&str]) -> (i32, String, String) {
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
-fn check_text(text: &str, arguments: &[&str]) -> (i32, String, String) {
+pub fn check_text(text: &str, arguments: &[&str]) -> (i32, String, String) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("history");
     fs::write(&file, text).unwrap();
