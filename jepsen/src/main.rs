@@ -405,9 +405,9 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the report is what this program is for")]
+/// A closed pipe, as after `| head`, must not replace the exit code with a panic's.
 fn print_line(text: &str) {
-    println!("{text}");
+    let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{text}\n").as_bytes());
 }
 
 #[cfg(test)]

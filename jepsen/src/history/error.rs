@@ -26,7 +26,7 @@ impl Malformed {
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     /// The file cannot be read.
-    #[error("cannot be read: {0}")]
+    #[error("cannot be read")]
     Unreadable(#[from] io::Error),
     /// The file is not a valid history.
     #[error(transparent)]

@@ -95,7 +95,9 @@ impl RecordForm<'_> {
             return Err(self.error("record", format!("{unwrapped} is not a map")));
         }
         let (key, value) = self.key_and_value();
-        let kind = self.word("type")?.ok_or_else(|| self.error("type", "missing"))?;
+        let fix =
+            if self.form.field("kind").is_some() { ": records with a kind go one to a line, in no list" } else { "" };
+        let kind = self.word("type")?.ok_or_else(|| self.error("type", format!("missing{fix}")))?;
         Ok(Record {
             time_ns: match time_ns {
                 Some(time_ns) => time_ns,

@@ -79,6 +79,7 @@ fn register_anomalies_depend_on_the_assumptions() {
         (torn, "", "G-single-item"),
         (torn, "--consistency serializable", "ok"),
         (torn, "--consistency serializable --wfr-keys", "G-single-item"),
+        ("1-2 ok txn [[:r :x 1] [:w :x 2]]; 3-4 ok txn [[:w :x 1]]", "", "cyclic-versions G0-realtime G1c-realtime"),
         (unwritten, "", "ok"),
         (unwritten, "--anomalies garbage-read,G0-realtime", "garbage-read"),
         ("1-2 ok txn [[:w :x 1]]; 3-4 ok txn [[:w :x 2] [:r :x 1]]", "", "internal"),

@@ -6,7 +6,7 @@
 //! **Invariant.** A path from one vertex through relays to another stands for one edge, with the kind of the path's
 //! first edge and the label of its last. No such path returns to its own vertex.
 
-/// The kind of an edge. Of several between two vertices, the first kind is kept.
+/// The kind of an edge. A read-write edge is dropped if the same vertices have an edge of an earlier kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     WriteWrite,
@@ -121,10 +121,12 @@ impl<L: Copy> Graph<L> {
         self.edges.iter().all(|edge| edge.to >= self.vertices)
     }
 
-    /// Sorts the edges by their nodes, drops parallel ones, and returns the components that have cycles.
+    /// Sorts the edges by their nodes, drops redundant ones, and returns the components that have cycles.
     pub fn cyclic_components(&mut self) -> Vec<Component> {
         self.edges.sort_by_key(|edge| (edge.from, edge.to, edge.kind));
-        self.edges.dedup_by_key(|edge| (edge.from, edge.to));
+        self.edges.dedup_by(|later, kept| {
+            (later.from, later.to) == (kept.from, kept.to) && (later.kind == kept.kind || later.kind > Kind::WriteRead)
+        });
         let mut starts = vec![0; self.nodes + 1];
         self.edges.iter().for_each(|edge| starts[edge.from + 1] += 1);
         (0..self.nodes).for_each(|node| starts[node + 1] += starts[node]);
