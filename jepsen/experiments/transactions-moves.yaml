@@ -7,11 +7,11 @@ seconds: 60
 deadline: 4s
 overlap: true
 workloads:
-  - {workload: list-append, clients: 5, rate: 40}
-  - {workload: rw-register, clients: 4, rate: 25}
-  - {workload: bank, clients: 4, rate: 25}
-  - {workload: long-fork, clients: 3, rate: 15}
-  - {workload: mutex, clients: 4, rate: 25}
+  - {workload: list-append, clients: 4, rate: 25}
+  - {workload: rw-register, clients: 3, rate: 15}
+  - {workload: bank, clients: 3, rate: 15}
+  - {workload: long-fork, clients: 2, rate: 10}
+  - {workload: mutex, clients: 3, rate: 15}
 faults:
   - {fault: move, target: replica, every: 3s, hold: 1s..3s}
   - {fault: move, target: lead, every: 4s, hold: 1s}

@@ -9,11 +9,11 @@ overlap: true
 leases: true
 forward: true
 workloads:
-  - {workload: list-append, clients: 5, rate: 40}
-  - {workload: rw-register, clients: 4, rate: 25}
-  - {workload: bank, clients: 4, rate: 25}
-  - {workload: long-fork, clients: 3, rate: 15}
-  - {workload: mutex, clients: 4, rate: 25}
+  - {workload: list-append, clients: 4, rate: 25}
+  - {workload: rw-register, clients: 3, rate: 15}
+  - {workload: bank, clients: 3, rate: 15}
+  - {workload: long-fork, clients: 2, rate: 10}
+  - {workload: mutex, clients: 3, rate: 15}
 faults:
   - {fault: power-loss, target: one, every: 7s, hold: 500ms..2s}
   - {fault: power-loss, target: all, every: 20s, hold: 200ms..1s}

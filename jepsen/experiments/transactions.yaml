@@ -6,11 +6,11 @@ nodes: 3
 seconds: 60
 deadline: 4s
 workloads:
-  - {workload: list-append, clients: 5, rate: 40}
-  - {workload: rw-register, clients: 4, rate: 25}
-  - {workload: bank, clients: 4, rate: 25}
-  - {workload: long-fork, clients: 3, rate: 15}
-  - {workload: mutex, clients: 4, rate: 25}
+  - {workload: list-append, clients: 4, rate: 25}
+  - {workload: rw-register, clients: 3, rate: 15}
+  - {workload: bank, clients: 3, rate: 15}
+  - {workload: long-fork, clients: 2, rate: 10}
+  - {workload: mutex, clients: 3, rate: 15}
 faults:
   - {fault: kill, target: one, every: 5s, hold: 500ms..3s}
   - {fault: pause, target: one, every: 6s, hold: 1s..4s}

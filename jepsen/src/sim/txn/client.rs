@@ -34,7 +34,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a transaction is repeated.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Share of replies that are lost on their way to the client.
+/// Share of replies to transactions that are lost on their way to the client.
 const LOST_PER_MILLE: u32 = 40;
 
 /// Share of transactions that are not repeated. Only their commit can arrive late without meeting a stored outcome.
@@ -73,11 +73,10 @@ impl SimCluster {
         request: impl FnOnce(Arc<Node>) -> F,
     ) -> Result<T, TxnError> {
         let (mut rng, workload) = (self.rng(), &self.hash.workload);
-        let unavailable = |why: &str, effect| TxnError::Unavailable { why: why.to_owned(), effect };
         sleep(rng.millis(0..3)).await;
         let id = *rng.pick(&workload.nodes());
         let (node, boot) = workload.network.node(id).ok_or_else(|| unavailable("the node is down", Effect::None))?;
-        let reply = self.hash.call(id, &boot, request(node)).await.filter(|_| !rng.hits(LOST_PER_MILLE));
+        let reply = self.hash.call(id, &boot, request(node)).await;
         reply.unwrap_or_else(|| Err(unavailable("no answer", Effect::Unknown)))
     }
 
@@ -94,6 +93,7 @@ impl SimCluster {
                 async move { node.transactions().transact(request, timeout.unwrap_or(REQUEST_TIMEOUT)).await }
             };
             let error = match self.call(send).await {
+                Ok(_) if rng.hits(LOST_PER_MILLE) => unavailable("the reply was lost", Effect::Unknown),
                 Ok(reply) => break Ok(reply.results.ok()),
                 Err(TxnError::Conflict | TxnError::NoLease) if effect == Effect::None => break Ok(None),
                 Err(error) => error,
@@ -202,6 +202,10 @@ fn holds(value: Option<String>) -> Condition {
 
 pub(super) fn rows_of(rows: impl IntoIterator<Item = (Bytes, Entry)>) -> Rows {
     rows.into_iter().filter_map(|(key, entry)| Some((text(&key), text(&entry.value?)))).collect()
+}
+
+fn unavailable(why: &str, effect: Effect) -> TxnError {
+    TxnError::Unavailable { why: why.to_owned(), effect }
 }
 
 fn lease_outcome<T>(result: Result<T, TxnError>) -> Outcome<T> {

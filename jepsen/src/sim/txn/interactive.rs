@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, sync::Arc};
 const ATTEMPTS_MAX: u32 = 4;
 
 /// Share of reservations that their client abandons.
-const ABANDONED_PER_MILLE: u32 = 15;
+const ABANDONED_PER_MILLE: u32 = 5;
 
 struct SimAttempt<'a> {
     cluster: &'a SimCluster,

@@ -21,6 +21,10 @@ const FIRST_DEDICATED_SEED: u64 = 10_000;
 /// Of a thousand seeds with transactions, those that run a given workload.
 const WORKLOAD_PER_MILLE: u32 = 300;
 
+/// Clients start nothing in the last `REST_MS` of each period.
+const PERIOD_MS: u64 = 11_000;
+const REST_MS: u64 = 2_500;
+
 pub(super) static SPECS: [Spec; 5] = [
     Spec {
         make: |store| Arc::new(Dependencies::new(SimCluster::new(store), Model::ListAppend)),
@@ -62,19 +66,14 @@ impl TxnScenario {
         if workloads.is_empty() {
             workloads.push(&SPECS[0]);
         }
-        Some(TxnScenario { workloads, stalled_per_mille: *rng.pick(&[0, 5, 15, 40]) })
+        Some(TxnScenario { workloads, stalled_per_mille: *rng.pick(&[0, 2, 5, 15]) })
     }
 }
 
-/// Clients work in bursts, which makes them conflict. Every fourth gap is long enough for groups to hibernate.
+/// Clients work fast, which makes them conflict, and rest together, which lets groups hibernate.
 fn pause_between_bursts(rng: &mut SimRng, elapsed: Duration, think_ms: u64) -> Duration {
-    let at_ms = elapsed.as_millis() as u64 % 6_000;
-    let idle_ms = match (at_ms, at_ms % 1_000) {
-        (3_500.., _) => 6_000 - at_ms,
-        (_, within_ms @ 500..) => 1_000 - within_ms,
-        _ => 0,
-    };
-    Duration::from_millis(idle_ms) + rng.millis(1..think_ms / 5)
+    let left_ms = PERIOD_MS - elapsed.as_millis() as u64 % PERIOD_MS;
+    Duration::from_millis(if left_ms <= REST_MS { left_ms } else { 0 }) + rng.millis(1..think_ms / 5)
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ impl Store for ClusterStore {
     async fn prepare(&self, caller: &Caller) -> Result<()> {
         let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
         let range = KeyspaceSpec { split_at: vec!["h".into(), "p".into()], ..KeyspaceSpec::default() };
-        let hash = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 4, ..KeyspaceSpec::default() };
+        let hash = KeyspaceSpec { shard_by: "hash".to_owned(), shards: 3, ..KeyspaceSpec::default() };
         for (name, spec) in [(TXN_RANGE, range), (TXN_HASH, hash)] {
             if !admin.keyspace_options().await?.contains_key(name) {
                 admin.create_keyspace(name, KeyspaceSpec { mode: "cp".to_owned(), ..spec }).await?;

@@ -105,9 +105,10 @@ impl Way {
             _ => true,
         };
         let scans = steps.iter().any(|step| matches!(step, Step::Scan(_)));
+        let writes = steps.iter().any(Step::is_write);
         match steps {
             [step] if is_in_one_shard(step) && rng.random_ratio(2, 3) => Way::Plain,
-            _ if scans && steps.iter().any(Step::is_write) || rng.random() => Way::Interactive,
+            _ if scans && writes || rng.random_ratio(1, if writes { 2 } else { 6 }) => Way::Interactive,
             _ => Way::OneShot,
         }
     }
@@ -153,20 +154,27 @@ async fn operations(client: &impl Client, steps: &[Step]) -> Outcome<Vec<Op>> {
     Ok(Some(ops))
 }
 
+/// The keys of a group that a scan may cover. A scan across the shards of the range keyspace conflicts with every other
+/// workload, so it is rare: otherwise all transactions would wait in one queue.
+fn scannable<'a>(keys: &'a [Key], rng: &mut SmallRng) -> &'a [Key] {
+    if keys[0].keyspace == Sharding::Range && rng.random_ratio(14, 15) { &keys[..2] } else { keys }
+}
+
 /// A scan of at least two of a group's keys in one keyspace.
 pub(super) fn random_scan(group: &[Key], rng: &mut SmallRng) -> Step {
     let (range, hash) = group.split_at(group.len() / 2);
-    let keys = if rng.random() { range } else { hash };
-    // Half start at the first key, because only that shares a shard with the next.
-    let first = if rng.random() { 0 } else { rng.random_range(0..keys.len() - 1) };
+    let keys = scannable(if rng.random_ratio(2, 3) { range } else { hash }, rng);
+    let first = rng.random_range(0..keys.len() - 1);
     Step::Scan(keys[first..=rng.random_range(first + 1..keys.len())].to_vec())
 }
 
-/// Steps that read a whole group, with gets or with scans.
+/// Steps that read a whole group, with gets and scans.
 pub(super) fn read_all(group: &[Key], rng: &mut SmallRng) -> Vec<Step> {
-    let read = |keys: &[Key]| match rng.random_ratio(1, 3) {
-        true => vec![Step::Scan(keys.to_vec())],
-        false => keys.iter().cloned().map(Step::Get).collect(),
-    };
-    group.chunks(group.len() / 2).flat_map(read).collect()
+    let mut steps = Vec::new();
+    for keys in group.chunks(group.len() / 2) {
+        let scanned = if rng.random_ratio(1, 3) { scannable(keys, rng) } else { &[] };
+        steps.extend((!scanned.is_empty()).then(|| Step::Scan(scanned.to_vec())));
+        steps.extend(keys[scanned.len()..].iter().cloned().map(Step::Get));
+    }
+    steps
 }
