@@ -82,6 +82,11 @@ pub(crate) trait Call: Sync {
     /// The bytes it counts against the in-flight limit.
     fn bytes(&self) -> usize;
 
+    /// How many times [`crate::Options::attempt_timeout`] the next attempt gets.
+    fn attempt_scale(&self) -> u32 {
+        1
+    }
+
     /// Resolves the current route. A write also assigns its ticket to the shard.
     fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
         inner.pool.cache.route(self.keyspace(), self.target())
@@ -289,7 +294,8 @@ async fn try_node<C: Call>(
     let may_forward = needs_forwarding(inner, call);
     let stream = if call.supports_frames() && !may_forward { inner.pool.stream(&node, left()).await? } else { None };
     let bytes = call.bytes();
-    let budget = left().min(inner.options.attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
+    let attempt_timeout = inner.options.attempt_timeout.saturating_mul(call.attempt_scale());
+    let budget = left().min(attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));

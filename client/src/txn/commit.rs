@@ -7,7 +7,7 @@ use super::{
     Committed, Transaction, TxnError,
     error::TXN_CONFLICT,
     reply::outcome_from,
-    rpc::{self, Destination},
+    rpc::{self, Destination, Stalls},
 };
 use crate::{
     Failure, RequestId,
@@ -45,6 +45,7 @@ struct CommitCall {
     destination: Destination,
     policy: RetryPolicy,
     progress: Mutex<Progress>,
+    stalls: Stalls,
     /// The pool's count of replaced credentials when the call began.
     credential_changes: usize,
     /// An earlier call left the outcome unknown.
@@ -73,6 +74,7 @@ pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, Txn
         progress: Mutex::new(Progress { id, reservation: transaction.reservation.take(), sends: 0 }),
         credential_changes: transaction.inner.pool.credential_changes(),
         is_repeat: false,
+        stalls: Stalls::default(),
         transaction,
     };
     let mut outcome = call.send_until(timeout).await;
@@ -173,6 +175,10 @@ impl Call for CommitCall {
         self.transaction.bytes()
     }
 
+    fn attempt_scale(&self) -> u32 {
+        self.stalls.attempt_scale()
+    }
+
     async fn admit(&self, inner: &Inner, node: &str, _deadline: Instant) -> Result<(), Failure> {
         if self.is_repeat { inner.pool.check_same_credentials(self.credential_changes, node) } else { Ok(()) }
     }
@@ -186,7 +192,7 @@ impl Call for CommitCall {
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let (node, (request, was_sent)) = (&*attempt.node.address, self.request(inner));
         let reply = rpc::txn(attempt.node.channel.clone()).transact(with_timeout(request, attempt.budget)).await;
-        match reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, node)) {
+        match reply.map(tonic::Response::into_inner).map_err(|status| self.stalls.failure(inner, &status, node)) {
             Ok(reply) if reply.committed && reply.results.len() == self.transaction.operations.len() => Ok(reply),
             Ok(reply) if !reply.committed && reply.failure.is_some() => Ok(reply),
             Ok(_) => Err(unexpected_response(node)),

@@ -197,7 +197,7 @@ impl Reservation {
         let destination = Destination::primary(inner, targets);
         let request = proto::ReserveRequest { keys: keys.to_vec() };
         let send = async |channel, budget| rpc::txn(channel).reserve(with_timeout(request.clone(), budget)).await;
-        let token = destination.call(inner, RetryPolicy::Always, left.min(inner.options.timeout), send).await?;
+        let token = destination.call(inner, RetryPolicy::Always, left, send).await?;
         Ok(Reservation { token, destination })
     }
 

@@ -1,4 +1,4 @@
-//! Unary calls for reservations and leases, sent through the retry loop.
+//! Routing and retries of the calls that any node can coordinate: transactions, reservations and leases.
 
 use crate::{
     admin::{ChannelRequest, keyspace_options::needs_upgrade},
@@ -9,10 +9,17 @@ use crate::{
     transport::{channel::Channel, connection::REPLY_BYTES_MAX},
 };
 use kvorum_api::{
-    ReadLevel,
+    ReadLevel, Retry,
     proto::{leases_client::LeasesClient, txn_client::TxnClient},
 };
-use std::{marker::PhantomData, sync::Arc, time::Duration};
+use std::{
+    marker::PhantomData,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 pub(super) fn txn(channel: Channel) -> TxnClient<Channel> {
     TxnClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
@@ -20,6 +27,30 @@ pub(super) fn txn(channel: Channel) -> TxnClient<Channel> {
 
 pub(super) fn leases(channel: Channel) -> LeasesClient<Channel> {
     LeasesClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// Counts the attempts of one call whose coordinator ran out of time, waiting for locks or for a shard.
+#[derive(Debug, Default)]
+pub(super) struct Stalls(AtomicU32);
+
+impl Stalls {
+    /// An attempt that ends gives up its locks and its place in their queues. So the next gets more time, or a
+    /// transaction over many busy shards would starve.
+    pub(super) fn attempt_scale(&self) -> u32 {
+        4_u32.saturating_pow(self.0.load(Ordering::Relaxed))
+    }
+
+    /// Decodes an attempt's error. A coordinator that ran out of time may be cut off from the others, and never
+    /// redirects: the next node is tried, and its handshake refreshes the leaders.
+    pub(super) fn failure(&self, inner: &Inner, status: &tonic::Status, node: &str) -> Failure {
+        let failure = Failure::from_status(status, node);
+        if !failure.is("TXN_UNAVAILABLE") {
+            return failure;
+        }
+        self.0.fetch_add(1, Ordering::Relaxed);
+        inner.pool.reset_handshakes();
+        if matches!(failure.retry, Retry::Later(_)) { Failure { retry: Retry::Elsewhere, ..failure } } else { failure }
+    }
 }
 
 /// The shard whose leader is tried first. Any node can serve the call; that one saves a hop.
@@ -48,7 +79,7 @@ impl Destination {
         timeout: Duration,
         send: F,
     ) -> Result<T, Failure> {
-        let call = Rpc { destination: self, policy, send, reply: PhantomData };
+        let call = Rpc { destination: self, policy, send, stalls: Stalls::default(), reply: PhantomData };
         let response = Box::pin(run(inner, &call, timeout)).await;
         response.map(|response| response.reply).map_err(|error| needs_upgrade(error.failure))
     }
@@ -58,6 +89,7 @@ struct Rpc<'a, T, F> {
     destination: &'a Destination,
     policy: RetryPolicy,
     send: F,
+    stalls: Stalls,
     reply: PhantomData<fn() -> T>,
 }
 
@@ -84,8 +116,14 @@ impl<T: Send, F: ChannelRequest<T, Reply: Send> + Sync> Call for Rpc<'_, T, F> {
         0
     }
 
-    async fn send(&self, _inner: &Inner, attempt: &Attempt) -> Result<T, Failure> {
+    fn attempt_scale(&self) -> u32 {
+        self.stalls.attempt_scale()
+    }
+
+    async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<T, Failure> {
         let reply = (self.send)(attempt.node.channel.clone(), attempt.budget).await;
-        reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &attempt.node.address))
+        reply
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.stalls.failure(inner, &status, &attempt.node.address))
     }
 }

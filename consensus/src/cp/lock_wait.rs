@@ -1,14 +1,15 @@
-//! Waiting for transaction locks on a shard's leader, first come first served.
+//! Waiting for transaction locks on a shard's leader, oldest request first.
 //!
-//! A request waits for the conflicting locks, and behind every earlier waiter whose locks would conflict with it. So a
-//! request for many keys is not overtaken for ever by requests for few.
+//! A request waits for the conflicting locks, and behind every older waiter whose locks would conflict with it. So a
+//! request for many keys is not overtaken for ever by requests for few. A transaction keeps its age from shard to shard
+//! and from attempt to attempt, so that it does not queue anew while it holds locks.
 //!
 //! **Invariant.** The queue affects liveness only: `apply` checks the locks again.
 
 use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
 use crate::replicator::{RequestContext, scan::to_read_error};
 use bytes::Bytes;
-use kvorum_api::{Effect, ReadError, ReadLevel, Refused, WriteError};
+use kvorum_api::{Effect, ReadError, ReadLevel, Refused, Stamp, WriteError};
 use kvorum_storage::{
     Command, CpShard, Outcome, StorageError, WriteCommand,
     txn::{Footprint, Hold, Release, TxnCommand, TxnId, TxnOutcome},
@@ -26,9 +27,9 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Commands with ranges that a shard has in flight. Each is small in the log, but may read many rows on every replica.
 const RANGE_COMMANDS_MAX: usize = 4;
 
-/// The requests that wait for locks or are taking them, by arrival.
+/// The requests that wait for locks or are taking them.
 pub(crate) struct LockQueue {
-    waiters: Mutex<BTreeMap<u64, Waiter>>,
+    waiters: Mutex<BTreeMap<Ticket, Waiter>>,
     range_permits: Semaphore,
 }
 
@@ -38,6 +39,9 @@ impl Default for LockQueue {
     }
 }
 
+/// When the request began, and a number that separates requests of the same age.
+type Ticket = (Stamp, u64);
+
 struct Waiter {
     footprint: Footprint,
     signal: watch::Sender<()>,
@@ -46,7 +50,7 @@ struct Waiter {
 /// A place in the queue, given up on drop.
 struct Place<'a> {
     queue: &'a LockQueue,
-    ticket: u64,
+    ticket: Ticket,
 }
 
 impl Drop for Place<'_> {
@@ -56,9 +60,10 @@ impl Drop for Place<'_> {
 }
 
 impl LockQueue {
-    fn join(&self, footprint: Footprint) -> Place<'_> {
+    fn join(&self, footprint: Footprint, began: Stamp) -> Place<'_> {
         let mut waiters = self.waiters.lock();
-        let ticket = waiters.last_key_value().map_or(0, |(last, _)| last + 1);
+        let same_age = waiters.range((began, 0)..=(began, u64::MAX)).next_back();
+        let ticket = (began, same_age.map_or(0, |((_, last), _)| last + 1));
         waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()) });
         Place { queue: self, ticket }
     }
@@ -97,7 +102,7 @@ fn left(deadline: Instant) -> Duration {
 /// Proposes a transaction command once its keys are free. The outcome is `Locked` if they are not by `wait_until`.
 pub(crate) async fn propose_txn(
     group: &Group,
-    command: Arc<TxnCommand>,
+    (command, began): (Arc<TxnCommand>, Stamp),
     wait_until: Instant,
     deadline: Instant,
 ) -> Result<AppliedCommand, WriteError> {
@@ -106,7 +111,7 @@ pub(crate) async fn propose_txn(
         let (mut held_place, mut permit) = (None, None);
         if let Some(footprint) = command.footprint() {
             let (takes_locks, has_spans) = (footprint.hold != Hold::Nothing, footprint.has_spans());
-            let place = group.lock_queue.join(footprint);
+            let place = group.lock_queue.join(footprint, began);
             if !place.wait(&group.core, reservation, wait_until).await {
                 let outcome = Outcome::Txn(Box::new(TxnOutcome::Locked));
                 return Ok(AppliedCommand { outcome, position: group.core.applied() });
@@ -137,9 +142,9 @@ pub(super) async fn propose_unlocked(
     mut write: WriteCommand,
     (started, time_limit): (Instant, Duration),
 ) -> Result<AppliedCommand, WriteError> {
-    let deadline = started + time_limit;
+    let (deadline, began) = (started + time_limit, group.core.context.hlc.now());
     loop {
-        let place = group.lock_queue.join(Footprint::of_write(&write));
+        let place = group.lock_queue.join(Footprint::of_write(&write), began);
         if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {
             let shard = group.core.shard_id();
             return Err(WriteError::DeadlineExceeded { shard, deadline: time_limit, effect: Effect::None });
@@ -171,7 +176,7 @@ pub(crate) async fn read_unlocked<T: Send + 'static>(
         if let (Some(found), staleness) = group.reads.read(ReadLevel::Linearizable, &remaining, look_up).await? {
             return Ok((found, staleness));
         }
-        let place = place.get_or_insert_with(|| group.lock_queue.join(footprint.clone()));
+        let place = place.get_or_insert_with(|| group.lock_queue.join(footprint.clone(), group.core.context.hlc.now()));
         if !place.wait(&group.core, reservation, deadline).await || left(deadline).is_zero() {
             return Err(ReadError::DeadlineExceeded { shard, deadline: context.timeout });
         }

@@ -14,7 +14,7 @@
 use super::{
     Reservation, TxnError,
     router::{Delivery, Router},
-    wire::{Answer, Call, ShardError},
+    wire::{Answer, Call, ShardError, Wait},
 };
 use futures::future::join_all;
 use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
@@ -38,7 +38,7 @@ use tokio::{
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The first limit of a wait for locks.
-const WAIT_MIN: Duration = Duration::from_secs(1);
+const WAIT_MS_MIN: u64 = 1_000;
 
 /// How long a command is retried in the background. After that the resolver takes over.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -104,8 +104,7 @@ struct Attempt<'a> {
     primary: ShardId,
     request: Option<RequestId>,
     deadline: Instant,
-    /// The limit of each wait for locks.
-    wait: Duration,
+    wait: Wait,
     /// The shards that may hold its locks.
     locked: Vec<ShardId>,
     positions: BTreeMap<ShardId, LogPosition>,
@@ -135,6 +134,10 @@ impl Coordinator {
         TxnId(Version { stamp: *last, actor: self.router.context.actor })
     }
 
+    fn first_wait(&self) -> Wait {
+        Wait { limit_ms: WAIT_MS_MIN, began: self.router.context.hlc.now() }
+    }
+
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.router.context.tasks.spawn(work);
     }
@@ -147,13 +150,12 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Outcome, TxnError> {
         if parts.len() == 1 {
-            return self.run_with_id(&parts, request, deadline).await;
+            return Box::pin(self.run_with_id(&parts, request, deadline)).await;
         }
         // A task of its own, so that a caller that goes away leaves no locks behind.
         let ((sender, receiver), me) = (oneshot::channel(), self.clone());
         self.spawn(async move { drop(sender.send(me.run_with_id(&parts, request, deadline).await)) });
-        let stopped = |_| TxnError::Unavailable { why: "the node is stopping".to_owned(), effect: Effect::Unknown };
-        receiver.await.map_err(stopped)?
+        receiver.await.map_err(|_| stopping(Effect::Unknown))?
     }
 
     async fn run_with_id(
@@ -182,7 +184,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Outcome, TxnError> {
         let primary = *parts.keys().last().expect("a transaction has an operation");
-        let (mut wait, mut may_have_committed) = (WAIT_MIN, false);
+        let (mut wait, mut may_have_committed) = (self.first_wait(), false);
         let mut is_parallel = parts.len() > 2;
         let error = loop {
             let (id, locked, positions) = (self.new_id(), Vec::new(), BTreeMap::new());
@@ -198,7 +200,7 @@ impl Coordinator {
                 if matches!(interruption, Interruption::Locked(_)) && parts[&primary].reservation.is_some() {
                     break TxnError::Conflict;
                 }
-                wait = wait.saturating_mul(2).min(deadline.saturating_duration_since(Instant::now()));
+                wait = wait.doubled();
             }
             if let Err(error) = interruption.pause(deadline).await {
                 break error;
@@ -253,7 +255,7 @@ impl Coordinator {
         let Attempt { id, parts, primary, deadline, wait, .. } = *attempt;
         let steps = || parts.values().flat_map(|part| &part.steps);
         let at_once = if steps().any(|(_, step)| step.returns_rows()) { READING_SHARDS_MAX } else { shards.len() };
-        let (wait, at_once) = if is_parallel { (Duration::ZERO, at_once) } else { (wait, 1) };
+        let (wait, at_once) = if is_parallel { (Wait { limit_ms: 0, ..wait }, at_once) } else { (wait, 1) };
         let (mut after, mut results, mut failures) = (Stamp::default(), Vec::new(), Vec::new());
         for shards in shards.chunks(at_once) {
             let prepare = |shard: &ShardId| {
@@ -358,7 +360,7 @@ impl Coordinator {
     /// Aborts a transaction at its primary unless it has committed, and resolves `shards` accordingly.
     pub(super) async fn settle(&self, id: TxnId, primary: ShardId, shards: &[ShardId]) {
         let deadline = Instant::now() + BACKGROUND_TIMEOUT;
-        let commit = match self.propose(primary, TxnCommand::Abort { id }, Duration::ZERO, deadline).await.result {
+        let commit = match self.propose(primary, TxnCommand::Abort { id }, Wait::default(), deadline).await.result {
             Ok(Answer::Outcome(TxnOutcome::Decided(commit), _)) => commit,
             Err(ShardError::Dropped) => {
                 // A primary that does not know of the drop yet may still commit. An abort record in each participant
@@ -406,11 +408,21 @@ impl Coordinator {
     }
 
     /// Takes a reservation in every shard, in order.
-    pub(super) async fn reserve(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, TxnError> {
-        let (shards, mut wait): (Vec<ShardId>, _) = (parts.keys().copied().collect(), WAIT_MIN);
+    pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, TxnError> {
+        let ((sender, receiver), me) = (oneshot::channel(), self.clone());
+        self.spawn(async move {
+            if let Err(Ok(Reservation { id, shards })) = sender.send(me.take_reservation(&parts, deadline).await) {
+                me.spawn_broadcast(shards, TxnCommand::Release { id });
+            }
+        });
+        receiver.await.map_err(|_| stopping(Effect::None))?
+    }
+
+    async fn take_reservation(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, TxnError> {
+        let (shards, mut wait): (Vec<ShardId>, _) = (parts.keys().copied().collect(), self.first_wait());
         loop {
             let id = self.new_id();
-            wait = wait.saturating_mul(2).min(deadline.saturating_duration_since(Instant::now()));
+            wait = wait.doubled();
             let work = async {
                 for (shard, part) in parts {
                     let footprint = Footprint::of_steps(&part.steps, Hold::Reservation);
@@ -449,12 +461,12 @@ impl Coordinator {
         join_all(shards.iter().map(|shard| self.router.call(*shard, &call, deadline))).await;
     }
 
-    async fn propose(&self, shard: ShardId, command: TxnCommand, wait: Duration, deadline: Instant) -> Delivery {
-        self.router.call(shard, &Call::Propose(Arc::new(command), wait.as_millis() as u64), deadline).await
+    async fn propose(&self, shard: ShardId, command: TxnCommand, wait: Wait, deadline: Instant) -> Delivery {
+        self.router.call(shard, &Call::Propose(Arc::new(command), wait), deadline).await
     }
 
     async fn broadcast(&self, shards: &[ShardId], command: &TxnCommand, deadline: Instant) -> Vec<Delivery> {
-        join_all(shards.iter().map(|shard| self.propose(*shard, command.clone(), Duration::ZERO, deadline))).await
+        join_all(shards.iter().map(|shard| self.propose(*shard, command.clone(), Wait::default(), deadline))).await
     }
 
     pub(super) fn spawn_broadcast(self: &Arc<Self>, shards: Vec<ShardId>, command: TxnCommand) {
@@ -463,4 +475,8 @@ impl Coordinator {
             self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
         }
     }
+}
+
+fn stopping(effect: Effect) -> TxnError {
+    TxnError::Unavailable { why: "the node is stopping".to_owned(), effect }
 }

@@ -197,7 +197,7 @@ impl Transactions {
     ) -> Result<Reservation, TxnError> {
         let request = Request { actions: keys, ..Request::default() };
         let parts = Plan::of_request(&self.router().map(), &request)?.parts;
-        self.coordinator.reserve(&parts, Instant::now() + time_limit).await
+        self.coordinator.reserve(parts, Instant::now() + time_limit).await
     }
 
     /// Extends a reservation, if it still exists.

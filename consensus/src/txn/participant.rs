@@ -63,9 +63,11 @@ impl Participant {
         let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
         let active = active.map_err(|error| replica.write_error(error, timeout))?;
         match call {
-            Call::Propose(command, wait_ms) => {
-                let wait_until = now + timeout.min(Duration::from_millis(*wait_ms));
-                let applied = lock_wait::propose_txn(&active.group, command.clone(), wait_until, now + timeout).await?;
+            Call::Propose(command, wait) => {
+                let wait_until = now + timeout.min(wait.limit());
+                let applied =
+                    lock_wait::propose_txn(&active.group, (command.clone(), wait.began), wait_until, now + timeout)
+                        .await?;
                 match applied.outcome {
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(reject_outcome(shard, &other).into()),

@@ -116,9 +116,9 @@ impl Router {
         (allowance, deadline): (Duration, Instant),
     ) -> Result<Answer, ShardError> {
         let (wait, bytes) = match call {
-            Call::Propose(command, wait_ms) => {
+            Call::Propose(command, wait) => {
                 let steps = command.part().iter().flat_map(|part| &part.steps).map(|(_, step)| value_bytes(step)).sum();
-                (Duration::from_millis(*wait_ms), steps)
+                (wait.limit(), steps)
             }
             Call::Read(_) => (CALL_TIMEOUT, 0),
             Call::Renew(..) | Call::List => (Duration::ZERO, 0),

@@ -1,13 +1,13 @@
 //! The calls of a coordinator to a shard's leader, and reservation tokens, with their encoding.
 //!
 //! ```text
-//!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait ms   2 read: part   3 renew: id, flag   4 list │
+//!   call     │ 1 │ shard │ timeout ms │ 1 propose: command, wait   2 read: part   3 renew: id, flag   4 list │
 //!   answer   │ 1 │ 0 │ 1 outcome, position   2 pending │          │ 1 │ 1 │ error │
 //! ```
 
 use super::{Reservation, TxnError};
 use bytes::Bytes;
-use kvorum_api::{Effect, LogPosition, Refused, ShardId, WriteError, limits::TXN_SHARDS_MAX};
+use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
     StorageError,
     codec::{Reader, Writer, field::Field},
@@ -18,10 +18,28 @@ use std::{sync::Arc, time::Duration};
 
 const FORMAT: u8 = 1;
 
+/// How a command waits for locks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Wait {
+    pub(super) limit_ms: u64,
+    /// When its transaction began; older ones go first.
+    pub(super) began: Stamp,
+}
+
+impl Wait {
+    pub(super) fn limit(self) -> Duration {
+        Duration::from_millis(self.limit_ms)
+    }
+
+    pub(super) fn doubled(self) -> Self {
+        Wait { limit_ms: self.limit_ms.saturating_mul(2).min(u32::MAX.into()), ..self }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Call {
-    /// Logs a command, after waiting at most so many milliseconds for its keys.
-    Propose(Arc<TxnCommand>, u64),
+    /// Logs a command once its keys are free.
+    Propose(Arc<TxnCommand>, Wait),
     /// Evaluates a read-only part without a log entry.
     Read(Arc<Part>),
     /// Shows that a transaction is not abandoned. The flag limits it to a reservation.
@@ -53,9 +71,10 @@ pub(super) enum ShardError {
 
 type Response = Result<Answer, ShardError>;
 
+record!(Wait { limit_ms, began });
 record!(Reservation { id, shards });
 tagged!(Call {
-    1 => Propose { 0: command, 1: wait_ms },
+    1 => Propose { 0: command, 1: wait },
     2 => Read { 0: part },
     3 => Renew { 0: id, 1: is_reservation },
     4 => List {},

@@ -188,7 +188,7 @@ impl Caller {
         call: Call,
         future: impl Future<Output = Result<(Value, Option<kvorum_client::Receipt>), CallError>>,
     ) -> Option<Value> {
-        self.record_outcome(call, future.map_ok(Some)).await
+        Box::pin(self.record_outcome(call, future.map_ok(Some))).await
     }
 
     /// As [`Caller::record_with`], for an operation that returns `None` if its condition failed. The history has that

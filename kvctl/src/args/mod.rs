@@ -395,13 +395,6 @@ mod tests {
             "kvctl get greeting -k demo -o json --level bounded(500ms)",
             "kvctl put a -5 --ttl 30s --if-absent",
             "kvctl cas a old new",
-            "kvctl put a b --lease 00000000000000ff --if-absent",
-            "kvctl txn - -o raw --request-id 00112233445566778899aabbccddeeff.1.5",
-            "kvctl txn -o json list -k orders",
-            "kvctl lease grant --ttl 30s",
-            "kvctl lock a --ttl 5s --wait 0s -- ls -l",
-            "kvctl elect a host-1 -- ls -l",
-            "kvctl elect a --observe -o json",
             "kvctl incr a -5",
             "kvctl incr a",
             "kvctl incr a --ack one",
@@ -459,6 +452,22 @@ mod tests {
             "kvctl get a --level session --session f",
             "kvctl aggregate --from f.csv.gz count(),avg(x) --where x<5 --group-by y --executor cpu --explain -o json",
             "kvctl correlate --from f.csv --window 252 --step 21 --of levels",
+        ];
+        for line in lines {
+            assert_eq!(parse(line).unwrap(), Ok(()), "{line}");
+        }
+    }
+
+    #[test]
+    fn valid_transaction_command_lines_parse() {
+        let lines = [
+            "kvctl put a b --lease 00000000000000ff --if-absent",
+            "kvctl txn - -o raw --request-id 00112233445566778899aabbccddeeff.1.5",
+            "kvctl txn -o json list -k orders",
+            "kvctl lease grant --ttl 30s",
+            "kvctl lock a --ttl 5s --wait 0s -- ls -l",
+            "kvctl elect a host-1 -- ls -l",
+            "kvctl elect a --observe -o json",
         ];
         for line in lines {
             assert_eq!(parse(line).unwrap(), Ok(()), "{line}");

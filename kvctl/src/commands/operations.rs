@@ -16,7 +16,7 @@ use crate::{
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use kvorum_client::{Condition, Delete, Increment, Operation, Put};
+use kvorum_client::{Condition, Delete, Increment, Operation, Put, Refused};
 use serde::Deserialize;
 use std::{
     fs::File,
@@ -198,7 +198,10 @@ fn parse(text: &str) -> Result<Line, String> {
     if text.trim_start().starts_with('[') {
         return Err("an array: write one JSON object on each line".to_owned());
     }
-    let line = |keyspace, key, action| Ok(Line { number: 0, keyspace, key, action });
+    let line = |keyspace, key: Bytes, action| match key.is_empty() {
+        true => Err(Refused::KeyEmpty.to_string()),
+        false => Ok(Line { number: 0, keyspace, key, action }),
+    };
     match serde_json::from_str(text).map_err(json_problem)? {
         Fields::Put { keyspace, key, value, ttl, if_absent, if_present, if_version, if_value, prev } => {
             let key = key.bytes()?;

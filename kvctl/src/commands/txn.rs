@@ -56,7 +56,7 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
             Action::Check(condition) => transaction.check(keyspace, &line.key, condition),
         };
     }
-    match send(globals, &access, transaction).await? {
+    match send(globals, &access, transaction).await.map_err(|error| with_line(error, &lines))? {
         Ok(committed) => print_results(output, &lines, &committed),
         Err(failed) => {
             let mut failure = failure_json(&failed);
@@ -71,6 +71,16 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
             print_stderr(&format!("error: {place}{failed}; no operation of the transaction was applied"));
             print_failure(output, &failed, json!({ "failure": failure }))
         }
+    }
+}
+
+/// Names the line of an unknown keyspace, which -k would not correct.
+fn with_line(error: anyhow::Error, lines: &[Line]) -> anyhow::Error {
+    let text = error.to_string();
+    let is_named = |name: &String| text.starts_with(&format!("unknown keyspace {name:?}"));
+    match lines.iter().find(|line| line.keyspace.as_ref().is_some_and(is_named)) {
+        Some(line) => Usage(format!("line {}: {text}", line.number)).into(),
+        None => error,
     }
 }
 

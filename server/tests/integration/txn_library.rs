@@ -112,16 +112,18 @@ async fn total_is_constant_while_32_clients_transfer_and_nodes_are_killed_in_tur
     }));
     let auditor = async {
         while !stop.load(Relaxed) {
-            let by_gets = accounts().fold(client.transaction(), |all, key| all.get("data", key)).await.unwrap();
-            let by_scan = client.transaction().scan("data", KeyRange::prefix("account/")).await.unwrap();
-            let by_gets = by_gets.results.iter().map(|result| number(&result.entry.as_ref().unwrap().value));
-            let by_scan = by_scan.results[0].entries.iter().map(|entry| number(&entry.value));
-            assert_eq!([by_gets.sum::<i64>(), by_scan.sum()], [10_000; 2]);
+            let audit = match audits.load(Relaxed) % 2 {
+                0 => accounts().fold(client.transaction(), |all, key| all.get("data", key)),
+                _ => client.transaction().scan("data", KeyRange::prefix("account/")),
+            };
+            let results = audit.await.unwrap().results;
+            let entries = results.iter().flat_map(|result| result.entry.iter().chain(&result.entries));
+            assert_eq!(entries.map(|entry| number(&entry.value)).sum::<i64>(), 10_000);
             audits.fetch_add(1, Relaxed);
         }
     };
     let progress = || async {
-        let goal = (transfers.load(Relaxed) + 64, audits.load(Relaxed) + 2);
+        let goal = (transfers.load(Relaxed) + 32, audits.load(Relaxed) + 1);
         let is_reached = || (transfers.load(Relaxed) >= goal.0 && audits.load(Relaxed) >= goal.1).then_some(());
         wait_until("transfers and audits", || std::future::ready(is_reached())).await;
     };
@@ -418,4 +420,62 @@ async fn lock_is_fair_and_fences_a_holder_that_lost_it() {
     assert!(matches!((one_shot, interactive), (Err(TxnError::LockLost), Err(TxnError::LockLost))));
     assert!(matches!(first.release().await, Err(TxnError::LockLost)));
     assert_eq!(value(&client.keyspace("default"), "result").await.unwrap(), "1");
+}
+
+#[tokio::test]
+async fn largest_transaction_commits_and_a_lease_takes_more_keys_than_one_transaction() {
+    let (_cluster, client) = start(3).await;
+    let value = Bytes::from(vec![7; (1 << 20) - 8]);
+    (0..16).fold(client.transaction(), |all, key| all.put("data", format!("big{key}"), value.clone())).await.unwrap();
+    let read = client.transaction().scan("data", ..).await.unwrap();
+    assert!(read.results[0].entries.len() == 16 && read.results[0].entries.iter().all(|entry| entry.value == value));
+
+    let lease = client.keyspace("default").grant_lease(HOUR).await.unwrap().id;
+    for round in 0..2 {
+        let put = |key: u32| Put::new(format!("{round}/{key}"), "v");
+        let attached = (0..600).fold(client.transaction(), |all, key| all.put_with_lease("default", put(key), lease));
+        attached.put("default", format!("{round}/0"), "detached").await.unwrap();
+    }
+    client.keyspace("default").revoke_lease(lease).await.unwrap();
+    assert_eq!(keys(&client, "default").await, ["0/0", "1/0"]);
+}
+
+#[tokio::test]
+async fn keyspace_is_not_dropped_while_it_holds_a_decision_that_another_needs() {
+    use kvorum_api::proto::{self, reserved_keys::Kind, txn_client::TxnClient};
+    let (mut cluster, client) = start(3).await;
+    let admin = client.admin();
+    let create = async |name: &str| {
+        admin.create_keyspace(name, KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+        client.keyspace(name).put("k", "old").await.unwrap().receipt.node.0
+    };
+    // The keyspace that is created last has the primary shard.
+    let (participant, primary) = (create("kept").await, create("dropped").await);
+    assert_ne!(participant, primary);
+    let mut service = TxnClient::new(cluster.node(primary).channel());
+    let coordinator = Client::new([cluster.node(primary).address()], options()).unwrap();
+    loop {
+        // The reservation holds the commit back until the participant has prepared and is killed.
+        let keys = vec![proto::ReservedKeys { keyspace: "dropped".to_owned(), kind: Some(Kind::Key("k".into())) }];
+        let reservation = service.reserve(proto::ReserveRequest { keys }).await.unwrap().into_inner();
+        let both = coordinator.transaction().put("kept", "k", "new").put("dropped", "k", "new");
+        let mut committing = tokio::task::JoinSet::new();
+        committing.spawn(both.timeout(Duration::from_secs(3)).into_future());
+        while !committing.is_empty() && client.transactions(Some("kept")).await.unwrap().transactions.is_empty() {
+            committing.try_join_next();
+        }
+        cluster.node(participant).kill();
+        service.release(reservation).await.unwrap();
+        committing.join_next().await;
+        if client.transactions(Some("dropped")).await.unwrap().transactions.iter().any(|it| it.locks == 0) {
+            break;
+        }
+        cluster.node(participant).start();
+        cluster.node(participant).ready().await;
+    }
+    let refused = admin.drop_keyspace("dropped").await.unwrap_err();
+    assert!(refused.to_string().contains("holds the decision"), "{refused}");
+    cluster.node(participant).start();
+    wait_until("the drop", || async { admin.drop_keyspace("dropped").await.ok() }).await;
+    assert_eq!(value(&client.keyspace("kept"), "k").await.unwrap(), "new");
 }

@@ -295,7 +295,6 @@ impl From<OperationStatus> for Cause {
 }
 
 /// A verdict without the values that are too large to be stored with a request id.
-#[must_use]
 pub fn without_large_values(verdict: &Verdict) -> Verdict {
     let trim = |found: &Previous| match found {
         Previous::Found(entry) if entry.value.as_ref().is_some_and(|value| value.len() > OUTCOME_VALUE_BYTES_MAX) => {

@@ -227,6 +227,9 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
         self.authorize(&request, &request.get_ref().name).await?;
         let (metadata, _, request) = request.into_parts();
+        if let Err(error) = crate::frontend::txn::wait_for_decisions(self.frontend(), &request.name).await {
+            return to_response(Err(error));
+        }
         let dropped = self.change(&metadata, MetadataCommand::DropKeyspace { name: request.name }).await;
         to_response(dropped.map(|(reply, _)| proto::DropKeyspaceReply {
             id: reply.keyspace.map_or(0, |id| id.0),
