@@ -69,6 +69,10 @@ impl AuthService {
         let _ = node.catch_up_with_map(time_left() / 2).await;
         loop {
             let ((map, policy), session) = (access.policy(), caller.session()?);
+            if !map.is_bootstrapped() {
+                let why = "the cluster has not formed yet: start its nodes, and let them reach each other";
+                return Err(AdminError::Unavailable { why: why.to_owned(), effect: kvorum_api::Effect::None }.into());
+            }
             let mut rules = policy.rules.clone();
             rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
             let detail = edit(&session, &mut rules)?;

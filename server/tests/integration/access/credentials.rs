@@ -80,3 +80,17 @@ async fn rego_policy_denies_further() {
     assert!(shop.put(KEY, "x").await.unwrap_err().to_string().contains("auth.policy_file"));
     assert!(shop.get("theirs").await.is_err(), "a policy allows nothing by itself");
 }
+
+#[tokio::test]
+async fn change_before_the_cluster_has_formed_says_so() {
+    let mut cluster = crate::cluster::Cluster::prepare(tempfile::tempdir().unwrap(), 3);
+    let text = cluster.configuration("");
+    let node = cluster.node(1);
+    node.configure(&text);
+    node.start();
+    crate::cluster::wait_until("the node to listen", || node.try_status()).await;
+    let change = Some(proto::change_auth_request::Change::Disable(true));
+    let mut auth = proto::auth_client::AuthClient::new(node.channel());
+    let status = auth.change(proto::ChangeAuthRequest { change }).await.unwrap_err();
+    assert!(status.message().contains("has not formed yet"), "{status:?}");
+}
