@@ -61,7 +61,8 @@ impl<I> Connection<I> {
 
     /// Holds `slot` until it is dropped, and fails if the other end falls silent before it has sent `watched_bytes`.
     pub(crate) fn accepted(self, slot: OwnedSemaphorePermit, watched_bytes: usize) -> Self {
-        Connection { slot: Some(slot), silence: Some((watched_bytes, Box::pin(sleep(SILENCE_MAX)))), ..self }
+        let silence = (watched_bytes > 0).then(|| (watched_bytes, Box::pin(sleep(SILENCE_MAX))));
+        Connection { slot: Some(slot), silence, ..self }
     }
 
     pub(crate) fn with_info<J>(self, info: J) -> Connection<J> {

@@ -5,6 +5,8 @@
 //!                                                 ├─ tls            certificates, handshakes
 //!                                                 ├─ access         users, grants, quotas, audit log
 //!                                                 ├─ grpc           client and admin services
+//!                                                 ├─ http · resp    HTTP/JSON, the Redis protocol
+//!                                                 ├─ flight         Arrow Flight
 //!                                                 ├─ frontend       admission, routing, dispatch
 //!                                                 ├─ watch · query  change streams, aggregates, mirrors
 //!                                                 ├─ observability  /metrics /healthz /readyz
@@ -28,12 +30,14 @@ pub mod datadir;
 pub mod frontend;
 pub mod gossip;
 pub mod grpc;
+mod http;
 mod listen;
 pub mod observability;
 pub mod open_files;
 pub mod peer;
 pub mod query;
 pub mod reload;
+mod resp;
 mod row_cache;
 pub mod run;
 mod server;

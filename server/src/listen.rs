@@ -1,6 +1,6 @@
-//! The client, peer and admin listeners.
+//! The client, peer, admin, HTTP and Redis listeners.
 //!
-//! **Invariant.** All three ports are bound before the data directory records a start, so a port conflict does not
+//! **Invariant.** All ports are bound before the data directory records a start, so a port conflict does not
 //! advance the start count.
 
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
     config::{Config, Limits},
     grpc::{
         REQUEST_BYTES_MAX,
-        access_layer::AccessLayer,
+        access_layer::{AccessLayer, AccessService},
         admin::{AdminService, keyspace_options::KeyspacesService, node_status::AdminContext},
         auth::AuthService,
         decode_error_layer::DecodeErrorLayer,
@@ -26,12 +26,13 @@ use crate::{
     },
     tls::{self, NodeTls, PeerTls},
 };
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::OptionFuture};
 use kvorum_api::proto::{self, admin_server::AdminServer, kv_server::KvServer, peer_server::PeerServer};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
-use tonic::transport::Server;
+use tonic::{service::Routes, transport::Server};
 use tonic_health::server::HealthReporter;
+use tower::Layer as _;
 
 /// Why a port cannot be opened or served. `field` is the key that configures the address.
 #[derive(Debug, thiserror::Error)]
@@ -63,10 +64,12 @@ pub struct Listeners {
     pub peer: TcpListener,
     /// HTTP for metrics and health checks.
     pub admin: TcpListener,
+    pub http: Option<TcpListener>,
+    pub redis: Option<TcpListener>,
 }
 
 impl Listeners {
-    /// Binds all three.
+    /// Binds the configured ports.
     ///
     /// # Errors
     /// A message that names the address.
@@ -76,6 +79,8 @@ impl Listeners {
             client: bind("node.listen_client", node.listen_client).await?,
             peer: bind("node.listen_peer", node.listen_peer).await?,
             admin: bind("node.listen_admin", node.listen_admin).await?,
+            http: bind_optional("node.listen_http", node.listen_http).await?,
+            redis: bind_optional("node.listen_redis", node.listen_redis).await?,
         })
     }
 }
@@ -85,6 +90,10 @@ async fn bind(field: &'static str, address: SocketAddr) -> Result<TcpListener, L
         std::io::ErrorKind::AddrInUse => ListenError::PortInUse { address, field },
         _ => ListenError::Bind { address, field, error },
     })
+}
+
+async fn bind_optional(field: &'static str, address: Option<SocketAddr>) -> Result<Option<TcpListener>, ListenError> {
+    OptionFuture::from(address.map(|address| bind(field, address))).await.transpose()
 }
 
 fn server(streams_max: u32) -> Server {
@@ -103,6 +112,26 @@ async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
+/// The `kv.v1` services behind the access layer, for calls within the process. A request names its
+/// [`tls::ClientConnection`] in its extensions, and its credentials in the `authorization` header.
+pub type Services = AccessService<Routes>;
+
+fn routes(context: &Arc<AdminContext>) -> Routes {
+    let frontend = &context.frontend;
+    let txn = crate::grpc::txn::TxnService::new(frontend.clone());
+    let watch = WatchService { frontend: frontend.clone(), watches: context.watches.clone() };
+    Routes::new(KvServer::new(KvService::new(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(proto::leases_server::LeasesServer::new(txn))
+        .add_service(proto::auth_server::AuthServer::new(AuthService(frontend.clone())))
+        .add_service(StreamService::new(frontend.clone()))
+        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
+        .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
+        .add_service(AdminServer::new(AdminService::new(context.clone())))
+        .add_service(proto::watch_server::WatchServer::new(watch.clone()))
+        .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
+}
+
 /// Serves the client port until `stop` is set, then finishes the requests in flight.
 ///
 /// # Errors
@@ -114,7 +143,6 @@ pub async fn serve_clients(
     limits: Limits,
     stop: watch::Receiver<bool>,
 ) -> Result<(), ListenError> {
-    let kv = KvServer::new(KvService::new(context.frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX);
     let health = tonic_health::pb::health_server::HealthServer::new(
         tonic_health::server::HealthService::from_health_reporter(health),
     );
@@ -123,29 +151,47 @@ pub async fn serve_clients(
             .register_encoded_file_descriptor_set(proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let txn = crate::grpc::txn::TxnService::new(context.frontend.clone());
-    let watch = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
     let acceptor = Acceptor::new(listener, "client", OpenFiles::of_process().clients, HTTP2_PREFACE_BYTES);
     let incoming = acceptor.handshakes(move |socket| tls::accept_client(tls.clone(), socket)).map(io::Result::Ok);
     server(limits.streams_per_connection_max)
         .layer(DecodeErrorLayer)
         .layer(AccessLayer(context.frontend.access.clone()))
-        .add_service(kv)
-        .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(proto::leases_server::LeasesServer::new(txn))
-        .add_service(proto::auth_server::AuthServer::new(AuthService(context.frontend.clone())))
-        .add_service(StreamService::new(context.frontend.clone()))
-        .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
-        .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
-        .add_service(AdminServer::new(AdminService::new(context)))
-        .add_service(proto::watch_server::WatchServer::new(watch.clone()))
-        .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
+        .add_routes(routes(&context))
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
         .serve_with_incoming_shutdown(incoming, wait_for_stop(stop))
         .await
         .map_err(|error| ListenError::Serve { port: "client", error: error.into() })
+}
+
+/// Serves the HTTP port until `stop` is set.
+pub async fn serve_http(
+    (listener, tls): (TcpListener, NodeTls),
+    context: Arc<AdminContext>,
+    config: Config,
+    stop: watch::Receiver<bool>,
+) {
+    const TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
+                                this node requires TLS: use https:// and its CA certificate\n";
+    let acceptor = Acceptor::new(listener, "http", OpenFiles::of_process().adapters, 1);
+    let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
+    let services = AccessLayer(context.frontend.access.clone()).layer(routes(&context).prepare());
+    crate::http::serve(incoming, context, services, &config, stop).await;
+}
+
+/// Serves the Redis port until `stop` is set.
+pub async fn serve_redis(
+    (listener, tls): (TcpListener, NodeTls),
+    context: Arc<AdminContext>,
+    databases: Vec<String>,
+    stop: watch::Receiver<bool>,
+) {
+    const TLS_REQUIRED: &str = "-ERR this node requires TLS: connect with its CA certificate\r\n";
+    // Connection pools open connections that stay silent until they are needed.
+    let acceptor = Acceptor::new(listener, "redis", OpenFiles::of_process().adapters, 0);
+    let incoming = acceptor.handshakes(move |socket| tls::accept_adapter(tls.client.clone(), socket, TLS_REQUIRED));
+    crate::resp::serve(incoming, context, databases, stop).await;
 }
 
 /// Serves the peer port until `stop` is set.

@@ -5,13 +5,15 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// More than a node needs, and what Linux allows by default.
 const LIMIT_MAX: u64 = 1 << 20;
 
-/// Descriptors for incoming connections. Almost half stay free for the engine, the journal and outgoing connections.
+/// Descriptors for incoming connections. The rest stay free for the engine, the journal and outgoing connections.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenFiles {
     /// The limit of the process.
     pub limit: usize,
     /// Connections to the client port.
     pub clients: usize,
+    /// Connections to the HTTP port, and as many to the Redis port.
+    pub adapters: usize,
     /// Connections to the peer port.
     pub peers: usize,
     /// Connections to the admin port.
@@ -26,7 +28,7 @@ impl OpenFiles {
     pub fn of_process() -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(LIMIT_MAX).min(LIMIT_MAX) as usize;
         let tables = (limit < LIMIT_MAX as usize / 4).then_some(limit as u32 / 4);
-        OpenFiles { limit, clients: limit * 3 / 8, peers: limit / 8, admins: limit / 32, tables }
+        OpenFiles { limit, clients: limit * 3 / 8, adapters: limit / 16, peers: limit / 8, admins: limit / 32, tables }
     }
 }
 

@@ -24,6 +24,7 @@ use crate::{
     server::Server,
     startup::{self, Fatal, Options},
 };
+use futures::FutureExt as _;
 use kvorum_consensus::Clock;
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::{
@@ -62,7 +63,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.path());
     let (tls, hangups) = (startup.tls.clone(), signal(SignalKind::hangup()).map_err(Fatal::of)?);
 
-    let server = Server::build(config, &directory, disk, startup, gossip_port, clock).await?;
+    let server = Server::build(config.clone(), &directory, disk, startup, gossip_port, clock).await?;
     let (health, _) = tonic_health::server::health_reporter();
     let (stop, stopped) = watch::channel(false);
     let mut listener_tasks = JoinSet::new();
@@ -76,6 +77,15 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         stopped.clone(),
     ));
     listener_tasks.spawn(listen::serve_peers(listeners.peer, tls.peer.clone(), server.context(), stopped.clone()));
+    if let Some(listener) = listeners.redis {
+        let databases = config.redis_databases.clone();
+        let serving = listen::serve_redis((listener, tls.clone()), server.context(), databases, stopped.clone());
+        listener_tasks.spawn(serving.map(Ok));
+    }
+    if let Some(listener) = listeners.http {
+        let serving = listen::serve_http((listener, tls.clone()), server.context(), config, stopped.clone());
+        listener_tasks.spawn(serving.map(Ok));
+    }
     listener_tasks.spawn(listen::serve_admin(listeners.admin, admin, stopped));
 
     // Signals take priority: a requested stop is graceful even if the node has also failed.

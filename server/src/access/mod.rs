@@ -117,7 +117,8 @@ impl Access {
     ) -> Result<Arc<Self>, AccessError> {
         let (map, has_tls) = (node.map(), config.tls.client.is_some());
         let policy = Arc::new(Policy::new(Rules::decode(&map.access), None));
-        let is_exposed = has_tls && !config.node.listen_client.ip().is_loopback();
+        let ports = [Some(config.node.listen_client), config.node.listen_http, config.node.listen_redis];
+        let is_exposed = has_tls && ports.iter().flatten().any(|address| !address.ip().is_loopback());
         Ok(Arc::new(Access {
             maps: node.watch_map(),
             current: ArcSwap::from_pointee(Current { map, policy, confirmed_at: None }),

@@ -127,6 +127,10 @@ pub const FIELDS: &[Field] = &[
         "`ip:port` of the peer listener; gossip uses the same port over UDP"),
     field("node", "listen_admin", Kind::Text, Some("127.0.0.1:7301"),
         "`ip:port` of the admin listener: `/metrics`, `/healthz`, `/readyz`"),
+    field("node", "listen_http", Kind::Text, Some(""),
+        "`ip:port` of the HTTP/JSON listener; off if empty"),
+    field("node", "listen_redis", Kind::Text, Some(""),
+        "`ip:port` of the Redis protocol listener; off if empty"),
     field("node", "insecure", Kind::Flag, Some("false"),
         "allow unencrypted connections on non-loopback addresses: from clients, and from peers until the upgrade to \
          feature version 4 is finalized; logs a warning at each start"),
@@ -138,6 +142,10 @@ pub const FIELDS: &[Field] = &[
          `listen_peer`"),
     field("node", "zone", Kind::Text, Some(""),
         "availability zone, at most 64 bytes; the replicas of a shard are spread over zones"),
+    field("http", "hosts", Kind::Texts, Some("[]"),
+        "further host names by which browsers and proxies may address the HTTP listener"),
+    field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
+        "the keyspaces of the Redis databases 0, 1, and so on"),
     field("limits", "request_bytes_in_flight_max", Kind::Size, Some("128MiB"),
         "total size of requests in flight; further requests are rejected"),
     field("limits", "requests_in_flight_max", Kind::Number(1, 1_000_000), Some("16384"),
@@ -344,8 +352,7 @@ impl Field {
         let value = match self.kind {
             Kind::Flag => text.parse().map(toml::Value::Boolean).unwrap_or(toml::Value::String(text.into())),
             Kind::Number(..) => text.parse().map(toml::Value::Integer).unwrap_or(toml::Value::String(text.into())),
-            // List fields cannot be set from the environment, so `text` is always the default: the empty list.
-            Kind::Texts => toml::Value::Array(Vec::new()),
+            Kind::Texts => text.parse().map_err(|_| format!("is {text:?}: write a list, such as [\"a\", \"b\"]"))?,
             Kind::Text | Kind::Duration | Kind::SignedDuration | Kind::Size | Kind::Word(_) => {
                 toml::Value::String(text.into())
             }

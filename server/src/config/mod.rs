@@ -22,7 +22,7 @@ pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySo
 use crate::query::QueryConfig;
 use kvorum_api::{
     ClusterId, NodeId,
-    limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
+    limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING, is_keyspace_name},
 };
 use std::{
     collections::BTreeSet,
@@ -53,6 +53,10 @@ pub struct Config {
     /// Keyspaces created at bootstrap; one named `default` if none are listed.
     pub keyspaces: Vec<Keyspace>,
     pub node: Node,
+    /// Further names that the `Host` header of an HTTP request may have.
+    pub http_hosts: Vec<String>,
+    /// Keyspace names, by Redis database number; never empty.
+    pub redis_databases: Vec<String>,
     pub limits: Limits,
     pub storage: Storage,
     pub raft: Raft,
@@ -79,6 +83,8 @@ pub struct Node {
     pub listen_client: SocketAddr,
     pub listen_peer: SocketAddr,
     pub listen_admin: SocketAddr,
+    pub listen_http: Option<SocketAddr>,
+    pub listen_redis: Option<SocketAddr>,
     /// Whether addresses other than loopback are allowed without encryption.
     pub insecure: bool,
     /// The address for clients, if it differs from the listen address.
@@ -247,6 +253,8 @@ impl Config {
             lists_keyspaces: effective.contains_key("keyspaces"),
             keyspaces: cluster::keyspaces(&effective)?,
             node,
+            http_hosts: read.texts("http", "hosts"),
+            redis_databases: read.texts("redis", "databases"),
             limits: limits(&read),
             storage: storage(&read),
             raft: raft(&read),
@@ -272,6 +280,7 @@ impl Config {
             effective,
         };
         config.check()?;
+        config.check_protocols()?;
         Ok(config)
     }
 
@@ -312,8 +321,26 @@ impl Config {
     /// TLS of its own, and the admin port, which serves no data, is allowed together with a client port that has TLS.
     #[must_use]
     pub fn non_loopback_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
-        let all = [("node.listen_client", self.node.listen_client), ("node.listen_admin", self.node.listen_admin)];
-        all.into_iter().filter(|(_, address)| self.tls.client.is_none() && !address.ip().is_loopback()).collect()
+        let node = &self.node;
+        let all = [
+            ("node.listen_client", Some(node.listen_client)),
+            ("node.listen_admin", Some(node.listen_admin)),
+            ("node.listen_http", node.listen_http),
+            ("node.listen_redis", node.listen_redis),
+        ];
+        let open = all.into_iter().filter_map(|(field, address)| Some((field, address?)));
+        open.filter(|(_, address)| self.tls.client.is_none() && !address.ip().is_loopback()).collect()
+    }
+
+    fn check_protocols(&self) -> Result<(), ConfigError> {
+        if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| is_keyspace_name(name)) {
+            let problem = "must list keyspace names, each 1 to 64 characters of a-z 0-9 -, such as [\"default\"]";
+            return Err(ConfigError::invalid("redis.databases", problem));
+        }
+        match self.http_hosts.iter().find(|host| host.is_empty() || host.contains(['/', '*', ' '])) {
+            Some(host) => Err(ConfigError::invalid("http.hosts", format!("has {host:?}: write plain host names"))),
+            None => Ok(()),
+        }
     }
 
     /// Checks ranges and constraints between fields.
@@ -401,6 +428,8 @@ fn node(read: &Reader<'_>) -> Result<Node, ConfigError> {
         listen_client: read.address("node", "listen_client")?,
         listen_peer: read.address("node", "listen_peer")?,
         listen_admin: read.address("node", "listen_admin")?,
+        listen_http: read.optional_address("node", "listen_http")?,
+        listen_redis: read.optional_address("node", "listen_redis")?,
         insecure: read.flag("node", "insecure"),
         advertise_client: read.host("node", "advertise_client")?,
         advertise_peer: read.host("node", "advertise_peer")?,
@@ -536,6 +565,16 @@ impl<'a> Reader<'a> {
 
     fn size(&self, section: &str, name: &str) -> u64 {
         units::size(self.text(section, name)).expect("checked: size")
+    }
+
+    fn texts(&self, section: &str, name: &str) -> Vec<String> {
+        let list = self.value(section, name).as_array().expect("checked: list");
+        list.iter().filter_map(|text| text.as_str()).map(str::to_owned).collect()
+    }
+
+    /// An empty string is `None`.
+    fn optional_address(&self, section: &str, name: &str) -> Result<Option<SocketAddr>, ConfigError> {
+        (!self.text(section, name).is_empty()).then(|| self.address(section, name)).transpose()
     }
 
     fn address(&self, section: &str, name: &str) -> Result<SocketAddr, ConfigError> {

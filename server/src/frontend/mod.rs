@@ -10,6 +10,7 @@ pub mod admission;
 pub mod convert;
 pub mod dispatch;
 pub mod forward;
+pub mod kv;
 pub mod router;
 pub(crate) mod scan_plan;
 #[cfg(test)]

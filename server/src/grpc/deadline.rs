@@ -38,8 +38,14 @@ impl RequestTimeout {
 /// # Errors
 /// `grpc-timeout` is malformed.
 pub fn unary(metadata: &MetadataMap, limits: &Limits, bytes: usize) -> Result<RequestTimeout, Refused> {
-    let requested = grpc_timeout(metadata)?.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
-    Ok(RequestTimeout::new(requested.min(limits.request_timeout_max)))
+    Ok(requested(grpc_timeout(metadata)?, limits, bytes))
+}
+
+/// Returns the timeouts of a request of `bytes` bytes whose caller waits for `timeout`.
+#[must_use]
+pub fn requested(timeout: Option<Duration>, limits: &Limits, bytes: usize) -> RequestTimeout {
+    let timeout = timeout.unwrap_or(limits.request_timeout_default + transfer_time(bytes));
+    RequestTimeout::new(timeout.min(limits.request_timeout_max))
 }
 
 /// Returns the timeouts of a streamed call; a `deadline_ms` of 0 selects the default.
@@ -62,7 +68,7 @@ pub fn scan(metadata: &MetadataMap, limits: &Limits) -> Result<Duration, Refused
 }
 
 /// Parses the header as gRPC defines it: at most eight digits and a unit.
-fn grpc_timeout(metadata: &MetadataMap) -> Result<Option<Duration>, Refused> {
+pub(super) fn grpc_timeout(metadata: &MetadataMap) -> Result<Option<Duration>, Refused> {
     let Some(header) = metadata.get("grpc-timeout") else { return Ok(None) };
     let read = || {
         let text = header.to_str().ok()?;

@@ -13,9 +13,9 @@
 //! **Invariant.** A stream that ends without an error is complete. If the producer stops early (deadline, shutdown),
 //! the stream ends with an error.
 
-use super::{access_layer::caller, deadline, error};
+use super::error;
 use crate::{
-    access::{Need, Resource},
+    access::{Caller, Need, Resource},
     frontend::{
         Frontend, RequestHeader, ResolvedRequest,
         admission::Permit,
@@ -41,7 +41,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use tokio_stream::Stream;
-use tonic::{Request, Status};
+use tonic::Status;
 
 const FIRST_PAGE_BYTES: usize = 16 << 10;
 
@@ -98,10 +98,15 @@ struct ScanProducer {
 ///
 /// # Errors
 /// The request is rejected, or the first shard cannot be read at the requested level.
-pub async fn open(frontend: &Arc<Frontend>, request: Request<proto::ScanRequest>) -> Result<ScanStream, Status> {
-    let need = need_of(request.get_ref());
-    caller(&frontend.access, request.extensions()).session()?.open_stream(need, (Resource::Scans, 1))?;
-    let (mut producer, time_limit) = plan(frontend, request).await.map_err(|refused| error::refused(&refused))?;
+pub async fn open(
+    frontend: &Arc<Frontend>,
+    caller: &Caller,
+    request: proto::ScanRequest,
+    timeout: Option<Duration>,
+) -> Result<ScanStream, Status> {
+    caller.session()?.open_stream(need_of(&request), (Resource::Scans, 1))?;
+    let (mut producer, time_limit) =
+        plan(frontend, request, timeout).await.map_err(|refused| error::refused(&refused))?;
     if producer.epoch > 0 {
         // The caller is redirected before it gets any row.
         for part in &producer.parts {
@@ -127,13 +132,13 @@ pub(super) fn need_of(request: &proto::ScanRequest) -> Need<'_> {
 /// Validates a request. Also returns how long the scan may take.
 async fn plan(
     frontend: &Arc<Frontend>,
-    request: Request<proto::ScanRequest>,
+    mut request: proto::ScanRequest,
+    timeout: Option<Duration>,
 ) -> Result<(ScanProducer, Duration), Refused> {
-    let (metadata, _, mut request) = request.into_parts();
     let bytes = request.encoded_len();
     let (header, options) = RequestHeader::from_proto(request.header.take())?;
     let epoch = options.read_epoch()?;
-    let mut time_limit = deadline::scan(&metadata, &frontend.limits)?;
+    let mut time_limit = timeout.unwrap_or(Duration::MAX).min(frontend.limits.scan_timeout_max);
     let resolved = frontend.resolve_or_refresh(header, bytes, &mut time_limit).await?;
     let row = &resolved.keyspace.row;
     let level = validate::read_level(from_proto::read_level(request.level)?, row)?;

@@ -1,4 +1,4 @@
-//! TLS of the client port, and the identity of each connection to it.
+//! TLS of the client, HTTP and Redis ports, and the identity of each connection to them.
 //!
 //! **Invariant.** With `tls.cert_file`, no plaintext connection reaches a service. Nodes connect with their peer
 //! certificates in either case.
@@ -98,6 +98,8 @@ struct Loaded {
     source: Source,
     verifier: Arc<dyn ClientCertVerifier>,
     config: Arc<ServerConfig>,
+    /// For HTTP/1.1 and the Redis protocol, which negotiate no application protocol.
+    adapter_config: Arc<ServerConfig>,
     expires_s: i64,
 }
 
@@ -114,10 +116,11 @@ impl Loaded {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(own.resolver());
-        config.alpn_protocols = vec![b"h2".to_vec()];
         // A resumed session would skip the verifier.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
+        let adapter_config = Arc::new(config.clone());
+        config.alpn_protocols = vec![b"h2".to_vec()];
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let leaf = ParsedCertificate::try_from(&own.key.cert[0])?;
         if !ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
@@ -127,7 +130,7 @@ impl Loaded {
                  it: add the host to the certificate, or set node.advertise_client"
             );
         }
-        Ok(Loaded { source, verifier, config: Arc::new(config), expires_s: own.expires_s })
+        Ok(Loaded { source, verifier, config: Arc::new(config), adapter_config, expires_s: own.expires_s })
     }
 }
 
@@ -173,15 +176,19 @@ impl ClientTls {
         self.state.lock().loaded.expires_s
     }
 
-    async fn accept(&self, start: StartHandshake<Buffered>) -> io::Result<Connection<TlsIdentity>> {
-        let config = self.state.lock().loaded.config.clone();
+    async fn accept(
+        &self,
+        start: StartHandshake<Buffered>,
+        config_of: fn(&Loaded) -> &Arc<ServerConfig>,
+    ) -> io::Result<Connection<TlsIdentity>> {
+        let config = config_of(&self.state.lock().loaded).clone();
         let stream = handshake::finish(start, config.clone()).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let Some((leaf, rest)) = chain.split_first() else { return Ok(Connection::new(stream, TlsIdentity::None)) };
         let (identity, now) = (TlsIdentity::Certificate(Arc::new(ClientCertificate::of(leaf))), UnixTime::now());
         let mut state = self.state.lock();
         // The CA may have been removed during the handshake.
-        if !Arc::ptr_eq(&config, &state.loaded.config) {
+        if !Arc::ptr_eq(&config, config_of(&state.loaded)) {
             state.loaded.verifier.verify_client_cert(leaf, rest, now).map_err(refusal)?;
         }
         Ok(Connection::new(stream, identity).with_revocation(state.sessions.add((chain, now))))
@@ -199,9 +206,33 @@ pub async fn accept_client(tls: NodeTls, socket: TcpStream) -> io::Result<Connec
         (_, Some(_)) => return Err(handshake::refuse_plaintext(socket, TLS_REQUIRED).await),
         (_, None) => Connection::new(socket, TlsIdentity::None),
     };
-    let identity = connection.info.clone();
+    Ok(identified(connection, remote))
+}
+
+/// Runs the handshake of a connection to the HTTP or Redis port. A client that lacks TLS is sent `tls_required`.
+///
+/// # Errors
+/// The connection failed or was refused.
+pub async fn accept_adapter(
+    tls: Option<Arc<ClientTls>>,
+    mut socket: TcpStream,
+    tls_required: &'static str,
+) -> io::Result<Connection<ClientConnection>> {
+    let remote = socket.peer_addr().ok();
+    let Some(tls) = tls else { return Ok(identified(Connection::new(socket, TlsIdentity::None), remote)) };
+    if handshake::first_byte(&socket).await? != TLS_FIRST_BYTE {
+        socket.write_all(tls_required.as_bytes()).await?;
+        handshake::linger(handshake::buffered(socket)).await;
+        return Err(refusal("it does not use TLS"));
+    }
+    let connection = tls.accept(handshake::start(socket).await?, |loaded| &loaded.adapter_config).await?;
+    Ok(identified(connection, remote))
+}
+
+fn identified(connection: Connection<TlsIdentity>, remote: Option<SocketAddr>) -> Connection<ClientConnection> {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-    Ok(connection.with_info(ClientConnection { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), remote, identity }))
+    let identity = connection.info.clone();
+    connection.with_info(ClientConnection { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), remote, identity })
 }
 
 async fn accept_tls(tls: &NodeTls, socket: TcpStream) -> io::Result<Connection<TlsIdentity>> {
@@ -217,7 +248,7 @@ async fn accept_tls(tls: &NodeTls, socket: TcpStream) -> io::Result<Connection<T
         return Ok(connection.with_info(identity));
     }
     if let Some(client) = &tls.client {
-        return client.accept(start).await;
+        return client.accept(start, |loaded| &loaded.config).await;
     }
     start.io.write_all(HTTP2_SETTINGS).await?;
     handshake::linger(start.io).await;

@@ -17,7 +17,7 @@ mod handshake;
 mod peer;
 mod sessions;
 
-pub use client::{ClientCertificate, ClientConnection, ClientTls, TlsIdentity, accept_client};
+pub use client::{ClientCertificate, ClientConnection, ClientTls, TlsIdentity, accept_adapter, accept_client};
 pub use files::TlsError;
 pub use peer::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol};
 

@@ -44,12 +44,14 @@ pub struct Ports {
     pub client: u16,
     pub peer: u16,
     pub admin: u16,
+    pub http: u16,
+    pub redis: u16,
 }
 
 impl Ports {
-    /// Three ports that are free now.
+    /// Ports that are free now.
     pub fn free() -> Ports {
-        Ports { client: free_port(), peer: free_port(), admin: free_port() }
+        Ports { client: free_port(), peer: free_port(), admin: free_port(), http: free_port(), redis: free_port() }
     }
 }
 
@@ -111,7 +113,7 @@ impl Kvd {
 
     /// Writes the configuration file: `[node]`, followed by the given text.
     pub fn configure(&self, extra: &str) {
-        let Ports { client, peer, admin } = self.ports;
+        let Ports { client, peer, admin, .. } = self.ports;
         // A joining node is assigned its id.
         let joins = self.flags.iter().any(|flag| flag == "--join");
         let id = if joins { String::new() } else { format!("id = {}", self.id) };
@@ -132,8 +134,10 @@ impl Kvd {
             command.arg("-c").arg(format!("{}; exec \"$0\" \"$@\"", self.shell_prefix)).arg(env!("CARGO_BIN_EXE_kvd"));
         }
         command.arg("--config").arg(self.directory.join("node.toml")).args(&self.flags);
-        // The released build has other names for these keys.
+        // The released build lacks these keys, or has other names for them.
         if self.program.is_none() {
+            command.env("KV__NODE__LISTEN_HTTP", self.http_address());
+            command.env("KV__NODE__LISTEN_REDIS", self.redis_address());
             command.env("KV__RAFT__HIBERNATE_AFTER", self.hibernate_after);
             command.env("KV__LEADERLESS__TOMBSTONE_RETENTION", self.tombstone_retention);
         }
@@ -226,6 +230,14 @@ impl Kvd {
 
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.ports.client)
+    }
+
+    pub fn http_address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.http)
+    }
+
+    pub fn redis_address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.redis)
     }
 
     pub fn admin(&self) -> AdminClient<Channel> {
