@@ -199,7 +199,7 @@ fn keyspace(index: usize, entry: &Value) -> Result<Keyspace, ConfigError> {
     })
 }
 
-fn is_keyspace_name(name: &str) -> bool {
+pub(super) fn is_keyspace_name(name: &str) -> bool {
     let is_letter = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
     (1..=KEYSPACE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_letter)
 }

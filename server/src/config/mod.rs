@@ -22,7 +22,7 @@ pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySo
 use crate::query::QueryConfig;
 use kvorum_api::{
     ClusterId, NodeId,
-    limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING, is_keyspace_name},
+    limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
 };
 use std::{
     collections::BTreeSet,
@@ -333,7 +333,7 @@ impl Config {
     }
 
     fn check_protocols(&self) -> Result<(), ConfigError> {
-        if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| is_keyspace_name(name)) {
+        if self.redis_databases.is_empty() || !self.redis_databases.iter().all(|name| cluster::is_keyspace_name(name)) {
             let problem = "must list keyspace names, each 1 to 64 characters of a-z 0-9 -, such as [\"default\"]";
             return Err(ConfigError::invalid("redis.databases", problem));
         }
