@@ -261,6 +261,15 @@ fn forwarded_requests_hold_under_leader_kills() {
     assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }
 
+#[test]
+fn http_and_redis_clients_stay_linearizable_under_leader_kills() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let output =
+        jepsen(home.path(), &["run", "protocols", "--seed", "1", "--seconds", "12", "--secure", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn largest_write_commits_over_slow_and_distant_links() {
     let Some(kvd) = kvd() else { return };
@@ -268,7 +277,7 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     let network = network::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
     let program = (kvd.as_path(), &Preload::NotWanted);
-    let cluster = Cluster::start(directory, network.clone(), program, (3, 0), false, false).await.unwrap();
+    let cluster = Cluster::start(directory, network.clone(), program, (3, 0), Default::default()).await.unwrap();
     let faults = LinkFaults { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..LinkFaults::default() };
     let links = (1..=3).flat_map(|from| (1..=3).map(move |to| Link::between(from, to)));
     links.for_each(|link| network.degrade(link, faults));

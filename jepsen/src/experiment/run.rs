@@ -13,7 +13,7 @@ use super::{
 use crate::{
     history::{Process, Rank, Receipt, Record, RecordKind, Value, write_jsonl},
     real::{
-        cluster::{Cluster, NODE_TIMEOUT},
+        cluster::{Cluster, Features, NODE_TIMEOUT},
         directory::RunDirectory,
         nemesis::Requirement,
         network::{self, CreatedNetwork, NetworkKind},
@@ -179,8 +179,9 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     }
     let preload = preload(request);
     let (program, count) = ((request.kvd.as_path(), &preload), (experiment.nodes, experiment.joiners));
-    let mut cluster =
-        Cluster::start(directory, test_network, program, count, experiment.has_leases, *is_secure).await?;
+    let has_adapters = experiment.loads.iter().any(|load| load.kind.uses_adapter());
+    let features = Features { has_leases: experiment.has_leases, is_secure: *is_secure, has_adapters };
+    let mut cluster = Cluster::start(directory, test_network, program, count, features).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
         clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));
@@ -340,6 +341,7 @@ impl Clients {
             let recorder = Arc::new(Recorder::create(&cluster.path().join(name), begun)?);
             let config = CallerConfig {
                 endpoints: cluster.endpoints(),
+                adapters: cluster.adapters(),
                 // Nodes may be lost permanently, so clients need more than one address.
                 knows_all: experiment.joiners > 0,
                 routing: experiment.routing,

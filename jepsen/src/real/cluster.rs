@@ -17,6 +17,7 @@ use super::{
     secure::{Rotations, Secure},
     shim::Preload,
 };
+use crate::workload::Adapters;
 use anyhow::{Context, Result, bail};
 use std::{
     net::SocketAddr,
@@ -54,6 +55,15 @@ pub const TAGS: &str = "tags";
 /// An AP keyspace of counters.
 pub const LIKES: &str = "likes";
 
+/// What a cluster has switched on.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Features {
+    pub has_leases: bool,
+    pub is_secure: bool,
+    /// The HTTP and Redis listeners.
+    pub has_adapters: bool,
+}
+
 /// The nodes of one run and their network.
 pub struct Cluster {
     /// Ordered by node number, from 1.
@@ -76,8 +86,7 @@ impl Cluster {
         network: Arc<dyn Network>,
         program: (&Path, &Preload),
         (initial_members, joiners): (u64, u64),
-        has_leases: bool,
-        is_secure: bool,
+        Features { has_leases, is_secure, has_adapters }: Features,
     ) -> Result<Self> {
         let (kvd, preload) = program;
         let kvd = kvd.canonicalize().with_context(|| kvd.display().to_string())?;
@@ -97,7 +106,7 @@ impl Cluster {
         nodes[initial_members as usize..].iter_mut().for_each(|node| node.join_via(seeds.clone()));
         let secure = is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
         for node in &mut nodes {
-            let mut config = String::new();
+            let mut config = if has_adapters { adapters_config(node) } else { String::new() };
             if let Some(secure) = &secure {
                 let channel = secure.channel(node.addresses.watch)?;
                 node.use_tls(channel);
@@ -149,6 +158,16 @@ impl Cluster {
     pub fn endpoints(&self) -> Vec<String> {
         let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
         there.map(|node| node.addresses.client.to_string()).collect()
+    }
+
+    /// The HTTP and Redis ports of the nodes that [`Cluster::endpoints`] lists.
+    #[must_use]
+    pub fn adapters(&self) -> Adapters {
+        let there = self.nodes.iter().filter(|node| node.member_state() != MemberState::Waiting);
+        Adapters {
+            addresses: there.map(|node| (node.addresses.listen_http, node.addresses.listen_redis)).collect(),
+            security: self.secure.as_ref().map(|secure| (secure.adapter_tls.clone(), secure.token.clone())),
+        }
     }
 
     /// Starts a member's process, unless it is running (another fault may have restarted it) or a fault holds it down.
@@ -350,6 +369,12 @@ fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, Stri
         text.push_str(&format!("\n[[keyspaces]]\nname = \"{name}\"\nmode = \"ap\"\nmerge = \"{merge}\"\n"));
     }
     (text, join_config)
+}
+
+/// Continues the `[node]` section.
+fn adapters_config(node: &Node) -> String {
+    let (http, redis) = (node.addresses.listen_http, node.addresses.listen_redis);
+    format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\ndatabases = [\"{SPREAD}\"]\n\n")
 }
 
 /// Locates `kvd`: at the given path, or next to this executable.

@@ -84,6 +84,9 @@ pub struct Addresses {
     pub listen_peer: SocketAddr,
     /// The admin listener, used for readiness checks. Not subject to faults.
     pub listen_admin: SocketAddr,
+    /// Not subject to faults, as is `listen_redis`.
+    pub listen_http: SocketAddr,
+    pub listen_redis: SocketAddr,
     /// The address that clients connect to.
     pub client: SocketAddr,
     /// The address that peers connect to.

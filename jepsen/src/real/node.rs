@@ -483,8 +483,9 @@ mod tests {
     /// A node whose process is a script.
     fn running(directory: &Path, script: &str) -> Node {
         let unused = SocketAddr::from(([127, 0, 0, 1], 1));
-        let [listen_client, listen_peer, listen_admin, client, peer, watch] = [unused; 6];
-        let addresses = Addresses { listen_client, listen_peer, listen_admin, client, peer, watch };
+        let [listen_client, listen_peer, listen_admin, listen_http, listen_redis, client, peer, watch] = [unused; 8];
+        let addresses =
+            Addresses { listen_client, listen_peer, listen_admin, listen_http, listen_redis, client, peer, watch };
         let mut node = Node::new(1, directory.to_owned(), addresses).unwrap();
         let log = File::options().create(true).append(true).open(node.log()).unwrap();
         node.log_bytes = usize::try_from(log.metadata().unwrap().len()).unwrap();

@@ -74,6 +74,10 @@ pub struct Secure {
     pub admin: Security,
     /// After [`Secure::enable`], a token that may only read and write the workloads' keyspaces.
     pub workload: Security,
+    /// The token of `workload`.
+    pub token: String,
+    /// For the HTTP and Redis ports; without a certificate.
+    pub adapter_tls: TlsConnector,
     /// The configuration sections of every node.
     pub config: String,
     /// The administrator's certificate, for plain gRPC channels.
@@ -98,6 +102,7 @@ impl Secure {
         #[allow(deprecated, reason = "as in the client library")]
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        let adapter_tls = TlsConnector::from(Arc::new(builder.clone().with_no_client_auth()));
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
         let mut tls = builder.with_client_auth_cert(vec![certificate.der().clone()], key.into())?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
@@ -123,7 +128,7 @@ impl Secure {
             at = directory.display()
         );
         let (tls, rotation) = (TlsConnector::from(Arc::new(tls)), Arc::new(Mutex::new(rotation)));
-        Ok(Secure { admin, workload, config, tls, rotation, tasks: JoinSet::new() })
+        Ok(Secure { admin, workload, token: String::new(), adapter_tls, config, tls, rotation, tasks: JoinSet::new() })
     }
 
     /// An administrator's channel to a client port, which connects when it is used.
@@ -171,6 +176,7 @@ impl Secure {
         let token = auth.create_token(Some(USER), TOKEN_TTL, Vec::new()).await?;
         let is_unrestricted = auth.can_i(Some(USER), grant(Action::Read, "", "")).await?;
         ensure!(!is_unrestricted, "the user {USER} may read the whole cluster");
+        self.token.clone_from(&token.secret);
         self.workload = self.workload.clone().token(token.secret);
         self.tasks.spawn(rotate(self.rotation.clone()));
         Ok(())

@@ -3,7 +3,7 @@
 //! **Invariant.** A caller has one operation in flight. After an unknown outcome it continues under a new process id,
 //! because the old operation may still take effect.
 
-use super::recorder::Recorder;
+use super::{Adapters, recorder::Recorder};
 use crate::history::{Process, Rank, Receipt, Record, RecordKind, Value};
 use anyhow::{Result, bail};
 use futures::TryFutureExt as _;
@@ -24,6 +24,7 @@ const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct CallerConfig {
     /// Client address of each node, in node order.
     pub endpoints: Vec<String>,
+    pub adapters: Adapters,
     /// Whether each client also knows the other nodes' addresses.
     pub knows_all: bool,
     /// Whether clients route requests themselves or have their node forward them.
@@ -149,6 +150,11 @@ impl Caller {
     #[must_use]
     pub fn clients(&self) -> &[Client] {
         &self.clients
+    }
+
+    #[must_use]
+    pub fn adapters(&self) -> &Adapters {
+        &self.config.adapters
     }
 
     /// Timeout of one operation.

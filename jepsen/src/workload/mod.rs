@@ -6,6 +6,7 @@
 //! **Invariant.** Every operation is recorded before it is sent and again when it completes. An error's effect decides
 //! between failed and unknown. Written values are unique wherever a checker can use that.
 
+mod adapter;
 mod ap;
 mod bounded;
 mod caller;
@@ -22,9 +23,11 @@ mod sessions;
 mod set;
 pub mod txn;
 
+pub use adapter::Adapters;
 pub use caller::{Call, CallError, Caller, CallerConfig, receipt_of, value_of};
 pub use recorder::{Recorder, Sample};
 
+use adapter::{Protocol, ViaAdapter};
 use anyhow::Result;
 use feed::{Aggregates, Caches, ClusterStore, Watches};
 use futures::future::BoxFuture;
@@ -56,6 +59,14 @@ pub struct WorkloadKind {
     /// Default number of clients.
     pub clients: u64,
     pub make: fn() -> Box<dyn Workload>,
+}
+
+impl WorkloadKind {
+    /// Whether it needs the HTTP or Redis listener.
+    #[must_use]
+    pub fn uses_adapter(&self) -> bool {
+        self.name.starts_with("http-") || self.name.starts_with("redis-")
+    }
 }
 
 /// All workloads.
@@ -227,6 +238,34 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["mutex"],
         clients: 4,
         make: || Box::new(LibraryLocks(Mutexes(txn::ClusterStore))),
+    },
+    WorkloadKind {
+        name: "http-register",
+        about: "reads and writes of unique values through HTTP",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::registers(Protocol::Http)),
+    },
+    WorkloadKind {
+        name: "http-increment",
+        about: "increments and reads through HTTP",
+        checks: &["counter", "linearizable-counter"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::counters(Protocol::Http)),
+    },
+    WorkloadKind {
+        name: "redis-register",
+        about: "reads and writes of unique values through the Redis protocol",
+        checks: &["register"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::registers(Protocol::Redis)),
+    },
+    WorkloadKind {
+        name: "redis-increment",
+        about: "increments and reads through the Redis protocol",
+        checks: &["counter", "linearizable-counter"],
+        clients: 6,
+        make: || Box::new(ViaAdapter::counters(Protocol::Redis)),
     },
 ];
 

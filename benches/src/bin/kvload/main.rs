@@ -237,6 +237,7 @@ impl RunArguments {
         load.check()?;
         driver.check(&workload)?;
         let target = Target {
+            adapters: std::collections::BTreeMap::new(),
             driver,
             endpoints: self.endpoints.clone(),
             keyspace: self.keyspace.clone(),

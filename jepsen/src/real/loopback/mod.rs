@@ -54,8 +54,11 @@ impl LoopbackProxies {
             let (client_listener, client) = ports.listen().await.context("cannot open a client proxy port")?;
             let (peer_listener, socket, peer) = ports.listen_both().await.context("cannot open a peer proxy port")?;
             let [listen_client, listen_peer, listen_admin] = [ports.free()?, ports.free()?, ports.free()?];
-            let watch = listen_client;
-            addresses.insert(node, Addresses { listen_client, listen_peer, listen_admin, client, peer, watch });
+            let (watch, listen_http, listen_redis) = (listen_client, ports.free()?, ports.free()?);
+            addresses.insert(
+                node,
+                Addresses { listen_client, listen_peer, listen_admin, listen_http, listen_redis, client, peer, watch },
+            );
             gossip.insert(node, Arc::new(socket));
             let resolver = SourceResolver { listener_at: client, processes: None };
             proxies.spawn(run_proxy(client_listener, resolver, node, listen_client, links.clone()));

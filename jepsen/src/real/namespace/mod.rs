@@ -44,6 +44,8 @@ const QUEUE_PACKETS: u32 = 2_000;
 const CLIENT_PORT: u16 = 7_101;
 const PEER_PORT: u16 = 7_201;
 const ADMIN_PORT: u16 = 7_301;
+const HTTP_PORT: u16 = 7_401;
+const REDIS_PORT: u16 = 7_501;
 
 /// A network with one namespace per node.
 pub struct Namespaces {
@@ -170,6 +172,8 @@ impl Network for Namespaces {
             listen_client: SocketAddr::from(([0, 0, 0, 0], CLIENT_PORT)),
             listen_peer: peer,
             listen_admin: at(Plane::Monitoring, ADMIN_PORT),
+            listen_http: at(Plane::Monitoring, HTTP_PORT),
+            listen_redis: at(Plane::Monitoring, REDIS_PORT),
             client,
             peer,
             watch: at(Plane::Monitoring, CLIENT_PORT),

@@ -93,6 +93,7 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         let recorder = Arc::new(Recorder::in_memory(ctx.began));
         let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
         let setting = CallerConfig {
+            adapters: crate::workload::Adapters::default(),
             endpoints,
             knows_all: false,
             routing: Default::default(),

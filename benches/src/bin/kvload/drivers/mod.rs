@@ -3,8 +3,9 @@
 //! ```text
 //!   Request ─▶ Caller ─┬─ unary.rs      Kvorum, one gRPC call per request
 //!                      ├─ library.rs    Kvorum's client library: a framed stream, batched naturally
+//!                      ├─ http.rs       Kvorum's HTTP port
 //!                      ├─ etcd.rs       gRPC; many keys in one transaction
-//!                      ├─ redis.rs      its own protocol; a put waits for a replica
+//!                      ├─ redis.rs      Redis, where a put waits for a replica, and Kvorum's Redis port
 //!                      └─ zookeeper.rs  its own protocol
 //! ```
 //!
@@ -13,6 +14,7 @@
 //! they go to the leader, or to any replica if there is none.
 
 pub mod etcd;
+mod http;
 mod library;
 mod redis;
 mod unary;
@@ -29,9 +31,10 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
+use futures::future::try_join_all;
 use kvorum_client::Security;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tonic::transport::{Channel, Endpoint};
 
 /// The most connections that a case's clients share, for protocols that multiplex requests.
@@ -52,6 +55,12 @@ pub enum Driver {
     ApUnary,
     /// Like `stream`, on a leaderless keyspace.
     ApStream,
+    /// Kvorum's HTTP port; in suites only.
+    Http,
+    /// Kvorum's Redis port; in suites only.
+    Resp,
+    /// Like `resp`, on a leaderless keyspace.
+    ApResp,
     /// etcd's gRPC API.
     Etcd,
     /// Redis' own protocol; a put waits for one replica.
@@ -68,6 +77,9 @@ impl Driver {
             Driver::Stream => "stream",
             Driver::ApUnary => "ap-unary",
             Driver::ApStream => "ap-stream",
+            Driver::Http => "http",
+            Driver::Resp => "resp",
+            Driver::ApResp => "ap-resp",
             Driver::Etcd => "etcd",
             Driver::Redis => "redis",
             Driver::Zookeeper => "zookeeper",
@@ -78,6 +90,7 @@ impl Driver {
     pub fn system(self) -> System {
         match self {
             Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => System::Kvorum,
+            Driver::Http | Driver::Resp | Driver::ApResp => System::Kvorum,
             Driver::Etcd => System::Etcd,
             Driver::Redis => System::Redis,
             Driver::Zookeeper => System::Zookeeper,
@@ -87,8 +100,8 @@ impl Driver {
     /// The fastest driver for preloading the same keys.
     pub fn preload_driver(self) -> Driver {
         match self {
-            Driver::Unary | Driver::Stream => Driver::Stream,
-            Driver::ApUnary | Driver::ApStream => Driver::ApStream,
+            Driver::Unary | Driver::Stream | Driver::Http | Driver::Resp => Driver::Stream,
+            Driver::ApUnary | Driver::ApStream | Driver::ApResp => Driver::ApStream,
             Driver::Etcd | Driver::Redis | Driver::Zookeeper => self,
         }
     }
@@ -101,7 +114,7 @@ impl Driver {
             Driver::ApUnary => &[Level::One, Level::Quorum, Level::All],
             Driver::ApStream => &[Level::Session, Level::Bounded, Level::One, Level::Quorum, Level::All],
             Driver::Etcd | Driver::Zookeeper => &[Level::Linearizable, Level::Local],
-            Driver::Redis => &[],
+            Driver::Http | Driver::Resp | Driver::ApResp | Driver::Redis => &[],
         }
     }
 
@@ -123,6 +136,9 @@ impl Driver {
         if !matches!(self, Driver::Stream | Driver::Etcd) && workload.kind.includes(Operation::Swap) {
             bail!("{name} has no interactive transactions: run swap with stream or etcd");
         }
+        if self == Driver::Http && workload.batch > 1 {
+            bail!("a batch of {}: http sends one key a request", workload.batch);
+        }
         if self == Driver::ApUnary && workload.batch > 1 {
             bail!("a batch of {}: a leaderless keyspace has no atomic batches, use ap-stream", workload.batch);
         }
@@ -137,6 +153,8 @@ pub struct Target {
     pub driver: Driver,
     /// Client addresses; for Redis, the primary first.
     pub endpoints: Vec<String>,
+    /// The HTTP and Redis addresses of Kvorum's nodes, by client address.
+    pub adapters: BTreeMap<String, (String, String)>,
     /// Keyspace, for Kvorum.
     pub keyspace: String,
     /// TLS and credentials, for Kvorum.
@@ -151,6 +169,7 @@ pub struct Target {
 pub enum Caller {
     Unary(unary::Unary),
     Library(library::Library),
+    Http(http::Http),
     Etcd(etcd::Etcd),
     Redis(redis::Redis),
     Zookeeper(zookeeper::Zookeeper),
@@ -166,6 +185,9 @@ impl Target {
             }
             Driver::Stream | Driver::ApStream => {
                 library::callers(self, workload, clients).await?.into_iter().map(Caller::Library).collect()
+            }
+            Driver::Http | Driver::Resp | Driver::ApResp => {
+                try_join_all((0..clients).map(|_| self.adapter_caller(values))).await?
             }
             Driver::Etcd => {
                 let is_local = workload.level == Some(Level::Local);
@@ -194,10 +216,23 @@ impl Target {
         })
     }
 
+    /// A client of the node that leads the first shard, or of any replica if there is no leader.
+    async fn adapter_caller(&self, values: Values) -> Result<Caller> {
+        let node = self.adapters.get(&unary::first_leader(self).await?);
+        let (http, redis) = node.with_context(|| format!("{} runs only in `kvload suite`", self.driver.name()))?;
+        if self.driver == Driver::Http {
+            return Ok(Caller::Http(http::Http::connect(http, &self.keyspace, values).await?));
+        }
+        let mut caller = redis::Redis::connect(redis, values, 0).await?;
+        caller.select(u8::from(self.driver == Driver::ApResp)).await?;
+        Ok(Caller::Redis(caller))
+    }
+
     /// Succeeds if the cluster accepts writes and all members are up.
     pub async fn is_ready(&self) -> Result<()> {
         match self.driver {
             Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => unary::is_ready(self).await,
+            Driver::Http | Driver::Resp | Driver::ApResp => unary::is_ready(self).await,
             Driver::Etcd => etcd::is_ready(&self.endpoints).await,
             Driver::Redis => redis::is_ready(&self.endpoints).await,
             Driver::Zookeeper => zookeeper::is_ready(&self.endpoints).await,
@@ -219,18 +254,20 @@ impl Caller {
                 Caller::Unary(unary) => unary.scan(*from, *limit).await,
                 Caller::Library(library) => library.scan(*from, *limit).await,
                 Caller::Etcd(etcd) => etcd.scan(*from, *limit).await,
-                Caller::Redis(_) | Caller::Zookeeper(_) => Err("no scan in key order".to_owned()),
+                Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no scan in key order".to_owned()),
             },
             Request::Transfer(keys) => match self {
                 Caller::Unary(unary) => unary.transfer(*keys).await,
                 Caller::Library(library) => library.transfer(*keys).await,
                 Caller::Etcd(etcd) => etcd.transfer(*keys).await,
-                Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
+                Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
             },
             Request::Swap(keys) => match self {
                 Caller::Library(library) => library.swap(*keys).await,
                 Caller::Etcd(etcd) => etcd.swap(*keys).await,
-                Caller::Unary(_) | Caller::Redis(_) | Caller::Zookeeper(_) => Err("no transactions".to_owned()),
+                Caller::Unary(_) | Caller::Http(_) | Caller::Redis(_) | Caller::Zookeeper(_) => {
+                    Err("no transactions".to_owned())
+                }
             },
         }
     }
@@ -240,6 +277,7 @@ impl Caller {
         match self {
             Caller::Unary(unary) => unary.put(keys).await,
             Caller::Library(library) => library.put(keys).await,
+            Caller::Http(http) => http.put(keys[0]).await.map_err(|error| error_reason(&format!("{error:#}"))),
             Caller::Etcd(etcd) => etcd.put(keys).await,
             Caller::Redis(redis) => redis.put(keys).await.map_err(|error| error_reason(&format!("{error:#}"))),
             Caller::Zookeeper(zookeeper) => {
@@ -253,6 +291,7 @@ impl Caller {
         let are_found = match self {
             Caller::Unary(unary) => unary.get(keys).await?,
             Caller::Library(library) => library.get(keys).await?,
+            Caller::Http(http) => http.get(keys[0]).await.map_err(|error| error_reason(&format!("{error:#}")))?,
             Caller::Etcd(etcd) => etcd.get(keys).await?,
             Caller::Redis(redis) => redis.get(keys).await.map_err(|error| error_reason(&format!("{error:#}")))?,
             Caller::Zookeeper(zookeeper) => {

@@ -38,6 +38,13 @@ impl Redis {
         Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), reply: Vec::new(), values, replicas })
     }
 
+    /// Switches to another database.
+    pub async fn select(&mut self, database: u8) -> Result<()> {
+        self.push_command(&[b"SELECT", database.to_string().as_bytes()]);
+        self.send().await?;
+        self.replies(1).await.map(drop)
+    }
+
     /// Stores a value under every key, and waits until its replicas have them.
     pub async fn put(&mut self, keys: &[u64]) -> Result<()> {
         let values = self.values;

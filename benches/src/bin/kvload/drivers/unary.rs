@@ -45,6 +45,7 @@ struct Route {
     id: u64,
     range: PlacementRange,
     leader: Channel,
+    address: String,
 }
 
 /// One caller per client, over a few connections.
@@ -66,6 +67,11 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
         }
     };
     Ok((0..clients).map(caller).collect())
+}
+
+/// The client address of the first shard's leader, or of one of its replicas if it has none.
+pub async fn first_leader(target: &Target) -> Result<String> {
+    Ok(map(target).await?.shards.into_iter().next().context("the keyspace has no shard")?.address)
 }
 
 /// Fetches the keyspace's shard map and opens a new connection to every leader.
@@ -104,7 +110,12 @@ async fn routing_table_from(target: &Target, reply: proto::HandshakeReply) -> Re
             connections.insert(leader.address.clone(), connect(target, &leader.address).await?.0);
         }
         let range = PlacementRange { start: shard.start.clone(), end: shard.end.clone() };
-        shards.push(Route { id: shard.id, range, leader: connections[&leader.address].clone() });
+        shards.push(Route {
+            id: shard.id,
+            range,
+            leader: connections[&leader.address].clone(),
+            address: leader.address.clone(),
+        });
     }
     Ok(RoutingTable {
         keyspace: keyspace.to_owned(),

@@ -23,7 +23,7 @@ use crate::{
     case::{CaseResult, CaseSpec, preload},
     drivers::{Driver, Target},
     load::Load,
-    targets::{Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
+    targets::{ADAPTERS_CONFIG, Cluster, ClusterOptions, System, ap_keyspace_config, range_keyspace_config},
     workload::Operation,
 };
 use anyhow::{Context as _, Result, bail};
@@ -298,11 +298,14 @@ async fn start(
         let cluster = if system == System::Kvorum {
             let does = |is_it: fn(&Plan) -> bool| plans.iter().any(|(_, plan)| is_it(plan));
             let mut extra_config = String::new();
-            if does(|plan| matches!(plan.driver, Driver::ApUnary | Driver::ApStream)) {
+            if does(|plan| matches!(plan.driver, Driver::ApUnary | Driver::ApStream | Driver::ApResp)) {
                 extra_config += &ap_keyspace_config(stage.shards);
             }
             if does(|plan| plan.workload.kind.includes(Operation::Scan)) {
                 extra_config += range_keyspace_config();
+            }
+            if does(|plan| matches!(plan.driver, Driver::Http | Driver::Resp | Driver::ApResp)) {
+                extra_config += ADAPTERS_CONFIG;
             }
             Cluster::kvorum(&options, stage.shards, &extra_config).await?
         } else {

@@ -23,6 +23,9 @@ pub fn range_keyspace_config() -> &'static str {
     "[[keyspaces]]\nname = \"load-range\"\nmode = \"cp\"\n\n"
 }
 
+/// Nodes with this in their configuration also get HTTP and Redis listeners.
+pub const ADAPTERS_CONFIG: &str = "[redis]\ndatabases = [\"load\", \"load-ap\"]\n\n";
+
 /// Delay proxies to put in front of the last node, if any.
 pub type OptionalProxies<'a> = Option<&'a DelayProxies>;
 
@@ -89,11 +92,18 @@ impl Cluster {
         (id, rest): (&str, &str),
         arguments: &[&str],
     ) -> Result<()> {
+        let mut adapters = String::new();
+        if rest.contains(ADAPTERS_CONFIG) {
+            let ports = free_ports(2)?;
+            let (http, redis) = (local(ports[0]), local(ports[1]));
+            adapters = format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n");
+            self.adapters.insert(client.clone(), (http, redis));
+        }
         let folder = self.directory.path();
         let name = format!("node{}", self.members.len() + 1);
         let config = format!(
             "[node]\n{id}data = \"{}\"\nlisten_client = \"{client}\"\nlisten_peer = \"{peer}\"\nlisten_admin = \
-             \"{admin}\"\n\n{rest}",
+             \"{admin}\"\n{adapters}\n{rest}",
             folder.join(&name).display(),
         );
         let file = folder.join(format!("{name}.toml"));

@@ -8,7 +8,7 @@
 mod kvorum;
 mod others;
 
-pub use kvorum::{ap_keyspace_config, range_keyspace_config};
+pub use kvorum::{ADAPTERS_CONFIG, ap_keyspace_config, range_keyspace_config};
 
 use crate::{
     drivers::{Driver, Target, four_letter_command},
@@ -18,6 +18,7 @@ use crate::{
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 use std::{
+    collections::BTreeMap,
     fs,
     net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
@@ -158,6 +159,8 @@ pub struct Cluster {
     members: Vec<Child>,
     /// Client addresses.
     pub endpoints: Vec<String>,
+    /// As in [`Target`].
+    adapters: BTreeMap<String, (String, String)>,
     /// The members' metrics addresses, in member order.
     pub metrics: Vec<String>,
     /// Holds the data and logs; removed on drop.
@@ -169,16 +172,25 @@ impl Cluster {
         let prefix = format!("kvload-{}-", system.name().to_lowercase());
         let directory = TempDir::with_prefix_in(prefix, root)
             .with_context(|| format!("no data can be written to {}", root.display()))?;
-        Ok(Cluster { system, members: Vec::new(), endpoints: Vec::new(), metrics: Vec::new(), directory })
+        Ok(Cluster {
+            system,
+            members: Vec::new(),
+            endpoints: Vec::new(),
+            adapters: BTreeMap::new(),
+            metrics: Vec::new(),
+            directory,
+        })
     }
 
     /// The cluster as a target for `driver`.
     pub fn target(&self, driver: Driver) -> Target {
-        let keyspace = if matches!(driver, Driver::ApUnary | Driver::ApStream) { "load-ap" } else { "load" };
+        let keyspace =
+            if matches!(driver, Driver::ApUnary | Driver::ApStream | Driver::ApResp) { "load-ap" } else { "load" };
         Target {
             security: kvorum_client::Security::default(),
             driver,
             endpoints: self.endpoints.clone(),
+            adapters: self.adapters.clone(),
             keyspace: keyspace.to_owned(),
             server_pids: self.members.iter().map(Child::id).collect(),
             metrics: self.metrics.clone(),

@@ -1,0 +1,222 @@
+//! The register and increment workloads through HTTP and the Redis protocol.
+//!
+//! **Invariant.** A request is sent once. It counts as failed only if it was never sent, or its error states that it had
+//! no effect.
+
+use super::{Call, CallError, Caller, Workload, keys::KeyRing, value_of};
+use crate::{history::Value, real::cluster::SPREAD};
+use anyhow::{Result, ensure};
+use futures::future::BoxFuture;
+use kvorum_client::{Effect, Io};
+use parking_lot::Mutex;
+use rand::Rng as _;
+use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufStream},
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsConnector;
+
+const FINAL_READ_ATTEMPTS: usize = 100;
+const FINAL_READ_PAUSE: Duration = Duration::from_millis(100);
+
+/// How to reach the protocol adapters of a cluster.
+#[derive(Clone, Default)]
+pub struct Adapters {
+    /// The HTTP and the Redis address of each node.
+    pub addresses: Vec<(SocketAddr, SocketAddr)>,
+    /// TLS and a token, in a secure run.
+    pub security: Option<(TlsConnector, String)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    Http,
+    Redis,
+}
+
+#[derive(Clone, Copy)]
+enum Request {
+    Get,
+    Put(i64),
+    Increment(i64),
+}
+
+/// The bytes of a successful reply, or the error that the node reported.
+type Reply = Result<Option<Vec<u8>>, CallError>;
+
+/// Registers or counters, used through one protocol.
+pub struct ViaAdapter {
+    protocol: Protocol,
+    has_counters: bool,
+    keys: KeyRing,
+    /// By caller.
+    idle: Mutex<BTreeMap<u64, Connection>>,
+}
+
+impl ViaAdapter {
+    pub fn registers(protocol: Protocol) -> Self {
+        let prefix = if protocol == Protocol::Http { "http-register-" } else { "redis-register-" };
+        ViaAdapter { protocol, has_counters: false, keys: KeyRing::new(prefix, 8, 300), idle: Mutex::default() }
+    }
+
+    pub fn counters(protocol: Protocol) -> Self {
+        let prefix = if protocol == Protocol::Http { "http-counter-" } else { "redis-counter-" };
+        ViaAdapter { protocol, has_counters: true, keys: KeyRing::new(prefix, 6, 150), idle: Mutex::default() }
+    }
+
+    async fn record(&self, caller: &mut Caller, key: &str, request: Request) -> Option<Value> {
+        let call = match request {
+            Request::Get => Call::read(key),
+            Request::Put(value) => Call::write("write", key, value),
+            Request::Increment(step) => Call::write("increment", key, step),
+        };
+        let (adapters, number, deadline) = (caller.adapters().clone(), caller.number, caller.deadline());
+        let run = async {
+            let idle = self.idle.lock().remove(&number);
+            let mut connection = match idle {
+                Some(connection) => connection,
+                None => within(deadline, Effect::None, Connection::open(&adapters, self.protocol, number)).await?,
+            };
+            let reply = within(deadline, Effect::Unknown, connection.send(self.protocol, key, request)).await?;
+            if reply.is_ok() {
+                self.idle.lock().insert(number, connection);
+            }
+            let value = match (request, reply?) {
+                (Request::Put(_), _) => Value::Nil,
+                (_, Some(bytes)) => value_of(&bytes),
+                (_, None) if self.has_counters => Value::Int(0),
+                (_, None) => Value::Nil,
+            };
+            Ok((value, None))
+        };
+        caller.record_with(call, run).await
+    }
+}
+
+impl Workload for ViaAdapter {
+    fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let key = self.keys.pick(&mut caller.rng);
+            if caller.rng.random_bool(0.4) {
+                self.record(caller, &key, Request::Get).await;
+                return;
+            }
+            let write = match self.has_counters {
+                true => Request::Increment(caller.rng.random_range(1..=5)),
+                false => Request::Put(caller.unique()),
+            };
+            let result = self.record(caller, &key, write).await;
+            self.keys.record_result(&key, result.as_ref());
+        })
+    }
+
+    fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            for key in self.keys.names() {
+                let mut attempts = 1;
+                while self.record(caller, &key, Request::Get).await.is_none() {
+                    attempts += 1;
+                    ensure!(attempts <= FINAL_READ_ATTEMPTS, "{FINAL_READ_ATTEMPTS} reads of {key:?} failed");
+                    sleep(FINAL_READ_PAUSE).await;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+/// A timeout or an I/O error has `effect`.
+async fn within<T>(
+    deadline: Duration,
+    effect: Effect,
+    future: impl Future<Output = io::Result<T>>,
+) -> Result<T, CallError> {
+    let result = timeout(deadline, Box::pin(future)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    result.map_err(|error| CallError { reason: error.to_string(), effect })
+}
+
+/// Just enough of a client for the requests above.
+struct Connection {
+    socket: BufStream<Box<dyn Io>>,
+    /// The header lines of every HTTP request.
+    headers: String,
+}
+
+impl Connection {
+    async fn open(adapters: &Adapters, protocol: Protocol, caller: u64) -> io::Result<Self> {
+        let (http, redis) = adapters.addresses[caller as usize % adapters.addresses.len()];
+        let address = if protocol == Protocol::Http { http } else { redis };
+        let (socket, headers) = (TcpStream::connect(address).await?, format!("host: {address}\r\n"));
+        let Some((tls, token)) = &adapters.security else {
+            return Ok(Connection { socket: BufStream::new(Box::new(socket)), headers });
+        };
+        let socket: Box<dyn Io> = Box::new(tls.connect(address.ip().into(), socket).await?);
+        let headers = format!("{headers}authorization: Bearer {token}\r\n");
+        let mut connection = Connection { socket: BufStream::new(socket), headers };
+        if protocol == Protocol::Redis {
+            connection.redis(&format!("AUTH {token}")).await?.map_err(|error| io::Error::other(error.reason))?;
+        }
+        Ok(connection)
+    }
+
+    async fn send(&mut self, protocol: Protocol, key: &str, request: Request) -> io::Result<Reply> {
+        let path = format!("/v1/keyspaces/{SPREAD}/keys/{key}");
+        match (protocol, request) {
+            (Protocol::Redis, Request::Get) => self.redis(&format!("GET {key}")).await,
+            (Protocol::Redis, Request::Put(value)) => self.redis(&format!("SET {key} {value}")).await,
+            (Protocol::Redis, Request::Increment(step)) => self.redis(&format!("INCRBY {key} {step}")).await,
+            (Protocol::Http, Request::Get) => self.http(&format!("GET {path}"), "").await,
+            (Protocol::Http, Request::Put(value)) => self.http(&format!("PUT {path}"), &value.to_string()).await,
+            (Protocol::Http, Request::Increment(step)) => self.http(&format!("POST {path}?increment={step}"), "").await,
+        }
+    }
+
+    async fn redis(&mut self, command: &str) -> io::Result<Reply> {
+        self.write(&format!("{command}\r\n")).await?;
+        let line = self.line().await?;
+        Ok(match line.split_at_checked(1) {
+            Some(("+" | ":", text)) => Ok(Some(text.into())),
+            Some(("$", "-1")) => Ok(None),
+            // The values are numbers, so they have no line break.
+            Some(("$", _)) => Ok(Some(self.line().await?.into())),
+            _ => Err(reported(line.starts_with("-TRYAGAIN"), line)),
+        })
+    }
+
+    async fn http(&mut self, target: &str, body: &str) -> io::Result<Reply> {
+        let length = body.len();
+        self.write(&format!("{target} HTTP/1.1\r\n{}content-length: {length}\r\n\r\n{body}", self.headers)).await?;
+        let (status, mut body) = (self.line().await?, Vec::new());
+        while let Some((name, value)) = self.line().await?.split_once(": ") {
+            if name.eq_ignore_ascii_case("content-length") {
+                body.resize(value.parse().map_err(io::Error::other)?, 0);
+            }
+        }
+        self.socket.read_exact(&mut body).await?;
+        if status.starts_with("HTTP/1.1 2") {
+            return Ok(Ok(Some(body)));
+        }
+        let problem: serde_json::Value = serde_json::from_slice(&body)?;
+        Ok(match problem["reason"] == "KEY_NOT_FOUND" {
+            true => Ok(None),
+            false => Err(reported(problem["effect"] == "none", problem.to_string())),
+        })
+    }
+
+    async fn write(&mut self, text: &str) -> io::Result<()> {
+        self.socket.write_all(text.as_bytes()).await?;
+        self.socket.flush().await
+    }
+
+    async fn line(&mut self) -> io::Result<String> {
+        let mut line = String::new();
+        self.socket.read_line(&mut line).await?;
+        line.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+}
+
+fn reported(has_no_effect: bool, reason: String) -> CallError {
+    CallError { reason, effect: if has_no_effect { Effect::None } else { Effect::Unknown } }
+}
