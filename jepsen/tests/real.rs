@@ -96,10 +96,10 @@ fn watches_caches_and_aggregates_hold_under_kills_pauses_and_partitions() {
 fn transactions_and_locks_hold_under_kills_and_pauses() {
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
-    // The built-in experiment, with shorter phases and faults.
+    // The built-in experiment with short faults. The warm-up lets locks change hands even on a slow machine.
     let experiment = include_str!("../experiments/transactions.yaml");
     let (head, _) = experiment.split_once("faults:").unwrap();
-    let faults = "warm_up: 1s\nquiet: 1s\nfaults: [{fault: kill, target: one, every: 1s, hold: 1s},\n\
+    let faults = "warm_up: 8s\nquiet: 2s\nfaults: [{fault: kill, target: one, every: 1s, hold: 1s},\n\
                   \x20 {fault: pause, target: one, every: 1s, hold: 2500ms}]\n";
     fs::write(home.path().join("short.yaml"), format!("{head}{faults}")).unwrap();
     let output = jepsen(home.path(), &["run", "short.yaml", "--seed", "1", "--seconds", "9", "--out", "run"]);

@@ -1,6 +1,7 @@
 //! The frontend's part of transactions and leases: authorization, admission and validation.
 //!
-//! **Invariant.** Every operation is authorized before any keyspace is looked up, and all are validated before any runs.
+//! **Invariant.** Every operation is authorized before any keyspace is looked up, and all are validated before any
+//! runs.
 
 use super::{
     Frontend,

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
-//!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids    6 reserve │ id │ footprint    7 release │ id
+//!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
+//!             6 reserve │ id │ footprint    7 release │ id
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
@@ -211,6 +212,6 @@ mod tests {
         let failure = Failure { at: 1, cause: Cause::Overflow, found: Previous::Absent };
         let finished = TxnOutcome::Finished(Finished { id: ID, version: None, repeated: true, verdict: Err(failure) });
         assert_eq!(hex(encode_row(&finished)), format!("0102{version}000101000000010301"));
-        assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 0);
+        assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
     }
 }

@@ -224,7 +224,8 @@ impl CpShard {
         entries.iter().all(|entry| match &entry.payload {
             LogPayload::Blank | LogPayload::Membership(_) => true,
             LogPayload::Commands(proposal) if dedup.may_evict(&state, proposal.time_ms) => false,
-            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| match command {
+            LogPayload::Commands(proposal) => proposal.commands.iter().all(|command| {
+                match command {
                 Command::Write(write) => {
                     is_known(&write.request) && write.operations.iter().all(|operation| is_cached(operation.key()))
                 }
@@ -233,11 +234,12 @@ impl CpShard {
                     TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
                         prepared.intents.iter().all(|intent| intent.key.0 == Table::Data && is_cached(&intent.key.1))
                     }),
-                    other => other.part().iter().flat_map(|part| &part.steps).all(
-                        |(_, step)| matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key)),
-                    ),
+                    other => other.part().iter().flat_map(|part| &part.steps).all(|(_, step)| {
+                        matches!(step.target(), Target::Row { table: Table::Data, key, .. } if is_cached(key))
+                    }),
                 },
                 Command::Expire { .. } | Command::Configure(_) => false,
+            }
             }),
         })
     }

@@ -124,8 +124,8 @@ impl ReadPath {
         timeout_at(Instant::now() + context.timeout, caught_up).await.unwrap_or(Err(timeout_error))
     }
 
-    /// Waits for the intents on what a read covers, because their transactions may be acknowledged already. A local read
-    /// does not wait; the result is then false, and its staleness unknown.
+    /// Waits for the intents on what a read covers, because their transactions may be acknowledged already. A local
+    /// read does not wait; the result is then false, and its staleness unknown.
     pub(crate) async fn pass_intents(
         &self,
         level: ReadLevel,
