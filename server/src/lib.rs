@@ -27,6 +27,7 @@ pub mod config;
 pub mod connection;
 mod cpu_idle;
 pub mod datadir;
+mod flight;
 pub mod frontend;
 pub mod gossip;
 pub mod grpc;

@@ -157,6 +157,7 @@ pub async fn serve_clients(
         .layer(DecodeErrorLayer)
         .layer(AccessLayer(context.frontend.access.clone()))
         .add_routes(routes(&context))
+        .add_service(crate::flight::FlightService(context))
         .add_service(health)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)

@@ -2,7 +2,7 @@
 
 use super::{
     Plan, Profile, TypeCounts,
-    decode::{ColumnSpec, Decoder},
+    decode::{ColumnSpec, Decoder, key_text},
     segment::{Segment, SegmentBuilder, Source},
 };
 use crate::{
@@ -48,6 +48,21 @@ impl View {
         let wanted: Vec<(Source, ValueType)> = self.sources.iter().copied().zip(kinds.iter().copied()).collect();
         let chunks = self.parts.iter().map(|(segment, deleted)| segment.chunk(&wanted).with_deleted(deleted.clone()));
         chunks.map(Arc::new).collect()
+    }
+
+    /// The same rows with only these columns of the plan, in this order.
+    #[must_use]
+    pub fn columns(&self, indices: impl IntoIterator<Item = usize>) -> View {
+        let sources = indices.into_iter().map(|index| self.sources[index]).collect();
+        View { parts: self.parts.clone(), sources, names: self.names.clone() }
+    }
+
+    /// The key column in one row of one chunk. Far cheaper than in [`View::chunks`], which sorts the keys.
+    ///
+    /// # Panics
+    /// If the plan lacks the key column, or there is no such row.
+    pub fn key<'a>(&'a self, chunk: usize, row: usize, scratch: &'a mut String) -> &'a str {
+        key_text(self.parts[chunk].0.keys.get(row), scratch)
     }
 
     /// Splits it into consecutive views of at most `rows_max` rows, or one segment if that has more.

@@ -1,6 +1,6 @@
 //! Middleware that authenticates every call of the client port, and ends streams whose rights are revoked.
 //!
-//! **Invariant.** A method that [`METHODS`] does not list needs the admin grant on the cluster.
+//! **Invariant.** A method that neither [`METHODS`] nor [`FLIGHT_METHODS`] lists needs the admin grant on the cluster.
 
 use super::error;
 use crate::{
@@ -97,6 +97,16 @@ const METHODS: &[(&str, Gate)] = &[
     ("Admin/Recover", Gate::Cluster(Action::Admin)),
 ];
 
+/// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.
+const FLIGHT_METHODS: &[(&str, Gate)] = &[
+    ("Flight/DoGet", Gate::Stream),
+    ("Flight/GetFlightInfo", Gate::Stream),
+    ("Flight/GetSchema", Gate::Stream),
+    ("Flight/DoPut", Gate::Handler),
+    ("Flight/ListFlights", Gate::Handler),
+    ("Flight/Handshake", Gate::Handler),
+];
+
 /// The caller that the layer found; anonymous for a request that did not pass it.
 #[must_use]
 pub fn caller(access: &Arc<Access>, extensions: &Extensions) -> Arc<Caller> {
@@ -162,7 +172,10 @@ where
 
 async fn admit(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(Arc<Caller>, Gate), Denial> {
     let method = head.uri.path().strip_prefix("/kv.v1.");
-    let listed = METHODS.iter().find(|(name, _)| Some(*name) == method);
+    let listed = METHODS.iter().find(|(name, _)| Some(*name) == method).or_else(|| {
+        let method = head.uri.path().strip_prefix(crate::flight::PATH)?;
+        FLIGHT_METHODS.iter().find(|(name, _)| name.strip_prefix("Flight/") == Some(method))
+    });
     let (name, gate) = listed.copied().unwrap_or(("unknown", Gate::Cluster(Action::Admin)));
     let mut caller = Caller::anonymous(access, name);
     if let Some(connection) = head.extensions.get::<ClientConnection>() {

@@ -33,9 +33,9 @@ use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The only aggregate of a filtered scan, which computes none.
-const NO_AGGREGATES: &str = "count()";
+pub(crate) const NO_AGGREGATES: &str = "count()";
 
-type Replies<T> = BoxStream<'static, Result<T, Status>>;
+pub(crate) type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Serves `kv.v1.Query`.
 pub struct QueryService {
@@ -49,11 +49,11 @@ impl QueryService {
         QueryService { facts }
     }
 
-    fn authorize(&self, extensions: &Extensions, need: Need<'_>) -> Result<(), Denial> {
+    pub(crate) fn authorize(&self, extensions: &Extensions, need: Need<'_>) -> Result<(), Denial> {
         caller(&self.facts.frontend.access, extensions).session()?.open_stream(need, (Resource::Queries, 1))
     }
 
-    fn admit(&self, op: &'static str) -> Result<OwnedSemaphorePermit, Status> {
+    pub(crate) fn admit(&self, op: &'static str) -> Result<OwnedSemaphorePermit, Status> {
         let queries = &self.facts.queries;
         queries.running.clone().try_acquire_owned().map_err(|_| {
             let max = queries.runner.config().concurrent_max as u64;
@@ -63,8 +63,7 @@ impl QueryService {
         })
     }
 
-    /// Runs `work` in a task until it ends, its deadline passes, the client goes away or the node drains. `op` names
-    /// a query that this node coordinates.
+    /// [`QueryService::run`], with empty messages as keepalives.
     fn respond<T, F>(
         &self,
         op: Option<&'static str>,
@@ -73,6 +72,22 @@ impl QueryService {
     ) -> Result<Response<Replies<T>>, Status>
     where
         T: Default + Send + 'static,
+        F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
+    {
+        self.run(op, metadata, || Some(T::default()), work)
+    }
+
+    /// Runs `work` in a task until it ends, its deadline passes, the client goes away or the node drains. `op` names
+    /// a query that this node coordinates.
+    pub(crate) fn run<T, F>(
+        &self,
+        op: Option<&'static str>,
+        metadata: &MetadataMap,
+        keepalive: fn() -> Option<T>,
+        work: impl FnOnce(Arc<AdminContext>, Sender<T>) -> F,
+    ) -> Result<Response<Replies<T>>, Status>
+    where
+        T: Send + 'static,
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
         let (frontend, started) = (&self.facts.frontend, Instant::now());
@@ -89,7 +104,7 @@ impl QueryService {
                     () = sleep_until(started + timeout) => break Some(Err(QueryFailure::Deadline(timeout))),
                     result = &mut work => break Some(result),
                     _ = draining.wait_for(|is_draining| *is_draining) => break Some(Err(Refused::Draining.into())),
-                    () = sleep(KEEPALIVE_INTERVAL) => drop(sender.try_send(T::default())),
+                    () = sleep(KEEPALIVE_INTERVAL) => drop(keepalive().map(|message| sender.try_send(message))),
                 }
             };
             op.into_iter().for_each(|op| metrics::query_ended(op, started.elapsed(), result.as_ref()));
@@ -123,7 +138,7 @@ fn to_status(failure: QueryFailure) -> Status {
 }
 
 /// A closed channel means that the client is gone, which cancels the query at its next await.
-async fn send<T>(sender: &Sender<T>, message: T) {
+pub(crate) async fn send<T>(sender: &Sender<T>, message: T) {
     let _ = sender.send(message).await;
 }
 

@@ -125,7 +125,7 @@ pub async fn open(
 }
 
 /// The grant that covers every key within a scan's bounds.
-pub(super) fn need_of(request: &proto::ScanRequest) -> Need<'_> {
+pub(crate) fn need_of(request: &proto::ScanRequest) -> Need<'_> {
     Need::read_range(request.header.as_ref().map_or("", |header| &header.keyspace), &request.start, &request.end)
 }
 

@@ -86,6 +86,18 @@ fn total_profile(outputs: &BTreeMap<usize, ShardOutput>) -> Profile {
     profile
 }
 
+/// Counts the types of the plan's columns in all shards, unless they are declared.
+///
+/// # Errors
+/// A shard does not answer.
+pub async fn profile(shards: &impl Shards, task: &Task) -> Result<Profile, QueryFailure> {
+    if task.plan.is_resolved_by(&Profile::default()) {
+        return Ok(Profile::default());
+    }
+    let counting = Task { job: Job::Profile, ..task.clone() };
+    Ok(total_profile(&scatter(shards, (0..shards.count()).collect(), &counting).await?))
+}
+
 /// Runs a [`Job::Aggregate`] on all shards. `task.kinds` is a guess.
 ///
 /// # Errors
@@ -119,7 +131,11 @@ pub async fn aggregate(
     Err(QueryFailure::Invalid(message.to_owned()))
 }
 
-async fn check_types(runner: &ShardRunner, plan: &Arc<Plan>, kinds: &[ValueType]) -> Result<(), QueryFailure> {
+pub(crate) async fn check_types(
+    runner: &ShardRunner,
+    plan: &Arc<Plan>,
+    kinds: &[ValueType],
+) -> Result<(), QueryFailure> {
     let (plan, kinds) = (plan.clone(), kinds.to_vec());
     Ok(runner.pool().run_if(plan.is_long(), move || plan.bind(&kinds).map(drop)).await?)
 }
@@ -171,12 +187,7 @@ impl<'a, S: Shards> FilterCursor<'a, S> {
     /// # Errors
     /// As [`aggregate`].
     pub async fn open(runner: &ShardRunner, shards: &'a S, mut task: Task) -> Result<Self, QueryFailure> {
-        let mut profile = Profile::default();
-        if !task.plan.is_resolved_by(&profile) {
-            let counting = Task { job: Job::Profile, ..task.clone() };
-            profile = total_profile(&scatter(shards, (0..shards.count()).collect(), &counting).await?);
-        }
-        let kinds = task.plan.resolve(&profile)?;
+        let kinds = task.plan.resolve(&profile(shards, &task).await?)?;
         check_types(runner, &task.plan, &kinds).await?;
         task.kinds = kinds.iter().copied().map(Some).collect();
         Ok(FilterCursor { shards, task, kinds, index: 0, examined: Profile::default() })

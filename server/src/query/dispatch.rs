@@ -5,7 +5,7 @@ use super::{
     coordinator::Shards,
     distribution::Candidates,
     mirror::MirrorState,
-    shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule},
+    shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule, mirror_view},
     wire,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     grpc::admin::node_status::AdminContext,
 };
 use kvorum_analytics::{
-    keyspace::{Plan, parse_schema},
+    keyspace::{Plan, View, parse_schema},
     query::{Clauses, Statement, Table},
 };
 use kvorum_api::{
@@ -109,12 +109,21 @@ impl Prepared {
     }
 
     async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, &task), &self.queries().runner);
+        self.queries().runner.run(self.local_shard(id, epoch, &task)?, task).await
+    }
+
+    /// The rows of a shard as the columns of `plan`; `None` unless a mirror on this node can answer.
+    pub async fn mirror_view(&self, id: ShardId, plan: Arc<Plan>) -> Option<View> {
+        mirror_view(&self.local_shard(id, 0, &self.task).ok()?, self.task.level, plan).await
+    }
+
+    fn local_shard(&self, id: ShardId, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
+        let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, task), &self.queries().runner);
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
         let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
         // Any replica can prove any level with a read barrier, so this does not need the leader.
         let replicator = self.facts.frontend.open_for_scan(&self.entered, &part.route, ReadLevel::Local, epoch)?;
-        let shard = LocalShard {
+        Ok(LocalShard {
             id,
             replicator,
             mirror: self.queries().mirrors.get(id).filter(|_| scan.start.is_empty() && scan.end.is_empty()),
@@ -123,8 +132,7 @@ impl Prepared {
             range: part.range,
             keys: (!wanted.is_unfiltered()).then(|| Arc::new(move |key: &_| wanted.matches(key)) as KeyFilter),
             context: self.entered.context(&part.route, part.route.row.epoch, runner.config().replica_timeout / 2),
-        };
-        runner.run(shard, task).await
+        })
     }
 
     async fn run_remote(
@@ -156,6 +164,13 @@ impl Prepared {
             failure => unavailable(failure.to_string()),
         })?;
         wire::read_output(replies, shard, task, runner)
+    }
+
+    /// One shard, with this node's replica to try first.
+    pub fn shard(&self, id: ShardId) -> Option<RoutedShards<'_>> {
+        let route = self.entered.keyspace.shards().iter().find(|route| route.row.shard == id)?;
+        let node = route.is_local().then_some(self.facts.frontend.id);
+        Some(RoutedShards { prepared: self, shards: vec![(route.clone(), node)] })
     }
 
     /// The shards within the bounds, each with the replica to try first.
@@ -205,6 +220,12 @@ fn parse(request: &proto::ShardQueryRequest, keyspace: &str) -> Result<Plan, Que
 pub struct RoutedShards<'a> {
     prepared: &'a Prepared,
     shards: Vec<(Arc<ShardRoute>, Option<NodeId>)>,
+}
+
+impl RoutedShards<'_> {
+    pub fn routes(&self) -> impl Iterator<Item = &Arc<ShardRoute>> {
+        self.shards.iter().map(|(route, _)| route)
+    }
 }
 
 impl Shards for RoutedShards<'_> {

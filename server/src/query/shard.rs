@@ -15,7 +15,7 @@ use kvorum_analytics::{
     ValueType,
     aggregate::Partial,
     executor::{Executor, KernelChoice},
-    keyspace::{BoundQuery, Plan, Profile},
+    keyspace::{BoundQuery, Plan, Profile, View},
     limits::Limits,
     query::QueryError,
 };
@@ -313,6 +313,15 @@ impl ShardRunner {
             }
         }
     }
+}
+
+/// The shard's rows at `level` as the columns of `plan`; `None` unless its mirror can answer.
+pub(super) async fn mirror_view(shard: &LocalShard, level: ReadLevel, plan: Arc<Plan>) -> Option<View> {
+    let mirror = shard.mirror.as_ref()?;
+    barrier(shard, level).await.ok()??;
+    let (view, _) = mirror.view(plan).await.ok()?;
+    metrics::shard_answered(&ShardStats { is_mirror: true, ..ShardStats::default() }, view.rows() as u64);
+    Some(view)
 }
 
 enum RowSource {

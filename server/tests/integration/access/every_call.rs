@@ -43,6 +43,20 @@ const READS: [&str; 8] = [
     "Query/Mirrors",
 ];
 
+/// Arrow Flight, which reflection does not list.
+const FLIGHT: [&str; 10] = [
+    "Flight/Handshake",
+    "Flight/ListFlights",
+    "Flight/GetFlightInfo",
+    "Flight/PollFlightInfo",
+    "Flight/GetSchema",
+    "Flight/DoGet",
+    "Flight/DoPut",
+    "Flight/DoExchange",
+    "Flight/DoAction",
+    "Flight/ListActions",
+];
+
 impl Secured {
     async fn reflect(&self, request: MessageRequest) -> MessageResponse {
         let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
@@ -71,7 +85,11 @@ impl Secured {
 
     /// The first reply, undecoded.
     async fn try_method(&self, who: &Who, method: &str, request: Vec<u8>) -> Result<Bytes, Status> {
-        let mut replies = self.open(0, who, &format!("/kv.v1.{method}"), request.into()).await?;
+        let path = match method.strip_prefix("Flight/") {
+            Some(method) => format!("/arrow.flight.protocol.FlightService/{method}"),
+            None => format!("/kv.v1.{method}"),
+        };
+        let mut replies = self.open(0, who, &path, request.into()).await?;
         Ok(replies.message().await?.unwrap_or_default())
     }
 
@@ -103,11 +121,25 @@ pub(super) fn exchange(body: frame::Body) -> Vec<u8> {
     proto::StreamFrame { body: request.encode() }.encode_to_vec()
 }
 
+/// A protobuf field of bytes.
+fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
+    let mut message = Vec::new();
+    prost::encoding::bytes::encode(tag, &bytes.into(), &mut message);
+    message
+}
+
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
 fn request(method: &str) -> Vec<u8> {
     let (header, key, keyspace) = (header_of(SHOP), Bytes::from(KEY), SHOP.to_owned());
     let delete = proto::Delete { key: key.clone(), ..Default::default() };
+    // A descriptor of the kind `PATH`.
+    let descriptor = [vec![8, 1], field(3, SHOP)].concat();
     match method {
+        "Flight/GetFlightInfo" | "Flight/GetSchema" => descriptor,
+        "Flight/DoPut" => field(1, descriptor),
+        "Flight/DoGet" => {
+            field(1, r#"{"shard": 2, "read": {"keyspace": "shop", "raw": true}, "filter_types": [], "columns": []}"#)
+        }
         "Kv/Get" => get_from(SHOP, KEY).encode_to_vec(),
         "Kv/Put" => put_in(SHOP, KEY, "changed").encode_to_vec(),
         "Kv/Delete" => proto::DeleteRequest { header, request_id: None, delete: Some(delete) }.encode_to_vec(),
@@ -196,7 +228,7 @@ async fn no_method_lets_a_caller_without_a_valid_credential_through() {
         ("wrong CA", Who::certificate(TestCa::new().issue("root", &[]))),
         ("expired certificate", Who::certificate(secured.ca.issue_expired("root"))),
     ];
-    let methods = secured.methods().await;
+    let methods = [secured.methods().await, FLIGHT.map(str::to_owned).into()].concat();
     assert!(methods.len() > 40, "{methods:?}");
     for method in &methods {
         for (name, who) in &unauthenticated {
@@ -248,6 +280,25 @@ async fn no_method_lets_a_user_past_its_grants() {
         messages.push((status.code(), status.message().replace(key, "KEY").replace(keyspace, "KEYSPACE")));
     }
     assert!(messages.iter().all(|message| *message == messages[0]), "{messages:?}");
+}
+
+#[tokio::test]
+async fn no_flight_method_lets_a_user_past_its_grants() {
+    let secured = Secured::start(1, "").await;
+    let other = Who::token(&secured.user("other", vec![grant(Action::Admin, "default", "")]).await);
+    let part = Who::token(&secured.user("part", vec![grant(Action::Read, SHOP, "app0")]).await);
+    let reader = Who::token(&secured.user("reader", vec![grant(Action::Read, SHOP, "")]).await);
+    for method in FLIGHT {
+        for (name, who) in [("other", &other), ("part", &part), ("reader", &reader)] {
+            let reply = secured.try_method(who, method, request(method)).await;
+            match (method, name) {
+                ("Flight/Handshake", _) => assert_eq!(reply.unwrap_err().code(), Code::Unimplemented),
+                ("Flight/ListFlights", _) => assert_eq!(contains(&reply.unwrap(), SHOP), name != "other"),
+                ("Flight/GetFlightInfo" | "Flight/GetSchema" | "Flight/DoGet", "reader") => drop(reply.expect(method)),
+                _ => assert_eq!(reply.expect_err(method).code(), Code::PermissionDenied, "{method} as {name}"),
+            }
+        }
+    }
 }
 
 #[tokio::test]

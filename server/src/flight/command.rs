@@ -1,0 +1,145 @@
+//! Descriptors and tickets: the JSON with which a client names what it reads or loads.
+//!
+//! **Invariant.** A ticket is only a request. It grants nothing, and is checked like any other input.
+
+use super::proto::FlightDescriptor;
+use crate::grpc::query::NO_AGGREGATES;
+use bytes::Bytes;
+use kvorum_api::{
+    Refused,
+    proto::{self, read_level::Kind, shard_query_request::Job},
+    units,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Characters of a client's text in an error message.
+const SHOWN_CHARS_MAX: usize = 300;
+
+/// A string, or an array of byte values.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(untagged, expecting = "expected a string or an array of byte values")]
+enum Octets {
+    Text(String),
+    Bytes(Vec<u8>),
+}
+
+fn bytes(octets: Option<&Octets>) -> Bytes {
+    match octets {
+        None => Bytes::new(),
+        Some(Octets::Text(text)) => text.clone().into(),
+        Some(Octets::Bytes(bytes)) => bytes.clone().into(),
+    }
+}
+
+/// The descriptor of a read; `docs/guide/arrow.md` explains the fields.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Read {
+    pub keyspace: String,
+    pub columns: Option<Vec<String>>,
+    pub filter: String,
+    pub schema: String,
+    pub raw: bool,
+    prefix: Option<Octets>,
+    start: Option<Octets>,
+    end: Option<Octets>,
+    level: Option<String>,
+    session: Option<Octets>,
+}
+
+/// One shard's part of a read, with the types that all shards share.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ticket {
+    pub shard: u64,
+    pub read: Read,
+    /// One for each column that the filter names.
+    pub filter_types: Vec<String>,
+    /// The name and type of each column of the output; empty for a raw read.
+    pub columns: Vec<(String, String)>,
+}
+
+/// The descriptor of a bulk load.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Load {
+    pub keyspace: String,
+    pub key: Option<String>,
+    pub raw: bool,
+    pub ttl_ms: Option<u64>,
+    pub ack: String,
+}
+
+pub fn malformed(field: &'static str, problem: impl Into<String>) -> Refused {
+    Refused::Malformed { field, problem: problem.into() }
+}
+
+/// A client's text for an error message: short, and without control characters.
+pub fn shown(text: &str) -> String {
+    text.chars().take(SHOWN_CHARS_MAX).map(|letter| if letter.is_control() { '?' } else { letter }).collect()
+}
+
+/// Reads a path of one keyspace name, or a command in JSON.
+pub fn parse<T: DeserializeOwned>(descriptor: &FlightDescriptor) -> Result<T, Refused> {
+    let parsed = match (descriptor.kind, &descriptor.path[..]) {
+        (FlightDescriptor::PATH, [keyspace]) => serde_json::from_value(serde_json::json!({ "keyspace": keyspace })),
+        (FlightDescriptor::CMD, []) if descriptor.cmd.trim_ascii_start().starts_with(b"{") => {
+            serde_json::from_slice(&descriptor.cmd)
+        }
+        _ => {
+            let fix = r#"names no keyspace: send a path of one name, or a command such as {"keyspace": "demo"}"#;
+            return Err(malformed("descriptor", fix));
+        }
+    };
+    parsed.map_err(|error| malformed("descriptor", format!("is not a valid command: {}", shown(&error.to_string()))))
+}
+
+impl Ticket {
+    pub fn parse(bytes: &[u8]) -> Result<Ticket, Refused> {
+        let fix = "is not one of this version of the server: take the tickets from GetFlightInfo";
+        serde_json::from_slice(bytes).map_err(|_| malformed("ticket", fix))
+    }
+}
+
+impl Read {
+    /// The rows that it covers, before the filter.
+    pub fn scan(&self) -> Result<proto::ScanRequest, Refused> {
+        let (start, end) = match &self.prefix {
+            None => (bytes(self.start.as_ref()), bytes(self.end.as_ref())),
+            Some(_) if self.start.is_some() || self.end.is_some() => {
+                return Err(malformed("prefix", "excludes start and end: give a prefix or a range"));
+            }
+            prefix => (bytes(prefix.as_ref()), prefix_end(&bytes(prefix.as_ref()))),
+        };
+        let (keyspace, session_token) = (self.keyspace.clone(), bytes(self.session.as_ref()));
+        let header = Some(proto::RequestHeader { keyspace, session_token, ..Default::default() });
+        let level = self.level.as_deref().map(level).transpose()?;
+        Ok(proto::ScanRequest { header, start, end, level, full_scan: true, ..Default::default() })
+    }
+
+    /// The filtered scan of whole values.
+    pub fn query(&self) -> Result<proto::ShardQueryRequest, Refused> {
+        let (scan, filter, schema) = (Some(self.scan()?), self.filter.clone(), self.schema.clone());
+        let rows = Some(proto::FilterRequest { scan, filter, schema, select: Vec::new() });
+        let (job, aggregates) = (Job::Filter.into(), NO_AGGREGATES.to_owned());
+        Ok(proto::ShardQueryRequest { job, rows, aggregates, ..Default::default() })
+    }
+}
+
+/// The first key after all that start with `prefix`; empty if there is none.
+fn prefix_end(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else { return Bytes::new() };
+    [&prefix[..last], &[prefix[last] + 1]].concat().into()
+}
+
+fn level(text: &str) -> Result<proto::ReadLevel, Refused> {
+    let parsed = match text.strip_prefix("bounded:") {
+        Some(bound) => {
+            units::duration(bound).ok().and_then(|it| Some((Kind::Bounded, it.as_millis().try_into().ok()?)))
+        }
+        None => Kind::from_str_name(&text.to_ascii_uppercase()).filter(|kind| *kind != Kind::Bounded).zip(Some(0)),
+    };
+    let fix = "is unknown: write linearizable, session, bounded:<time>, local, one, quorum or all";
+    let (kind, staleness_ms_max) = parsed.ok_or_else(|| malformed("level", fix))?;
+    Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max })
+}

@@ -1,0 +1,434 @@
+//! Decodes uploaded Arrow record batches into keys and values.
+//!
+//! Arrow's own reader panics on buffers and types that it does not expect, so this reads the verified flatbuffers.
+//!
+//! **Invariant.** No input makes it panic, and the work for a row is bounded by the size limit of a value.
+
+use super::command::{Load, shown};
+use arrow_ipc::{self as ipc, DateUnit, Precision, TimeUnit};
+use bytes::Bytes;
+use kvorum_analytics::{
+    keyspace::{KEY_COLUMN, VALUE_COLUMN},
+    timestamp,
+};
+use std::{io::Write as _, ops::Range};
+
+/// Fields of a schema, nested ones included.
+const FIELDS_MAX: usize = 4_096;
+
+const NAME_BYTES_MAX: usize = 1_024;
+
+/// The years 0 to 9999, in microseconds.
+const TIMESTAMPS: Range<i128> = -62_167_219_200_000_000..253_402_300_800_000_000;
+
+/// Why an upload cannot be stored.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum DecodeError {
+    #[error("is not a valid Arrow stream")]
+    Corrupt,
+    #[error("is compressed or big-endian: send it uncompressed and little-endian")]
+    Encoding,
+    #[error("has more than {FIELDS_MAX} fields, or a name of more than {NAME_BYTES_MAX} bytes")]
+    SchemaTooLarge,
+    #[error("has the column `{0}`, whose type cannot be stored: cast it to a number, boolean, timestamp or string")]
+    Type(String),
+    #[error("has no column `{0}` of strings, binaries or integers: add it, or name the column of the keys with `key`")]
+    NoKey(String),
+    #[error("must have only the columns `key` and `value`, of strings or binaries, because the load is raw")]
+    NotRaw,
+    #[error("has a row whose {0} is null")]
+    Null(&'static str),
+    #[error("has a value that JSON cannot hold: {0}")]
+    NotJson(&'static str),
+    #[error("has a row of more than value_bytes_max ({0} bytes)")]
+    TooLarge(usize),
+}
+
+type Result<T> = std::result::Result<T, DecodeError>;
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Null,
+    Bool,
+    Integer {
+        bytes: usize,
+        is_signed: bool,
+    },
+    Float {
+        bytes: usize,
+    },
+    Decimal {
+        scale: usize,
+    },
+    /// A signed count of `nanos` since 1970.
+    Time {
+        bytes: usize,
+        nanos: i128,
+    },
+    /// Strings or binaries, with offsets of this size.
+    Text {
+        offset_bytes: usize,
+    },
+    TextView,
+    List {
+        offset_bytes: usize,
+    },
+    Struct,
+}
+
+#[derive(Debug)]
+struct Field {
+    name: String,
+    /// The name as JSON, with its colon.
+    label: String,
+    kind: Kind,
+    children: Vec<Field>,
+}
+
+impl Field {
+    fn new(field: ipc::Field<'_>, count: &mut usize) -> Result<Field> {
+        *count += 1;
+        let name = field.name().unwrap_or_default().to_owned();
+        if *count > FIELDS_MAX || name.len() > NAME_BYTES_MAX {
+            return Err(DecodeError::SchemaTooLarge);
+        }
+        let kind = kind_of(&field).filter(|_| field.dictionary().is_none());
+        let kind = kind.ok_or_else(|| DecodeError::Type(shown(&name)))?;
+        let children = field.children().into_iter().flatten().map(|child| Field::new(child, count));
+        let children: Vec<Field> = children.collect::<Result<_>>()?;
+        match (kind, children.len()) {
+            (Kind::List { .. }, 0 | 2..) => Err(DecodeError::Corrupt),
+            _ => Ok(Field { label: format!("{}:", serde_json::Value::from(name.as_str())), name, kind, children }),
+        }
+    }
+
+    fn is_text(&self) -> bool {
+        matches!(self.kind, Kind::Text { .. } | Kind::TextView)
+    }
+}
+
+fn kind_of(field: &ipc::Field<'_>) -> Option<Kind> {
+    Some(match field.type_type() {
+        ipc::Type::Null => Kind::Null,
+        ipc::Type::Bool => Kind::Bool,
+        ipc::Type::Int => {
+            let integer = field.type_as_int().filter(|it| [8, 16, 32, 64].contains(&it.bitWidth()))?;
+            Kind::Integer { bytes: integer.bitWidth() as usize / 8, is_signed: integer.is_signed() }
+        }
+        ipc::Type::FloatingPoint => match field.type_as_floating_point()?.precision() {
+            Precision::SINGLE => Kind::Float { bytes: 4 },
+            Precision::DOUBLE => Kind::Float { bytes: 8 },
+            _ => return None,
+        },
+        ipc::Type::Decimal => {
+            let decimal =
+                field.type_as_decimal().filter(|it| it.bitWidth() == 128 && (0..=38).contains(&it.scale()))?;
+            Kind::Decimal { scale: decimal.scale() as usize }
+        }
+        ipc::Type::Date => match field.type_as_date()?.unit() {
+            DateUnit::DAY => Kind::Time { bytes: 4, nanos: 86_400_000_000_000 },
+            _ => Kind::Time { bytes: 8, nanos: 1_000_000 },
+        },
+        ipc::Type::Timestamp => match field.type_as_timestamp()?.unit() {
+            TimeUnit::SECOND => Kind::Time { bytes: 8, nanos: 1_000_000_000 },
+            TimeUnit::MILLISECOND => Kind::Time { bytes: 8, nanos: 1_000_000 },
+            TimeUnit::MICROSECOND => Kind::Time { bytes: 8, nanos: 1_000 },
+            _ => Kind::Time { bytes: 8, nanos: 1 },
+        },
+        ipc::Type::Utf8 | ipc::Type::Binary => Kind::Text { offset_bytes: 4 },
+        ipc::Type::LargeUtf8 | ipc::Type::LargeBinary => Kind::Text { offset_bytes: 8 },
+        ipc::Type::Utf8View | ipc::Type::BinaryView => Kind::TextView,
+        ipc::Type::List => Kind::List { offset_bytes: 4 },
+        ipc::Type::LargeList => Kind::List { offset_bytes: 8 },
+        ipc::Type::Struct_ => Kind::Struct,
+        _ => return None,
+    })
+}
+
+/// Where a row's value comes from.
+#[derive(Clone, Copy, Debug)]
+enum Value {
+    /// The bytes of this column.
+    Raw(usize),
+    /// This column as JSON.
+    Json(usize),
+    /// An object of all columns but [`KEY_COLUMN`].
+    Object,
+}
+
+/// The schema of an upload.
+#[derive(Debug)]
+pub struct Upload {
+    fields: Vec<Field>,
+    key: usize,
+    value: Value,
+    value_bytes_max: usize,
+}
+
+impl Upload {
+    /// Reads the first message.
+    pub fn new(header: &[u8], load: &Load, value_bytes_max: usize) -> Result<Upload> {
+        let schema =
+            ipc::root_as_message(header).ok().and_then(|it| it.header_as_schema()).ok_or(DecodeError::Corrupt)?;
+        if schema.endianness() != ipc::Endianness::Little {
+            return Err(DecodeError::Encoding);
+        }
+        let count = &mut 0;
+        let fields = schema.fields().into_iter().flatten().map(|field| Field::new(field, count));
+        let fields: Vec<Field> = fields.collect::<Result<_>>()?;
+        let find = |name: &str| fields.iter().position(|field| field.name == name);
+        let key_name = load.key.as_deref().unwrap_or(if load.raw { "key" } else { KEY_COLUMN });
+        let key =
+            find(key_name).filter(|key| fields[*key].is_text() || matches!(fields[*key].kind, Kind::Integer { .. }));
+        let key = key.ok_or_else(|| DecodeError::NoKey(shown(key_name)))?;
+        let only_other = |name| find(name).filter(|index| fields.len() == 2 && *index != key);
+        let value = match load.raw {
+            true => Value::Raw(only_other("value").filter(|it| fields[*it].is_text()).ok_or(DecodeError::NotRaw)?),
+            false => only_other(VALUE_COLUMN).map_or(Value::Object, Value::Json),
+        };
+        Ok(Upload { fields, key, value, value_bytes_max })
+    }
+
+    /// Reads a later message. Returns its columns, and how many rows it claims to have.
+    pub fn batch(&self, header: &[u8], body: &Bytes) -> Result<(Vec<Column>, usize)> {
+        let batch = ipc::root_as_message(header).ok().and_then(|message| message.header_as_record_batch());
+        let batch = batch.ok_or(DecodeError::Corrupt)?;
+        if batch.compression().is_some() {
+            return Err(DecodeError::Encoding);
+        }
+        let slice = |buffer: &ipc::Buffer| {
+            let start = usize::try_from(buffer.offset()).ok()?;
+            let end = start.checked_add(usize::try_from(buffer.length()).ok()?)?;
+            (end <= body.len()).then(|| body.slice(start..end))
+        };
+        let mut parts = Parts {
+            null_counts: &mut batch.nodes().into_iter().flatten().map(ipc::FieldNode::null_count),
+            buffers: &mut batch.buffers().into_iter().flatten().map_while(slice).fuse(),
+            view_buffers: &mut batch.variadicBufferCounts().into_iter().flatten(),
+        };
+        let columns: Option<Vec<Column>> = self.fields.iter().map(|field| parts.column(field)).collect();
+        columns.zip(usize::try_from(batch.length()).ok()).ok_or(DecodeError::Corrupt)
+    }
+
+    /// The key and the value of one row.
+    pub fn row(&self, columns: &[Column], row: usize) -> Result<(Bytes, Bytes)> {
+        let raw = |index: usize, what| match (&columns[index], self.fields[index].kind) {
+            (column, _) if column.is_null(row)? => Err(DecodeError::Null(what)),
+            (column, Kind::Integer { bytes, is_signed }) => {
+                Ok(column.integer(row, bytes, is_signed)?.to_string().into())
+            }
+            (column, kind) => match column.text(row, kind)? {
+                text if text.len() > self.value_bytes_max.max(kvorum_api::limits::KEY_BYTES_MAX) => {
+                    Err(DecodeError::TooLarge(self.value_bytes_max))
+                }
+                // A copy, because a stored slice would keep the whole message in memory.
+                text => Ok(Bytes::copy_from_slice(text)),
+            },
+        };
+        let (key, mut json) = (raw(self.key, "key")?, Json { out: Vec::new(), bytes_max: self.value_bytes_max });
+        match self.value {
+            Value::Raw(index) => return Ok((key, raw(index, "value")?)),
+            Value::Json(index) => json.value(&self.fields[index], &columns[index], row)?,
+            Value::Object => json.object(self.fields.iter().zip(columns).filter(|it| it.0.name != KEY_COLUMN), row)?,
+        }
+        Ok((key, json.out.into()))
+    }
+}
+
+/// The flat lists of a record batch, which its fields consume depth first.
+struct Parts<'a> {
+    null_counts: &'a mut dyn Iterator<Item = i64>,
+    buffers: &'a mut dyn Iterator<Item = Bytes>,
+    view_buffers: &'a mut dyn Iterator<Item = i64>,
+}
+
+impl Parts<'_> {
+    fn column(&mut self, field: &Field) -> Option<Column> {
+        let has_nulls = self.null_counts.next()? > 0;
+        let count = match field.kind {
+            Kind::Null => return Some(Column::default()),
+            Kind::Struct => 0,
+            Kind::Text { .. } => 2,
+            Kind::TextView => 1 + usize::try_from(self.view_buffers.next()?).ok()?,
+            _ => 1,
+        };
+        let validity = Some(self.buffers.next()?).filter(|_| has_nulls);
+        let buffers = (0..count).map(|_| self.buffers.next()).collect::<Option<_>>()?;
+        let children = field.children.iter().map(|child| self.column(child)).collect::<Option<_>>()?;
+        Some(Column { validity, buffers, children })
+    }
+}
+
+/// The buffers of one field: as many as its kind has, of any length.
+#[derive(Debug, Default)]
+pub struct Column {
+    validity: Option<Bytes>,
+    buffers: Vec<Bytes>,
+    children: Vec<Column>,
+}
+
+fn bit(bitmap: &[u8], row: usize) -> Result<bool> {
+    bitmap.get(row / 8).map(|byte| byte >> (row % 8) & 1 == 1).ok_or(DecodeError::Corrupt)
+}
+
+impl Column {
+    fn is_null(&self, row: usize) -> Result<bool> {
+        self.validity.as_ref().map_or(Ok(false), |validity| bit(validity, row).map(|is_valid| !is_valid))
+    }
+
+    fn cell(&self, row: usize, bytes: usize) -> Result<&[u8]> {
+        self.buffers[0].chunks_exact(bytes).nth(row).ok_or(DecodeError::Corrupt)
+    }
+
+    fn integer(&self, row: usize, bytes: usize, is_signed: bool) -> Result<i128> {
+        let cell = self.cell(row, bytes)?;
+        let mut wide = [if is_signed && cell[bytes - 1] >= 0x80 { 0xff } else { 0 }; 16];
+        wide[..bytes].copy_from_slice(cell);
+        Ok(i128::from_le_bytes(wide))
+    }
+
+    fn span(&self, row: usize, offset_bytes: usize) -> Result<Range<usize>> {
+        let offset = |row| usize::try_from(self.integer(row, offset_bytes, true)?).map_err(|_| DecodeError::Corrupt);
+        Some(offset(row)?..offset(row + 1)?).filter(|span| span.start <= span.end).ok_or(DecodeError::Corrupt)
+    }
+
+    fn text(&self, row: usize, kind: Kind) -> Result<&[u8]> {
+        if let Kind::Text { offset_bytes } = kind {
+            return self.buffers[1].get(self.span(row, offset_bytes)?).ok_or(DecodeError::Corrupt);
+        }
+        // A view is a length, and then the text itself or a prefix, a buffer and an offset.
+        let view = self.cell(row, 16)?;
+        let word = |index: usize| u32::from_le_bytes(view.as_chunks().0[index]) as usize;
+        let stored = || self.buffers[1..].get(word(2))?.get(word(3)..)?.get(..word(0));
+        view[4..].get(..word(0)).or_else(stored).ok_or(DecodeError::Corrupt)
+    }
+}
+
+struct Json {
+    out: Vec<u8>,
+    bytes_max: usize,
+}
+
+impl Json {
+    fn push(&mut self, text: impl std::fmt::Display) {
+        write!(self.out, "{text}").expect("writing to memory");
+    }
+
+    fn serialize(&mut self, value: impl serde::Serialize) {
+        serde_json::to_writer(&mut self.out, &value).expect("writing to memory");
+    }
+
+    fn object<'a>(&mut self, members: impl Iterator<Item = (&'a Field, &'a Column)>, row: usize) -> Result<()> {
+        self.out.push(b'{');
+        for (index, (field, column)) in members.enumerate() {
+            self.out.extend((index > 0).then_some(b','));
+            self.out.extend_from_slice(field.label.as_bytes());
+            self.value(field, column, row)?;
+        }
+        self.out.push(b'}');
+        Ok(())
+    }
+
+    fn value(&mut self, field: &Field, column: &Column, row: usize) -> Result<()> {
+        match field.kind {
+            Kind::Null => self.push("null"),
+            _ if column.is_null(row)? => self.push("null"),
+            Kind::Bool => self.push(bit(&column.buffers[0], row)?),
+            Kind::Integer { bytes, is_signed } => self.serialize(column.integer(row, bytes, is_signed)?),
+            Kind::Float { bytes } => {
+                let bits = column.integer(row, bytes, false)?;
+                let (single, double) = (f32::from_bits(bits as u32), f64::from_bits(bits as u64));
+                // NaN is written as null, which is what data frames mean by it.
+                match bytes {
+                    4 if !single.is_infinite() => self.serialize(single),
+                    8 if !double.is_infinite() => self.serialize(double),
+                    _ => return Err(DecodeError::NotJson("an infinite number")),
+                }
+            }
+            Kind::Decimal { scale } => {
+                let number = column.integer(row, 16, true)?;
+                let digits = format!("{:01$}", number.unsigned_abs(), scale + 1);
+                let (whole, fraction) = digits.split_at(digits.len() - scale);
+                let (sign, point) = (if number < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
+                self.push(format_args!("{sign}{whole}{point}{fraction}"));
+            }
+            Kind::Time { bytes, nanos } => match (column.integer(row, bytes, true)? * nanos).div_euclid(1_000) {
+                micros if TIMESTAMPS.contains(&micros) => self.serialize(timestamp::format(micros as i64)),
+                _ => return Err(DecodeError::NotJson("a time outside the years 0 to 9999")),
+            },
+            Kind::Text { .. } | Kind::TextView => match column.text(row, field.kind)? {
+                text if text.len() > self.bytes_max => return Err(DecodeError::TooLarge(self.bytes_max)),
+                text => {
+                    self.serialize(str::from_utf8(text).map_err(|_| DecodeError::NotJson("bytes that are not UTF-8"))?)
+                }
+            },
+            Kind::List { offset_bytes } => {
+                self.out.push(b'[');
+                for (index, item) in column.span(row, offset_bytes)?.enumerate() {
+                    self.out.extend((index > 0).then_some(b','));
+                    self.value(&field.children[0], &column.children[0], item)?;
+                }
+                self.out.push(b']');
+            }
+            Kind::Struct => self.object(field.children.iter().zip(&column.children), row)?,
+        }
+        if self.out.len() > self.bytes_max { Err(DecodeError::TooLarge(self.bytes_max)) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use arrow_array::{types::Int32Type, *};
+    use arrow_ipc::writer::{DictionaryTracker, IpcDataGenerator, IpcWriteOptions};
+    use std::sync::Arc;
+
+    /// The schema, the header of a batch and its body.
+    fn sample() -> [Vec<u8>; 3] {
+        let columns: [(&str, ArrayRef); 7] = [
+            ("_key", Arc::new(StringArray::from(vec!["a", "b"]))),
+            ("n", Arc::new(Int8Array::from(vec![Some(-3), None]))),
+            ("x", Arc::new(Float32Array::from(vec![0.1, f32::NAN]))),
+            ("d", Arc::new(Decimal128Array::from(vec![-5, 1_234]).with_precision_and_scale(9, 2).unwrap())),
+            ("t", Arc::new(Date32Array::from(vec![0, 1]))),
+            ("v", Arc::new(StringViewArray::from(vec!["\"", "longer than twelve bytes"]))),
+            ("l", Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>([Some(vec![Some(1), None]), None]))),
+        ];
+        let (batch, generator) = (RecordBatch::try_from_iter(columns).unwrap(), IpcDataGenerator::default());
+        let (tracker, options) = (&mut DictionaryTracker::new(false), IpcWriteOptions::default());
+        let schema = generator.schema_to_bytes_with_dictionary_tracker(&batch.schema(), tracker, &options);
+        let (_, data) = generator.encode(&batch, tracker, &options, &mut Default::default()).unwrap();
+        [schema.ipc_message, data.ipc_message, data.arrow_data]
+    }
+
+    fn values([schema, header, body]: [Vec<u8>; 3]) -> Result<Vec<Bytes>> {
+        let upload = Upload::new(&schema, &Load::default(), 1_000)?;
+        let (columns, rows) = upload.batch(&header, &body.into())?;
+        (0..rows).map(|row| Ok(upload.row(&columns, row)?.1)).collect()
+    }
+
+    #[test]
+    fn rows_become_json_objects() {
+        let expected = [
+            r#"{"n":-3,"x":0.1,"d":-0.05,"t":"1970-01-01T00:00:00Z","v":"\"","l":[1,null]}"#,
+            r#"{"n":null,"x":null,"d":12.34,"t":"1970-01-02T00:00:00Z","v":"longer than twelve bytes","l":null}"#,
+        ];
+        assert_eq!(values(sample()).unwrap(), expected);
+    }
+
+    #[test]
+    fn damaged_upload_is_refused_or_gives_json() {
+        let sample = sample();
+        bolero::check!().with_type::<Vec<(u8, u16, u8)>>().for_each(|edits| {
+            let mut parts = sample.clone();
+            for (part, at, byte) in edits.iter().take(4) {
+                let part = &mut parts[usize::from(*part) % 3];
+                let at = usize::from(*at) % part.len();
+                part[at] = *byte;
+            }
+            for value in values(parts).unwrap_or_default() {
+                serde_json::from_slice::<serde::de::IgnoredAny>(&value).unwrap();
+            }
+        });
+    }
+}

@@ -1,0 +1,84 @@
+//! `DoGet`: streams one shard, from its mirror on this node, or else in pages of a filtered scan on any replica.
+//!
+//! **Invariant.** The stream ends with OK only after the shard's last row, and has each key at most once.
+
+use super::{
+    command::{Ticket, malformed},
+    encode::{Batches, Layout},
+    proto::FlightData,
+};
+use crate::{
+    grpc::{admin::node_status::AdminContext, query::send},
+    query::{
+        Pool, QueryFailure,
+        coordinator::Shards as _,
+        dispatch::Prepared,
+        shard::{Job, Payload, Task},
+    },
+};
+use bytes::Bytes;
+use kvorum_analytics::keyspace::{Batch, Profile, View};
+use kvorum_api::{ShardId, proto};
+use std::sync::Arc;
+use tokio::sync::mpsc::Sender;
+
+/// What a replica reads from storage at once, so that a page discards none of it.
+const PAGE_ROWS: u64 = 2_048;
+
+pub async fn get(context: Arc<AdminContext>, ticket: Ticket, sender: Sender<FlightData>) -> Result<(), QueryFailure> {
+    let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
+    let (prepared, id) = (Prepared::new(context.clone(), request).await?, ShardId(ticket.shard));
+    let gone =
+        || malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
+    let (shard, runner) = (prepared.shard(id).ok_or_else(gone)?, &context.queries.runner);
+    let (layout, pool) = (Layout::of(runner, &ticket).await?, runner.pool());
+    send(&sender, layout.schema_message()).await;
+
+    if !ticket.read.raw
+        && let Some(view) = prepared.mirror_view(id, layout.plan.clone()).await
+    {
+        for segment in view.split(0) {
+            let (layout, task) = (layout.clone(), prepared.task.clone());
+            send_all(pool, pool.run(move || filtered(layout, segment, &task)).await?, &sender).await;
+        }
+        return Ok(());
+    }
+
+    let (mut next, keys_only) = (Some(Bytes::new()), !ticket.read.raw && layout.plan.reads_only_keys());
+    while let Some(after) = next {
+        let task = Task { job: Job::Filter { limit: PAGE_ROWS, after, keys_only }, ..prepared.task.clone() };
+        let Payload::Page(entries, resume_after) = shard.run(0, task).await?.payload else {
+            return Err(QueryFailure::ShardUnavailable { shard: id, why: "its reply has no rows".to_owned() });
+        };
+        next = resume_after;
+        let layout = layout.clone();
+        match (entries.is_empty(), ticket.read.raw) {
+            (true, _) => {}
+            (false, true) => send(&sender, pool.run(move || layout.raw_message(&entries)).await).await,
+            (false, false) => send_all(pool, pool.run(move || decoded(layout, &entries)).await?, &sender).await,
+        }
+    }
+    Ok(())
+}
+
+/// The rows of a mirror's segment that pass the filter.
+fn filtered(layout: Arc<Layout>, segment: View, task: &Task) -> Result<Batches, QueryFailure> {
+    let kinds = task.plan.kinds(&Profile::default(), &task.kinds);
+    let operands = segment.columns(0..kinds.len()).chunks(&kinds);
+    let rows = task.plan.bind(&kinds)?.program.matching(&operands[0])?;
+    Batches::new(layout, segment, rows)
+}
+
+fn decoded(layout: Arc<Layout>, entries: &[proto::Entry]) -> Result<Batches, QueryFailure> {
+    let mut batch = Batch::new(&layout.plan);
+    entries.iter().for_each(|entry| batch.push(&entry.key, &entry.value));
+    Batches::new(layout, batch.take(), (0..entries.len()).collect())
+}
+
+async fn send_all(pool: &Pool, mut batches: Batches, sender: &Sender<FlightData>) {
+    while !batches.is_done() {
+        let message;
+        (message, batches) = pool.run(move || (batches.next_message(), batches)).await;
+        send(sender, message).await;
+    }
+}

@@ -1,0 +1,209 @@
+//! Planning a read: finds its columns, one type for each over all shards, and the shards' replicas.
+//!
+//! **Invariant.** The columns and their types depend on the rows within the key bounds, and not on the filter.
+
+use super::{
+    command::{Read, Ticket, malformed},
+    encode::{self, JSON, Layout},
+    proto::{FlightEndpoint, FlightInfo, Location, Opaque},
+};
+use crate::{
+    frontend::{Frontend, router::ShardRoute},
+    grpc::admin::node_status::AdminContext,
+    query::{
+        QueryFailure,
+        coordinator::{self, FilterCursor},
+        dispatch::Prepared,
+    },
+};
+use kvorum_analytics::{
+    ValueType,
+    keyspace::{KEY_COLUMN, Plan, Profile, Table, TypeCounts, Usage, VALUE_COLUMN},
+    schema::Schema,
+};
+use kvorum_api::{Refused, proto::QueryDistribution};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// A shard lists its field names only when a column is missing, so the search for fields includes this one.
+const ABSENT_FIELD: &str = "kvorum: no such field";
+
+/// Columns of a read. With those of the filter and [`ABSENT_FIELD`] a plan may have 512.
+const COLUMNS_MAX: usize = 500;
+
+/// Bytes of all tickets of one read.
+const TICKETS_BYTES_MAX: usize = 64 << 20;
+
+/// The type counts of all shards, by column name.
+#[derive(Default)]
+struct Counts {
+    profile: Profile,
+    columns: BTreeMap<String, TypeCounts>,
+}
+
+impl Counts {
+    /// Takes a pass over the shards, unless every column is declared.
+    async fn of(context: &Arc<AdminContext>, read: &Read, names: &[String]) -> Result<Counts, QueryFailure> {
+        // Groups are the columns that a query counts the types of without preferring one.
+        let quoted =
+            names.iter().filter(|name| *name != KEY_COLUMN).map(|it| format!("\"{}\"", it.replace('"', "\"\"")));
+        let mut request = read.query()?;
+        request.group_by = quoted.collect::<Vec<_>>().join(",");
+        let prepared = Prepared::new(context.clone(), request).await?;
+        let mut profile = coordinator::profile(&prepared.shards(QueryDistribution::Dynamic)?, &prepared.task).await?;
+        profile.names.remove(ABSENT_FIELD);
+        let named = prepared.task.plan.names().enumerate();
+        Ok(Counts { columns: named.map(|(index, name)| (name.to_owned(), profile.column(index))).collect(), profile })
+    }
+
+    fn column(&self, name: &str) -> TypeCounts {
+        self.columns.get(name).copied().unwrap_or_default()
+    }
+
+    fn profile_of(&self, plan: &Plan) -> Profile {
+        let mut profile = self.profile.clone();
+        profile.columns = plan.names().map(|name| self.column(name)).collect();
+        profile
+    }
+
+    /// Whether the field lies within an object, which has a column of its own.
+    fn is_nested(&self, name: &str) -> bool {
+        name.match_indices('.').any(|(dot, _)| self.column(&name[..dot]).others > 0)
+    }
+
+    fn type_of(&self, name: &str, declared: Option<&Schema>) -> &'static str {
+        let field = declared.and_then(|schema| schema.fields().iter().find(|field| field.name == name));
+        match (field, self.column(name)) {
+            (Some(field), _) => field.kind.word(),
+            _ if name == KEY_COLUMN => ValueType::Text.word(),
+            (None, counts) if counts.others > 0 => JSON,
+            (None, counts) => counts.kind(Usage::Label).unwrap_or(ValueType::Text).word(),
+        }
+    }
+}
+
+/// The schema, and an endpoint for each shard within the bounds. `scheme` is that of the locations.
+pub async fn plan(context: Arc<AdminContext>, mut read: Read, scheme: &str) -> Result<FlightInfo, QueryFailure> {
+    let prepared = Prepared::new(context.clone(), read.query()?).await?;
+    let stored_schema = &prepared.entered.keyspace.row.options.schema;
+    let has_stored_schema = read.schema.is_empty() && !stored_schema.is_empty();
+    if has_stored_schema {
+        read.schema.clone_from(stored_schema);
+    }
+    let declared = encode::declared(&read)?;
+    let declared_names = declared.iter().flat_map(Schema::fields).map(|field| field.name.clone()).collect::<Vec<_>>();
+    let names = match read.columns.take() {
+        Some(_) if read.raw => return Err(malformed("columns", "does not apply to a raw read: leave one out").into()),
+        Some(names) => Some(checked(names)?),
+        None if read.raw => Some(Vec::new()),
+        None => has_stored_schema.then(|| [&[KEY_COLUMN.to_owned()], &declared_names[..]].concat()),
+    };
+    let (counts, names) = match names {
+        Some(names) => (Counts::of(&context, &read, &names).await?, names),
+        None => discover(&context, &read, declared_names).await?,
+    };
+    let columns = names.iter().map(|name| (name.clone(), counts.type_of(name, declared.as_ref()).to_owned())).collect();
+    let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns };
+
+    let (runner, filter) = (&context.queries.runner, &prepared.task.plan);
+    let kinds = filter.resolve(&counts.profile_of(filter))?;
+    coordinator::check_types(runner, filter, &kinds).await?;
+    ticket.filter_types = kinds.iter().map(|kind| kind.word().to_owned()).collect();
+    let layout = Layout::of(runner, &ticket).await?;
+    layout.plan.resolve(&counts.profile_of(&layout.plan))?;
+
+    let (mut endpoints, mut bytes) = (Vec::new(), 0);
+    for (index, route) in prepared.shards(QueryDistribution::Affinity)?.routes().enumerate() {
+        ticket.shard = route.row.shard.0;
+        let encoded = serde_json::to_vec(&ticket).expect("a ticket has only strings and integers");
+        bytes += encoded.len();
+        if bytes > TICKETS_BYTES_MAX {
+            let fix = "name fewer columns, or shorten the filter";
+            return Err(over_limit("the tickets", bytes, "tickets_bytes_max", TICKETS_BYTES_MAX, fix).into());
+        }
+        let locations = locations(&context.frontend, route, index, scheme);
+        endpoints.push(FlightEndpoint { ticket: Some(Opaque { bytes: encoded.into() }), locations });
+    }
+    Ok(FlightInfo { schema: layout.schema_bytes(), descriptor: None, endpoints, total_records: -1, total_bytes: -1 })
+}
+
+fn over_limit(field: &'static str, actual: usize, limit: &'static str, max: usize, fix: &'static str) -> Refused {
+    Refused::OverLimit { field, actual: actual as u64, limit, max: max as u64, fix }
+}
+
+fn checked(names: Vec<String>) -> Result<Vec<String>, Refused> {
+    if names.len() > COLUMNS_MAX {
+        return Err(over_limit("columns", names.len(), "columns_max", COLUMNS_MAX, "name the columns that you need"));
+    }
+    if names.is_empty() {
+        return Err(malformed("columns", "is empty: name a column, or leave it out for all"));
+    }
+    match names.iter().enumerate().find(|(index, name)| names[..*index].contains(name)) {
+        Some((_, name)) => Err(malformed("columns", format!("names `{}` twice", super::command::shown(name)))),
+        None => Ok(names),
+    }
+}
+
+/// The key and every top-level field. Those of the first rows keep their order, and any others take a second pass.
+async fn discover(
+    context: &Arc<AdminContext>,
+    read: &Read,
+    declared: Vec<String>,
+) -> Result<(Counts, Vec<String>), QueryFailure> {
+    let (mut names, mut counts) = (vec![KEY_COLUMN.to_owned()], Counts::default());
+    let mut found = [first_fields(context, read).await?, declared.clone()].concat();
+    for _ in 0..2 {
+        let known = names.len();
+        for name in found {
+            if !names.contains(&name) && !counts.is_nested(&name) && name != ABSENT_FIELD {
+                names.push(name);
+            }
+        }
+        if names.len() == known {
+            break;
+        }
+        names = checked(names)?;
+        counts = Counts::of(context, read, &[&names[..], &[ABSENT_FIELD.to_owned()]].concat()).await?;
+        found = counts.profile.names.iter().cloned().collect();
+    }
+    names.retain(|name| match name.as_str() {
+        _ if name == KEY_COLUMN || declared.contains(name) => true,
+        VALUE_COLUMN => counts.column(name).kind(Usage::Label).is_some(),
+        _ => counts.column(name).total() > 0 && !counts.is_nested(name),
+    });
+    Ok((counts, names))
+}
+
+/// [`VALUE_COLUMN`], and the fields of the first page of rows.
+async fn first_fields(context: &Arc<AdminContext>, read: &Read) -> Result<Vec<String>, QueryFailure> {
+    const ROWS: u64 = 256;
+    let mut request = read.query()?;
+    let rows = request.rows.get_or_insert_default();
+    rows.filter.clear();
+    rows.scan.get_or_insert_default().limit = ROWS;
+    let (prepared, runner) = (Prepared::new(context.clone(), request).await?, &context.queries.runner);
+    let shards = prepared.shards(QueryDistribution::Dynamic)?;
+    let (mut cursor, mut entries) = (FilterCursor::open(runner, &shards, prepared.task.clone()).await?, Vec::new());
+    while entries.is_empty()
+        && let Some((page, _)) = cursor.next().await?
+    {
+        entries = page;
+    }
+    let fields = move || {
+        let mut table = Table::new(None, 0);
+        entries.iter().for_each(|entry| table.put(&entry.key, &entry.value, None));
+        table.column_names().map(str::to_owned).collect()
+    };
+    Ok(runner.pool().run(fields).await)
+}
+
+/// The replicas of a shard, live ones first. Clients take the first, so it differs from shard to shard.
+fn locations(frontend: &Frontend, route: &ShardRoute, index: usize, scheme: &str) -> Vec<Location> {
+    let mut nodes: Vec<_> = route.row.replicas.iter().filter(|it| it.is_member()).map(|it| it.node).collect();
+    nodes.sort_unstable();
+    let turn = index % nodes.len().max(1);
+    nodes.rotate_left(turn);
+    nodes.sort_by_key(|node| *node != frontend.id && !frontend.node.liveness().is_alive(*node));
+    let table = frontend.router.table();
+    let rows = nodes.iter().filter_map(|node| table.map.nodes.get(node)).filter(|row| !row.client.is_empty());
+    rows.map(|row| Location { uri: format!("{scheme}://{}", row.client) }).collect()
+}
