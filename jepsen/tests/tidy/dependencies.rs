@@ -66,6 +66,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
         forbidden: &[],
     },
     CrateRule { name: "plot", may_import: &[], forbidden: &[] },
+    CrateRule { name: "python", may_import: &["api", "client"], forbidden: &["openraft", "rocksdb", "librocksdb-sys"] },
 ];
 
 /// One dependency in a manifest.

@@ -181,6 +181,10 @@ impl Kvd {
         self.child.as_mut().expect("was started").try_wait().unwrap()
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.as_ref().expect("runs").id()
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.child.is_some() && self.try_exit_status().is_none()
     }

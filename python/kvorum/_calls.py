@@ -1,0 +1,554 @@
+"""The arguments and defaults of every call, once. `blocking` and `aio` add how a call is waited for."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import re
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, Unpack, cast
+
+from . import _native
+from ._records import CacheStats, Change, Committed, Entry, FailedWrite, SnapshotDone, Stalled, import_pyarrow
+from ._settings import Data, Seconds, Settings
+
+if TYPE_CHECKING:
+    import dask.dataframe
+    import polars
+    import pyarrow
+    import ray.data
+
+    from ._native import Op
+    from .flight import Dataset
+
+Ack: TypeAlias = Literal["one", "local_quorum", "quorum", "all"]
+
+STAR_ROWS = 1_000
+"""`*` stands for the fields of this many rows."""
+
+
+class Condition(TypedDict, total=False):
+    """What must hold for a write to be applied; at most one. CP keyspaces only."""
+
+    if_absent: bool
+    if_present: bool
+    if_version: str
+    if_value: Data
+
+
+class Selection(TypedDict, total=False):
+    """The rows of a Flight read, and how they are typed."""
+
+    where: str
+    prefix: Data
+    start: Data
+    end: Data
+    schema: str
+    raw: bool
+
+
+def _check_names(given: Mapping[str, object], known: Iterable[str]) -> None:
+    if unknown := given.keys() - set(known):
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+
+
+def _test(condition: Condition) -> tuple[str, Data] | None:
+    if not condition:
+        return None
+    _check_names(condition, Condition.__annotations__)
+    tests: list[tuple[str, Any]] = [
+        (name, b"" if name in ("if_absent", "if_present") else value)
+        for name, value in condition.items()
+        if value or name in ("if_version", "if_value")
+    ]
+    if len(tests) > 1:
+        raise ValueError("give one condition: for several, use a transaction with checks")
+    return tests[0] if tests else None
+
+
+def _check_bounds(prefix: Data | None, start: Data | None, end: Data | None) -> None:
+    if prefix is not None and (start is not None or end is not None):
+        raise ValueError("give a prefix, or start and end, not both")
+
+
+def _range(prefix: Data | None, start: Data | None, end: Data | None) -> tuple[Data | None, Data, Data]:
+    _check_bounds(prefix, start, end)
+    return prefix, start or b"", end or b""
+
+
+def _limit(limit: int | None) -> int:
+    if limit is not None and limit < 1:
+        raise ValueError("limit is at least 1: leave it out for all rows")
+    return limit or 0
+
+
+def _listed(names: str | Iterable[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
+def has_star(sql: str) -> bool:
+    return re.search(r"(\bselect|\bdistinct|,)\s*\*", sql, re.IGNORECASE) is not None
+
+
+def star_columns(entries: Iterable[Entry]) -> list[str]:
+    """The fields of these rows that are not objects, as in `kvctl query`."""
+    is_object: dict[str, bool] = {}
+    for entry in entries:
+        try:
+            row = json.loads(entry.value)
+        except (ValueError, RecursionError):
+            continue
+        for name, value in row.items() if isinstance(row, dict) else ():
+            is_object[name] = is_object.get(name, False) or isinstance(value, dict)
+    return [name for name, nests in is_object.items() if not nests] or ["_key", "_value"]
+
+
+class Client:
+    def __init__(self, native: _native.Client, settings: Settings) -> None:
+        self._native, self._settings = native, settings
+
+    def __repr__(self) -> str:
+        return f"<kvorum client of {','.join(self._settings.endpoints)}>"
+
+    def set_token(self, token: str) -> None:
+        """Replaces the token or password, for this client and all its handles."""
+        self._native.set_token(token).wait()
+        self._settings = dataclasses.replace(self._settings, token=token.strip(), login=None)
+
+    def _create_keyspace(
+        self,
+        name: str,
+        *,
+        mode: Literal["cp", "ap"] = "cp",
+        shards: int | None = None,
+        replicas: int | None = None,
+        merge: Literal["lww", "siblings", "counter", "set"] | None = None,
+        changes: Literal["keys", "new", "new_and_old"] | None = None,
+        columnar: bool = False,
+    ) -> Op[None]:
+        """Creates a keyspace. With `shards` it is sharded by hash; `kvctl keyspace create` has the other settings."""
+        if 0 in (shards, replicas):
+            raise ValueError("shards and replicas are at least 1: leave them out for the defaults")
+        spec = {"mode": mode, "shard_by": "hash" if shards else "", "shards": shards or 0, "replicas": replicas or 0}
+        more = {"merge": merge or "", "changes": changes or "", "columnar": columnar}
+        return self._native.create_keyspace(name, {**spec, **more})
+
+    def _drop_keyspace(self, name: str) -> Op[None]:
+        """Drops a keyspace and all its data."""
+        return self._native.drop_keyspace(name)
+
+    def _keyspaces(self) -> Op[list[str]]:
+        """The names of the keyspaces that the caller may see."""
+        return self._native.keyspaces()
+
+
+class Keyspace:
+    def __init__(self, client: Client, name: str, handle: _native.Keyspace, level: str | None, ack: Ack | None) -> None:
+        self.name = name
+        self._client, self._handle, self._level, self._ack = client, handle, level, ack
+
+    def __repr__(self) -> str:
+        return f"<kvorum keyspace {self.name}>"
+
+    def session(self, token: bytes | None = None) -> Self:
+        """A handle whose reads reflect its earlier reads and writes, on any replica. `token` resumes a session."""
+        return type(self)(self._client, self.name, self._handle.session(token), "session", self._ack)
+
+    @property
+    def session_token(self) -> bytes | None:
+        """What this session has seen, for `session` in another process; None outside of a session."""
+        return self._handle.token()
+
+    def _get(self, key: Data) -> Op[bytes | None]:
+        """The value of a key; None if it is absent."""
+        return self._handle.get(key)
+
+    def _entry(self, key: Data) -> Op[Entry | None]:
+        """The value of a key with its version and expiry; None if it is absent."""
+        return self._handle.entry(key)
+
+    def _get_many(self, keys: Iterable[Data]) -> Op[list[bytes | None]]:
+        """The values of many keys, in their order. They are read independently, not at one instant."""
+        if isinstance(keys, str | bytes):
+            raise TypeError("get_many takes a list of keys: for one key, use get")
+        return self._handle.get_many(list(keys))
+
+    def _put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Seconds | None = None,
+        request_id: str | None = None,
+        **condition: Unpack[Condition],
+    ) -> Op[str]:
+        """Stores a value and returns its version. `request_id` repeats a write whose outcome is unknown."""
+        return self._handle.put(key, value, ttl, _test(condition), request_id)
+
+    def _put_many(self, values: Mapping[Any, Data], *, ttl: Seconds | None = None) -> Op[None]:
+        """Stores many values, not atomically. Raises `Incomplete` if only some were stored."""
+        return self._handle.put_many(list(values.items()), ttl)
+
+    def _delete(self, key: Data, *, request_id: str | None = None, **condition: Unpack[Condition]) -> Op[str | None]:
+        """Removes a key, which need not exist, and returns the version of the delete."""
+        return self._handle.delete(key, _test(condition), request_id)
+
+    def _increment(self, key: Data, by: int = 1, *, request_id: str | None = None) -> Op[int]:
+        """Adds to a decimal number or an AP counter, and returns the sum. An absent key counts from 0."""
+        return self._handle.increment(key, by, request_id)
+
+    def _add(self, key: Data, element: Data) -> Op[str]:
+        """Adds an element, in a keyspace that merges by set. `entry(key).values` has the elements."""
+        return self._handle.add(key, element)
+
+    def _remove(self, key: Data, element: Data) -> Op[str]:
+        """Removes an element, in a keyspace that merges by set."""
+        return self._handle.remove(key, element)
+
+    def _scan(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        where: str = "",
+        select: Sequence[str] = (),
+    ) -> _native.Stream[Entry]:
+        """Iterates over entries: in key order, unless the keyspace is sharded by hash, where it reads every shard.
+
+        `end` is exclusive, and `after` resumes behind the last key of an earlier scan. `where` is an SQL condition on
+        JSON fields, and `select` replaces each value by an object of those fields.
+        """
+        _check_bounds(prefix, start, end)
+        bounds = (prefix, start, end, after)
+        return self._handle.scan(bounds, _limit(limit), (reverse, keys_only), where, _listed(select))
+
+    def _watch(
+        self,
+        key: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        start: str = "now",
+        initial: bool = False,
+        previous: bool = False,
+        keys_only: bool = False,
+    ) -> Op[tuple[_native.Stream[Change | SnapshotDone | Stalled], str]]:
+        """Watches a key, a prefix, or with neither every key. Once this returns, no later write is missed.
+
+        `start` is "now", "begin" or a cursor. With `initial` the current rows come first.
+        """
+        if key is not None and prefix is not None:
+            raise ValueError("give a key or a prefix, not both")
+        return self._handle.watch(key or prefix or b"", start, [key is None, initial, previous, keys_only])
+
+    def _lock(self, name: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
+        """Acquires a lock, waiting in line for at most `wait`. A holder that dies blocks the others for `ttl`."""
+        return self._handle.lock(name, ttl, wait)
+
+    def _near_cache(
+        self,
+        staleness: Seconds,
+        *,
+        strategy: Literal["read_through", "write_through", "write_behind"] = "write_through",
+        prefix: Data = b"",
+        bytes_max: int = 64 << 20,
+    ) -> Op[_native.Cache]:
+        """A cache in this process whose reads reflect every write acknowledged more than `staleness` ago."""
+        return self._handle.near_cache(strategy, staleness, prefix, bytes_max)
+
+    def _aggregate(
+        self,
+        aggregates: str,
+        *,
+        where: str = "",
+        group_by: str | Sequence[str] = "",
+        having: str = "",
+        order_by: str = "",
+        limit: int | None = None,
+        schema: str = "",
+        timeout: Seconds | None = None,
+    ) -> Op[pyarrow.Table]:
+        """Computes aggregates such as `count(), avg(dep_delay) as delay` on the nodes."""
+        import_pyarrow()
+        clauses = [aggregates, where, ", ".join(_listed(group_by)), having, order_by]
+        return self._handle.query((clauses, limit), schema, timeout)
+
+    def _dataset(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> Dataset:
+        """Plans a read over Arrow Flight: the JSON fields as typed columns, by default `_key` and all fields.
+
+        The nodes apply `where`, and `schema` declares types as in a query. With `raw` the columns are key, value,
+        version and expires, whatever the values hold.
+        """
+        import_pyarrow()
+        from .flight import plan
+
+        _check_names(rows, Selection.__annotations__)
+        command: dict[str, object] = {"filter" if name == "where" else name: value for name, value in rows.items()}
+        command.update(keyspace=self.name, level=self._level, session=self.session_token)
+        return plan(self._client._settings, command | {"columns": None if columns is None else _listed(columns)})
+
+    def _to_arrow(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> pyarrow.Table:
+        """Reads `dataset(...)` into an Arrow table, the shards in parallel."""
+        return self._dataset(columns, **rows).to_arrow()
+
+    def _to_polars(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> polars.DataFrame:
+        """Reads `dataset(...)` into a Polars frame, the shards in parallel."""
+        return self._dataset(columns, **rows).to_polars()
+
+    def _to_dask(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> dask.dataframe.DataFrame:
+        """`dataset(...)` as a Dask frame with a partition for each shard, which the workers read."""
+        return self._dataset(columns, **rows).to_dask()
+
+    def _to_ray(self, columns: Sequence[str] | None = None, **rows: Unpack[Selection]) -> ray.data.Dataset:
+        """`dataset(...)` as a Ray dataset with a task for each shard."""
+        return self._dataset(columns, **rows).to_ray()
+
+    def _load(self, data: object, *, key: str | None = None, raw: bool = False, ttl: Seconds | None = None) -> int:
+        """Stores each row of a table or frame as a JSON object, and returns the number of rows. Not atomic.
+
+        `key` names the column of the keys, by default `_key`. With `raw`, the columns `key` and `value` are stored
+        as they are.
+        """
+        import_pyarrow()
+        from .flight import load
+
+        command = {"keyspace": self.name, "key": key, "raw": raw, "ack": self._ack or ""}
+        return load(self._client._settings, command, data, ttl)
+
+
+class Transaction:
+    def __init__(self, native: _native.Transaction) -> None:
+        self._native = native
+
+    def get(self, keyspace: str | Keyspace, key: Data) -> Self:
+        """Adds a read; its result has the entry."""
+        self._native.get(keyspace, key)
+        return self
+
+    def scan(
+        self,
+        keyspace: str | Keyspace,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+    ) -> Self:
+        """Adds a scan, which only a transaction without writes may have; its result has the entries."""
+        self._native.scan(keyspace, _range(prefix, start, end), _limit(limit))
+        return self
+
+    def check(self, keyspace: str | Keyspace, key: Data, **condition: Unpack[Condition]) -> Self:
+        """Adds a condition on a key, without writing it."""
+        if (test := _test(condition)) is None:
+            raise ValueError("check needs one of if_absent, if_present, if_version and if_value")
+        self._native.check(keyspace, key, test)
+        return self
+
+    def put(
+        self,
+        keyspace: str | Keyspace,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Seconds | None = None,
+        **condition: Unpack[Condition],
+    ) -> Self:
+        """Adds a put."""
+        self._native.put(keyspace, key, value, ttl, _test(condition))
+        return self
+
+    def delete(self, keyspace: str | Keyspace, key: Data, **condition: Unpack[Condition]) -> Self:
+        """Adds a delete."""
+        self._native.delete(keyspace, key, _test(condition))
+        return self
+
+    def increment(self, keyspace: str | Keyspace, key: Data, by: int = 1) -> Self:
+        """Adds an increment; its result has the new number."""
+        self._native.increment(keyspace, key, by)
+        return self
+
+    def holding(self, lock: Lock) -> Self:
+        """Adds a check that the lock is still held, without which the commit raises `LockLost`."""
+        self._native.holding(lock._native)
+        return self
+
+    def _commit(self, *, timeout: Seconds | None = None, request_id: str | None = None) -> Op[Committed]:
+        """Applies all operations at one instant, or raises `ConditionFailed` and applies none."""
+        return self._native.commit(timeout, request_id)
+
+
+class Txn:
+    def __init__(self, native: _native.Attempt) -> None:
+        self._native = native
+
+    def put(self, keyspace: str | Keyspace, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
+        """Stores a value when the transaction commits. Its own reads see it at once."""
+        self._native.put(keyspace, key, value, ttl)
+
+    def delete(self, keyspace: str | Keyspace, key: Data) -> None:
+        """Removes a key when the transaction commits."""
+        self._native.delete(keyspace, key)
+
+    def _get(self, keyspace: str | Keyspace, key: Data) -> Op[bytes | None]:
+        """The value of a key. The transaction commits only if it is unchanged then."""
+        return self._native.get(keyspace, key)
+
+    def _scan(
+        self,
+        keyspace: str | Keyspace,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+    ) -> Op[list[tuple[bytes, bytes]]]:
+        """The keys and values of a range. The transaction commits only if the range is unchanged then."""
+        return self._native.scan(keyspace, _range(prefix, start, end), _limit(limit))
+
+    def _holding(self, lock: Lock) -> Op[None]:
+        """Makes the transaction commit only while the lock is held."""
+        return self._native.holding(lock._native)
+
+
+class Lock:
+    def __init__(self, native: _native.Lock) -> None:
+        self._native = native
+
+    @property
+    def token(self) -> int:
+        """The fencing token: greater than that of every earlier holder."""
+        return self._native.token
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it was released, or its lease has ended or may end at any moment."""
+        return self._native.is_lost()
+
+    def _lost(self) -> Op[None]:
+        """Returns once the lock is lost."""
+        return self._native.lost()
+
+    def _release(self) -> Op[None]:
+        """Releases it; a second time does nothing. Raises `LockLost` if its lease had ended."""
+        return self._native.release()
+
+
+class Cache:
+    def __init__(self, native: _native.Cache) -> None:
+        self._native = native
+
+    def stats(self) -> CacheStats:
+        """Its counters and its size."""
+        return self._native.stats()
+
+    def failed_writes(self) -> list[FailedWrite]:
+        """Takes the buffered writes that could not be stored."""
+        return self._native.failed_writes()
+
+    def _get(self, key: Data) -> Op[bytes | None]:
+        """The value of a key, loaded on a miss."""
+        return self._native.get(key)
+
+    def _put(self, key: Data, value: Data, *, ttl: Seconds | None = None) -> Op[None]:
+        """Stores a value; with write-behind, buffers it."""
+        return self._native.put(key, value, ttl)
+
+    def _delete(self, key: Data) -> Op[None]:
+        """Removes a key; with write-behind, buffers that."""
+        return self._native.delete(key)
+
+    def _flush(self) -> Op[None]:
+        """Waits until the buffered writes are stored."""
+        return self._native.flush()
+
+
+class Buffered:
+    """The items that a native stream has handed over, and that the program has not taken yet."""
+
+    def __init__(self, stream: _native.Stream[Any]) -> None:
+        self._stream, self._has_ended = stream, False
+        self._items: deque[Any] = deque()
+
+    def close(self) -> None:
+        """Ends it, also for a thread or task that is waiting for it."""
+        self._stream.close()
+        self._items.clear()
+
+    def _receive(self, items: list[Any] | None) -> None:
+        if items is None:
+            self._has_ended = True
+        elif not items:
+            raise TimeoutError("nothing arrived in time")
+        else:
+            self._items.extend(items)
+
+    def _is_waiting(self) -> bool:
+        return not self._items and not self._has_ended
+
+    def _take(self) -> Any:
+        """None at the end."""
+        if self._items and isinstance(self._items[0], BaseException):
+            raise self._items.popleft()
+        return self._items.popleft() if self._items else None
+
+
+class Watch(Buffered):
+    cursor: str
+    """Resumes a watch after the last change that was taken."""
+    has_initial_rows: bool
+    """Whether a watch that was opened with `initial` has delivered all of those rows."""
+
+    def __init__(self, opened: tuple[_native.Stream[Change | SnapshotDone | Stalled], str]) -> None:
+        super().__init__(opened[0])
+        self.cursor, self.has_initial_rows = opened[1], False
+
+    def _is_waiting(self) -> bool:
+        while self._items and isinstance(notice := self._items[0], SnapshotDone | Stalled):
+            self._items.popleft()
+            if isinstance(notice, Stalled):
+                logging.getLogger("kvorum").warning("a watch keeps trying to reach %s", notice.why)
+            else:
+                self.has_initial_rows = True
+        return super()._is_waiting()
+
+    def _take_change(self) -> Change | None:
+        change: Change | None = self._take()
+        if change is not None:
+            self.cursor = change.cursor
+            self._is_waiting()
+        return change
+
+
+class Attempts:
+    """The attempts of an interactive transaction."""
+
+    def __init__(self, stream: _native.Stream[_native.Attempt]) -> None:
+        self._stream = stream
+        self.error: Exception | None = None
+        """What the function raised in the last attempt."""
+
+    def next(self) -> Op[list[_native.Attempt | BaseException] | None]:
+        return self._stream.next(None)
+
+    def take(self, items: list[_native.Attempt | BaseException] | None) -> _native.Attempt | None:
+        """None after the commit. The function's exception is raised only once its reads have proved consistent."""
+        if items and isinstance(items[0], _native.Attempt):
+            self.error = None
+            return items[0]
+        if items:
+            # Not bound to a name: a cycle through this frame would keep an unknown commit open.
+            raise cast(BaseException, items.pop())
+        if self.error is not None:
+            raise self.error
+        return None
+
+    def close(self) -> None:
+        self.error = None
+        self._stream.close()

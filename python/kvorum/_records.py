@@ -1,0 +1,139 @@
+"""The values that calls return. The native module makes them, and its exceptions, by calling the names here."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+from . import errors
+
+if TYPE_CHECKING:
+    import pyarrow
+
+
+class Entry(NamedTuple):
+    """What is stored under a key."""
+
+    key: bytes
+    value: bytes
+    version: str
+    expires: float | None
+    """Unix time in seconds, by the cluster's clock."""
+    values: list[bytes]
+    """The elements of a set, or the siblings; otherwise empty."""
+
+
+class Change(NamedTuple):
+    """One change to one key."""
+
+    kind: Literal["insert", "modify", "remove", "expire"]
+    key: bytes
+    version: str
+    entry: Entry | None
+    """None if the key is gone, or the value was not requested or is no longer kept."""
+    previous: Entry | None
+    is_initial: bool
+    transaction: str
+    """The id of the transaction that wrote it, or empty."""
+    cursor: str
+    """Resumes a watch right after this change."""
+
+
+class Result(NamedTuple):
+    """What one operation of a transaction returned: a get its entry, an increment its number, a scan its entries."""
+
+    entry: Entry | None
+    number: int | None
+    entries: list[Entry]
+
+
+class Committed(NamedTuple):
+    """A transaction that committed."""
+
+    id: str
+    version: str | None
+    results: list[Result]
+
+
+class CacheStats(NamedTuple):
+    """The counters and the size of a near cache."""
+
+    hits: int
+    misses: int
+    invalidations: int
+    entries: int
+    size_bytes: int
+    pending_writes: int
+
+
+class FailedWrite(NamedTuple):
+    """A write that a write-behind cache accepted and could not store."""
+
+    key: bytes
+    value: bytes | None
+    """None for a delete."""
+    error: errors.KvorumError
+    is_superseded: bool
+    """The cache has accepted a later write of the key, which repeating this one would overwrite."""
+
+
+class SnapshotDone:
+    """A watch has delivered its initial rows."""
+
+
+class Stalled(NamedTuple):
+    """A watch cannot reach a shard, and keeps trying."""
+
+    why: str
+
+
+def error(kind: str, message: str, reason: str, details: Iterable[tuple[str, object]]) -> errors.KvorumError:
+    made: errors.KvorumError = getattr(errors, kind)(message)
+    vars(made).update(details, reason=reason)
+    return made
+
+
+def incomplete(count: int, failures: list[tuple[bytes, errors.KvorumError]]) -> errors.KvorumError:
+    first = failures[0][1]
+    message = f"{len(failures)} of {count} writes failed, such as: {first}"
+    return error("Incomplete", message, first.reason, [("failures", dict(failures))])
+
+
+def timestamp(micros: int) -> datetime:
+    return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=micros)
+
+
+def warn_of_nulls(not_json: int, mismatched: Iterable[tuple[str, int]]) -> None:
+    problems = [f"{count} values of {column!r} do not have the column's type" for column, count in mismatched]
+    if not_json:
+        problems.append(f"{not_json} values are not JSON (scan, or read with raw=True, for their bytes)")
+    if problems:
+        warnings.warn("; ".join(problems) + ": they count as null", errors.DataWarning, stacklevel=4)
+
+
+def import_pyarrow() -> Any:
+    try:
+        import pyarrow
+    except ImportError as missing:
+        raise ImportError("queries and data frames need pyarrow: pip install pyarrow") from missing
+    return pyarrow
+
+
+def table(
+    names: list[str], rows: list[list[Any]], not_json: int, mismatched: list[tuple[str, int]], estimates: list[str]
+) -> pyarrow.Table:
+    """The result of a query. As in `kvctl --as arrow`, lists are JSON text and sums beyond 64 bits are decimals."""
+    arrow = import_pyarrow()
+
+    def array(index: int) -> Any:
+        cells = [json.dumps(row[index], default=str) if isinstance(row[index], list) else row[index] for row in rows]
+        is_wide = any(isinstance(cell, int) and not -(2**63) <= cell < 2**63 for cell in cells)
+        return arrow.array(cells, arrow.decimal128(38, 0) if is_wide else None)
+
+    warn_of_nulls(not_json, mismatched)
+    if estimates:
+        warnings.warn(f"these are estimates, for lack of memory: {', '.join(estimates)}", errors.DataWarning, 3)
+    return arrow.table([array(index) for index in range(len(names))], names=names)

@@ -1,0 +1,171 @@
+"""The client for asyncio. Cancelling a call stops it; a cancelled write may still have been applied."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Self, TypeVar
+
+from . import _calls, _native
+from ._records import Change, Entry, import_pyarrow
+from ._settings import Seconds, Settings, settings
+from ._wait import awaitable, in_thread, run, wrapped, wrapped_async
+
+if TYPE_CHECKING:
+    import pyarrow
+
+T = TypeVar("T")
+
+
+class Scan(_calls.Buffered):
+    """An asynchronous iterator over entries. It starts when the first is requested."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Entry:
+        if self._is_waiting():
+            self._receive(await run(self._stream.next(None)))
+        entry: Entry | None = self._take()
+        if entry is None:
+            raise StopAsyncIteration
+        return entry
+
+
+class Watch(_calls.Watch):
+    """An asynchronous iterator over changes. Cancelling the wait for one loses none."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        while self._is_waiting():
+            self._receive(await run(self._stream.next(None)))
+        if (change := self._take_change()) is None:
+            raise StopAsyncIteration
+        return change
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lock(_calls.Lock):
+    """A lock that is held. Its lease is renewed in the background until it is released or garbage collected."""
+
+    lost = awaitable(_calls.Lock._lost)
+    release = awaitable(_calls.Lock._release)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.release()
+
+
+class Cache(_calls.Cache):
+    """A near cache. Leaving its `async with` block flushes it."""
+
+    get = awaitable(_calls.Cache._get)
+    put = awaitable(_calls.Cache._put)
+    delete = awaitable(_calls.Cache._delete)
+    flush = awaitable(_calls.Cache._flush)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.flush()
+
+
+class Transaction(_calls.Transaction):
+    """Operations that are known in advance. Later ones see the writes of earlier ones."""
+
+    commit = awaitable(_calls.Transaction._commit)
+
+
+class Txn(_calls.Txn):
+    """One attempt of `Client.transact`. Writes are buffered, so they are not awaited."""
+
+    get = awaitable(_calls.Txn._get)
+    scan = awaitable(_calls.Txn._scan)
+    holding = awaitable(_calls.Txn._holding)
+
+
+class Keyspace(_calls.Keyspace):
+    """A handle to a keyspace, CP or AP. The calls over Arrow Flight run in a thread, which cancelling does not stop."""
+
+    get = awaitable(_calls.Keyspace._get)
+    entry = awaitable(_calls.Keyspace._entry)
+    get_many = awaitable(_calls.Keyspace._get_many)
+    put = awaitable(_calls.Keyspace._put)
+    put_many = awaitable(_calls.Keyspace._put_many)
+    delete = awaitable(_calls.Keyspace._delete)
+    increment = awaitable(_calls.Keyspace._increment)
+    add = awaitable(_calls.Keyspace._add)
+    remove = awaitable(_calls.Keyspace._remove)
+    aggregate = awaitable(_calls.Keyspace._aggregate)
+    scan = wrapped(Scan, _calls.Keyspace._scan)
+    watch = wrapped_async(Watch, awaitable(_calls.Keyspace._watch))
+    lock = wrapped_async(Lock, awaitable(_calls.Keyspace._lock))
+    near_cache = wrapped_async(Cache, awaitable(_calls.Keyspace._near_cache))
+    dataset = in_thread(_calls.Keyspace._dataset)
+    to_arrow = in_thread(_calls.Keyspace._to_arrow)
+    to_polars = in_thread(_calls.Keyspace._to_polars)
+    to_dask = in_thread(_calls.Keyspace._to_dask)
+    to_ray = in_thread(_calls.Keyspace._to_ray)
+    load = in_thread(_calls.Keyspace._load)
+
+    async def query(self, sql: str, *, schema: str = "", timeout: Seconds | None = None) -> pyarrow.Table:
+        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
+        import_pyarrow()
+        star = []
+        if _calls.has_star(sql):
+            star = _calls.star_columns([entry async for entry in self.scan(limit=_calls.STAR_ROWS)])
+        return await run(self._handle.query((sql, star), schema, timeout))
+
+
+class Client(_calls.Client):
+    """A client of one cluster, for any event loop. Its connections close when it is garbage collected."""
+
+    create_keyspace = awaitable(_calls.Client._create_keyspace)
+    drop_keyspace = awaitable(_calls.Client._drop_keyspace)
+    keyspaces = awaitable(_calls.Client._keyspaces)
+
+    def keyspace(
+        self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
+    ) -> Keyspace:
+        """A handle whose reads have `level`, such as "local" or "bounded:200ms", and whose AP writes have `ack`."""
+        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack)
+
+    def transaction(self) -> Transaction:
+        """Starts a one-shot transaction over any CP keyspaces."""
+        return Transaction(self._native.transaction())
+
+    async def transact(
+        self, body: Callable[[Txn], Awaitable[T]], *, timeout: Seconds = 60.0, attempts_max: int | None = None
+    ) -> T:
+        """Runs `body` as a serializable transaction, again after each conflict, and returns its result.
+
+        So `body` must have no other effects. If it raises, nothing is written. No attempt starts after `timeout`.
+        """
+        attempts = _calls.Attempts(self._native.transact(timeout, attempts_max))
+        try:
+            while attempt := attempts.take(await run(attempts.next())):
+                try:
+                    result = await body(Txn(attempt))
+                except Exception as error:  # noqa: BLE001
+                    attempts.error = error
+                attempt.finish(attempts.error is None)
+        finally:
+            attempts.close()
+        return result
+
+
+async def _connect(settings: Settings) -> Client:
+    return Client(await run(_native.Client.connect(settings)), settings)
+
+
+connect = wrapped(_connect, settings)
+connect.__name__ = connect.__qualname__ = "connect"

@@ -1,0 +1,171 @@
+"""The blocking client. Calls release the GIL, stop at Ctrl-C, and may be made from any number of threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Self, TypeVar
+
+from . import _calls, _native
+from ._records import Change, Entry, import_pyarrow
+from ._settings import Seconds, Settings, settings
+from ._wait import blocking, wrapped
+
+if TYPE_CHECKING:
+    import pyarrow
+
+T = TypeVar("T")
+
+
+class Scan(_calls.Buffered):
+    """An iterator over entries. It starts when the first is requested."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Entry:
+        if self._is_waiting():
+            self._receive(self._stream.next(None).wait())
+        entry: Entry | None = self._take()
+        if entry is None:
+            raise StopIteration
+        return entry
+
+
+class Watch(_calls.Watch):
+    """An iterator over changes, which resumes by itself across failures."""
+
+    def next(self, timeout: Seconds | None = None) -> Change | None:
+        """The next change; None once the watch is closed. Raises `TimeoutError` after `timeout` of silence."""
+        while self._is_waiting():
+            self._receive(self._stream.next(timeout).wait())
+        return self._take_change()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        if (change := self.next()) is None:
+            raise StopIteration
+        return change
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lock(_calls.Lock):
+    """A lock that is held. Its lease is renewed in the background until it is released or garbage collected."""
+
+    lost = blocking(_calls.Lock._lost)
+    release = blocking(_calls.Lock._release)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+class Cache(_calls.Cache):
+    """A near cache. Leaving its `with` block flushes it."""
+
+    get = blocking(_calls.Cache._get)
+    put = blocking(_calls.Cache._put)
+    delete = blocking(_calls.Cache._delete)
+    flush = blocking(_calls.Cache._flush)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.flush()
+
+
+class Transaction(_calls.Transaction):
+    """Operations that are known in advance. Later ones see the writes of earlier ones."""
+
+    commit = blocking(_calls.Transaction._commit)
+
+
+class Txn(_calls.Txn):
+    """One attempt of `Client.transact`."""
+
+    get = blocking(_calls.Txn._get)
+    scan = blocking(_calls.Txn._scan)
+    holding = blocking(_calls.Txn._holding)
+
+
+class Keyspace(_calls.Keyspace):
+    """A handle to a keyspace, CP or AP. Keys and values are bytes; a `str` is written as UTF-8."""
+
+    get = blocking(_calls.Keyspace._get)
+    entry = blocking(_calls.Keyspace._entry)
+    get_many = blocking(_calls.Keyspace._get_many)
+    put = blocking(_calls.Keyspace._put)
+    put_many = blocking(_calls.Keyspace._put_many)
+    delete = blocking(_calls.Keyspace._delete)
+    increment = blocking(_calls.Keyspace._increment)
+    add = blocking(_calls.Keyspace._add)
+    remove = blocking(_calls.Keyspace._remove)
+    aggregate = blocking(_calls.Keyspace._aggregate)
+    scan = wrapped(Scan, _calls.Keyspace._scan)
+    watch = wrapped(Watch, blocking(_calls.Keyspace._watch))
+    lock = wrapped(Lock, blocking(_calls.Keyspace._lock))
+    near_cache = wrapped(Cache, blocking(_calls.Keyspace._near_cache))
+    dataset = _calls.Keyspace._dataset
+    to_arrow = _calls.Keyspace._to_arrow
+    to_polars = _calls.Keyspace._to_polars
+    to_dask = _calls.Keyspace._to_dask
+    to_ray = _calls.Keyspace._to_ray
+    load = _calls.Keyspace._load
+
+    def query(self, sql: str, *, schema: str = "", timeout: Seconds | None = None) -> pyarrow.Table:
+        """Runs one `SELECT` on the nodes. Its `FROM` names this keyspace or is left out."""
+        import_pyarrow()
+        star = _calls.star_columns(self.scan(limit=_calls.STAR_ROWS)) if _calls.has_star(sql) else []
+        return self._handle.query((sql, star), schema, timeout).wait()
+
+
+class Client(_calls.Client):
+    """A client of one cluster. Its connections close when it and its handles are garbage collected."""
+
+    create_keyspace = blocking(_calls.Client._create_keyspace)
+    drop_keyspace = blocking(_calls.Client._drop_keyspace)
+    keyspaces = blocking(_calls.Client._keyspaces)
+
+    def keyspace(
+        self, name: str, *, level: str | None = None, ack: _calls.Ack | None = None, timeout: Seconds | None = None
+    ) -> Keyspace:
+        """A handle whose reads have `level`, such as "local" or "bounded:200ms", and whose AP writes have `ack`."""
+        return Keyspace(self, name, self._native.keyspace(name, level, ack, timeout), level, ack)
+
+    def transaction(self) -> Transaction:
+        """Starts a one-shot transaction over any CP keyspaces."""
+        return Transaction(self._native.transaction())
+
+    def transact(self, body: Callable[[Txn], T], *, timeout: Seconds = 60.0, attempts_max: int | None = None) -> T:
+        """Runs `body` as a serializable transaction, again after each conflict, and returns its result.
+
+        So `body` must have no other effects. If it raises, nothing is written. No attempt starts after `timeout`.
+        """
+        attempts = _calls.Attempts(self._native.transact(timeout, attempts_max))
+        try:
+            while attempt := attempts.take(attempts.next().wait()):
+                try:
+                    result = body(Txn(attempt))
+                except Exception as error:  # noqa: BLE001
+                    attempts.error = error
+                attempt.finish(attempts.error is None)
+        finally:
+            attempts.close()
+        return result
+
+
+def _connect(settings: Settings) -> Client:
+    return Client(_native.Client.connect(settings).wait(), settings)
+
+
+connect = wrapped(_connect, settings)
+connect.__name__ = connect.__qualname__ = "connect"

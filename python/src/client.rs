@@ -1,0 +1,116 @@
+//! The client: connecting, keyspace administration, and the start of transactions.
+
+use crate::{
+    convert::{self, Data, NONE, Seconds, invalid},
+    keyspace::Keyspace,
+    op::{Op, Stream},
+    runtime::Owned,
+    txn::{self, Transaction},
+};
+use kvorum_client::{
+    Options, Routing, Security, WriteAck,
+    admin::{KeyspaceOptions, KeyspaceSpec},
+    txn::TransactOptions,
+};
+use pyo3::prelude::*;
+
+/// `kvorum._settings.Settings`.
+#[derive(FromPyObject)]
+struct Settings {
+    endpoints: Vec<String>,
+    timeout: Seconds,
+    routing: String,
+    ca: Option<Data>,
+    identity: Option<(Data, Data)>,
+    token: Option<String>,
+    login: Option<(String, String)>,
+}
+
+/// The arguments of `create_keyspace`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Spec {
+    mode: String,
+    shard_by: String,
+    shards: u32,
+    replicas: u32,
+    merge: String,
+    changes: String,
+    columnar: bool,
+}
+
+#[pyclass(frozen, module = "kvorum._native")]
+pub struct Client(Owned<kvorum_client::Client>);
+
+#[pymethods]
+impl Client {
+    #[staticmethod]
+    fn connect(settings: Settings) -> PyResult<Op> {
+        let routing = match settings.routing.as_str() {
+            "auto" => Routing::Auto,
+            "direct" => Routing::Direct,
+            "endpoints" => Routing::Endpoints,
+            other => return Err(invalid(format!("{other:?} is not a routing: write auto, direct or endpoints"))),
+        };
+        let security = settings.ca.into_iter().fold(Security::default(), |it, ca| it.ca_pem(ca.0));
+        let security = settings.identity.into_iter().fold(security, |it, (chain, key)| it.identity_pem(chain.0, key.0));
+        let security = settings.token.into_iter().fold(security, Security::token);
+        let security = settings.login.into_iter().fold(security, |it, (user, password)| it.password(user, password));
+        let (endpoints, options) = (settings.endpoints, Options { timeout: settings.timeout.0, ..Options::default() });
+        Ok(Op::new(async move {
+            let client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
+            Ok(Client(Owned::new(client.with_routing(routing))))
+        }))
+    }
+
+    fn set_token(&self, token: String) -> PyResult<Op> {
+        let client = self.0.get()?.clone();
+        Ok(Op::new(async move { Ok(client.set_token(token).map(|()| NONE)?) }))
+    }
+
+    fn keyspace(
+        &self,
+        name: &str,
+        level: Option<&str>,
+        ack: Option<&str>,
+        timeout: Option<Seconds>,
+    ) -> PyResult<Keyspace> {
+        let (handle, level) = (self.0.get()?.keyspace(name), level.map(convert::level).transpose()?);
+        let handle = level.into_iter().fold(handle, kvorum_client::Keyspace::with_level);
+        let handle = timeout.into_iter().fold(handle, |handle, timeout| handle.with_timeout(timeout.0));
+        let unknown = || invalid("ack is one, local_quorum, quorum or all");
+        Ok(Keyspace::new(handle, ack.map(|word| WriteAck::parse(word).ok_or_else(unknown)).transpose()?))
+    }
+
+    fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
+        let (admin, Spec { mode, shard_by, shards, replicas, merge, changes, columnar }) =
+            (self.0.get()?.admin(), spec);
+        let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
+        Ok(Op::new(async move {
+            match columnar {
+                true => drop(admin.create_keyspace_with(&name, spec, KeyspaceOptions::default().columnar(true)).await?),
+                false => drop(admin.create_keyspace(&name, spec).await?),
+            }
+            Ok(NONE)
+        }))
+    }
+
+    fn drop_keyspace(&self, name: String) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move { Ok(admin.drop_keyspace(&name).await.map(|_| NONE)?) }))
+    }
+
+    fn keyspaces(&self) -> PyResult<Op> {
+        let admin = self.0.get()?.admin();
+        Ok(Op::new(async move { Ok(admin.keyspaces(&[]).await?.into_iter().map(|it| it.name).collect::<Vec<_>>()) }))
+    }
+
+    fn transaction(&self) -> PyResult<Transaction> {
+        Ok(Transaction::new(self.0.get()?.transaction()))
+    }
+
+    fn transact(&self, timeout: Seconds, attempts_max: Option<u32>) -> PyResult<Stream> {
+        let options = TransactOptions::default().timeout(timeout.0).attempts_max(attempts_max.unwrap_or(u32::MAX));
+        Ok(txn::attempts(self.0.get()?.clone(), options))
+    }
+}

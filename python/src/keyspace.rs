@@ -1,0 +1,259 @@
+//! A keyspace handle: reads, writes, scans, watches and queries.
+
+use crate::{
+    cache::Cache,
+    convert::{self, Data, Deferred, NONE, Seconds, Test, invalid},
+    error::Error,
+    op::{Op, Stream},
+    runtime::Owned,
+    txn::Lock,
+};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::ready};
+use kvorum_client::{
+    Ap, ClientError, Cp, Effect, Scan, Session, Write, WriteAck, Written,
+    query::{Aggregate, Value},
+    watch::{Change, Event, Start, Watch},
+};
+use pyo3::prelude::*;
+
+type Handle = kvorum_client::Keyspace<Cp>;
+
+#[pyclass(frozen, module = "kvorum._native")]
+pub struct Keyspace {
+    handle: Owned<Handle>,
+    ack: Option<WriteAck>,
+    session: Option<Owned<Session<Cp>>>,
+}
+
+/// The prefix, the start and the end of a scan, and the key after which it resumes.
+type Bounds = (Option<Data>, Option<Data>, Option<Data>, Option<Data>);
+
+/// A statement and what its `*` stands for; or aggregates, filter, groups, having and order, and a limit.
+#[derive(FromPyObject)]
+enum Query {
+    Statement(String, Vec<String>),
+    Clauses([String; 5], Option<u64>),
+}
+
+impl Keyspace {
+    pub fn new(handle: Handle, ack: Option<WriteAck>) -> Self {
+        Keyspace { handle: Owned::new(handle), ack, session: None }
+    }
+
+    pub fn handle(&self) -> PyResult<&Handle> {
+        self.handle.get()
+    }
+
+    /// The handle's acknowledgement level. Only AP keyspaces have one, and they have no conditions or request ids.
+    fn ack(&self, needs_consensus: bool) -> PyResult<Option<WriteAck>> {
+        match self.ack {
+            Some(_) if needs_consensus => {
+                Err(invalid("conditions and request ids are for cp keyspaces, and ack for ap"))
+            }
+            ack => Ok(ack),
+        }
+    }
+
+    fn acked<O>(&self, write: Write<O, Ap>) -> Write<O, Ap> {
+        self.ack.into_iter().fold(write, Write::ack)
+    }
+}
+
+fn version(write: impl IntoFuture<Output = Result<Written, ClientError>, IntoFuture: Send> + Send + 'static) -> Op {
+    Op::new(async move { Ok(write.await?.version().map(|version| version.to_string())) })
+}
+
+#[pymethods]
+impl Keyspace {
+    fn session(&self, token: Option<Data>) -> PyResult<Keyspace> {
+        let session = match token.filter(|token| !token.0.is_empty()) {
+            Some(token) => Session::from_token(self.handle()?, &token.0).map_err(|error| invalid(error.to_string()))?,
+            None => self.handle()?.session(),
+        };
+        let handle = Owned::new(Handle::clone(&session));
+        Ok(Keyspace { handle, ack: self.ack, session: Some(Owned::new(session)) })
+    }
+
+    fn token(&self) -> PyResult<Option<Data>> {
+        self.session.as_ref().map(|session| Ok(Data(session.get()?.token()))).transpose()
+    }
+
+    fn get(&self, key: Data) -> PyResult<Op> {
+        let get = self.handle()?.get(key.0);
+        Ok(Op::new(async move { Ok(get.await?.entry.map(|entry| Data(entry.value))) }))
+    }
+
+    fn entry(&self, key: Data) -> PyResult<Op> {
+        let get = self.handle()?.get(key.0);
+        Ok(Op::new(async move { Ok(get.await?.entry.map(convert::entry)) }))
+    }
+
+    fn get_many(&self, keys: Vec<Data>) -> PyResult<Op> {
+        let (handle, keys) = (self.handle()?.clone(), keys.into_iter().map(|key| key.0).collect::<Vec<_>>());
+        Ok(Op::new(async move {
+            let replies = handle.get_many(keys).await.into_iter();
+            replies.map(|reply| Ok(reply?.entry.map(|entry| Data(entry.value)))).collect::<Result<Vec<_>, Error>>()
+        }))
+    }
+
+    fn put(&self, key: Data, value: Data, ttl: Option<Seconds>, test: Option<Test>, id: Option<&str>) -> PyResult<Op> {
+        let (handle, ttl) = (self.handle()?, ttl.map(convert::ttl).transpose()?);
+        if let Some(ack) = self.ack(test.is_some() || id.is_some())? {
+            return Ok(version(ttl.into_iter().fold(handle.leaderless().put(key.0, value.0).ack(ack), Write::ttl)));
+        }
+        let put = ttl.into_iter().fold(handle.put(key.0, value.0), Write::ttl);
+        let put = test.map(convert::condition).transpose()?.into_iter().fold(put, |put, it| put.condition(it));
+        Ok(version(convert::request_id(id)?.into_iter().fold(put, Write::request_id)))
+    }
+
+    fn delete(&self, key: Data, test: Option<Test>, id: Option<&str>) -> PyResult<Op> {
+        let handle = self.handle()?;
+        if let Some(ack) = self.ack(test.is_some() || id.is_some())? {
+            return Ok(version(handle.leaderless().delete(key.0).ack(ack)));
+        }
+        let condition = test.map(convert::condition).transpose()?;
+        let delete = condition.into_iter().fold(handle.delete(key.0), |delete, it| delete.condition(it));
+        Ok(version(convert::request_id(id)?.into_iter().fold(delete, Write::request_id)))
+    }
+
+    fn increment(&self, key: Data, by: i64, id: Option<&str>) -> PyResult<Op> {
+        let (handle, id) = (self.handle()?, convert::request_id(id)?);
+        let increment = match self.ack(id.is_some())? {
+            Some(ack) => handle.counters().increment(key.0, by).ack(ack).into_future(),
+            None => id.into_iter().fold(handle.increment(key.0, by), Write::request_id).into_future(),
+        };
+        Ok(Op::new(async move { Ok(increment.await?.number) }))
+    }
+
+    fn add(&self, key: Data, element: Data) -> PyResult<Op> {
+        Ok(version(self.acked(self.handle()?.sets().add(key.0, element.0))))
+    }
+
+    fn remove(&self, key: Data, element: Data) -> PyResult<Op> {
+        Ok(version(self.acked(self.handle()?.sets().remove(key.0, element.0))))
+    }
+
+    fn put_many(&self, pairs: Vec<(Data, Data)>, ttl: Option<Seconds>) -> PyResult<Op> {
+        // As in the client's own `put_many`, which takes no options.
+        const IN_FLIGHT_MAX: usize = 512;
+        let (handle, ttl, count) = (self.handle()?.leaderless(), ttl.map(convert::ttl).transpose()?, pairs.len());
+        let put = |(key, value): (Data, Data)| {
+            let put = ttl.into_iter().fold(self.acked(handle.put(&key.0, value.0)), Write::ttl);
+            async move { put.await.err().map(|error| (key, error.effect(), Error::of(&error))) }
+        };
+        let puts = futures::stream::iter(pairs.into_iter().map(put).collect::<Vec<_>>());
+        let failures = puts.buffer_unordered(IN_FLIGHT_MAX).filter_map(ready).collect::<Vec<_>>();
+        Ok(Op::new(async move {
+            let mut failures = failures.await;
+            if failures.is_empty() {
+                return Ok(NONE);
+            }
+            if failures.len() == count && failures.iter().all(|(_, effect, _)| *effect == Effect::None) {
+                return Err(failures.swap_remove(0).2);
+            }
+            let failures: Vec<_> = failures.into_iter().map(|(key, _, error)| (key, error.0)).collect();
+            Err(Error(Deferred::record("incomplete", (count, failures))))
+        }))
+    }
+
+    fn scan(
+        &self,
+        bounds: Bounds,
+        limit: u64,
+        flags: (bool, bool),
+        filter: String,
+        select: Vec<String>,
+    ) -> PyResult<Stream> {
+        let ((prefix, start, end, after), (reverse, keys_only)) = (bounds, flags);
+        let mut scan = self.handle()?.scan().full_scan().limit(limit);
+        let setters: [fn(Scan, bytes::Bytes) -> Scan; 4] = [Scan::prefix, Scan::start, Scan::end, Scan::after];
+        for (set, bound) in setters.into_iter().zip([prefix, start, end, after]) {
+            scan = bound.into_iter().fold(scan, |scan, bound| set(scan, bound.0));
+        }
+        scan = if reverse { scan.reverse() } else { scan };
+        scan = if keys_only { scan.keys_only() } else { scan };
+        let entries = match filter.is_empty() && select.is_empty() {
+            true => scan.into_future().map_ok(|it| it.into_stream()).try_flatten_stream().boxed(),
+            false => scan
+                .filter(filter)
+                .select(select)
+                .into_future()
+                .map_ok(|it| it.into_stream())
+                .try_flatten_stream()
+                .boxed(),
+        };
+        Ok(Stream::new(entries.map_ok(convert::entry)))
+    }
+
+    /// The stream, and the cursor of its start. `flags` are `is_prefix`, `initial`, `previous` and `keys_only`.
+    fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
+        let (handle, [is_prefix, flags @ ..]) = (self.handle()?, flags);
+        let watch = if is_prefix { handle.watch_prefix(key.0) } else { handle.watch(key.0) };
+        let watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
+        let setters = [Watch::initial, Watch::previous, Watch::keys_only].into_iter().zip(flags);
+        let watch = setters.fold(watch, |watch, (set, is_set)| if is_set { set(watch) } else { watch });
+        Ok(Op::new(async move {
+            let events = watch.await?;
+            let cursor = events.cursor().to_string();
+            Ok((Stream::new(events.try_filter_map(|it| ready(Ok(event(it))))), cursor))
+        }))
+    }
+
+    fn query(&self, query: Query, schema: String, timeout: Option<Seconds>) -> PyResult<Op> {
+        let query = match query {
+            Query::Statement(text, star) => self.handle()?.query(text).star_columns(star),
+            Query::Clauses([aggregates, filter, groups, having, order], limit) => {
+                let query = self.handle()?.aggregate(aggregates).filter(filter).group_by(groups);
+                limit.into_iter().fold(query.having(having).order_by(order), Aggregate::limit)
+            }
+        };
+        let query = timeout.into_iter().fold(query.schema(schema), |query, timeout| query.timeout(timeout.0));
+        Ok(Op::new(async move {
+            let answer = query.await?;
+            let rows: Vec<Deferred> = answer.rows.into_iter().map(|row| cell(Value::List(row))).collect();
+            let mismatched: Vec<_> = answer.skipped.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
+            Ok(Deferred::record("table", (answer.columns, rows, answer.skipped.not_json, mismatched, answer.estimates)))
+        }))
+    }
+
+    fn lock(&self, name: Data, ttl: Seconds, wait: Option<Seconds>) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        let request = wait.into_iter().fold(handle.lock(name.0).ttl(ttl.0), |request, wait| request.wait(wait.0));
+        Ok(Op::new(async move { Ok(Lock::new(request.await?, handle)) }))
+    }
+
+    fn near_cache(&self, strategy: &str, staleness: Seconds, prefix: Data, bytes_max: u64) -> PyResult<Op> {
+        if self.ack.is_some() {
+            return Err(invalid("a near cache writes with the keyspace's own ack: open it from a handle without one"));
+        }
+        Cache::open(self.handle()?.clone(), strategy, staleness, prefix, bytes_max)
+    }
+}
+
+fn event(event: Event) -> Option<Deferred> {
+    match event {
+        Event::Change(Change { kind, key, version, entry, previous, is_initial, transaction, cursor, .. }) => {
+            let [entry, previous] = [entry, previous].map(|image| image.entry().cloned().map(convert::entry));
+            let (kind, version, cursor) = (kind.to_string(), version.to_string(), cursor.to_string());
+            Some(Deferred::record(
+                "Change",
+                (kind, Data(key), version, entry, previous, is_initial, transaction, cursor),
+            ))
+        }
+        Event::SnapshotDone => Some(Deferred::record("SnapshotDone", ())),
+        Event::Stalled(shard, failure) => Some(Deferred::record("Stalled", (format!("shard {shard}: {failure}"),))),
+        _ => None,
+    }
+}
+
+fn cell(value: Value) -> Deferred {
+    match value {
+        Value::Integer(number) => Deferred::new(number),
+        Value::Float(number) => Deferred::new(number),
+        Value::Bool(flag) => Deferred::new(flag),
+        Value::Timestamp(micros) => Deferred::record("timestamp", (micros,)),
+        Value::Text(text) => Deferred::new(text),
+        Value::List(values) => Deferred::new(values.into_iter().map(cell).collect::<Vec<_>>()),
+        _ => Deferred::new(NONE),
+    }
+}
