@@ -85,7 +85,7 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
     }
     let secure = if campaign.is_secure { " --secure" } else { "" };
     for (number, experiment) in (0..campaign.runs).zip(experiments.iter().cycle()) {
-        let run = one_run(campaign, experiment, campaign.first_seed + number).await;
+        let run = one_run(campaign, experiment, campaign.first_seed + number).await?;
         let reason = run.reason.as_deref().map(|reason| format!(": {reason}")).unwrap_or_default();
         print(&format!(
             "run {} of {}: {} seed {}{secure}: {}{reason}",
@@ -111,7 +111,8 @@ fn chosen(wanted: &[String]) -> Result<Vec<String>> {
 }
 
 /// Runs one experiment. A harness failure gives a run without a verdict, and the campaign continues.
-async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
+/// Fails only if it is interrupted, which ends the campaign.
+async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Result<Run> {
     let args = RunArgs {
         experiment: experiment.to_owned(),
         seconds: Some(campaign.run_seconds),
@@ -125,16 +126,17 @@ async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Run {
     };
     let run = match experiments::run_experiment(&args).await {
         Ok(summary) => result_of(&summary.directory),
+        Err(error) if error.is::<experiments::Interrupted>() => return Err(error),
         Err(error) => Err(error),
     };
-    run.unwrap_or_else(|error| Run {
+    Ok(run.unwrap_or_else(|error| Run {
         experiment: experiment.to_owned(),
         seed,
         seconds: campaign.run_seconds,
         verdict: "none".to_owned(),
         reason: Some(format!("{error:#}")),
         ..Run::default()
-    })
+    }))
 }
 
 fn result_of(directory: &Path) -> Result<Run> {

@@ -95,7 +95,7 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     let mut data = tokio::select! {
         biased;
         data = run(&request, directory) => data?,
-        signal_name = interrupted => bail!("interrupted by {signal_name}: everything was stopped, there is no verdict"),
+        signal_name = interrupted => bail!(Interrupted(signal_name)),
     };
     progress::line("judging");
     let (request, data, evaluation) = tokio::task::spawn_blocking(move || {
@@ -147,6 +147,11 @@ fn find(name: &str) -> Result<Experiment> {
     let text = fs::read_to_string(path).with_context(|| format!("{name} cannot be read"))?;
     Experiment::parse(&text).with_context(|| name.to_owned())
 }
+
+/// A run was ended from outside.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted by {0}: everything was stopped, there is no verdict")]
+pub struct Interrupted(&'static str);
 
 /// Installs handlers for SIGINT and SIGTERM now, and returns a future that waits for either.
 fn interruption() -> std::io::Result<impl Future<Output = &'static str>> {
