@@ -4,7 +4,7 @@
 
 use super::{access_layer::caller, error};
 use crate::{
-    access::{Need, Resource},
+    access::{Caller, Denial, Need, Resource},
     frontend::{Frontend, convert::to_proto},
     watch::Watches,
 };
@@ -56,12 +56,7 @@ impl proto::watch_server::Watch for WatchService {
     type WatchStream = BoxStream<'static, Result<proto::WatchReply, Status>>;
 
     async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let proto::WatchRequest { keyspace, key, prefix, .. } = request.get_ref();
-        let shards = self.frontend.router.table().keyspace(keyspace).map_or(1, |keyspace| keyspace.shards().len());
-        let amount = (Resource::Watches, if *prefix { shards as u64 } else { 1 });
-        caller(&self.frontend.access, request.extensions())
-            .session()?
-            .open_stream(Need::read(keyspace, key), amount)?;
+        self.authorize(&caller(&self.frontend.access, request.extensions()), request.get_ref())?;
         let (first, watch) = match self.open(request.into_inner()).await {
             Ok(watch) => {
                 (Ok(proto::WatchReply { cursor: watch.cursor().to_string(), ..Default::default() }), Some(watch))
@@ -85,7 +80,15 @@ impl proto::watch_server::Watch for WatchService {
 }
 
 impl WatchService {
-    async fn open(&self, request: proto::WatchRequest) -> Result<WatchStream, WatchError> {
+    /// Authorizes and admits a watch, for as long as `caller` lives.
+    pub(crate) fn authorize(&self, caller: &Caller, request: &proto::WatchRequest) -> Result<(), Denial> {
+        let proto::WatchRequest { keyspace, key, prefix, .. } = request;
+        let shards = self.frontend.router.table().keyspace(keyspace).map_or(1, |keyspace| keyspace.shards().len());
+        let amount = (Resource::Watches, if *prefix { shards as u64 } else { 1 });
+        caller.session()?.open_stream(Need::read(keyspace, key), amount)
+    }
+
+    pub(crate) async fn open(&self, request: proto::WatchRequest) -> Result<WatchStream, WatchError> {
         let start: Start = if request.from.is_empty() { Start::Now } else { request.from.parse()? };
         let (frontend, timeout) = (&self.frontend, self.frontend.limits.request_timeout_default);
         let table = frontend.table_for(&request.keyspace, request.encoded_len(), timeout).await;
@@ -149,7 +152,7 @@ fn event(change: Change) -> proto::WatchEvent {
     }
 }
 
-fn last_reply(error: WatchError) -> Result<proto::WatchReply, Status> {
+pub(crate) fn last_reply(error: WatchError) -> Result<proto::WatchReply, Status> {
     match error {
         WatchError::Truncated { oldest, .. } => {
             Ok(proto::WatchReply { cursor: oldest.to_string(), truncated: true, ..Default::default() })

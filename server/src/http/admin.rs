@@ -1,0 +1,145 @@
+//! The admin routes: JSON transcoded to and from the gRPC messages by their descriptors.
+//!
+//! Members have the names of the fields. Integers are numbers, bytes are as in the data routes, and an enum value is
+//! its lowercase name without the prefix.
+
+use super::{
+    body::{self, Response},
+    json::{self, Object},
+    problem::Problem,
+    request::Request,
+    routes::Route,
+    rpc,
+};
+use hyper::HeaderMap;
+use kvorum_api::proto;
+use prost::Message as _;
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, EnumValueDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+    ReflectMessage as _, Value as Field,
+};
+use serde_json::Value;
+use std::sync::LazyLock;
+use tonic::Status;
+
+static DESCRIPTORS: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build made them"));
+
+pub fn method(route: &Route) -> MethodDescriptor {
+    let (service, name) = route.call.split_once('/').expect("a call is Service/Method");
+    let service = DESCRIPTORS.get_service_by_name(&format!("kv.v1.{service}"));
+    service.and_then(|service| service.methods().find(|method| method.name() == name)).expect("a route's call exists")
+}
+
+/// The fields of the route's request, except the one that its path gives.
+pub fn free_fields(route: &Route, bound: &str) -> Vec<FieldDescriptor> {
+    method(route).input().fields().filter(|field| field.name() != bound).collect()
+}
+
+pub fn enum_word(value: &EnumValueDescriptor) -> String {
+    let (word, prefix) = (value.name().to_lowercase(), value.parent_enum().name().to_lowercase() + "_");
+    word.strip_prefix(&prefix).unwrap_or(&word).to_owned()
+}
+
+pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Problem> {
+    let (method, mut document) = (method(request.route), json::parse(&request.body)?);
+    if !bound.is_empty() && document.members.contains_key(bound) {
+        return Err(Problem::malformed(bound, "is given by the path: leave it out of the body"));
+    }
+    let from_path = request.capture(0)?;
+    let parameters = request.parameters.iter().map(|(name, value)| (&**name, &**value));
+    for (name, text) in parameters.chain([(bound.as_bytes(), &*from_path)]) {
+        if let Some(field) = method.input().get_field_by_name(&String::from_utf8_lossy(name)) {
+            add_parameter(&mut document, &field, text)?;
+        }
+    }
+    let message = message(&method.input(), document)?.encode_to_vec();
+    let reply = rpc::open(request, request.route.call, message).await?.only().await?;
+    let reply = DynamicMessage::decode(method.output(), reply).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(body::json_response(&message_json(&reply), HeaderMap::new()))
+}
+
+/// Adds a part of the URL as the member that a body would have.
+fn add_parameter(document: &mut Object, field: &FieldDescriptor, text: &[u8]) -> Result<(), Problem> {
+    let text = String::from_utf8_lossy(text);
+    let value = match field.kind() {
+        Kind::String => Value::from(&*text),
+        Kind::Bool => text.parse::<bool>().map_or(Value::Null, Value::from),
+        _ => text.parse::<u64>().map_or(Value::Null, Value::from),
+    };
+    match document.members.get_mut(field.name()) {
+        Some(Value::Array(elements)) => elements.push(value),
+        Some(_) => return Err(Problem::malformed(field.name(), "is given twice: keep one")),
+        None if field.is_list() => _ = document.members.insert(field.name().to_owned(), vec![value].into()),
+        None => _ = document.members.insert(field.name().to_owned(), value),
+    }
+    Ok(())
+}
+
+fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<DynamicMessage, Problem> {
+    let mut message = DynamicMessage::new(descriptor.clone());
+    for field in descriptor.fields() {
+        let Some(value) = document.take(field.name(), Ok)? else { continue };
+        let (path, kind) = (document.path_of(field.name()), field.kind());
+        let set = field.containing_oneof().and_then(|oneof| oneof.fields().find(|other| message.has_field(other)));
+        if let Some(other) = set {
+            return Err(Problem::malformed(&path, format!("is given together with {}: keep one", other.name())));
+        }
+        let value = if field.is_list() {
+            let elements = json::array(value).map_err(|problem| Problem::malformed(&path, problem))?.into_iter();
+            let element = |(index, element)| single(&kind, format!("{path}[{index}]"), element);
+            Field::List(elements.enumerate().map(element).collect::<Result<_, _>>()?)
+        } else {
+            single(&kind, path.clone(), value)?
+        };
+        message.try_set_field(&field, value).map_err(|error| Problem::malformed(&path, error))?;
+    }
+    document.finish().map(|()| message)
+}
+
+fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {
+    let converted = match kind {
+        Kind::Message(descriptor) => return message(descriptor, Object::new(path, value)?).map(Field::Message),
+        Kind::Enum(descriptor) => {
+            let found = descriptor.values().find(|known| value == enum_word(known));
+            let words = || descriptor.values().map(|known| enum_word(&known)).collect::<Vec<_>>().join(", ");
+            found.map(|found| Field::EnumNumber(found.number())).ok_or_else(|| format!("use {}", words()))
+        }
+        Kind::Bool => json::boolean(value).map(Field::Bool),
+        Kind::String => json::string(value).map(Field::String),
+        Kind::Bytes => json::bytes(value).map(Field::Bytes),
+        Kind::Uint32 | Kind::Fixed32 => json::unsigned(value).map(Field::U32),
+        _ => json::unsigned(value).map(Field::U64),
+    };
+    converted.map_err(|problem| Problem::malformed(&path, problem))
+}
+
+/// Every field but the optional ones that are absent.
+fn message_json(message: &DynamicMessage) -> Value {
+    let descriptor = message.descriptor();
+    let present = descriptor.fields().filter(|field| !field.supports_presence() || message.has_field(field));
+    present.map(|field| (field.name().to_owned(), field_json(&field.kind(), &message.get_field(&field)))).collect()
+}
+
+fn field_json(kind: &Kind, value: &Field) -> Value {
+    match value {
+        Field::Bool(flag) => (*flag).into(),
+        Field::I32(number) => (*number).into(),
+        Field::I64(number) => (*number).into(),
+        Field::U32(number) => (*number).into(),
+        Field::U64(number) => (*number).into(),
+        Field::F32(number) => (*number).into(),
+        Field::F64(number) => (*number).into(),
+        Field::String(text) => text.as_str().into(),
+        Field::Bytes(bytes) => json::of_bytes(bytes),
+        Field::EnumNumber(number) => {
+            kind.as_enum().and_then(|it| it.get_value(*number)).map(|it| enum_word(&it)).into()
+        }
+        Field::Message(message) => message_json(message),
+        Field::List(elements) => elements.iter().map(|element| field_json(kind, element)).collect(),
+        Field::Map(entries) => {
+            let kind = kind.as_message().map_or(Kind::String, |entry| entry.map_entry_value_field().kind());
+            entries.iter().map(|(key, value)| (key.as_str().unwrap_or_default(), field_json(&kind, value))).collect()
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The API's JSON conventions: strict and bounded parsing, and the forms of bytes, versions and entries.
+
+use super::problem::{Problem, shown};
+use crate::frontend::convert::from_proto;
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use bytes::Bytes;
+use hyper::StatusCode;
+use kvorum_api::{proto, units};
+use serde_json::{Map, Value, json};
+use std::fmt::Write as _;
+
+/// Members and elements of one document. Each takes far more memory as a tree than as text.
+const VALUES_MAX: usize = 32_768;
+
+/// Parses a request body, which must be an object; an empty body counts as `{}`.
+pub fn parse(body: &[u8]) -> Result<Object, Problem> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let (values, members) = count_punctuation(body);
+    if values > VALUES_MAX {
+        let detail = format!("the body has more than {VALUES_MAX} JSON values: send less in one request");
+        return Err(Problem::over_limit(StatusCode::BAD_REQUEST, "json_values_max", VALUES_MAX, detail));
+    }
+    let document = serde_json::from_slice(if body.is_empty() { b"{}" } else { body })
+        .map_err(|error| Problem::malformed("body", format!("{error}: send one JSON object")))?;
+    if count_members(&document) != members {
+        return Err(Problem::malformed("body", "has an object with two members of one name: keep one"));
+    }
+    Object::new(String::new(), document)
+}
+
+/// Outside strings: the marks that begin a value, and the colons.
+fn count_punctuation(text: &[u8]) -> (usize, usize) {
+    let (mut values, mut colons, mut is_quoted, mut bytes) = (0, 0, false, text.iter());
+    while let Some(byte) = bytes.next() {
+        match (byte, is_quoted) {
+            (b'"', _) => is_quoted = !is_quoted,
+            (b'\\', true) => _ = bytes.next(),
+            (b',' | b'[' | b'{', false) => values += 1,
+            (b':', false) => colons += 1,
+            _ => {}
+        }
+    }
+    (values, colons)
+}
+
+fn count_members(value: &Value) -> usize {
+    match value {
+        Value::Array(elements) => elements.iter().map(count_members).sum(),
+        Value::Object(members) => members.len() + members.values().map(count_members).sum::<usize>(),
+        _ => 0,
+    }
+}
+
+/// An object whose members are taken one by one, so that any other can be refused.
+pub struct Object {
+    /// Its place in the body, such as `operations[2]`; empty for the body itself.
+    path: String,
+    pub members: Map<String, Value>,
+    expected: Vec<String>,
+}
+
+/// Converts a value, or says what to write instead.
+pub type Reader<T> = fn(Value) -> Result<T, String>;
+
+impl Object {
+    pub fn new(path: String, value: Value) -> Result<Self, Problem> {
+        match value {
+            Value::Object(members) => Ok(Object { path, members, expected: Vec::new() }),
+            _ => Err(Problem::malformed(if path.is_empty() { "body" } else { &path }, "write a JSON object")),
+        }
+    }
+
+    pub fn path_of(&self, name: &str) -> String {
+        if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
+    }
+
+    pub fn malformed(&self, name: &str, problem: &str) -> Problem {
+        Problem::malformed(&self.path_of(name), problem)
+    }
+
+    pub fn take<T>(&mut self, name: &str, read: Reader<T>) -> Result<Option<T>, Problem> {
+        self.expected.push(name.to_owned());
+        self.members.remove(name).map(read).transpose().map_err(|problem| self.malformed(name, &problem))
+    }
+
+    pub fn require<T>(&mut self, name: &str, read: Reader<T>) -> Result<T, Problem> {
+        self.take(name, read)?.ok_or_else(|| self.malformed(name, "is missing: add it"))
+    }
+
+    pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
+        Ok(self.take(name, boolean)?.unwrap_or(false))
+    }
+
+    /// Refuses a member that was not taken.
+    pub fn finish(self) -> Result<(), Problem> {
+        let Some(name) = self.members.keys().next() else { return Ok(()) };
+        let fix = if self.expected.is_empty() {
+            "leave it out".to_owned()
+        } else {
+            format!("use {}", self.expected.join(", "))
+        };
+        let path = if self.path.is_empty() { "body" } else { &self.path };
+        Err(Problem::malformed(path, format!("has the unknown member {}: {fix}", shown(name))))
+    }
+}
+
+pub fn string(value: Value) -> Result<String, String> {
+    if let Value::String(text) = value { Ok(text) } else { Err("write a string".to_owned()) }
+}
+
+pub fn boolean(value: Value) -> Result<bool, String> {
+    value.as_bool().ok_or_else(|| "write true or false".to_owned())
+}
+
+pub fn array(value: Value) -> Result<Vec<Value>, String> {
+    if let Value::Array(elements) = value { Ok(elements) } else { Err("write an array".to_owned()) }
+}
+
+pub fn unsigned<T: TryFrom<u64>>(value: Value) -> Result<T, String> {
+    let number = value.as_u64().and_then(|number| T::try_from(number).ok());
+    number.ok_or_else(|| format!("write a whole number from 0, of at most {} bits", 8 * size_of::<T>()))
+}
+
+/// A string, `{"utf8": …}` or `{"b64": …}`.
+pub fn bytes(value: Value) -> Result<Bytes, String> {
+    let form = match value {
+        Value::String(text) => return Ok(text.into()),
+        Value::Object(members) if members.len() == 1 => members.into_iter().next(),
+        _ => None,
+    };
+    match form {
+        Some((name, Value::String(text))) if name == "utf8" => Ok(text.into()),
+        Some((name, Value::String(text))) if name == "b64" => {
+            BASE64.decode(text).map(Bytes::from).map_err(|_| "b64 is not valid: write padded base64".to_owned())
+        }
+        _ => Err("write a string, or {\"b64\": BASE64} for other bytes".to_owned()),
+    }
+}
+
+/// A duration above zero, in milliseconds.
+pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
+    let text = Some(text).filter(|text| text.len() <= 64).ok_or("is too long: write a time such as 30s")?;
+    units::positive_duration(text).map(|duration| duration.as_millis() as u64).map_err(|error| error.to_string())
+}
+
+pub fn parse_version(text: &str) -> Result<proto::Version, String> {
+    let mut numbers = text.splitn(3, '-').map(|part| part.parse().unwrap_or(0));
+    let [stamp, node, start] = [(); 3].map(|()| numbers.next().unwrap_or(0));
+    let parsed = Some(proto::Version { stamp, node, start }).filter(|parsed| version(parsed) == text);
+    parsed.ok_or_else(|| format!("{} is no version: pass one as a response gave it", shown(text)))
+}
+
+pub fn version(version: &proto::Version) -> String {
+    from_proto::version(version).to_string()
+}
+
+/// A string if the bytes are UTF-8, else `{"b64": …}`.
+pub fn of_bytes(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| json!({ "b64": BASE64.encode(bytes) }), Value::from)
+}
+
+pub fn of_values(values: &[Bytes]) -> Value {
+    values.iter().map(|value| of_bytes(value)).collect()
+}
+
+pub fn of_entry(entry: &proto::Entry, has_value: bool) -> Value {
+    let version = entry.version.as_ref().map(version);
+    let mut document = json!({ "version": version, "expires_ms": entry.expires_ms });
+    document["key"] = of_bytes(&entry.key);
+    match (has_value, &entry.values[..]) {
+        (false, _) => {}
+        (true, []) => document["value"] = of_bytes(&entry.value),
+        (true, values) => document["values"] = of_values(values),
+    }
+    document
+}
+
+/// One line of JSON. DEL and the C1 controls are escaped too, because a terminal acts on them.
+pub fn encode(value: &Value) -> String {
+    let text = serde_json::to_string(value).expect("a JSON value has a text");
+    if !text.contains(char::is_control) {
+        return text;
+    }
+    text.chars().fold(String::with_capacity(text.len()), |mut escaped, letter| {
+        match letter.is_control() {
+            true => _ = write!(escaped, "\\u{:04x}", u32::from(letter)),
+            false => escaped.push(letter),
+        }
+        escaped
+    })
+}
+
+/// An array that is encoded as it grows, so that its size is known and it never exists as a tree.
+#[derive(Default)]
+pub struct ArrayText(String);
+
+impl ArrayText {
+    pub fn push(&mut self, element: &Value) {
+        self.0.push_str(if self.0.is_empty() { "" } else { "," });
+        self.0.push_str(&encode(element));
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The text of `object`, which must have a member, with this array added as `name`.
+    pub fn into_member(self, name: &str, object: &Value) -> String {
+        format!("{{\"{name}\":[{}],{}\n", self.0, &encode(object)[1..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_any_body_is_parsed_or_refused() {
+        bolero::check!().with_iterations(2_000).with_max_len(64).for_each(|input: &[u8]| {
+            let marks = input.iter().map(|byte| b"{}[]\":,\\a1 "[usize::from(*byte) % 11]).collect::<Vec<_>>();
+            drop((parse(input), parse(&marks), parse_version(&String::from_utf8_lossy(input))));
+        });
+    }
+
+    #[test]
+    fn fuzz_bytes_round_trip_and_print_no_control_character() {
+        bolero::check!().with_iterations(2_000).with_max_len(16).for_each(|input: &[u8]| {
+            let name = String::from_utf8_lossy(input).into_owned();
+            let text = encode(&json!({ name.clone(): of_bytes(input) }));
+            assert!(!text.contains(char::is_control), "{text:?}");
+            assert_eq!(parse(text.as_bytes()).unwrap().require(&name, bytes).unwrap(), input);
+        });
+    }
+}

@@ -1,0 +1,183 @@
+//! The HTTP/JSON adapter. `docs/guide/http.md` describes the API.
+//!
+//! ```text
+//!   connection ─▶ origin ─▶ routes ─▶ credentials ─▶ body ─┬─ keys, watch ───────────────────────▶ frontend
+//!                                                          └─ scan, txn, query, admin ─▶ rpc ─▶ gRPC services
+//! ```
+//!
+//! **Invariant.** No body is read before its caller is authenticated, and every error that a route returns states its
+//! effect.
+
+mod admin;
+mod body;
+mod json;
+mod keys;
+mod openapi;
+mod origin;
+mod problem;
+mod query;
+mod receipt;
+mod request;
+mod routes;
+mod rpc;
+mod scan;
+mod socket;
+mod txn;
+mod watch;
+
+use crate::{
+    config::Config, connection::Connection, grpc::admin::node_status::AdminContext, listen::Services,
+    observability::metrics::RequestMetrics, tls::ClientConnection,
+};
+use body::{Budget, Content, Response};
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use hyper::{
+    HeaderMap,
+    body::Incoming,
+    header::{self, HeaderName, HeaderValue},
+    server::conn::http1,
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use origin::OriginCheck;
+use problem::Problem;
+use request::Request;
+use routes::Handler;
+use socket::Socket;
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use tokio::{sync::watch::Receiver, task::JoinSet};
+
+/// For the request line and headers, from the end of the previous response. So it also closes idle connections.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// Keep a browser from rendering, caching or embedding a response, whatever it holds.
+const BROWSER_HEADERS: [(HeaderName, &str); 4] = [
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"),
+    (header::CACHE_CONTROL, "no-store"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+];
+
+/// What the connections of the listener share.
+struct Server {
+    context: Arc<AdminContext>,
+    services: Services,
+    origins: OriginCheck,
+    /// For the bodies of requests that are not answered yet.
+    requests: Budget,
+    /// For the bodies of responses that are not sent yet.
+    responses: Budget,
+    metrics: RequestMetrics,
+}
+
+/// Serves the connections of `incoming` until `stop` is set, then finishes the requests in flight.
+pub async fn serve(
+    incoming: impl Stream<Item = Connection<ClientConnection>> + Send + 'static,
+    context: Arc<AdminContext>,
+    services: Services,
+    config: &Config,
+    mut stop: Receiver<bool>,
+) {
+    let bytes_max = config.limits.request_bytes_in_flight_max;
+    let (requests, responses) = (Budget::new(bytes_max), Budget::new(bytes_max));
+    let (origins, metrics) = (OriginCheck::new(config), RequestMetrics::new());
+    let server = Arc::new(Server { context, services, origins, requests, responses, metrics });
+    let (mut incoming, mut connections) = (Box::pin(incoming), JoinSet::new());
+    loop {
+        tokio::select! {
+            () = stopped(&mut stop) => break,
+            Some(_) = connections.join_next() => {}
+            Some(connection) = incoming.next() => {
+                connections.spawn(serve_connection(server.clone(), connection, stop.clone()).boxed());
+            }
+        }
+    }
+    drop(incoming);
+    while connections.join_next().await.is_some() {}
+}
+
+/// A dropped sender also means shutdown.
+async fn stopped(stop: &mut Receiver<bool>) {
+    drop(stop.wait_for(|stop| *stop).await);
+}
+
+async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConnection>, mut stop: Receiver<bool>) {
+    let client = Arc::new(connection.info.clone());
+    let service = service_fn(move |request| {
+        let (server, client) = (server.clone(), client.clone());
+        async move { Ok::<_, Infallible>(server.respond(&client, request).await) }
+    });
+    let mut builder = http1::Builder::new();
+    // Without `writev`, hyper would copy a response out of the buffer that the budget counts.
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX).writev(true);
+    let mut http = builder.serve_connection(TokioIo::new(Socket::new(connection)), service);
+    let mut stopping = pin!(stopped(&mut stop));
+    tokio::select! {
+        biased;
+        ended = &mut http => {
+            if let Err(error) = ended {
+                tracing::debug!(%error, "HTTP connection failed");
+            }
+            let socket = http.into_parts().io.into_inner();
+            futures::future::select(pin!(socket.linger()), stopping).await;
+        }
+        () = &mut stopping => {
+            std::pin::Pin::new(&mut http).graceful_shutdown();
+            drop(http.await);
+        }
+    }
+}
+
+impl Server {
+    async fn respond(
+        &self,
+        client: &ClientConnection,
+        request: hyper::Request<Incoming>,
+    ) -> hyper::Response<axum::body::Body> {
+        let is_read = request.method().is_safe() || request.uri().path().ends_with("/query");
+        let (mut head, content) =
+            self.handle(client, request).await.unwrap_or_else(Problem::into_response).into_parts();
+        let body = match content {
+            Content::Events(events) => axum::body::Body::from_stream(events.map(Ok::<_, Infallible>)),
+            Content::Full(bytes) => match self.responses.hold(bytes) {
+                Ok(bytes) => bytes.into(),
+                Err(refused) => {
+                    let problem = Problem::from(refused);
+                    let problem = if is_read { problem } else { problem.with_unknown_effect() };
+                    let response = problem.into_text_response().into_parts();
+                    head = response.0;
+                    response.1.into()
+                }
+            },
+        };
+        head.headers.extend(BROWSER_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        hyper::Response::from_parts(head, body)
+    }
+
+    async fn handle(&self, client: &ClientConnection, request: hyper::Request<Incoming>) -> Result<Response, Problem> {
+        let (head, body) = request.into_parts();
+        self.origins.check(&head)?;
+        let (route, captures) = routes::find(head.method.as_str(), head.uri.path())?;
+        let mut request = Request::new(self, client, &head, route, captures)?;
+        if route.handler != Handler::OpenApi {
+            request.authenticate().await?;
+        }
+        let _held = request.read_body(body).await?;
+        // Only the most frequent routes are left unboxed, to keep this future small.
+        match route.handler {
+            Handler::Get => keys::get(&request).await,
+            Handler::Put | Handler::Delete | Handler::Increment | Handler::ChangeSet => {
+                keys::write(&request).boxed().await
+            }
+            Handler::Scan => scan::page(&request).boxed().await,
+            Handler::Transact => txn::transact(&request).boxed().await,
+            Handler::GrantLease | Handler::Lease => txn::lease(&request).boxed().await,
+            Handler::ListLeases => txn::list_leases(&request).boxed().await,
+            Handler::Query => query::run(&request).boxed().await,
+            Handler::Watch => watch::open(request).boxed().await,
+            Handler::Admin { bound } => admin::call(&request, bound).boxed().await,
+            Handler::OpenApi => Ok(body::response(body::JSON, openapi::text(), HeaderMap::new())),
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! The OpenAPI document: paths from the route table, the components of the data routes from `components.json`, and
+//! those of the admin routes from the protobuf descriptors.
+
+use super::{
+    admin, body,
+    routes::{Handler, Input, ROUTES, Route},
+};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde_json::{Map, Value, json};
+use std::sync::LazyLock;
+
+pub fn text() -> &'static str {
+    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
+    &TEXT
+}
+
+fn reference(section: &str, name: &str) -> Value {
+    json!({ "$ref": format!("#/components/{section}/{name}") })
+}
+
+fn document() -> Value {
+    let mut components: Value = serde_json::from_str(include_str!("components.json")).expect("it is JSON");
+    let mut paths = json!({});
+    for route in ROUTES {
+        paths[route.path][route.method.to_lowercase()] = operation(route, &mut components["schemas"]);
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Kvorum",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Any node answers any request. Credentials are needed if access control is on.",
+        },
+        "security": [{}, { "token": [] }, { "password": [] }],
+        "paths": paths,
+        "components": components,
+    })
+}
+
+fn operation(route: &Route, schemas: &mut Value) -> Value {
+    let in_path = route.path.split('{').filter_map(|rest| rest.split_once('}')).map(|(name, _)| format!("path.{name}"));
+    let names = in_path.chain(route.parameters().map(str::to_owned));
+    let mut parameters: Vec<Value> = names.map(|name| reference("parameters", &name)).collect();
+    let successes = route.responses.iter().map(|(status, name)| (status.to_string(), reference("responses", name)));
+    let failure = if route.method == "HEAD" { "Failed" } else { "Problem" };
+    let failures = ["4XX", "5XX"].map(|range| (range.to_owned(), reference("responses", failure)));
+    let mut responses: Value = successes.chain(failures).collect();
+    let mut content = match route.input {
+        Input::None => None,
+        Input::Value => Some(json!({ body::BINARY: { "schema": { "type": "string", "format": "binary" } } })),
+        Input::Json(name, _) => Some(json!({ body::JSON: { "schema": reference("schemas", name) } })),
+    };
+    if let Handler::Admin { bound } = route.handler {
+        let (fields, reply) =
+            (admin::free_fields(route, bound), message_schema(&admin::method(route).output(), schemas));
+        responses["200"] = json!({ "description": "The reply", "content": { body::JSON: { "schema": reply } } });
+        match &mut content {
+            Some(content) => content[body::JSON]["schema"] = object_schema(&fields, schemas),
+            None => {
+                parameters.extend(fields.iter().map(
+                    |field| json!({ "name": field.name(), "in": "query", "schema": field_schema(field, schemas) }),
+                ))
+            }
+        }
+    }
+    let mut operation = json!({
+        "operationId": operation_id(route),
+        "summary": route.summary,
+        "tags": [route.call.split('/').next()],
+        "parameters": parameters,
+        "responses": responses,
+    });
+    if let Some(content) = content {
+        let is_required = matches!(route.input, Input::Json(name, _) if !name.is_empty());
+        operation["requestBody"] = json!({ "required": is_required, "content": content });
+    }
+    operation
+}
+
+/// The name of the call, where that describes the route.
+fn operation_id(route: &Route) -> String {
+    match (route.handler, route.method) {
+        (Handler::Get, "HEAD") => "KvHead".to_owned(),
+        (Handler::ChangeSet, _) => "KvChangeSet".to_owned(),
+        (Handler::Admin { bound: "names" }, _) => "AdminListKeyspace".to_owned(),
+        _ => route.call.replace('/', ""),
+    }
+}
+
+/// Adds the schema of a message to `schemas`, and refers to it.
+fn message_schema(message: &MessageDescriptor, schemas: &mut Value) -> Value {
+    let name = message.full_name();
+    if schemas.get(name).is_none() {
+        // Ends the recursion of a message that contains itself.
+        schemas[name] = Value::Null;
+        schemas[name] = object_schema(&message.fields().collect::<Vec<_>>(), schemas);
+    }
+    reference("schemas", name)
+}
+
+fn object_schema(fields: &[FieldDescriptor], schemas: &mut Value) -> Value {
+    let properties: Map<_, _> =
+        fields.iter().map(|field| (field.name().to_owned(), field_schema(field, schemas))).collect();
+    json!({ "type": "object", "properties": properties, "additionalProperties": false })
+}
+
+fn field_schema(field: &FieldDescriptor, schemas: &mut Value) -> Value {
+    let mut schema = match field.kind() {
+        Kind::Message(entry) if field.is_map() => {
+            json!({ "type": "object", "additionalProperties": field_schema(&entry.map_entry_value_field(), schemas) })
+        }
+        Kind::Message(message) => message_schema(&message, schemas),
+        Kind::Enum(words) => json!({ "enum": words.values().map(|it| admin::enum_word(&it)).collect::<Value>() }),
+        Kind::Bool => json!({ "type": "boolean" }),
+        Kind::String => json!({ "type": "string" }),
+        Kind::Bytes => reference("schemas", "Bytes"),
+        Kind::Double | Kind::Float => json!({ "type": "number" }),
+        Kind::Uint32 | Kind::Fixed32 => json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
+        Kind::Uint64 | Kind::Fixed64 => json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX }),
+        _ => json!({ "type": "integer" }),
+    };
+    if field.is_list() {
+        schema = json!({ "type": "array", "items": schema });
+    }
+    comment(field).into_iter().for_each(|comment| schema["description"] = comment.into());
+    schema
+}
+
+/// What the `.proto` file says about a field.
+fn comment(field: &FieldDescriptor) -> Option<String> {
+    let file = field.parent_file();
+    let locations = &file.file_descriptor_proto().source_code_info.as_ref()?.location;
+    let location = locations.iter().find(|location| location.path == field.path())?;
+    let comment = location.leading_comments.as_ref().or(location.trailing_comments.as_ref())?;
+    Some(comment.split_whitespace().collect::<Vec<_>>().join(" "))
+}

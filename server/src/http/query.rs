@@ -1,0 +1,72 @@
+//! SQL queries. The whole result is collected first, so that a late error still gets its status.
+
+use super::{
+    body::{self, Response},
+    json::{self, ArrayText},
+    problem::Problem,
+    receipt,
+    request::Request,
+    rpc,
+};
+use hyper::StatusCode;
+use kvorum_analytics::{result::text_of, value::Value as Cell};
+use kvorum_api::proto::{self, query_value::Kind};
+use prost::Message as _;
+use serde_json::{Value, json};
+
+const RESULT_BYTES_MAX: usize = 16 << 20;
+
+/// What JSON has no exact number for is a string, as in the output of `kvctl`.
+fn row(row: proto::QueryRow) -> Value {
+    let cell = |value: proto::QueryValue| match value.kind {
+        None => Value::Null,
+        Some(Kind::Integer(number)) => number.into(),
+        Some(Kind::Number(number)) if number.is_finite() => number.into(),
+        Some(Kind::Number(number)) => text_of(&Cell::F64(number)).into(),
+        Some(Kind::Boolean(flag)) => flag.into(),
+        Some(Kind::TimestampMicros(micros)) => text_of(&Cell::Timestamp(micros)).into(),
+        Some(Kind::Text(text) | Kind::WideInteger(text)) => text.into(),
+        Some(Kind::List(list)) => self::row(list),
+    };
+    row.values.into_iter().map(cell).collect()
+}
+
+pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
+    let (mut document, session) = (json::parse(&request.body)?, request.session()?);
+    let query = proto::AggregateRequest {
+        header: Some(request.header(session.as_ref())?),
+        level: request.level()?,
+        statement: document.require("sql", json::string)?,
+        schema: document.take("schema", json::string)?.unwrap_or_default(),
+        star_columns: vec!["_key".to_owned(), "_value".to_owned()],
+        ..Default::default()
+    };
+    document.finish()?;
+    if query.statement.is_empty() {
+        return Err(Problem::malformed("sql", "is empty: write a SELECT"));
+    }
+    let mut replies = rpc::open(request, request.route.call, query.encode_to_vec()).await?;
+    let (mut columns, mut rows, mut summary) = (Vec::new(), ArrayText::default(), proto::QuerySummary::default());
+    while let Some(reply) = replies.next::<proto::AggregateReply>().await.map_err(Problem::with_http_names)? {
+        columns.extend(reply.columns);
+        summary = reply.summary.unwrap_or(summary);
+        reply.rows.into_iter().for_each(|values| rows.push(&row(values)));
+        if rows.bytes() > RESULT_BYTES_MAX {
+            let detail = format!("the result has more than {RESULT_BYTES_MAX} bytes: add a LIMIT, or select less");
+            return Err(Problem::over_limit(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                "result_bytes_max",
+                RESULT_BYTES_MAX,
+                detail,
+            ));
+        }
+    }
+    let receipts: Vec<_> = summary.shards.into_iter().filter_map(|shard| shard.receipt).collect();
+    let (receipts, headers) = receipt::of_shards(&receipts, session);
+    let mismatched: Value = summary.mismatches.into_iter().map(|it| (it.column, it.values)).collect();
+    let rest = json!({
+        "columns": columns, "not_json": summary.not_json, "mismatched": mismatched, "estimates": summary.estimates,
+        "receipts": receipts,
+    });
+    Ok(body::response(body::JSON, rows.into_member("rows", &rest), headers))
+}

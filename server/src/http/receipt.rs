@@ -1,0 +1,82 @@
+//! Receipts and session tokens, as response headers and as JSON.
+
+use super::request::token;
+use hyper::{
+    HeaderMap,
+    header::{HeaderName, HeaderValue},
+};
+use kvorum_api::{SessionToken, proto::Receipt};
+use serde_json::{Value, json};
+use std::fmt::Write as _;
+
+const RECEIPT: HeaderName = HeaderName::from_static("kvorum-receipt");
+const SESSION: HeaderName = HeaderName::from_static("kvorum-session");
+pub const REPEATED: HeaderName = HeaderName::from_static("kvorum-repeated");
+
+/// Room for all headers of a response.
+const HEADERS_CAPACITY: usize = 12;
+
+/// For text that the node made of ASCII.
+pub fn value(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("printable ASCII")
+}
+
+/// The numbers that a receipt has.
+fn numbers(receipt: &Receipt) -> impl Iterator<Item = (&'static str, u64)> {
+    let all = [
+        ("durable_replicas", (!receipt.ack.is_empty()).then_some(receipt.durable_replicas.into())),
+        ("at_risk_ms", receipt.at_risk_ms),
+        ("staleness_ms", receipt.staleness_ms),
+        ("shard", Some(receipt.shard)),
+        ("epoch", Some(receipt.epoch)),
+        ("node", Some(receipt.node)),
+        ("term", receipt.position.map(|position| position.term)),
+        ("index", receipt.position.map(|position| position.index)),
+    ];
+    all.into_iter().filter_map(|(name, number)| Some((name, number?)))
+}
+
+/// The level of a read, or the acknowledgement of a write.
+fn guarantee(receipt: &Receipt) -> (&'static str, String) {
+    match receipt.level.is_empty() {
+        true => ("ack", receipt.ack.clone()),
+        // As the `level` parameter spells it, which is also a token of a structured field.
+        false => ("level", receipt.level.replace('(', ":").replace(')', "")),
+    }
+}
+
+/// The receipt as a dictionary (RFC 9651), and the session that follows from it.
+pub fn headers(receipt: &Receipt, session: Option<SessionToken>) -> HeaderMap {
+    let ((name, word), mut text) = (guarantee(receipt), String::with_capacity(128));
+    _ = write!(text, "mode={}, {name}={word}", receipt.mode);
+    numbers(receipt).for_each(|(name, number)| _ = write!(text, ", {name}={number}"));
+    let mut headers = session_header(session, [&receipt.session_token[..]]);
+    headers.insert(RECEIPT, value(text));
+    headers
+}
+
+/// The request's session merged with the tokens of its replies, so that a client need only pass on the last one.
+pub fn session_header<'a>(mut session: Option<SessionToken>, tokens: impl IntoIterator<Item = &'a [u8]>) -> HeaderMap {
+    for mut newer in tokens.into_iter().filter_map(|token| SessionToken::decode(token).ok()) {
+        // Only a forged token is of another mode than its keyspace.
+        if let Some(older) = session.filter(|older| older.vectors.is_empty() == newer.vectors.is_empty()) {
+            newer.merge(&older);
+        }
+        session = Some(newer);
+    }
+    let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
+    headers.extend(session.map(|session| (SESSION, value(token(&session.encode())))));
+    headers
+}
+
+/// The receipts of several shards, and the headers of their response.
+pub fn of_shards(receipts: &[Receipt], session: Option<SessionToken>) -> (Value, HeaderMap) {
+    let document = |receipt: &Receipt| {
+        let (name, word) = guarantee(receipt);
+        let mut document = json!({ "mode": receipt.mode, name: word });
+        numbers(receipt).for_each(|(name, number)| document[name] = number.into());
+        document
+    };
+    let headers = session_header(session, receipts.iter().map(|receipt| &receipt.session_token[..]));
+    (receipts.iter().map(document).collect(), headers)
+}

@@ -1,0 +1,286 @@
+//! A routed request: its caller, parameters, headers and body.
+//!
+//! **Invariant.** A parameter, precondition or body that the route does not take is refused, never ignored.
+
+use super::{
+    Server, admin, json,
+    problem::{Problem, shown},
+    routes::{Captures, Handler, Input, Route},
+};
+use crate::{access::Caller, frontend::Frontend, tls::ClientConnection};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL};
+use bytes::Bytes;
+use hyper::{
+    StatusCode,
+    body::{Body as _, Incoming},
+    header,
+    http::request::Parts,
+};
+use kvorum_api::{
+    SessionToken,
+    proto::{self, read_level::Kind},
+};
+use sha2::{Digest as _, Sha256};
+use std::{borrow::Cow, sync::Arc, time::Duration};
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Headers that change what a write does.
+const WRITE_HEADERS: [&str; 5] = ["If-Match", "If-None-Match", "Idempotency-Key", "Kvorum-Context", "Content-Range"];
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+/// A part of the URL after percent-decoding.
+type Decoded<'a> = Cow<'a, [u8]>;
+
+pub struct Request<'a> {
+    pub server: &'a Server,
+    pub client: &'a ClientConnection,
+    pub head: &'a Parts,
+    pub route: &'static Route,
+    pub caller: Caller,
+    /// The variable parts of the path, still percent-encoded.
+    captures: Captures<'a>,
+    pub parameters: Vec<(Decoded<'a>, Decoded<'a>)>,
+    pub body: Bytes,
+}
+
+fn percent_decode<'a>(field: &str, text: &'a str) -> Result<Decoded<'a>, Problem> {
+    let is_escape =
+        |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    match text.split('%').skip(1).all(is_escape) {
+        true => Ok(percent_encoding::percent_decode_str(text).into()),
+        false => Err(Problem::malformed(field, "has a % without two hexadecimal digits: write a percent sign as %25")),
+    }
+}
+
+/// As in a form, `+` is a space.
+fn query_decode(text: &str) -> Result<Decoded<'_>, Problem> {
+    match text.contains('+') {
+        true => Ok(percent_decode("query", &text.replace('+', " "))?.into_owned().into()),
+        false => percent_decode("query", text),
+    }
+}
+
+/// Decodes a token that a response gave.
+pub fn parse_token(text: &str) -> Result<Bytes, String> {
+    BASE64_URL.decode(text).map(Bytes::from).map_err(|_| "is damaged: pass it exactly as a response gave it".to_owned())
+}
+
+pub fn token(bytes: &[u8]) -> String {
+    BASE64_URL.encode(bytes)
+}
+
+fn parse_level(text: &str) -> Result<proto::ReadLevel, String> {
+    if let Some(bound) = text.strip_prefix("bounded:") {
+        let ms = u32::try_from(json::parse_duration_ms(bound)?).map_err(|_| "write a bound of at most 49d")?;
+        return Ok(proto::ReadLevel { kind: Kind::Bounded.into(), staleness_ms_max: ms });
+    }
+    let kind = match text {
+        "linearizable" => Kind::Linearizable,
+        "session" => Kind::Session,
+        "local" => Kind::Local,
+        "one" => Kind::One,
+        "quorum" => Kind::Quorum,
+        "all" => Kind::All,
+        _ => return Err("use linearizable or local (cp); one, quorum or all (ap); session or bounded:TIME".to_owned()),
+    };
+    Ok(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 })
+}
+
+impl<'a> Request<'a> {
+    pub fn new(
+        server: &'a Server,
+        client: &'a ClientConnection,
+        head: &'a Parts,
+        route: &'static Route,
+        captures: Captures<'a>,
+    ) -> Result<Self, Problem> {
+        let mut parameters = Vec::new();
+        for pair in head.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = query_decode(name)?;
+            check_parameter(route, &name)?;
+            parameters.push((name, query_decode(value)?));
+        }
+        let is_ignored = |name: &&str| head.headers.contains_key(*name) && !route.parameters().any(|it| it == *name);
+        if !head.method.is_safe()
+            && let Some(name) = WRITE_HEADERS.into_iter().find(is_ignored)
+        {
+            return Err(Problem::malformed(name, "is not supported on this route: leave it out"));
+        }
+        let caller = Caller::anonymous(server.context.frontend.access.clone(), route.call).on(client, || None);
+        Ok(Request { server, client, head, route, caller, captures, parameters, body: Bytes::new() })
+    }
+
+    pub async fn authenticate(&mut self) -> Result<(), Problem> {
+        if let Some(credentials) = self.head.headers.get(header::AUTHORIZATION) {
+            self.caller.sign_in(credentials.as_bytes()).await?;
+        }
+        match self.caller.session() {
+            Ok(session) => session.record_sign_in(),
+            // The usual message names the flags of kvctl.
+            Err(crate::access::Denial::Unauthenticated(_)) if self.caller.kind() == "anonymous" => {
+                let detail = "this node requires credentials: send `Authorization: Bearer TOKEN`, a user and password \
+                              (Basic), or a client certificate";
+                return Err(Problem::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", detail));
+            }
+            Err(denial) => return Err(denial.into()),
+        }
+        Ok(())
+    }
+
+    /// Reads the body. The result holds its part of the budget.
+    pub async fn read_body(&mut self, body: Incoming) -> Result<Option<OwnedSemaphorePermit>, Problem> {
+        let unsupported =
+            |detail: &str| Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UNSUPPORTED_MEDIA_TYPE", detail);
+        let is_json = |value: &header::HeaderValue| {
+            let media_type = value.to_str().unwrap_or_default().split(';').next().unwrap_or_default();
+            media_type.trim().eq_ignore_ascii_case(super::body::JSON)
+        };
+        // A form of another site can post any body, but not with this type.
+        let needs_json = self.route.method == "POST" || matches!(self.route.input, Input::Json(..));
+        if needs_json && !self.head.headers.get(header::CONTENT_TYPE).is_none_or(is_json) {
+            return Err(unsupported(
+                "this route takes no other Content-Type than application/json: send that (curl --json), or store a value with PUT",
+            ));
+        }
+        if body.is_end_stream() {
+            return Ok(None);
+        }
+        if self.head.headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+            return Err(unsupported("Content-Encoding is not supported: leave it out, and the body is taken as it is"));
+        }
+        let (bytes, held) = Box::pin(self.server.requests.read(body, self.route.input.bytes_max())).await?;
+        if self.route.input == Input::None && !bytes.is_empty() {
+            return Err(Problem::malformed("body", "is not taken by this route: use query parameters"));
+        }
+        self.body = bytes;
+        Ok(held)
+    }
+
+    pub fn frontend(&self) -> &'a Arc<Frontend> {
+        &self.server.context.frontend
+    }
+
+    /// A variable part of the path, counted from 0.
+    pub fn capture(&self, index: usize) -> Result<Decoded<'a>, Problem> {
+        percent_decode("path", self.captures[index])
+    }
+
+    pub fn keyspace(&self) -> Result<String, Problem> {
+        Ok(String::from_utf8_lossy(&self.capture(0)?).into_owned())
+    }
+
+    fn parameter(&self, name: &str) -> Result<Option<&[u8]>, Problem> {
+        let given = self.parameters.iter().filter(|(given, _)| **given == *name.as_bytes());
+        only(name, given.map(|(_, value)| &**value))
+    }
+
+    pub fn bytes(&self, name: &str) -> Result<Option<Bytes>, Problem> {
+        Ok(self.parameter(name)?.map(Bytes::copy_from_slice))
+    }
+
+    /// A query parameter, converted by `read`.
+    pub fn parse<T>(&self, name: &str, read: fn(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
+        convert(name, self.parameter(name)?, read)
+    }
+
+    /// A header, converted by `read`.
+    pub fn parse_header<T>(&self, name: &str, read: fn(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
+        convert(name, only(name, self.head.headers.get_all(name).iter().map(header::HeaderValue::as_bytes))?, read)
+    }
+
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+        Ok(self.parse(name, |text| text.parse().map_err(|_| "write true or false".to_owned()))?.unwrap_or(false))
+    }
+
+    pub fn timeout(&self) -> Result<Option<Duration>, Problem> {
+        Ok(self.parse("timeout", json::parse_duration_ms)?.map(Duration::from_millis))
+    }
+
+    pub fn level(&self) -> Result<Option<proto::ReadLevel>, Problem> {
+        self.parse("level", parse_level)
+    }
+
+    pub fn session(&self) -> Result<Option<SessionToken>, Problem> {
+        self.parse_header("Kvorum-Session", |text| SessionToken::decode(&parse_token(text)?).map_err(|error| error.0))
+    }
+
+    /// The header of a request to the keyspace of the path.
+    pub fn header(&self, session: Option<&SessionToken>) -> Result<proto::RequestHeader, Problem> {
+        let ack = |text: &str| match kvorum_api::WriteAck::parse(text) {
+            Some(_) => Ok(text.to_owned()),
+            None => Err("use one, local_quorum, quorum or all".to_owned()),
+        };
+        Ok(proto::RequestHeader {
+            keyspace: self.keyspace()?,
+            // So that a write gets a higher version than anything that the session has seen.
+            stamp: session.map_or(0, |session| session.stamp.0),
+            traceparent: self.parse_header("traceparent", |text| Ok(text.to_owned()))?.unwrap_or_default(),
+            epoch: 0,
+            session_token: session.map(SessionToken::encode).unwrap_or_default(),
+            write_ack: self.parse("ack", ack)?.unwrap_or_default(),
+        })
+    }
+
+    /// The request id for an `Idempotency-Key`: the first request of a client of its own, which a shard remembers
+    /// until it has been idle for the deduplication window.
+    ///
+    /// The client is derived from the operations too. A shard stores only outcomes, so it would answer another write
+    /// under the same id with the first one's success.
+    pub fn request_id(&self, operations: &impl prost::Message) -> Result<Option<proto::RequestId>, Problem> {
+        let key = self.parse_header("Idempotency-Key", |text| match text.len() {
+            1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(text.to_owned()),
+            _ => Err(format!("write 1 to {IDEMPOTENCY_KEY_BYTES_MAX} characters, such as a random UUID")),
+        })?;
+        Ok(key.map(|key| {
+            let hash = Sha256::new().chain_update(format!("{}\n{key}\n", self.route.call));
+            let client = Bytes::copy_from_slice(&hash.chain_update(operations.encode_to_vec()).finalize()[..16]);
+            proto::RequestId { client, sequence: 1, first_sent: self.frontend().node.stamp().0, lowest_unanswered: 1 }
+        }))
+    }
+}
+
+fn check_parameter(route: &Route, name: &[u8]) -> Result<(), Problem> {
+    let listed = || route.parameters().filter(|known| known.starts_with(char::is_lowercase));
+    if listed().any(|known| known.as_bytes() == name) {
+        return Ok(());
+    }
+    let mut known: Vec<String> = listed().map(str::to_owned).collect();
+    if let (Handler::Admin { bound }, Input::None) = (route.handler, route.input) {
+        known.extend(admin::free_fields(route, bound).iter().map(|field| field.name().to_owned()));
+    }
+    if known.iter().any(|known| known.as_bytes() == name) {
+        return Ok(());
+    }
+    let fix = if known.is_empty() { "leave it out".to_owned() } else { format!("use {}", known.join(", ")) };
+    Err(Problem::malformed("query", format!("has the unknown parameter {}: {fix}", shown(name))))
+}
+
+fn only<'a>(name: &str, mut values: impl Iterator<Item = &'a [u8]>) -> Result<Option<&'a [u8]>, Problem> {
+    match (values.next(), values.next()) {
+        (value, None) => Ok(value),
+        _ => Err(Problem::malformed(name, "is given twice: keep one")),
+    }
+}
+
+fn convert<T>(name: &str, value: Option<&[u8]>, read: fn(&str) -> Result<T, String>) -> Result<Option<T>, Problem> {
+    let read = |value| read(str::from_utf8(value).map_err(|_| "is not UTF-8: write text")?);
+    value.map(read).transpose().map_err(|problem: String| Problem::malformed(name, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+    #[test]
+    fn fuzz_any_bytes_survive_percent_encoding_and_any_text_is_read_or_refused() {
+        bolero::check!().with_iterations(2_000).with_max_len(32).for_each(|input: &[u8]| {
+            let encoded = percent_encode(input, NON_ALPHANUMERIC).to_string();
+            assert_eq!(percent_decode("path", &encoded).unwrap(), input);
+            assert_eq!(query_decode(&encoded.replace("%20", "+")).unwrap(), input);
+            let text = String::from_utf8_lossy(input);
+            drop((query_decode(&text), parse_token(&text), parse_level(&format!("bounded:{text}"))));
+        });
+    }
+}

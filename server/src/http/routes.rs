@@ -1,0 +1,231 @@
+//! The table of routes, from which requests are dispatched and the OpenAPI document is made.
+
+use super::problem::Problem;
+use hyper::{HeaderMap, StatusCode, header};
+use kvorum_api::limits;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Handler {
+    Get,
+    Put,
+    Delete,
+    Increment,
+    ChangeSet,
+    Scan,
+    Transact,
+    GrantLease,
+    /// Keeps a lease alive or revokes it.
+    Lease,
+    ListLeases,
+    Query,
+    Watch,
+    /// Transcodes the route's call. `bound` is the request's field that the path gives, if any.
+    Admin {
+        bound: &'static str,
+    },
+    OpenApi,
+}
+
+/// The body that a route takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Input {
+    None,
+    Value,
+    /// With the name of its schema, and its maximum size.
+    Json(&'static str, usize),
+}
+
+impl Input {
+    pub fn bytes_max(self) -> usize {
+        match self {
+            // Enough to tell a small mistake from an upload.
+            Input::None => 1 << 10,
+            Input::Value => limits::VALUE_BYTES_CEILING,
+            Input::Json(_, max) => max,
+        }
+    }
+}
+
+pub struct Route {
+    pub method: &'static str,
+    pub path: &'static str,
+    /// The gRPC method that it stands for, also in the audit log and for policies.
+    pub call: &'static str,
+    pub handler: Handler,
+    pub summary: &'static str,
+    /// Query parameters, and with a capital letter headers, separated by spaces.
+    parameters: &'static str,
+    pub input: Input,
+    /// Statuses of success, with the names of their responses in the OpenAPI document.
+    pub responses: &'static [(u16, &'static str)],
+}
+
+/// The variable parts of a path.
+pub type Captures<'a> = [&'a str; 2];
+
+impl Route {
+    const fn new(method: &'static str, path: &'static str, call: &'static str, handler: Handler) -> Self {
+        Route { method, path, call, handler, summary: "", parameters: "", input: Input::None, responses: &[] }
+    }
+
+    const fn about(self, summary: &'static str, responses: &'static [(u16, &'static str)]) -> Self {
+        Route { summary, responses, ..self }
+    }
+
+    const fn takes(self, input: Input, parameters: &'static str) -> Self {
+        Route { input, parameters, ..self }
+    }
+
+    pub fn parameters(&self) -> impl Iterator<Item = &'static str> + use<> {
+        self.parameters.split_ascii_whitespace()
+    }
+}
+
+/// GET and DELETE take the fields of the request as query parameters, other methods as a JSON body.
+const fn admin(
+    method: &'static str,
+    path: &'static str,
+    call: &'static str,
+    bound: &'static str,
+    summary: &'static str,
+) -> Route {
+    let input = if matches!(method.as_bytes(), b"GET" | b"DELETE") { Input::None } else { Input::Json("", 1 << 20) };
+    Route::new(method, path, call, Handler::Admin { bound }).about(summary, &[]).takes(input, "timeout")
+}
+
+const KEY: &str = "/v1/keyspaces/{keyspace}/keys/{key}";
+const KEYSPACE: &str = "/v1/keyspaces/{keyspace}";
+const LEASES: &str = "/v1/keyspaces/{keyspace}/leases";
+const READ: &str = "level encoding timeout If-Match If-None-Match Kvorum-Session";
+const WRITTEN: &[(u16, &str)] = &[(204, "Written")];
+
+/// Base64 and member names make a body larger than the bytes that it stands for.
+const LARGE_JSON_BYTES_MAX: usize = 2 * limits::TXN_BYTES_MAX;
+
+/// The most frequent come first.
+#[rustfmt::skip]
+pub static ROUTES: &[Route] = &[
+    Route::new("GET", KEY, "Kv/Get", Handler::Get)
+        .about("Read a key", &[(200, "Value"), (304, "Unchanged")])
+        .takes(Input::None, READ),
+    Route::new("PUT", KEY, "Kv/Put", Handler::Put)
+        .about("Write a key", WRITTEN)
+        .takes(Input::Value, "ttl lease ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session \
+                              Kvorum-Context"),
+    Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
+        .about("Delete a key", WRITTEN)
+        .takes(Input::None, "ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context"),
+    Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
+        .about("Read the version and size of a key", &[(200, "Found"), (304, "Unchanged")])
+        .takes(Input::None, READ),
+    Route::new("POST", KEY, "Kv/Increment", Handler::Increment)
+        .about("Add to a number", &[(200, "Number")])
+        .takes(Input::None, "increment ack encoding timeout Idempotency-Key Kvorum-Session"),
+    Route::new("PATCH", KEY, "Kv/Batch", Handler::ChangeSet)
+        .about("Add an element to a set, or remove one", WRITTEN)
+        .takes(Input::Json("SetChange", LARGE_JSON_BYTES_MAX), "ack encoding timeout Kvorum-Session"),
+    Route::new("GET", "/v1/keyspaces/{keyspace}/keys", "Kv/Scan", Handler::Scan)
+        .about("Scan one page of keys", &[(200, "Page")])
+        .takes(Input::None, "prefix start end limit reverse keys_only full_scan continuation level timeout \
+                             Kvorum-Session"),
+    Route::new("POST", "/v1/transactions", "Txn/Transact", Handler::Transact)
+        .about("Apply all operations or none", &[(200, "Committed")])
+        .takes(Input::Json("Transaction", LARGE_JSON_BYTES_MAX), "timeout Idempotency-Key"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/query", "Query/Aggregate", Handler::Query)
+        .about("Run a SELECT over JSON values", &[(200, "Rows")])
+        .takes(Input::Json("Query", 1 << 20), "level timeout Kvorum-Session"),
+    Route::new("GET", "/v1/keyspaces/{keyspace}/watch", "Watch/Watch", Handler::Watch)
+        .about("Stream changes as server-sent events", &[(200, "Events")])
+        .takes(Input::None, "key prefix from initial prev keys_only timeout Last-Event-ID"),
+    Route::new("POST", LEASES, "Leases/GrantLease", Handler::GrantLease)
+        .about("Grant a lease", &[(200, "Lease")])
+        .takes(Input::Json("LeaseRequest", 1 << 10), "timeout"),
+    Route::new("GET", LEASES, "Leases/ListLeases", Handler::ListLeases)
+        .about("List the caller's leases", &[(200, "Leases")])
+        .takes(Input::None, "timeout"),
+    Route::new("POST", "/v1/keyspaces/{keyspace}/leases/{lease}/keep-alive", "Leases/KeepLeaseAlive", Handler::Lease)
+        .about("Restart the time to live of a lease", &[(200, "Lease")])
+        .takes(Input::None, "timeout"),
+    Route::new("DELETE", "/v1/keyspaces/{keyspace}/leases/{lease}", "Leases/RevokeLease", Handler::Lease)
+        .about("Revoke a lease and delete its keys", &[(200, "Lease")])
+        .takes(Input::None, "timeout"),
+    Route::new("GET", "/v1/openapi.json", "OpenApi/Get", Handler::OpenApi).about("This document", &[(200, "Document")]),
+
+    admin("GET", "/v1/keyspaces", "Admin/ListKeyspaces", "", "List keyspaces"),
+    admin("POST", "/v1/keyspaces", "Keyspaces/Create", "", "Create a keyspace"),
+    admin("GET", KEYSPACE, "Admin/ListKeyspaces", "names", "List one keyspace"),
+    admin("PATCH", KEYSPACE, "Keyspaces/Alter", "name", "Change the settings of a keyspace"),
+    admin("DELETE", KEYSPACE, "Admin/DropKeyspace", "name", "Drop a keyspace with its data"),
+    admin("GET", "/v1/keyspaces/{keyspace}/mirrors", "Query/Mirrors", "keyspace", "This node's columnar mirrors"),
+    admin("POST", "/v1/keyspaces/{keyspace}/repair", "Admin/StartRepair", "keyspace", "Repair this node's replicas"),
+    admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),
+    admin("GET", "/v1/transactions", "Txn/ListTransactions", "", "List the transactions that hold locks"),
+    admin("GET", "/v1/status", "Admin/NodeStatus", "", "This node's status"),
+    admin("GET", "/v1/row-cache", "Keyspaces/RowCacheStats", "", "This node's row cache statistics"),
+    admin("GET", "/v1/capabilities", "Admin/Capabilities", "", "What each mode supports"),
+    admin("GET", "/v1/nodes", "Admin/ListNodes", "", "List nodes"),
+    admin("PATCH", "/v1/nodes/{node}", "Admin/ChangeNode", "node", "Drain, recommission or remove a node"),
+    admin("POST", "/v1/shards/{shard}/move", "Admin/MoveReplica", "shard", "Move a replica"),
+    admin("POST", "/v1/shards/{shard}/transfer-leader", "Admin/TransferLeader", "shard", "Transfer leadership"),
+    admin("GET", "/v1/operators", "Admin/ListOperators", "", "List replica and leader moves"),
+    admin("DELETE", "/v1/operators/{operator}", "Admin/CancelOperator", "id", "Cancel a move"),
+    admin("GET", "/v1/upgrade", "Admin/UpgradeStatus", "", "The feature versions of the cluster and its nodes"),
+    admin("POST", "/v1/upgrade/finalize", "Admin/FinalizeUpgrade", "", "Raise the cluster's feature version"),
+    admin("GET", "/v1/recoveries", "Admin/ListRecoveries", "", "List past recoveries"),
+    admin("POST", "/v1/recoveries/plan", "Admin/ForeseeRecovery", "", "Plan the recovery from a lost majority"),
+    admin("POST", "/v1/recoveries", "Admin/Recover", "", "Recover from a lost majority, accepting data loss"),
+    admin("GET", "/v1/auth", "Auth/Describe", "", "List users, roles, tokens and quotas"),
+    admin("POST", "/v1/auth/changes", "Auth/Change", "", "Make one change to users, roles, tokens or quotas"),
+    admin("POST", "/v1/auth/tokens", "Auth/CreateToken", "", "Create a token"),
+    admin("GET", "/v1/auth/whoami", "Auth/WhoAmI", "", "The caller and its grants"),
+    admin("POST", "/v1/auth/can-i", "Auth/CanI", "", "Check a grant"),
+];
+
+/// Matches a path as it was sent: nothing is normalized, and `{key}` is the whole rest.
+fn capture<'a>(mut template: &str, mut path: &'a str) -> Option<Captures<'a>> {
+    let mut captures = Captures::default();
+    for capture in &mut captures {
+        let Some((literal, rest)) = template.split_once('{') else { break };
+        let (name, rest) = rest.split_once('}')?;
+        path = path.strip_prefix(literal)?;
+        let end = match name {
+            "key" => path.len(),
+            _ => path.split('/').next().filter(|segment| !segment.is_empty())?.len(),
+        };
+        ((*capture, path), template) = (path.split_at(end), rest);
+    }
+    (template == path).then_some(captures)
+}
+
+pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Route, Captures<'a>), Problem> {
+    let matching = || ROUTES.iter().filter_map(|route| Some((route, capture(route.path, path)?)));
+    if let Some(found) = matching().find(|(route, _)| route.method == method) {
+        return Ok(found);
+    }
+    let allowed = matching().map(|(route, _)| route.method).collect::<Vec<_>>().join(", ");
+    if allowed.is_empty() {
+        return Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            "UNKNOWN_ROUTE",
+            "no route has this path: see /v1/openapi.json",
+        ));
+    }
+    let detail = format!("this path does not take that method: use {allowed}");
+    let allow = HeaderMap::from_iter([(header::ALLOW, allowed.parse().expect("methods are ASCII"))]);
+    Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "UNKNOWN_ROUTE", detail).with_headers(allow))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_any_text_after_keys_is_the_key() {
+        bolero::check!().with_iterations(2_000).with_max_len(32).for_each(|input: &[u8]| {
+            let key = String::from_utf8_lossy(input);
+            let path = format!("/v1/keyspaces/shop/keys/{key}");
+            assert_eq!(find("GET", &path).unwrap().1, ["shop", &key]);
+            drop(find("GET", &format!("/v1/{key}")));
+        });
+    }
+}

@@ -1,0 +1,169 @@
+//! The HTTP/JSON API, driven by the real `curl` and by schemathesis.
+
+mod bad_input;
+mod data;
+mod openapi;
+mod security;
+
+use crate::cluster::{Kvd, WAIT_TIMEOUT};
+use serde_json::Value;
+use std::{
+    io::{BufRead as _, BufReader, Lines},
+    process::{Child, ChildStdout, Command, Stdio},
+};
+
+const KEYS: &str = "/v1/keyspaces/default/keys";
+
+/// `curl` for one node, with arguments for every call.
+#[derive(Clone)]
+struct Curl {
+    origin: String,
+    arguments: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Reply {
+    status: u16,
+    head: String,
+    body: Vec<u8>,
+}
+
+/// An open stream of server-sent events.
+struct Events {
+    curl: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+#[derive(Debug, Default)]
+struct Event {
+    name: String,
+    id: String,
+    data: Value,
+}
+
+impl Curl {
+    fn of(node: &Kvd) -> Curl {
+        Curl { origin: format!("http://{}", node.http_address()), arguments: Vec::new() }
+    }
+
+    fn with(&self, arguments: &[&str]) -> Curl {
+        let mut curl = self.clone();
+        curl.arguments.extend(arguments.iter().map(|it| (*it).to_owned()));
+        curl
+    }
+
+    fn header(&self, name: &str, value: &str) -> Curl {
+        self.with(&["-H", &format!("{name}: {value}")])
+    }
+
+    /// Ignores the user's configuration and proxies.
+    fn command(&self, path: &str) -> Command {
+        let mut command = Command::new("curl");
+        command.args(["-q", "-sS", "--noproxy", "*", "--globoff", "--path-as-is", "--max-time"]);
+        command.arg(WAIT_TIMEOUT.as_secs().to_string()).args(&self.arguments).arg(format!("{}{path}", self.origin));
+        command.stdin(Stdio::null());
+        command
+    }
+
+    #[track_caller]
+    fn get(&self, path: &str) -> Reply {
+        let output = self.command(path).arg("--include").output().expect("curl is installed");
+        assert!(output.status.success(), "{path}: {}", String::from_utf8_lossy(&output.stderr));
+        Reply::parse(output.stdout.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(&output.stdout))
+    }
+
+    #[track_caller]
+    fn send(&self, method: &str, path: &str) -> Reply {
+        self.with(&["-X", method]).get(path)
+    }
+
+    /// `value` may be `@FILE`.
+    #[track_caller]
+    fn put(&self, path: &str, value: &str) -> Reply {
+        self.with(&["--data-binary", value]).send("PUT", path)
+    }
+
+    #[track_caller]
+    fn json(&self, method: &str, path: &str, body: impl ToString) -> Reply {
+        self.header("Content-Type", "application/json").with(&["--data-binary", &body.to_string()]).send(method, path)
+    }
+
+    /// Opens a watch, and waits until it is established.
+    fn watch(&self, path: &str) -> Events {
+        let mut curl = self.command(path).arg("--no-buffer").stdout(Stdio::piped()).spawn().unwrap();
+        let mut events = Events { lines: BufReader::new(curl.stdout.take().unwrap()).lines(), curl };
+        assert_eq!(events.next().unwrap().name, "ready");
+        events
+    }
+}
+
+impl Reply {
+    #[track_caller]
+    fn parse(bytes: &[u8]) -> Reply {
+        let end = bytes.windows(4).position(|window| window == b"\r\n\r\n").expect("a response");
+        let head = String::from_utf8(bytes[..end].to_vec()).unwrap();
+        Reply { status: head[9..12].parse().unwrap(), head, body: bytes[end + 4..].to_vec() }
+    }
+
+    /// Empty if it is absent.
+    fn header(&self, name: &str) -> &str {
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or_default()
+    }
+
+    #[track_caller]
+    fn is(self, status: u16) -> Reply {
+        assert_eq!(self.status, status, "{}\n{}", self.head, String::from_utf8_lossy(&self.body));
+        self
+    }
+
+    #[track_caller]
+    fn text(self) -> String {
+        String::from_utf8(self.is(200).body).unwrap()
+    }
+
+    #[track_caller]
+    fn json(self) -> Value {
+        serde_json::from_str(&self.text()).unwrap()
+    }
+
+    /// Asserts an error without effect, and returns its document.
+    #[track_caller]
+    fn fails(self, status: u16, reason: &str) -> Value {
+        let reply = self.is(status);
+        let problem: Value = serde_json::from_slice(&reply.body).unwrap();
+        assert_eq!(reply.header("content-type"), "application/problem+json");
+        assert!(problem["reason"] == reason && problem["effect"] == "none" && problem["status"] == status, "{problem}");
+        problem
+    }
+
+    #[track_caller]
+    fn is_malformed(self, field: &str) {
+        let problem = self.fails(400, "MALFORMED");
+        assert_eq!(problem["field"], field, "{problem}");
+    }
+}
+
+impl Iterator for Events {
+    type Item = Event;
+
+    fn next(&mut self) -> Option<Event> {
+        let mut event = Event::default();
+        loop {
+            match self.lines.next()?.unwrap().split_once(": ") {
+                Some(("event", name)) => event.name = name.to_owned(),
+                Some(("id", id)) => event.id = id.to_owned(),
+                Some(("data", data)) => event.data = serde_json::from_str(data).unwrap(),
+                None if !event.data.is_null() => return Some(event),
+                other => assert!(other.is_none(), "{other:?}"),
+            }
+        }
+    }
+}
+
+impl Drop for Events {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = self.curl.kill();
+        let _ = self.curl.wait();
+    }
+}
