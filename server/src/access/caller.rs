@@ -21,6 +21,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SIGN_INS_MAX: usize = 65_536;
 
 /// What a caller presented.
+#[derive(Clone)]
 pub enum Credential {
     Anonymous,
     /// Another node, which has judged the request itself; with the user that it forwards a write for.

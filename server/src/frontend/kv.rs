@@ -163,7 +163,7 @@ impl Frontend {
         scan::open(self, &caller, request, timeout).await
     }
 
-    fn deadline(&self, timeout: Timeout, bytes: usize) -> Deadline {
+    pub(super) fn deadline(&self, timeout: Timeout, bytes: usize) -> Deadline {
         let timeouts = deadline::requested(timeout, &self.limits, bytes);
         Deadline { shard_timeout: timeouts.shard, expires_at: Instant::now() + timeouts.frontend }
     }

@@ -11,6 +11,7 @@ pub mod convert;
 pub mod dispatch;
 pub mod forward;
 pub mod kv;
+pub mod multi_get;
 pub mod router;
 pub(crate) mod scan_plan;
 #[cfg(test)]

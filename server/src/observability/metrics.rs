@@ -144,7 +144,8 @@ impl RequestMetrics {
         self.record(op, elapsed, code);
     }
 
-    fn record(&self, op: Op, elapsed: Duration, code: Code) {
+    /// Records a finished request.
+    pub fn record(&self, op: Op, elapsed: Duration, code: Code) {
         let op_metrics = &self.ops[op as usize];
         op_metrics.seconds.record(elapsed.as_secs_f64());
         match code {

@@ -1,0 +1,288 @@
+//! The state of one connection, and the dispatch of its commands.
+//!
+//! **Invariant.** Every command gets one reply, in the order of the commands.
+
+use super::{
+    Server,
+    commands::{self, Handler, Spec, numbers},
+    pipeline::{Answer, Run, Write},
+    reply::{ELEMENT_BYTES, Error, Output, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
+    store::Store,
+    tracking::{Tracking, redirect::Inbox},
+    transaction::{Command, Transaction, Watched},
+    view::{self, Stored, View},
+};
+use crate::{
+    access::{Caller, Denial},
+    tls::ClientConnection,
+};
+use bytes::Bytes;
+use kvorum_api::{
+    limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX},
+    proto::{self, operation::Kind},
+};
+use std::{collections::BTreeSet, sync::Arc};
+
+const QUEUED_COMMANDS_MAX: usize = 10_000;
+const QUEUED_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+
+/// The commands since `MULTI`.
+#[derive(Debug, Default)]
+pub struct Queue {
+    pub commands: Vec<Command>,
+    /// Whether one was refused, so that `EXEC` must be.
+    pub has_failed: bool,
+    bytes: usize,
+}
+
+pub struct Client {
+    pub store: Store,
+    pub output: Output,
+    pub db: usize,
+    pub queue: Option<Queue>,
+    pub watched: Watched,
+    pub tracking: Option<Tracking>,
+    /// Invalidations that other connections redirect to this one.
+    pub inbox: Option<Inbox>,
+    pub is_subscribed: bool,
+    pub name: String,
+    /// The name and version of the client library.
+    pub library: (String, String),
+    /// Whether the connection ends once its replies are sent.
+    pub is_closing: bool,
+    run: Run,
+}
+
+/// How a command is executed.
+enum Step {
+    Get(Bytes),
+    Write(Write),
+    /// It needs no read and no write.
+    Done(Result),
+    /// It runs alone.
+    Alone(Command),
+}
+
+impl Client {
+    pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
+        Client {
+            store: Store::new(server, link),
+            output: Output::default(),
+            db: 0,
+            queue: None,
+            watched: Watched::new(),
+            tracking: None,
+            inbox: None,
+            is_subscribed: false,
+            name: String::new(),
+            library: Default::default(),
+            is_closing: false,
+            run: Run::default(),
+        }
+    }
+
+    /// Returns to the state of a new connection, and keeps the replies that are not sent yet.
+    pub fn reset(&mut self) {
+        let (buffer, library) = (std::mem::take(&mut self.output.buffer), std::mem::take(&mut self.library));
+        *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
+        self.output.buffer = buffer;
+    }
+
+    /// The memory that it holds for the client.
+    pub fn bytes(&self) -> usize {
+        let watched: usize = self.watched.keys().map(|(_, key)| ELEMENT_BYTES + key.len()).sum();
+        let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
+        self.output.buffer.len() + watched + queued + self.tracking.as_ref().map_or(0, Tracking::bytes)
+    }
+
+    pub fn change_caller(&mut self, caller: Caller) {
+        self.store.caller = caller;
+        let is_tracking_allowed = self.tracking.as_mut().is_none_or(|it| it.authorize(&self.store).is_ok());
+        let user = self.store.caller.session().map(|session| session.id_space());
+        self.inbox.iter().zip(user).for_each(|(inbox, user)| inbox.set_user(user));
+        self.is_closing |= !is_tracking_allowed;
+    }
+
+    pub fn open_inbox(&mut self) -> Result<()> {
+        if self.inbox.is_none() {
+            let user = self.store.caller.session()?.id_space();
+            self.inbox = Some(self.store.server.inboxes.open(self.store.link.id, user));
+        }
+        Ok(())
+    }
+
+    /// Executes a command, or adds it to the run. [`Client::finish_run`] must follow before the connection waits.
+    pub async fn execute(&mut self, args: Vec<Bytes>) {
+        let step = match commands::look_up(&args) {
+            Ok(spec) => self.plan(spec, args),
+            Err(error) => Step::Done(Err(self.refuse(&args[0], error))),
+        };
+        let joins_run = match &step {
+            Step::Get(_) => self.run.takes_get(),
+            Step::Write(write) => self.run.takes(write),
+            Step::Done(_) | Step::Alone(_) => false,
+        };
+        if !joins_run {
+            self.finish_run().await;
+        }
+        match step {
+            Step::Get(key) => self.run.gets.push(key),
+            Step::Write(write) => self.run.add(write),
+            Step::Done(result) => self.output.reply(&result.into()),
+            Step::Alone(command) => {
+                let reply = Box::pin(self.run_alone(command)).await.into();
+                self.output.reply(&reply);
+            }
+        }
+        if let (Some(tracking), None) = (&mut self.tracking, &self.queue) {
+            tracking.end_command();
+        }
+    }
+
+    pub async fn finish_run(&mut self) {
+        if !self.run.is_empty() {
+            self.run.finish(&mut self.store, self.db, &mut self.output).await;
+        }
+    }
+
+    /// A command that is refused inside `MULTI` fails the transaction.
+    fn refuse(&mut self, name: &[u8], error: Error) -> Error {
+        if name.eq_ignore_ascii_case(b"exec") {
+            (self.queue, self.watched) = (None, Watched::new());
+            let message = format!("Transaction discarded because of: {}", error.message).into();
+            return Error { code: "EXECABORT", message };
+        }
+        self.queue.iter_mut().for_each(|queue| *queue = Queue { has_failed: true, ..Queue::default() });
+        error
+    }
+
+    fn plan(&mut self, spec: &'static Spec, mut args: Vec<Bytes>) -> Step {
+        if self.is_subscribed && !self.output.is_resp3 {
+            return self.plan_subscribed(spec, args);
+        }
+        if self.queue.is_some() && !matches!(spec.handler, Handler::Control(_)) {
+            return Step::Done(self.enqueue(spec, &args).map_err(|error| self.refuse(&args[0], error)));
+        }
+        if let (Some(tracking), Handler::Read(_)) = (&mut self.tracking, spec.handler) {
+            tracking.note_read(self.db, spec.keys_in(&args));
+        }
+        match (spec.name, spec.handler) {
+            ("get", _) => Step::Get(args.swap_remove(1)),
+            ("incr" | "decr" | "incrby" | "decrby", _) => match numbers::delta(&args) {
+                Ok(delta) => {
+                    let increment = proto::Increment { key: args.swap_remove(1), delta, return_previous: false };
+                    Step::Write(Write { operations: vec![Kind::Increment(increment)], answer: Answer::Sum })
+                }
+                Err(error) => Step::Done(Err(error)),
+            },
+            ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(delete(&args[1..])),
+            ("set" | "setex" | "psetex" | "mset" | "msetex", Handler::Write(run)) => {
+                let nothing = Stored::new();
+                let mut view = View::new((self.db, self.store.server.databases.len()), self.store.now_ms(), &nothing);
+                let (result, now_ms) = (run(&mut view, &args), view.now_ms);
+                if !view.reads.is_empty() {
+                    return Step::Alone((spec, args));
+                }
+                let Ok(reply) = result else { return Step::Done(result) };
+                let writes =
+                    view.writes.into_iter().map(|((_, key), value)| view::operation((key, value), None, now_ms));
+                Step::Write(Write { operations: writes.collect(), answer: Answer::Fixed(reply) })
+            }
+            _ => Step::Alone((spec, args)),
+        }
+    }
+
+    /// In RESP2 a subscriber cannot tell a reply from a message.
+    fn plan_subscribed(&self, spec: &'static Spec, args: Vec<Bytes>) -> Step {
+        match spec.name {
+            "subscribe" | "unsubscribe" | "quit" | "reset" => Step::Alone((spec, args)),
+            "ping" => {
+                let message = Reply::Bulk(args.get(1).cloned().unwrap_or_default());
+                Step::Done(Ok(Reply::Array(vec![Reply::text("pong"), message])))
+            }
+            name => Step::Done(Err(Error::new(format!(
+                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
+                 this context"
+            )))),
+        }
+    }
+
+    fn enqueue(&mut self, spec: &'static Spec, args: &[Bytes]) -> Result {
+        // Tracking follows a database from the moment it is selected, which cannot wait for the commit.
+        let is_pure = matches!(spec.handler, Handler::Read(_) | Handler::Write(_) | Handler::Local(_))
+            && (spec.name != "select" || self.tracking.is_none());
+        if !is_pure {
+            return Err(Error::new(format!("Command '{}' not allowed inside a transaction", spec.name)));
+        }
+        if let Some(queue) = self.queue.as_mut().filter(|queue| !queue.has_failed) {
+            queue.bytes += args.iter().map(|argument| ELEMENT_BYTES + argument.len()).sum::<usize>();
+            if queue.bytes > QUEUED_BYTES_MAX || queue.commands.len() == QUEUED_COMMANDS_MAX {
+                let limits = "a transaction has at most 10,000 commands and 32 MiB: split it";
+                return Err(Error::fixed("ERR", limits));
+            }
+            // Copies, which do not keep the input buffer alive.
+            queue.commands.push((spec, args.iter().map(|argument| Bytes::copy_from_slice(argument)).collect()));
+        }
+        Ok(Reply::Status("QUEUED"))
+    }
+
+    async fn run_alone(&mut self, command: Command) -> Result {
+        let (spec, args) = (command.0, &command.1);
+        if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
+            match self.store.caller.session() {
+                // This may pass before the next command, which must not run outside its transaction then.
+                Err(Denial::Stale) if spec.name == "multi" => {}
+                session => drop(session?),
+            }
+        }
+        match (spec.name, spec.handler) {
+            (_, Handler::Session(run)) => run(self, args),
+            (_, Handler::Waiting(run) | Handler::Control(run)) => run(self, args).await,
+            ("del" | "unlink" | "mget" | "exists" | "touch", _) if args.len() > 1 + TXN_OPERATIONS_MAX => {
+                self.run_in_parts(command).await
+            }
+            (name, _) => {
+                let transaction = Transaction { db: self.db, commands: &[command], watched: None };
+                let mut evaluation = transaction.run(&mut self.store).await?.expect("no key is watched");
+                if let Some(tracking) = &mut self.tracking {
+                    tracking.follow(&self.store, evaluation.db).await?;
+                }
+                self.db = evaluation.db;
+                if name == "unwatch" {
+                    self.watched.clear();
+                }
+                Ok(evaluation.replies.remove(0))
+            }
+        }
+    }
+
+    /// Runs a command with more keys than a transaction takes, one part after the other.
+    async fn run_in_parts(&mut self, (spec, args): Command) -> Result {
+        let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
+        for (index, keys) in args[1..].chunks(TXN_OPERATIONS_MAX).enumerate() {
+            let replies = if spec.is_write() {
+                super::pipeline::write(&mut self.store, self.db, &[delete(keys)]).await
+            } else {
+                let commands = &[(spec, [&args[..1], keys].concat())];
+                let evaluation = Transaction { db: self.db, commands, watched: None }.run(&mut self.store).await;
+                evaluation.map(|evaluation| evaluation.expect("no key is watched").replies)
+            };
+            let reply = Reply::from(replies.map(|mut replies| replies.remove(0)));
+            bytes += reply.bytes();
+            match reply {
+                _ if bytes > REPLY_BYTES_MAX => return Err(REPLY_TOO_LARGE),
+                Reply::Error(error) if spec.is_write() && index > 0 => return Err(error.into_unknown()),
+                Reply::Integer(part) => count += part,
+                Reply::Array(part) => values.extend(part),
+                error => return Ok(error),
+            }
+        }
+        Ok(if values.is_empty() { Reply::Integer(count) } else { Reply::Array(values) })
+    }
+}
+
+fn delete(keys: &[Bytes]) -> Write {
+    let delete = |key: &Bytes| Kind::Delete(proto::Delete { key: key.clone(), condition: None, return_previous: true });
+    let operations = BTreeSet::from_iter(keys).into_iter().map(delete).collect();
+    Write { operations, answer: Answer::RemovedCount }
+}

@@ -1,0 +1,247 @@
+//! The commands that walk a keyspace: `SCAN`, `KEYS`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`.
+//!
+//! A cursor is a hash of the last key that was scanned. A node remembers the keys of recent cursors, and finds any
+//! other by scanning for its hash. If that key is gone, the scan starts again, since `SCAN` may repeat keys.
+//!
+//! **Invariant.** A complete iteration returns every key that existed throughout it.
+
+use super::{integer, keyword};
+use crate::{
+    access::Need,
+    grpc::scan::ScanStream,
+    observability::metrics::Op,
+    resp::{
+        client::Client,
+        glob,
+        pipeline::{self, Answer, Write},
+        reply::{ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
+        store::{Store, shard_of},
+        view,
+    },
+};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use kvorum_api::{
+    frame::Failure,
+    limits::TXN_OPERATIONS_MAX,
+    proto::{self, Action},
+};
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::{task::coop::consume_budget, time::Instant};
+use tonic::Status;
+use tonic_types::StatusExt as _;
+
+/// Opening a scan costs more than a hundred keys do.
+const COUNT_DEFAULT: u64 = 100;
+const COUNT_MAX: u64 = 10_000;
+const PATTERN_BYTES_MAX: usize = 1 << 10;
+const RANDOM_KEY_CANDIDATES: u64 = 1_000;
+const GENERATION_BYTES_MAX: usize = 4 << 20;
+/// Some clients hold a cursor in a double.
+const CURSOR_BITS: u32 = 53;
+
+/// The keys of recent cursors, in two generations: a full one replaces the one before it.
+#[derive(Debug, Default)]
+pub struct Cursors {
+    recent: BTreeMap<u64, Bytes>,
+    previous: BTreeMap<u64, Bytes>,
+    recent_bytes: usize,
+}
+
+impl Cursors {
+    fn insert(&mut self, key: &[u8]) -> u64 {
+        self.recent_bytes += ELEMENT_BYTES + key.len();
+        if self.recent_bytes > GENERATION_BYTES_MAX {
+            (self.previous, self.recent_bytes) = (std::mem::take(&mut self.recent), 0);
+        }
+        let cursor = cursor_of(key);
+        self.recent.insert(cursor, Bytes::copy_from_slice(key));
+        cursor
+    }
+
+    fn get(&self, cursor: u64) -> Option<Bytes> {
+        self.recent.get(&cursor).or_else(|| self.previous.get(&cursor)).cloned()
+    }
+}
+
+fn cursor_of(key: &[u8]) -> u64 {
+    let hash = u64::from_be_bytes(*Sha256::digest(key).first_chunk().expect("a SHA-256 has 32 bytes"));
+    (hash >> (u64::BITS - CURSOR_BITS)).max(1)
+}
+
+/// The keys of one scan.
+struct Keys {
+    pages: ScanStream,
+    page: std::vec::IntoIter<proto::Entry>,
+    now_ms: u64,
+    /// How many rows it has read, and the last one's key; both count expired rows.
+    rows: u64,
+    last: Bytes,
+}
+
+impl Keys {
+    /// Scans at most `limit` rows (0: all) that follow `after` and could match `pattern`.
+    async fn open(store: &Store, db: usize, pattern: &[u8], (after, limit): (Bytes, u64)) -> Result<Self> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(Error::new(format!("a pattern has at most {PATTERN_BYTES_MAX} bytes: use a shorter one")));
+        }
+        let start = glob::literal_prefix(pattern);
+        let mut end = start[..start.iter().rposition(|byte| *byte < 0xff).map_or(0, |index| index + 1)].to_vec();
+        end.last_mut().into_iter().for_each(|byte| *byte += 1);
+        let keyspace = store.keyspace(db).await?;
+        let (header, start, end) = (store.header(db, &keyspace), start.into(), end.into());
+        let request = proto::ScanRequest { header, start, end, after, limit, ..Default::default() };
+        let request = proto::ScanRequest { keys_only: true, full_scan: true, ..request };
+        let (started, server) = (Instant::now(), &store.server);
+        let pages = server.frontend.scan(store.stream_caller(), request, None).await.map_err(failure_of);
+        server.record(Op::Scan, 1, started, &pages);
+        let (page, now_ms) = (Vec::new().into_iter(), store.now_ms() as u64);
+        Ok(Keys { pages: pages?, page, now_ms, rows: 0, last: Bytes::new() })
+    }
+
+    async fn all(store: &Store, db: usize) -> Result<Self> {
+        Keys::open(store, db, b"", (Bytes::new(), 0)).await
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            consume_budget().await;
+            let Some(entry) = self.page.next() else {
+                let Some(page) = self.pages.next().await else { return Ok(None) };
+                self.page = page.map_err(failure_of)?.entries.into_iter();
+                continue;
+            };
+            (self.rows, self.last) = (self.rows + 1, entry.key);
+            if entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
+                return Ok(Some(self.last.clone()));
+            }
+        }
+    }
+
+    async fn matching(&mut self, pattern: &[u8]) -> Result<Vec<Reply>> {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        while let Some(key) = self.next().await? {
+            if glob::matches(pattern, &key) {
+                bytes += ELEMENT_BYTES + key.len();
+                keys.push(Reply::Bulk(Bytes::copy_from_slice(&key)));
+            }
+            if bytes > REPLY_BYTES_MAX {
+                return Err(Error::fixed("ERR", "the reply would exceed 64 MiB: use SCAN"));
+            }
+        }
+        Ok(keys)
+    }
+}
+
+fn failure_of(status: Status) -> Failure {
+    let (reason, metadata) = status.get_details_error_info().map(|it| (it.reason, it.metadata)).unwrap_or_default();
+    let metadata = metadata.into_iter().chain([("effect".to_owned(), "none".to_owned())]).collect();
+    Failure { code: status.code() as u8, reason, message: status.message().to_owned(), metadata }
+}
+
+pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
+    let cursor: u64 = shown(&args[1]).parse().map_err(|_| Error::fixed("ERR", "invalid cursor"))?;
+    let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+    for option in args[2..].chunks(2) {
+        let [name, value] = option else { return Err(SYNTAX) };
+        match (keyword(name).as_str(), keyword(value).as_str()) {
+            ("match", _) => pattern = value,
+            ("count", _) => count = u64::try_from(integer(value)?).ok().filter(|count| *count > 0).ok_or(SYNTAX)?,
+            ("type", kind @ ("string" | "list" | "set" | "zset" | "hash" | "stream")) => {
+                wants_strings = kind == "string";
+            }
+            ("type", _) => return Err(Error::new(format!("unknown type name '{}'", shown(value)))),
+            _ => return Err(SYNTAX),
+        }
+    }
+    let (store, count) = (&client.store, count.min(COUNT_MAX));
+    let (mut next, mut found) = (0, Vec::new());
+    if wants_strings {
+        let after = key_of_cursor(store, client.db, pattern, cursor).await?;
+        let mut keys = Keys::open(store, client.db, pattern, (after, count)).await?;
+        found = keys.matching(pattern).await?;
+        if keys.rows == count {
+            next = store.server.cursors.lock().insert(&keys.last);
+        }
+    }
+    Ok(Reply::Array(vec![Reply::text(next), Reply::Array(found)]))
+}
+
+/// Empty for the start.
+async fn key_of_cursor(store: &Store, db: usize, pattern: &[u8], cursor: u64) -> Result<Bytes> {
+    let known = if cursor == 0 { Some(Bytes::new()) } else { store.server.cursors.lock().get(cursor) };
+    if let Some(key) = known {
+        return Ok(key);
+    }
+    let mut keys = Keys::open(store, db, pattern, (Bytes::new(), 0)).await?;
+    while let Some(key) = keys.next().await? {
+        if cursor_of(&key) == cursor {
+            return Ok(key);
+        }
+    }
+    Ok(Bytes::new())
+}
+
+pub async fn keys(client: &mut Client, args: &[Bytes]) -> Result {
+    let mut keys = Keys::open(&client.store, client.db, &args[1], (Bytes::new(), 0)).await?;
+    keys.matching(&args[1]).await.map(Reply::Array)
+}
+
+pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
+    let (mut keys, mut count) = (Keys::all(&client.store, client.db).await?, 0);
+    while keys.next().await?.is_some() {
+        count += 1;
+    }
+    Ok(Reply::Integer(count))
+}
+
+pub async fn randomkey(client: &mut Client, _: &[Bytes]) -> Result {
+    let mut keys = Keys::open(&client.store, client.db, b"", (Bytes::new(), RANDOM_KEY_CANDIDATES)).await?;
+    let candidates = keys.matching(b"*").await?;
+    let index = client.store.server.random() as usize % candidates.len().max(1);
+    Ok(candidates.into_iter().nth(index).unwrap_or(Reply::Null))
+}
+
+/// `FLUSHDB` and `FLUSHALL`. Both delete key by key, and finish before they reply.
+pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
+    if args.len() > 2 || args.get(1).is_some_and(|mode| !matches!(keyword(mode).as_str(), "sync" | "async")) {
+        return Err(SYNTAX);
+    }
+    let (store, is_all) = (&mut client.store, args[0].eq_ignore_ascii_case(b"flushall"));
+    let databases: BTreeSet<usize> =
+        if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
+    for db in &databases {
+        for action in [Action::Read, Action::Write] {
+            store.caller.session()?.check(Need::keyspace(action, &store.server.databases[*db]))?;
+        }
+        store.keyspace(*db).await?;
+    }
+    let mut has_deleted = false;
+    for db in databases {
+        let deleted = delete_all(store, db, &mut has_deleted).await;
+        deleted.map_err(|error| if has_deleted { error.into_unknown() } else { error })?;
+    }
+    Ok(OK)
+}
+
+async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {
+    let (keyspace, mut keys) = (store.keyspace(db).await?, Keys::all(store, db).await?);
+    let mut next = keys.next().await?;
+    while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
+        // Within one shard, a batch needs no transaction.
+        let mut operations = Vec::new();
+        while operations.len() < TXN_OPERATIONS_MAX
+            && let Some(key) = next.take_if(|key| shard_of(&keyspace, key) == shard)
+        {
+            operations.push(view::operation((key, None), None, 0));
+            next = keys.next().await?;
+        }
+        let write = Write { operations, answer: Answer::Fixed(OK) };
+        if let Some(Reply::Error(error)) = pipeline::write(store, db, &[write]).await?.pop() {
+            return Err(error);
+        }
+        *has_deleted = true;
+    }
+    Ok(())
+}

@@ -1,0 +1,130 @@
+//! The commands that describe the server.
+
+use super::{COMMANDS, Handler, Spec, integer, keyword, look_up};
+use crate::resp::{
+    client::Client,
+    glob,
+    reply::{Error, Reply, Result},
+    view::View,
+};
+use bytes::Bytes;
+use kvorum_api::{Mode, WriteAck, limits::VALUE_BYTES_CEILING};
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+/// The oldest version with every command and option that clients choose by version.
+pub const REDIS_VERSION: &str = "7.4.0";
+
+pub fn time(view: &mut View<'_>, _: &[Bytes]) -> Result {
+    Ok(Reply::Array(vec![Reply::text(view.now_ms / 1_000), Reply::text(view.now_ms % 1_000 * 1_000)]))
+}
+
+/// Every node takes writes.
+pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
+    Ok(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
+}
+
+pub fn info(client: &mut Client, args: &[Bytes]) -> Result {
+    let (server, session) = (&client.store.server, client.store.caller.session()?);
+    let (table, uptime) = (server.frontend.router.table(), server.started.elapsed().as_secs());
+    let databases = server.databases.iter().enumerate().filter(|(_, name)| session.sees(name)).map(|(db, name)| {
+        let mode = table.keyspace(name).map_or("missing".to_owned(), |keyspace| keyspace.row.mode.to_string());
+        format!("database{db}:keyspace={name},mode={mode}\n")
+    });
+    let sections = [
+        (
+            "Server",
+            format!(
+                "redis_version:{REDIS_VERSION}\nserver_name:kvorum\nkvorum_version:{}\nredis_mode:standalone\n\
+                 uptime_in_seconds:{uptime}\n",
+                env!("CARGO_PKG_VERSION")
+            ),
+        ),
+        ("Clients", format!("connected_clients:{}\n", server.connections.load(Ordering::Relaxed))),
+        ("Memory", "maxmemory:0\nmaxmemory_policy:noeviction\n".to_owned()),
+        ("Persistence", "loading:0\naof_enabled:1\n".to_owned()),
+        ("Replication", "role:master\nconnected_slaves:0\n".to_owned()),
+        ("Cluster", "cluster_enabled:0\n".to_owned()),
+        ("Kvorum", format!("node:{}\n{}", server.frontend.id, databases.collect::<String>())),
+    ];
+    let wanted: BTreeSet<String> = args[1..].iter().map(keyword).collect();
+    let wants_all = wanted.is_empty() || ["all", "default", "everything"].iter().any(|word| wanted.contains(*word));
+    let shown = sections.iter().filter(|(name, _)| wants_all || wanted.contains(&name.to_lowercase()));
+    let text: Vec<String> = shown.map(|(name, fields)| format!("# {name}\n{fields}")).collect();
+    Ok(Reply::Verbatim(text.join("\n").replace('\n', "\r\n")))
+}
+
+/// Also `WAITAOF`. A write is replicated before its reply, so this only states to how many other replicas at least.
+pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
+    let numbers = args[1..].iter().map(integer).collect::<Result<Vec<_>>>()?;
+    if numbers.last().is_some_and(|timeout| *timeout < 0) {
+        return Err(Error::fixed("ERR", "timeout is negative"));
+    }
+    let keyspace = client.store.keyspace(client.db).await?;
+    let row = &keyspace.row;
+    let others = i64::from(match (row.mode, row.write_ack) {
+        (Mode::Cp, _) | (Mode::Ap, WriteAck::Quorum) => row.replicas / 2,
+        (Mode::Ap, WriteAck::All) => row.replicas - 1,
+        (Mode::Ap, _) => 0,
+    });
+    let synced = i64::from(row.interval_ms == 0);
+    let on_disk = Reply::Array(vec![Reply::Integer(synced), Reply::Integer(synced * others)]);
+    Ok(if numbers.len() == 2 { Reply::Integer(others) } else { on_disk })
+}
+
+pub fn config_get(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    let (databases, bulk_bytes) = (view.databases.to_string(), VALUE_BYTES_CEILING.to_string());
+    let settings = [
+        ("appendfsync", "always"),
+        ("appendonly", "yes"),
+        ("cluster-enabled", "no"),
+        ("databases", databases.as_str()),
+        ("maxmemory", "0"),
+        ("maxmemory-policy", "noeviction"),
+        ("notify-keyspace-events", ""),
+        ("proto-max-bulk-len", bulk_bytes.as_str()),
+        ("save", ""),
+        ("timeout", "0"),
+    ];
+    let patterns: Vec<String> = args[2..].iter().map(keyword).collect();
+    let is_wanted = |name: &str| patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()));
+    Ok(Reply::map(settings.into_iter().filter(|(name, _)| is_wanted(name)).map(|(name, it)| (name, Reply::text(it)))))
+}
+
+/// The names of the commands, without subcommands.
+pub fn top_level() -> BTreeSet<&'static str> {
+    COMMANDS.iter().filter_map(|spec| spec.name.split('|').next()).collect()
+}
+
+pub fn command_list(_: &mut View<'_>, _: &[Bytes]) -> Result {
+    let names: BTreeSet<_> = top_level().into_iter().chain(COMMANDS.iter().map(|spec| spec.name)).collect();
+    Ok(Reply::Array(names.into_iter().map(Reply::text).collect()))
+}
+
+/// Also `COMMAND` alone.
+pub fn command_info(view: &mut View<'_>, args: &[Bytes]) -> Result {
+    const DESCRIPTION_BYTES: usize = 1 << 10;
+    let all = top_level();
+    let names: Vec<String> = match args.get(2..).unwrap_or_default() {
+        [] => all.iter().map(|name| (*name).to_owned()).collect(),
+        named => named.iter().map(keyword).collect(),
+    };
+    view.charge(names.len() * DESCRIPTION_BYTES)?;
+    let describe = |name: String| {
+        let (arity, keys, flag) = match COMMANDS.iter().find(|spec| spec.name == name) {
+            Some(Spec { arity, keys, handler: Handler::Read(_), .. }) => (*arity, *keys, Some("readonly")),
+            Some(spec) => (spec.arity, spec.keys, (spec.is_write() || name.starts_with("flush")).then_some("write")),
+            None if all.contains(name.as_str()) => (-2, [0; 3], None),
+            None => return Reply::Null,
+        };
+        let flags = Reply::Set(flag.into_iter().map(Reply::Status).collect());
+        // Categories, tips, key specifications and subcommands are left empty.
+        let rest = keys.map(Reply::Integer).into_iter().chain(vec![Reply::Set(Vec::new()); 4]);
+        Reply::Array([Reply::text(name), Reply::Integer(arity), flags].into_iter().chain(rest).collect())
+    };
+    Ok(Reply::Array(names.into_iter().map(describe).collect()))
+}
+
+pub fn command_getkeys(_: &mut View<'_>, args: &[Bytes]) -> Result {
+    let keys: Vec<Reply> = look_up(&args[2..])?.keys_in(&args[2..]).cloned().map(Reply::Bulk).collect();
+    if keys.is_empty() { Err(Error::fixed("ERR", "The command has no key arguments")) } else { Ok(Reply::Array(keys)) }
+}

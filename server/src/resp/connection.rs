@@ -1,0 +1,220 @@
+//! Serves one connection: reads commands, sends replies, and bounds what a client can make the node hold.
+//!
+//! A client may send a long pipeline before it reads any reply, so input is still read while replies wait.
+//!
+//! **Invariant.** A connection holds at most its own limits, and all together hold at most `SHARED_BYTES_MAX` beyond
+//! their free allowances.
+
+use super::{
+    Server,
+    client::Client,
+    parse::{COMMAND_BYTES_MAX, Parser},
+    reply::{Error, Reply},
+    tracking::{self, Event},
+};
+use crate::{access::Credential, connection::Connection, tls::ClientConnection};
+use bytes::{Buf as _, BytesMut};
+use futures::FutureExt as _;
+use std::{
+    io,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::watch,
+    task::yield_now,
+    time::{Instant, sleep_until, timeout},
+};
+
+const READ_BYTES: usize = 16 << 10;
+/// No command runs while more than this waits to be sent.
+const OUTPUT_BYTES_MAX: usize = 16 << 20;
+/// Nothing is read while more than this waits to be run.
+const INPUT_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
+/// What a connection may hold without a share of the port's memory, and at most before it has authenticated.
+const FREE_BYTES: usize = 128 << 10;
+const SHARED_BYTES_MAX: usize = 512 << 20;
+/// Commands, and bytes of replies, after which replies are sent and other connections get their turn.
+const TURN_COMMANDS_MAX: usize = 2_000;
+const TURN_BYTES_MAX: usize = 256 << 10;
+/// How long a client may leave a command unfinished, or replies unread, without any progress.
+const STALL_MAX: Duration = Duration::from_secs(60);
+/// How long a closing connection tries to deliver its last replies.
+const LINGER_MAX: Duration = Duration::from_secs(2);
+
+/// A connection's place in the port's counts, which ends when it is dropped.
+struct Share {
+    server: Arc<Server>,
+    bytes: usize,
+}
+
+impl Share {
+    fn new(server: Arc<Server>) -> Self {
+        server.connections.fetch_add(1, Ordering::Relaxed);
+        metrics::counter!("kv_server_redis_connections_total").increment(1);
+        Share { server, bytes: 0 }
+    }
+
+    /// Returns false if it grew, and the port is over its limit.
+    fn resize(&mut self, held_bytes: usize) -> bool {
+        let (bytes, shared) = (held_bytes.saturating_sub(FREE_BYTES), &self.server.shared_bytes);
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if bytes < before {
+            shared.fetch_sub(before - bytes, Ordering::Relaxed);
+        }
+        bytes <= before || shared.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before <= SHARED_BYTES_MAX
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.resize(0);
+        self.server.connections.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A client with its unparsed input.
+struct Peer {
+    client: Client,
+    share: Share,
+    input: BytesMut,
+    parser: Parser,
+    /// Whether the input may hold a complete command.
+    has_commands: bool,
+    /// Whether a buffer may have grown beyond the free allowance.
+    was_large: bool,
+}
+
+pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
+    let (client, share) = (Client::new(server.clone(), socket.info.clone()), Share::new(server.clone()));
+    if matches!(client.store.caller.credential, Credential::Certificate(_)) {
+        client.store.caller.session().iter().for_each(|session| session.record_sign_in());
+    }
+    let (input, parser) = (BytesMut::new(), Parser::default());
+    let mut peer = Peer { client, share, input, parser, has_commands: false, was_large: false };
+    let (mut reader, mut writer) = tokio::io::split(socket);
+    let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
+    let (mut is_flushed, mut is_at_end) = (true, false);
+    while !peer.client.is_closing {
+        if peer.can_run() {
+            peer.run_commands().await;
+        }
+        let output = &mut peer.client.output.buffer;
+        if let Some(Err(_)) = send(&mut writer, output, &mut is_flushed).now_or_never() {
+            return;
+        }
+        peer.check_memory();
+        let can_run = peer.can_run();
+        let (client, input) = (&mut peer.client, &mut peer.input);
+        let (is_sending, has_room) =
+            (!client.output.buffer.is_empty() || !is_flushed, client.output.buffer.len() < OUTPUT_BYTES_MAX);
+        // A stopping node answers what it has read, with errors that state the effect, and then sends its clients away.
+        let is_done = !peer.has_commands && ((is_at_end && !is_sending) || server.frontend.is_draining());
+        if client.is_closing || is_done {
+            break;
+        }
+        let can_read = !can_run && !is_at_end && input.len() < INPUT_BYTES_MAX;
+        let may_stall = is_sending || !input.is_empty();
+        input.reserve(if input.capacity() - input.len() < READ_BYTES / 4 { READ_BYTES } else { 0 });
+        tokio::select! {
+            read = reader.read_buf(input), if can_read => match read {
+                Ok(count) => (is_at_end, peer.has_commands) = (count == 0, true),
+                Err(_) => return,
+            },
+            sent = send(&mut writer, &mut client.output.buffer, &mut is_flushed), if is_sending => if sent.is_err() {
+                return;
+            },
+            event = tracking::next_event(&mut client.tracking, &mut client.inbox, has_room) => match event {
+                Event::Revoked(denial) => {
+                    tracking::invalidate_all(client);
+                    peer.close("revoked", denial.into());
+                }
+                event => tracking::deliver(client, event),
+            },
+            () = yield_now(), if can_run => {}
+            () = async { sleep_until(Instant::now() + STALL_MAX).await }, if may_stall => {
+                let why = "no progress for 60 seconds: finish each command, and read the replies";
+                peer.close("stalled", Error::fixed("ERR", why));
+            }
+            () = &mut stopped => break,
+        }
+    }
+    let linger = async {
+        writer.write_all(&peer.client.output.buffer).await?;
+        writer.shutdown().await?;
+        // Closing with unread input resets the connection, which can destroy the replies on their way.
+        let is_all_read = peer.input.is_empty() && server.frontend.is_draining();
+        if is_all_read { Ok(0) } else { tokio::io::copy(&mut reader, &mut tokio::io::sink()).await }
+    };
+    drop(timeout(LINGER_MAX, linger).await);
+}
+
+/// Sends some of `output`. Cancel-safe.
+async fn send(writer: &mut (impl AsyncWrite + Unpin), output: &mut BytesMut, is_flushed: &mut bool) -> io::Result<()> {
+    if !output.is_empty() {
+        let count = writer.write(output).await?;
+        output.advance(count);
+        *is_flushed = false;
+    }
+    if output.is_empty() && !*is_flushed {
+        writer.flush().await?;
+        *is_flushed = true;
+    }
+    Ok(())
+}
+
+impl Peer {
+    fn can_run(&self) -> bool {
+        self.has_commands && self.client.output.buffer.len() < OUTPUT_BYTES_MAX
+    }
+
+    async fn run_commands(&mut self) {
+        let (output_max, mut count) = (self.client.output.buffer.len() + TURN_BYTES_MAX, 0);
+        while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
+            match self.parser.next(&mut self.input) {
+                Ok(Some(args)) => self.client.execute(args).await,
+                Ok(None) => {
+                    self.has_commands = false;
+                    break;
+                }
+                Err(error) => {
+                    self.client.finish_run().await;
+                    self.close("protocol", Error::new(format!("Protocol error: {error}")));
+                }
+            }
+            count += 1;
+        }
+        self.client.finish_run().await;
+        tracking::trim(&mut self.client);
+        self.share.server.commands.increment(count as u64);
+        self.was_large |= self.client.output.buffer.len() > FREE_BYTES;
+    }
+
+    fn check_memory(&mut self) {
+        let held_bytes = self.input.len() + self.parser.bytes() + self.client.bytes();
+        if held_bytes > FREE_BYTES {
+            self.was_large = true;
+            if let Err(denial) = self.client.store.caller.session().map(drop) {
+                return self.close("unauthenticated", denial.into());
+            }
+        } else if self.was_large && self.client.output.buffer.is_empty() {
+            // An empty buffer keeps its allocation.
+            (self.input, self.client.output.buffer) = (BytesMut::from(&self.input[..]), BytesMut::new());
+            self.was_large = false;
+        }
+        if !self.share.resize(held_bytes) {
+            let why = "the Redis port's buffers are full: connect again later, or send shorter pipelines";
+            self.close("memory", Error::fixed("ERR", why));
+        }
+    }
+
+    /// Ends the connection after a last error.
+    fn close(&mut self, reason: &'static str, error: Error) {
+        if !std::mem::replace(&mut self.client.is_closing, true) {
+            metrics::counter!("kv_server_redis_closed_total", "reason" => reason).increment(1);
+            self.client.output.encode(&Reply::Error(error));
+        }
+    }
+}

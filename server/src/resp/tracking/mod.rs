@@ -1,0 +1,250 @@
+//! Client-side caching: tells a connection when keys that it has read, or that have its prefixes, change.
+//!
+//! A key is noted before it is read, reads are linearizable, and notices are handled only between commands.
+//!
+//! **Invariant.** After the reply to a tracked read, any change that it does not show leads to an invalidation of its
+//! key or of everything, or to the end of the connection.
+
+pub mod commands;
+pub mod feed;
+pub mod redirect;
+
+use super::{
+    client::Client,
+    reply::{ELEMENT_BYTES, Reply, Result},
+    store::Store,
+    transaction::needs_cp,
+    view::Key,
+};
+use crate::access::{Caller, Denial, Need, Share};
+use bytes::Bytes;
+use feed::{Feed, Notice};
+use futures::future::BoxFuture;
+use kvorum_api::{Mode, limits::KEY_BYTES_MAX};
+use redirect::Inbox;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    sync::Arc,
+};
+use tokio::sync::broadcast;
+
+pub const CHANNEL: &str = "__redis__:invalidate";
+/// Beyond this, a connection invalidates all its keys.
+const TRACKED_BYTES_MAX: usize = 16 << 20;
+
+/// Which keys are tracked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Scope {
+    /// Those that were read.
+    #[default]
+    Read,
+    /// Those read right after `CLIENT CACHING YES`.
+    OptIn,
+    /// Those read, except right after `CLIENT CACHING NO`.
+    OptOut,
+    /// Those with one of the prefixes.
+    Broadcast,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    pub scope: Scope,
+    pub prefixes: Vec<Bytes>,
+    /// The id of the connection that gets the invalidations.
+    pub redirect: Option<u64>,
+    /// Whether the connection's own writes are left out.
+    pub skips_own: bool,
+}
+
+/// The rights that tracking relies on.
+struct Rights {
+    caller: Arc<Caller>,
+    user: u128,
+    revoked: BoxFuture<'static, Denial>,
+    /// One for each database, counted against the user's share of watches.
+    _shares: Vec<Share>,
+}
+
+pub struct Tracking {
+    pub options: Options,
+    /// Commands until `CLIENT CACHING` ends, itself included.
+    pub caching_commands: u8,
+    keys: BTreeSet<Key>,
+    bytes: usize,
+    feeds: BTreeMap<usize, Arc<Feed>>,
+    notices: broadcast::Receiver<Notice>,
+    rights: Option<Rights>,
+}
+
+pub enum Event {
+    Notice(Notice),
+    /// Notices were missed.
+    Lagged,
+    /// Keys from another connection; `None` if some were lost.
+    Redirected(Option<Reply>),
+    Revoked(Denial),
+}
+
+impl Tracking {
+    pub fn new(store: &Store, options: Options) -> Self {
+        let (keys, feeds, notices) = (BTreeSet::new(), BTreeMap::new(), store.server.feeds.notices.subscribe());
+        Tracking { options, caching_commands: 0, keys, bytes: 0, feeds, notices, rights: None }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Starts to follow a database, unless it does already.
+    pub async fn follow(&mut self, store: &Store, db: usize) -> Result<()> {
+        if self.feeds.contains_key(&db) {
+            return Ok(());
+        }
+        let (server, keyspace) = (store.server.clone(), store.keyspace(db).await?);
+        if keyspace.row.mode == Mode::Ap {
+            return Err(needs_cp("CLIENT TRACKING", &keyspace.row.name));
+        }
+        let rights = self.rights_in(store, self.feeds.keys().chain([&db]))?;
+        self.feeds.insert(db, server.feeds.follow(&server.frontend, db, &keyspace.row.name).await?);
+        self.rights = Some(rights);
+        Ok(())
+    }
+
+    /// Ties tracking to the connection's current credential and options.
+    pub fn authorize(&mut self, store: &Store) -> Result<()> {
+        self.rights = Some(self.rights_in(store, self.feeds.keys())?);
+        Ok(())
+    }
+
+    fn rights_in<'a>(&self, store: &Store, databases: impl Iterator<Item = &'a usize>) -> Result<Rights> {
+        let (caller, mut shares) = (store.stream_caller(), Vec::new());
+        let session = caller.session()?;
+        for name in databases.map(|db| &store.server.databases[*db]) {
+            let granted = session.grants().iter().map(|grant| Need::read(name, &grant.prefix));
+            let mut needs: Vec<Need<'_>> = match self.options.scope {
+                Scope::Broadcast => self.options.prefixes.iter().map(|prefix| Need::read(name, prefix)).collect(),
+                _ => granted.filter(|need| session.allows(*need)).collect(),
+            };
+            if needs.is_empty() {
+                needs.push(Need::read(name, b""));
+            }
+            let mut share = None;
+            for need in needs {
+                share = session.subscribe(need)?;
+            }
+            shares.extend(share);
+        }
+        let user = session.id_space();
+        drop(session);
+        Ok(Rights { revoked: Box::pin(caller.clone().revoked()), caller, user, _shares: shares })
+    }
+
+    pub fn note_read<'a>(&mut self, db: usize, keys: impl Iterator<Item = &'a Bytes>) {
+        let is_tracked = match self.options.scope {
+            Scope::Read => true,
+            Scope::OptIn => self.caching_commands > 0,
+            Scope::OptOut => self.caching_commands == 0,
+            Scope::Broadcast => false,
+        };
+        for key in keys.filter(|key| is_tracked && key.len() <= KEY_BYTES_MAX) {
+            if self.keys.insert((db, Bytes::copy_from_slice(key))) {
+                self.bytes += ELEMENT_BYTES + key.len();
+            }
+        }
+    }
+
+    /// A transaction counts as one command.
+    pub fn end_command(&mut self) {
+        self.caching_commands = self.caching_commands.saturating_sub(1);
+    }
+
+    /// Whether a change of this key must be announced. Reading it again tracks it again.
+    fn take(&mut self, db: usize, key: &Bytes) -> bool {
+        if self.options.scope == Scope::Broadcast {
+            return self.options.prefixes.iter().any(|prefix| key.starts_with(prefix));
+        }
+        let was_tracked = self.keys.remove(&(db, key.clone()));
+        self.bytes -= if was_tracked { ELEMENT_BYTES + key.len() } else { 0 };
+        was_tracked
+    }
+}
+
+/// Cancel-safe. Without `has_room` for a message, it waits only for a revocation.
+pub async fn next_event(tracking: &mut Option<Tracking>, inbox: &mut Option<Inbox>, has_room: bool) -> Event {
+    let own = async {
+        let Some(Tracking { notices, rights: Some(rights), .. }) = tracking else { return pending().await };
+        tokio::select! {
+            biased;
+            denial = &mut rights.revoked => Event::Revoked(denial),
+            notice = notices.recv(), if has_room => notice.map_or(Event::Lagged, Event::Notice),
+        }
+    };
+    let Some(inbox) = inbox.as_mut().filter(|_| has_room) else { return own.await };
+    tokio::select! {
+        event = own => event,
+        keys = inbox.keys.recv() => Event::Redirected(keys),
+    }
+}
+
+pub fn deliver(client: &mut Client, event: Event) {
+    match (event, &mut client.tracking) {
+        (Event::Redirected(Some(keys)), _) => push(client, keys),
+        (Event::Redirected(None), _) => {
+            push(client, Reply::Null);
+            client.is_closing = true;
+        }
+        (Event::Notice(Notice::Changed(db, _) | Notice::Gap(db)), Some(it)) if !it.feeds.contains_key(&db) => {}
+        (Event::Notice(Notice::Changed(db, changes)), Some(tracking)) => {
+            let (own, mut keys) = (client.store.own_versions.as_ref(), Vec::new());
+            for (key, version) in changes.iter() {
+                if !own.is_some_and(|own| own.contains(version)) && tracking.take(db, key) {
+                    keys.push(key.clone());
+                }
+            }
+            if keys.is_empty() {
+                return;
+            }
+            // A key was noted even if its read was denied, and a policy may deny single keys of a prefix.
+            let session = tracking.rights.as_ref().and_then(|rights| rights.caller.session().ok());
+            let name = &client.store.server.databases[db];
+            keys.retain(|key| session.as_ref().is_some_and(|session| session.allows(Need::read(name, key))));
+            drop(session);
+            if !keys.is_empty() {
+                invalidate(client, Reply::Array(keys.into_iter().map(Reply::Bulk).collect()));
+            }
+        }
+        _ => invalidate_all(client),
+    }
+}
+
+/// Keeps the tracked keys within their limit.
+pub fn trim(client: &mut Client) {
+    if client.tracking.as_ref().is_some_and(|tracking| tracking.bytes > TRACKED_BYTES_MAX) {
+        invalidate_all(client);
+    }
+}
+
+pub fn invalidate_all(client: &mut Client) {
+    client.tracking.iter_mut().for_each(|tracking| (tracking.keys, tracking.bytes) = (BTreeSet::new(), 0));
+    invalidate(client, Reply::Null);
+}
+
+fn invalidate(client: &mut Client, keys: Reply) {
+    let Some(Tracking { options: Options { redirect: Some(id), .. }, rights: Some(Rights { user, .. }), .. }) =
+        client.tracking
+    else {
+        return push(client, keys);
+    };
+    if !client.store.server.inboxes.send(id, user, keys) && client.output.is_resp3 {
+        client.output.encode(&Reply::Push(vec![Reply::text("tracking-redir-broken"), Reply::Integer(id as i64)]));
+    }
+}
+
+fn push(client: &mut Client, keys: Reply) {
+    if client.output.is_resp3 {
+        client.output.encode(&Reply::Push(vec![Reply::text("invalidate"), keys]));
+    } else if client.is_subscribed {
+        client.output.encode(&Reply::Push(vec![Reply::text("message"), Reply::text(CHANNEL), keys]));
+    }
+}

@@ -1,0 +1,101 @@
+//! The view that commands run against: it records the keys that they read, and buffers their writes. Pure.
+//!
+//! A key that has not been fetched reads as absent. The caller fetches what was read and runs the commands again.
+
+use super::reply::{Error, Result};
+use bytes::Bytes;
+use kvorum_api::{frame::Entry, proto};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Bytes that the commands of one view may allocate, which also bounds their time.
+const WORK_BYTES_MAX: usize = 64 << 20;
+
+/// A database number and a key.
+pub type Key = (usize, Bytes);
+/// Fetched keys; `None` for one that is absent.
+pub type Stored = BTreeMap<Key, Option<Entry>>;
+
+#[derive(Clone, Debug, Default)]
+pub struct Value {
+    pub bytes: Bytes,
+    /// Unix milliseconds.
+    pub expires_ms: Option<i64>,
+}
+
+#[derive(Debug)]
+pub struct View<'a> {
+    /// The selected database.
+    pub db: usize,
+    pub databases: usize,
+    /// Unix milliseconds.
+    pub now_ms: i64,
+    /// The keys whose stored state was used.
+    pub reads: BTreeSet<Key>,
+    /// `None` deletes.
+    pub writes: BTreeMap<Key, Option<Value>>,
+    stored: &'a Stored,
+    work_bytes: usize,
+}
+
+impl<'a> View<'a> {
+    pub fn new((db, databases): (usize, usize), now_ms: i64, stored: &'a Stored) -> Self {
+        View { db, databases, now_ms, reads: BTreeSet::new(), writes: BTreeMap::new(), stored, work_bytes: 0 }
+    }
+
+    pub fn get(&mut self, key: &Bytes) -> Option<Value> {
+        self.get_in(self.db, key)
+    }
+
+    pub fn get_in(&mut self, db: usize, key: &Bytes) -> Option<Value> {
+        let key = (db, key.clone());
+        if let Some(written) = self.writes.get(&key) {
+            return written.clone();
+        }
+        let entry = self.stored.get(&key).and_then(Option::as_ref);
+        self.reads.insert(key);
+        entry.map(|entry| Value { bytes: entry.value.clone(), expires_ms: entry.expires_ms.map(|ms| ms as i64) })
+    }
+
+    pub fn bytes(&mut self, key: &Bytes) -> Option<Bytes> {
+        self.get(key).map(|value| value.bytes)
+    }
+
+    pub fn put(&mut self, key: &Bytes, value: Value) {
+        self.put_in(self.db, key, value);
+    }
+
+    /// A value whose time has passed deletes the key.
+    pub fn put_in(&mut self, db: usize, key: &Bytes, value: Value) {
+        let is_live = value.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms);
+        self.writes.insert((db, key.clone()), is_live.then_some(value));
+    }
+
+    /// Deletes a key, and returns what it held.
+    pub fn take(&mut self, key: &Bytes) -> Option<Value> {
+        let value = self.get(key)?;
+        self.writes.insert((self.db, key.clone()), None);
+        Some(value)
+    }
+
+    /// Accounts for memory that a command is about to allocate. After one error, every call fails.
+    pub fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.work_bytes = self.work_bytes.saturating_add(bytes);
+        if self.work_bytes > WORK_BYTES_MAX {
+            return Err(Error::fixed("ERR", "this needs more than 64 MiB of working memory: use shorter values"));
+        }
+        Ok(())
+    }
+}
+
+/// The operation that stores a buffered write. Kvorum takes a time to live, not a time of expiry.
+pub fn operation(
+    (key, value): (Bytes, Option<Value>),
+    condition: Option<proto::Condition>,
+    now_ms: i64,
+) -> proto::operation::Kind {
+    let Some(Value { bytes: value, expires_ms }) = value else {
+        return proto::operation::Kind::Delete(proto::Delete { key, condition, return_previous: false });
+    };
+    let ttl_ms = expires_ms.map(|expires_ms| (expires_ms - now_ms) as u64);
+    proto::operation::Kind::Put(proto::Put { key, value, ttl_ms, condition, return_previous: false })
+}

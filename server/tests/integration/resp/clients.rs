@@ -1,0 +1,66 @@
+//! Real Redis clients: `valkey-cli`, `valkey-benchmark`, redis-py and Django.
+
+use super::{Redis, start, third_party};
+use crate::cluster::Kvd;
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+/// Asserts that a program succeeds without a warning, and returns its output.
+fn run(command: &mut Command, input: &str) -> String {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let [out, errors] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    assert!(output.status.success() && errors.is_empty(), "{command:?}: {out}{errors}");
+    out
+}
+
+fn script(python: &Path, name: &str) -> Command {
+    let mut command = Command::new(python);
+    command.arg("-B").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/resp").join(name));
+    command
+}
+
+fn valkey_tools_work(programs: &Path, node: &Kvd) {
+    let tool = |name: &str, arguments: &str, input: &str| {
+        let mut command = Command::new(programs.join(name));
+        command.args(["-h", "127.0.0.1", "-p", &node.ports.redis.to_string()]).args(arguments.split_whitespace());
+        run(&mut command, input)
+    };
+    assert_eq!(tool("valkey-cli", "", "set cli 'a b'\nget cli\nincr n\n"), "OK\na b\n1\n");
+    assert_eq!(tool("valkey-cli", "-3 mget cli n", ""), "a b\n1\n");
+    let sets: String = (0..500).map(|key| format!("SET piped:{key} x\r\n")).collect();
+    assert!(tool("valkey-cli", "--pipe", &sets).contains("errors: 0, replies: 500"));
+    assert_eq!(tool("valkey-cli", "--scan --pattern piped:*", "").lines().count(), 500);
+    for options in ["--dbnum 0", "--dbnum 1 -P 8 -r 10000"] {
+        let report = tool("valkey-benchmark", &format!("-t set,get,incr,mset -n 160 -c 4 --csv {options}"), "");
+        assert_eq!(report.lines().count(), 5, "{report}");
+    }
+    Redis::connect(node, 0).expect("GET counter:__rand_int__", "$3 160");
+}
+
+#[tokio::test]
+async fn real_clients_work_and_django_survives_a_killed_node() {
+    let (valkey, python) = (third_party("KVORUM_TEST_VALKEY"), third_party("KVORUM_TEST_PYTHON"));
+    if valkey.is_none() && python.is_none() {
+        return;
+    }
+    let mut cluster = start(3).await;
+    valkey.inspect(|programs| valkey_tools_work(programs, &cluster.nodes[0]));
+    let Some(python) = python else { return };
+    let addresses: Vec<String> = cluster.nodes.iter().map(Kvd::redis_address).collect();
+    run(script(&python, "redis_py.py").args(&addresses), "");
+
+    let leader = cluster.leader().await;
+    let mut command = script(&python, "django_site.py");
+    command.arg(&addresses[leader as usize % 3]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut site = command.spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(site.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    cluster.node(leader).kill();
+    // This closes its input, which tells it that the node is dead.
+    assert!(site.wait().unwrap().success() && line == "serving\n");
+}

@@ -1,0 +1,173 @@
+//! Sends the same seeded random commands to Kvorum and to Valkey, and compares the replies.
+//!
+//! `KVORUM_TEST_SEED` chooses another sequence, and `KVORUM_TEST_ROUNDS` a longer one.
+
+use super::{Redis, start, strings, third_party};
+use crate::cluster::wait_until;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use std::{
+    collections::BTreeSet,
+    os::unix::net::UnixStream,
+    process::{Child, Command, Stdio},
+};
+
+/// Commands in which a word in lower case stands for a random one of `CHOICES`, and `n?` for one or none.
+const TEMPLATES: &str = "
+    GET key | GET key | GET key | SET key value | SET key value | SET key number | SET key number | INCR key | DECR key
+    SET key value flag? flag? ttl? | SET key value ttl flag? | SET key value IFEQ value flag? | SETNX key value
+    SETEX key seconds value | PSETEX key ms value | SETEX key badtime value | GETSET key value | GETDEL key
+    GETEX key ttl? | GETEX key PERSIST ttl? | DELIFEQ key value | APPEND key value | STRLEN key | INCRBY key number
+    DECRBY key number | SETRANGE key offset value | GETRANGE key offset offset | SUBSTR key offset number
+    MGET key key key? | MSET key value key value key? | MSETNX key value key value
+    MSETEX 2 key value key value flag? ttl?
+    DEL key key? key? | UNLINK key | EXISTS key key key? | TOUCH key key | TYPE key | RENAME key key | RENAMENX key key
+    COPY key key copy? copy? | MOVE key db | SELECT db | LCS key key lcs? lcs? | TTL key | PTTL key | PERSIST key
+    EXPIRETIME key | PEXPIRETIME key | EXPIRE key seconds when? when? | PEXPIRE key ms when? | EXPIREAT key unix when?
+    PEXPIREAT key unixms when? | EXPIRE key badtime when? | INCRBYFLOAT f float | SET f float | GET f | PING value?
+    ECHO value | UNWATCH | name key? key? key? | NOSUCH key value";
+
+/// These cannot be part of a transaction in Kvorum, or end one.
+const OUTSIDE_MULTI: &str = "
+    KEYS pattern | KEYS pattern | DBSIZE | EXEC | DISCARD | CLIENT SETNAME value | CLIENT GETNAME | CLIENT GETREDIR
+    CLIENT TRACKINGINFO | CLIENT CACHING yes | CLIENT SETINFO LIB-NAME value | CLIENT TRACKING on PREFIX a | HELLO 4
+    SCAN x | SCAN 0 COUNT badtime? MATCH | FLUSHDB x | CONFIG GET databases | CLUSTER INFO | CLIENT NO-EVICT on";
+
+const CHOICES: &[(&str, &str)] = &[
+    ("key", "a,b,c,ab,key:1,key:2,k*y,ü"),
+    ("value", "x,hello,yellow,mellow-fellow,\"\",7,12,007,é\r\nb"),
+    ("number", "0,1,-1,5,-17,9223372036854775807,-9223372036854775808,9223372036854775808,007,-0,+1,1.5,x,\"\""),
+    ("float", "1,-2,0.5,-0.25,1.125,.5,3.,1e2,2.5E-1,+4,x,nan,\"\",1e"),
+    ("offset", "0,1,2,5,20,-1,-2,-5,-100,x"),
+    ("flag", "NX,XX,GET,nx,KEEPTTL,WRONG"),
+    ("ttl", "EX seconds,PX ms,EXAT unix,PXAT unixms,EXAT 1,EX badtime,PX,KEEPTTL"),
+    ("badtime", "0,-1,x,9223372036854775807"),
+    ("when", "NX,XX,GT,LT,gt,WRONG"),
+    ("copy", "REPLACE,DB db,WRONG"),
+    ("db", "0,1,0,1,99,-1,x"),
+    ("lcs", "LEN,IDX,IDX WITHMATCHLEN,MINMATCHLEN 2,WRONG"),
+    ("pattern", "*,a*,?,??,key:[12],key:[^1],[a-c],[c-a]*,k\\*y,k*y*,*:*,[ab,*b"),
+    ("name", "GET,SET,MSET,INCR,DEL,TTL,APPEND,RENAME,GETRANGE,EXISTS,ECHO,PING,TYPE,COPY"),
+];
+
+struct Valkey(Child);
+
+impl Drop for Valkey {
+    fn drop(&mut self) {
+        drop((self.0.kill(), self.0.wait()));
+    }
+}
+
+struct Generator {
+    rng: SmallRng,
+    /// Times to live in days. Each is used once, so that no comparison of two depends on a millisecond.
+    days: BTreeSet<u64>,
+    now_s: u64,
+}
+
+impl Generator {
+    fn command(&mut self, templates: &str) -> String {
+        let templates: Vec<&str> = templates.split(['|', '\n']).map(str::trim).filter(|it| !it.is_empty()).collect();
+        let template = *templates.choose(&mut self.rng).unwrap();
+        self.expand(template)
+    }
+
+    fn expand(&mut self, template: &str) -> String {
+        let words: Vec<String> = template.split(' ').filter_map(|word| self.word(word)).collect();
+        words.join(" ")
+    }
+
+    fn word(&mut self, word: &str) -> Option<String> {
+        let name = word.trim_end_matches('?');
+        let Some((_, choices)) = CHOICES.iter().find(|(known, _)| *known == name) else {
+            return Some(match word {
+                "seconds" => self.seconds().to_string(),
+                "ms" => (self.seconds() * 1_000).to_string(),
+                "unix" => (self.now_s + self.seconds()).to_string(),
+                "unixms" => ((self.now_s + self.seconds()) * 1_000).to_string(),
+                literal => literal.to_owned(),
+            });
+        };
+        let choice = *choices.split(',').collect::<Vec<_>>().choose(&mut self.rng).unwrap();
+        (name == word || self.rng.random_bool(0.5)).then(|| self.expand(choice))
+    }
+
+    fn seconds(&mut self) -> u64 {
+        loop {
+            let days = self.rng.random_range(10..30_000);
+            if self.days.insert(days) || self.days.len() > 20_000 {
+                return days * 86_400;
+            }
+        }
+    }
+
+    /// Commands that are sent as one pipeline.
+    fn round(&mut self) -> Vec<String> {
+        let (kind, count) = (self.rng.random_range(0..100), self.rng.random_range(1..8));
+        let templates = match kind {
+            0 => "FLUSHDB | FLUSHDB ASYNC",
+            1..10 => OUTSIDE_MULTI,
+            10..15 => "GET key | GET key | GET key",
+            15..25 => "SET key number | INCR key | INCRBY key number | DEL key key | MSET key number key value",
+            _ => TEMPLATES,
+        };
+        let mut commands: Vec<String> =
+            (0..count * (1 + usize::from(kind < 25))).map(|_| self.command(templates)).collect();
+        if kind >= 70 {
+            // One write after `WATCH`: Kvorum does not notice a key that is created and deleted again.
+            let before = [self.command("WATCH key key? | UNWATCH"), self.command(TEMPLATES), "MULTI".to_owned()];
+            let after = [self.command("PING | PING | PING | PING | PING | PING | MULTI | WATCH a")];
+            commands =
+                [&before[..], &commands, &after, &[self.command("EXEC | EXEC | EXEC | EXEC | DISCARD")]].concat();
+        }
+        commands
+    }
+}
+
+/// Keys may come in any order, and times differ by as long as the two servers took.
+fn is_same(command: &str, ours: &str, theirs: &str) -> bool {
+    if command.starts_with("KEYS") {
+        return BTreeSet::from_iter(ours.split(' ')) == BTreeSet::from_iter(theirs.split(' '));
+    }
+    let time = |word: &str| word.strip_prefix(':')?.parse::<u64>().ok().filter(|it| (800_000..1 << 50).contains(it));
+    let is_close = |(ours, theirs)| time(ours).zip(time(theirs)).is_some_and(|(it, other)| it.abs_diff(other) < 60_000);
+    let may_have_times = ["TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "EXEC"].iter().any(|it| command.starts_with(it));
+    let mut words = ours.split(' ').zip(theirs.split(' '));
+    let has_same_shape = ours.split(' ').count() == theirs.split(' ').count();
+    ours == theirs || (may_have_times && has_same_shape && words.all(|pair| pair.0 == pair.1 || is_close(pair)))
+}
+
+fn setting(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().unwrap())
+}
+
+#[tokio::test]
+async fn random_commands_get_the_replies_of_valkey() {
+    let Some(programs) = third_party("KVORUM_TEST_VALKEY") else { return };
+    let cluster = start(3).await;
+    let socket = cluster.root().join("valkey.sock");
+    let mut command = Command::new(programs.join("valkey-server"));
+    command.args(["--port", "0", "--save", "", "--databases", "6", "--unixsocket"]).arg(&socket);
+    let _valkey = Valkey(command.current_dir(cluster.root()).stdout(Stdio::null()).spawn().unwrap());
+    let (seed, rounds) = (setting("KVORUM_TEST_SEED", 1), setting("KVORUM_TEST_ROUNDS", 400));
+    for (node, protocol) in [(0, 2), (1, 3)] {
+        let mut theirs = Redis::over(wait_until("Valkey", async || UnixStream::connect(&socket).ok()).await);
+        let mut ours = Redis::connect(&cluster.nodes[node], 0);
+        for redis in [&mut ours, &mut theirs] {
+            redis.expect(&format!("HELLO {protocol}"), if protocol == 2 { "*14" } else { "%7" });
+        }
+        let now_s = strings(&theirs.call("TIME"))[0].parse().unwrap();
+        let rng = SmallRng::seed_from_u64(seed * 10 + protocol);
+        let mut generator = Generator { rng, days: BTreeSet::new(), now_s };
+        for round in 0..rounds {
+            let commands = generator.round();
+            let replies = ours.pipeline(&commands).into_iter().zip(theirs.pipeline(&commands));
+            for (command, (ours, theirs)) in commands.iter().zip(replies) {
+                assert!(
+                    is_same(command, &ours, &theirs),
+                    "seed {seed}, RESP{protocol}, round {round}: {command:?} gave {ours:?}, and {theirs:?} in Valkey, \
+                     in {commands:?}"
+                );
+            }
+        }
+    }
+}

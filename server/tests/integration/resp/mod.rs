@@ -1,0 +1,143 @@
+//! The Redis protocol against real nodes: a small blocking client, and a cluster with a database of each kind.
+
+mod access;
+mod bad_input;
+mod clients;
+mod differential;
+mod guarantees;
+mod tracking;
+
+use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT};
+use std::{
+    io::{BufRead as _, BufReader, Read, Write},
+    net::TcpStream,
+    path::PathBuf,
+    time::Duration,
+};
+
+/// Database 0 has one CP shard and 1 has four. 2 is AP, 3 an AP counter, and 4 keeps siblings. 5 is on one node only.
+const DATABASES: &str = r#"
+[redis]
+databases = ["default", "sharded", "ap", "counters", "siblings", "single"]
+[[keyspaces]]
+name = "sharded"
+shard_by = "hash:4"
+[[keyspaces]]
+name = "ap"
+mode = "ap"
+shard_by = "hash:2"
+[[keyspaces]]
+name = "counters"
+mode = "ap"
+merge = "counter"
+[[keyspaces]]
+name = "siblings"
+mode = "ap"
+merge = "siblings"
+[[keyspaces]]
+name = "single"
+mode = "ap"
+replicas = 1
+"#;
+
+async fn start(nodes: u64) -> Cluster {
+    // A busy machine must not turn into an error reply.
+    Cluster::start_with(nodes, |_| format!("[limits]\nrequest_timeout_default = \"30s\"\n{DATABASES}")).await
+}
+
+/// The path in an environment variable that `./dev test` sets.
+fn third_party(variable: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    if path.is_none() {
+        println!("skipped: {variable} is not set; `./dev test` installs what it names");
+    }
+    path
+}
+
+trait Socket: Read + Write + Send {}
+
+impl<S: Read + Write + Send> Socket for S {}
+
+/// A command is its words, with `""` for an empty one. A reply is its lines, joined by spaces.
+struct Redis(BufReader<Box<dyn Socket>>);
+
+fn tcp(node: &Kvd) -> TcpStream {
+    let socket = TcpStream::connect(node.redis_address()).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.set_nodelay(true).unwrap();
+    socket
+}
+
+fn encode(command: &str) -> String {
+    let words = command.split(' ').map(|word| if word == "\"\"" { "" } else { word });
+    let bulks: Vec<String> = words.map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+    format!("*{}\r\n{}", bulks.len(), bulks.concat())
+}
+
+impl Redis {
+    fn over(socket: impl Socket + 'static) -> Redis {
+        Redis(BufReader::new(Box::new(socket)))
+    }
+
+    fn connect(node: &Kvd, db: usize) -> Redis {
+        let mut redis = Redis::over(tcp(node));
+        redis.expect(&format!("SELECT {db}"), "+OK");
+        redis
+    }
+
+    fn send(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.get_mut().write_all(bytes.as_ref()).unwrap();
+    }
+
+    /// Empty once the connection is closed.
+    fn read(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        line.truncate(line.len().saturating_sub(2));
+        let length = line.get(1..).and_then(|length| length.parse::<usize>().ok());
+        let rest: Vec<String> = match (line.chars().next(), length) {
+            (Some('$' | '='), Some(length)) => {
+                let mut bytes = vec![0; length + 2];
+                self.0.read_exact(&mut bytes).unwrap();
+                vec![String::from_utf8_lossy(&bytes[..length]).into_owned()]
+            }
+            (Some('*' | '~' | '>'), Some(count)) => (0..count).map(|_| self.read()).collect(),
+            (Some('%'), Some(count)) => (0..2 * count).map(|_| self.read()).collect(),
+            _ => Vec::new(),
+        };
+        [vec![line], rest].concat().join(" ")
+    }
+
+    /// Sends all commands before it reads a reply.
+    fn pipeline(&mut self, commands: &[impl AsRef<str>]) -> Vec<String> {
+        self.send(commands.iter().map(|command| encode(command.as_ref())).collect::<String>());
+        commands.iter().map(|_| self.read()).collect()
+    }
+
+    fn call(&mut self, command: &str) -> String {
+        self.pipeline(&[command]).remove(0)
+    }
+
+    /// Asserts how the reply starts.
+    #[track_caller]
+    fn expect(&mut self, command: &str, start: &str) {
+        let reply = self.call(command);
+        assert!(reply.starts_with(start), "{command:.80} gave {reply:.300}, expected {start}");
+    }
+
+    /// Repeats a command until its reply starts with `start`.
+    #[track_caller]
+    fn wait_for(&mut self, command: &str, start: &str) {
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        while !self.call(command).starts_with(start) {
+            assert!(tokio::time::Instant::now() < deadline, "{command} never gave {start}");
+            std::thread::park_timeout(Duration::from_millis(10));
+        }
+    }
+}
+
+/// The contents of the bulk strings in a reply, which must have no spaces.
+fn strings(reply: &str) -> Vec<&str> {
+    reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).collect()
+}
