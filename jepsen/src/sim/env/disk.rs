@@ -258,7 +258,10 @@ impl SimDisk {
         }
         for rows in leaderless {
             let shard = rows.spec().shard;
-            let found = check_ap_recovery(&journal.group(shard.into()), rows.merged(), rows.flushed()?);
+            // A peer that awaits a full repair needs no hints from the log.
+            let hinted = rows.state().hints.into_values().filter(|peer| !peer.needs_full_repair);
+            let flushed = hinted.map(|peer| peer.acked_index).fold(rows.merged(), u64::min);
+            let found = check_ap_recovery(&journal.group(shard.into()), rows.merged(), flushed);
             violations.extend(found.map(|what| format!("shard {shard}, which has no leader: {what}")));
         }
         let journal = Arc::new(SlowJournal::new(journal, boot, Arc::clone(&self.sync_ms)));

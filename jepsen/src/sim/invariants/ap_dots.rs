@@ -133,6 +133,12 @@ impl DotChecker {
     ) -> Result<(), StorageError> {
         let rows = shard.versions(&PlacementRange::all(), usize::MAX)?.into_iter();
         let rows: BTreeMap<Bytes, Version> = rows.map(|(key, digest)| (key, digest.version)).collect();
+        if rows.values().any(|version| !self.entries.contains_key(version)) {
+            // A record can be logged and purged between two checks.
+            for (key, entry) in shard.scan_page(&PlacementRange::all(), false, usize::MAX)?.rows {
+                self.entries.entry(entry.version).or_insert((key, entry));
+            }
+        }
         let watermark = shard.marks().gc_watermark;
         let mut state = self.replicas.remove(&id).unwrap_or_default();
         for (key, before) in &state.held {
