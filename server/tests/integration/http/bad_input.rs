@@ -53,14 +53,14 @@ async fn bad_requests_get_clear_errors_and_disturb_no_other_client() {
 fn malformed_http(node: &Kvd) {
     let send = |bytes: &[u8]| last_reply(connect(node, bytes));
     send(b"*1\r\n$4\r\nPING\r\n").is(400);
-    send(b"GET /v1/status HTTP/1.1\r\nConnection: close\r\n\r\n").is_malformed("Host");
+    send(b"GET /v1/status HTTP/1.1\r\nConnection: close\r\n\r\n").refuses("Host");
     send(&put_head(&format!("Padding: {}", "x".repeat(MIB)))).is(431);
     for lengths in ["-1", "99999999999999999999999", "1\r\nContent-Length: 2"] {
         send(&put_head(&format!("Content-Length: {lengths}"))).is(400);
     }
     send(&put_head("Content-Length: 999999999999")).fails(413, "OVER_LIMIT");
     let chunked = |body: &[u8]| send(&[&put_head("Transfer-Encoding: chunked")[..], body].concat());
-    chunked(b"zz\r\n").is_malformed("body");
+    chunked(b"zz\r\n").refuses("body");
     chunked(&[b"ffffffff\r\n", &vec![0; 17 * MIB][..]].concat()).fails(413, "OVER_LIMIT");
     drop(connect(node, &[&put_head("Content-Length: 10")[..], b"cut"].concat()));
 }
@@ -78,7 +78,7 @@ fn malformed_parameters(curl: &Curl) {
         ("level=local", "query"),
         ("lease=0000000000000000", "lease"),
     ] {
-        curl.put(&format!("{key}?{query}"), "v").is_malformed(field);
+        curl.put(&format!("{key}?{query}"), "v").refuses(field);
     }
     for (name, value) in [
         ("If-Match", "\"1\""),
@@ -86,16 +86,16 @@ fn malformed_parameters(curl: &Curl) {
         ("Kvorum-Session", "AAAA"),
         ("Content-Range", "bytes 0-0/9"),
     ] {
-        curl.header(name, value).put(&key, "v").is_malformed(name);
+        curl.header(name, value).put(&key, "v").refuses(name);
     }
-    curl.with(&["-H", "If-Match;"]).put(&key, "v").is_malformed("If-Match");
-    curl.header("If-Match", "*").send("POST", &format!("{key}?increment=1")).is_malformed("If-Match");
+    curl.with(&["-H", "If-Match;"]).put(&key, "v").refuses("If-Match");
+    curl.header("If-Match", "*").send("POST", &format!("{key}?increment=1")).refuses("If-Match");
     curl.header("Content-Encoding", "gzip").put(&key, "v").fails(415, "UNSUPPORTED_MEDIA_TYPE");
-    curl.with(&["-d", "v"]).send("DELETE", &key).is_malformed("body");
-    curl.put(&format!("{KEYS}/100%"), "v").is_malformed("path");
+    curl.with(&["-d", "v"]).send("DELETE", &key).refuses("body");
+    curl.put(&format!("{KEYS}/100%"), "v").refuses("path");
     curl.put(&format!("{KEYS}/"), "v").fails(400, "KEY_EMPTY");
     curl.put(&format!("{KEYS}/{}", "%FF".repeat(4_097)), "v").fails(400, "OVER_LIMIT");
-    curl.get(&format!("{KEYS}?limit=99999999999999999999")).is_malformed("limit");
+    curl.get(&format!("{KEYS}?limit=99999999999999999999")).refuses("limit");
     curl.get(&format!("{KEYS}?timeout=200000000000d")).is(200);
     curl.get(&format!("{key}?level=quorum")).fails(400, "LEVEL_NOT_OFFERED");
     curl.get(&key).fails(404, "KEY_NOT_FOUND");
@@ -105,7 +105,7 @@ fn malformed_parameters(curl: &Curl) {
 
 fn malformed_json(curl: &Curl, directory: &Path) {
     let transact = |body: &str| curl.json("POST", "/v1/transactions", file(directory, body));
-    transact(&"[".repeat(10_000)).is_malformed("body");
+    transact(&"[".repeat(10_000)).refuses("body");
     transact(&format!("[{}0]", "0,".repeat(MIB))).fails(400, "OVER_LIMIT");
     for (operation, field) in [
         (r#"{"op":"put","key":"k"}"#, "operations[0].value"),
@@ -115,12 +115,12 @@ fn malformed_json(curl: &Curl, directory: &Path) {
         (r#"{"op":"get","key":{"b64":"?"}}"#, "operations[0].key"),
         (r#"{"op":"incr","key":"k","by":1e99}"#, "operations[0].by"),
     ] {
-        transact(&format!(r#"{{"operations":[{operation}]}}"#)).is_malformed(field);
+        transact(&format!(r#"{{"operations":[{operation}]}}"#)).refuses(field);
     }
-    curl.json("POST", "/v1/keyspaces", r#"{"name":"x","spec":{"shards":-1}}"#).is_malformed("spec.shards");
-    curl.json("PATCH", "/v1/keyspaces/default", r#"{"name":"other"}"#).is_malformed("name");
-    curl.json("POST", "/v1/auth/changes", r#"{"enable":true,"disable":true}"#).is_malformed("disable");
-    curl.get("/v1/operators?all=yes").is_malformed("all");
+    curl.json("POST", "/v1/keyspaces", r#"{"name":"x","spec":{"shards":-1}}"#).refuses("spec.shards");
+    curl.json("PATCH", "/v1/keyspaces/default", r#"{"name":"other"}"#).refuses("name");
+    curl.json("POST", "/v1/auth/changes", r#"{"enable":true,"disable":true}"#).refuses("disable");
+    curl.get("/v1/operators?all=yes").refuses("all");
 }
 
 /// Only the headers name other sites: every request goes to the test's node.

@@ -113,7 +113,7 @@ fn scans(nodes: &[Curl; 3]) {
             keys.extend(keys_of(&page).iter().map(|key| key.as_str().unwrap().to_owned()));
             let Some(next) = page["continuation"].as_str() else { break };
             continuation = format!("&continuation={next}");
-            node.get(&format!("{KEYS}?limit=2{continuation}")).is_malformed("continuation");
+            node.get(&format!("{KEYS}?limit=2{continuation}")).refuses("continuation");
         }
         keys
     };
@@ -188,8 +188,8 @@ fn ap_keyspaces([one, two, three]: &[Curl; 3]) {
     }
     assert!(two.put(&format!("{plain}?ack=all"), "v").is(204).header("kvorum-receipt").starts_with("mode=ap, ack=all"));
     assert_eq!(three.get(&format!("{plain}?level=one")).text(), "v");
-    one.header("Idempotency-Key", "k").put(&plain, "v").is_malformed("Idempotency-Key");
-    one.header("If-Match", "*").put(&plain, "v").is_malformed("condition");
+    one.header("Idempotency-Key", "k").put(&plain, "v").refuses("Idempotency-Key");
+    one.header("If-Match", "*").put(&plain, "v").refuses("condition");
 
     for node in [one, two] {
         node.send("POST", &format!("{counter}?increment=2")).is(200);
@@ -203,7 +203,7 @@ fn ap_keyspaces([one, two, three]: &[Curl; 3]) {
     }
     assert_eq!(three.get(&set).json(), json!({ "values": ["blue"] }));
 
-    one.put(&siblings, "blind").is_malformed("Kvorum-Context");
+    one.put(&siblings, "blind").refuses("Kvorum-Context");
     let empty = one.get(&siblings).is(404);
     for (node, value) in [(one, "a"), (two, "b")] {
         node.header("Kvorum-Context", empty.header("kvorum-context")).put(&siblings, value).is(204);
@@ -231,6 +231,6 @@ fn watches([one, two, three]: &[Curl; 3]) {
     let resumed = three.header("Last-Event-ID", &first.id).watch(path).filter(|event| event.name.is_empty());
     let keys: Vec<Value> = resumed.take(3).map(|event| event.data["key"].clone()).collect();
     assert_eq!(keys, ["w/1", "w/2", "w/0"]);
-    one.header("Last-Event-ID", "damaged").get(path).is_malformed("from");
+    one.header("Last-Event-ID", "damaged").get(path).refuses("from");
     assert_eq!(one.watch("/v1/keyspaces/default/watch?key=none&timeout=1ms").count(), 0);
 }

@@ -137,7 +137,7 @@ impl Reply {
     }
 
     #[track_caller]
-    fn is_malformed(self, field: &str) {
+    fn refuses(self, field: &str) {
         let problem = self.fails(400, "MALFORMED");
         assert_eq!(problem["field"], field, "{problem}");
     }

@@ -7,11 +7,8 @@ use super::*;
 use crate::cluster::Cluster;
 use std::{env, fs};
 
-/// A request can match its schema and still be refused, such as a read level that the keyspace lacks.
+/// Points the data routes at a keyspace that exists and is not dropped, and ends each watch.
 const CONFIGURATION: &str = r#"
-[checks.positive_data_acceptance]
-enabled = false
-
 [parameters]
 "path.keyspace" = "default"
 
@@ -39,6 +36,8 @@ async fn server_conforms_to_its_openapi_document() {
     command.args(["-m", "schemathesis.cli", "run", &format!("{}/v1/openapi.json", curl.origin)]);
     command.args(["--checks=all", "--phases=examples,fuzzing", "--max-examples=5", "--seed=1", "--no-shrink"]);
     command.args(["--generation-database=none", "--suppress-health-check=all", "--max-redirects=0", "--no-color"]);
+    // A request can match its schema and still be refused, such as a read level that the keyspace lacks.
+    command.arg("--exclude-checks=positive_data_acceptance");
     let output = command.output().unwrap();
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     assert!(output.status.success(), "{text}");
