@@ -114,7 +114,8 @@ pub static ROUTES: &[Route] = &[
                               Kvorum-Context"),
     Route::new("DELETE", KEY, "Kv/Delete", Handler::Delete)
         .about("Delete a key", WRITTEN)
-        .takes(Input::None, "ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session Kvorum-Context"),
+        .takes(Input::None, "ack encoding timeout If-Match If-None-Match Idempotency-Key Kvorum-Session \
+                             Kvorum-Context"),
     Route::new("HEAD", KEY, "Kv/Get", Handler::Get)
         .about("Read the version and size of a key", &[(200, "Found"), (304, "Unchanged")])
         .takes(Input::None, READ),

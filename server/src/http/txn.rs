@@ -128,7 +128,9 @@ pub async fn transact(request: &Request<'_>) -> Result<Response, Problem> {
     let sessions: Map<_, _> = reply.session_tokens.iter().map(|(name, it)| (name.clone(), token(it).into())).collect();
     let version = reply.version.as_ref().map(json::version);
     let transaction = version.is_some().then_some(reply.transaction);
-    let rest = json!({ "transaction": transaction, "version": version, "repeated": reply.repeated_request, "sessions": sessions });
+    let rest = json!({
+        "transaction": transaction, "version": version, "repeated": reply.repeated_request, "sessions": sessions,
+    });
     Ok(body::response(body::JSON, results.into_member("results", &rest), HeaderMap::new()))
 }
 

@@ -81,7 +81,8 @@ fn any_bytes_are_a_key(node: &Curl) {
     let text = node.get(&format!("{KEYS}?prefix=odd/")).text();
     assert!(!text.trim_end().contains(char::is_control), "{text:?}");
     let expected = json!([
-        "odd/%2F", "odd/.", "odd/100%", "odd/a+b c?#", "odd/a/../b", "odd/a//b/", "odd/\u{9b}\u{1b}", {"b64": "b2RkL/8A"}
+        "odd/%2F", "odd/.", "odd/100%", "odd/a+b c?#", "odd/a/../b", "odd/a//b/", "odd/\u{9b}\u{1b}",
+        { "b64": "b2RkL/8A" },
     ]);
     assert_eq!(keys_of(&serde_json::from_str(&text).unwrap()), expected.as_array().unwrap()[..]);
     assert_eq!(keys_of(&node.get(&format!("{KEYS}?prefix=odd/%FF")).json()).len(), 1);
