@@ -5,8 +5,10 @@ readonly MATURIN_VERSION=1.17.1
 # Makes the virtual environment $1 hold what the other arguments tell pip to install.
 python_environment() {
   local directory=$1
-  [[ -x "$directory/bin/pip" ]] || python3 -m venv "$directory" || die "python3 -m venv failed: install Python 3.11 or later, with venv"
-  "$directory/bin/pip" install -q --disable-pip-version-check "${@:2}" || die "pip could not install into $directory: see above"
+  [[ -x "$directory/bin/pip" ]] || python3 -m venv "$directory" ||
+    die "python3 -m venv failed: install Python 3.11 or later, with venv"
+  "$directory/bin/pip" install -q --disable-pip-version-check "${@:2}" ||
+    die "pip could not install into $directory: see above"
 }
 
 # Builds the release wheel of the package `kvorum`, and prints its path.
@@ -26,11 +28,11 @@ test_engines() {
   local isolated=(unshare --user --map-root-user --net sh -c 'ip link set lo up && exec "$@"' sh)
   "${isolated[@]}" true || die "this needs a network namespace: Linux, unshare, ip, and unprivileged user namespaces"
   prepare
-  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked --workspace --test integration)
+  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked --workspace)
   say "installing Ray and Spark"
   python_environment "$engines" -r python/tests/requirements-engines.txt
   "${tests[@]}" --no-run
   KVORUM_TEST_PYTHON="$engines/bin/python" KVORUM_TEST_PYTEST=tests/test_engines.py KVORUM_TEST_ENGINES=1 \
     RAY_USAGE_STATS_ENABLED=0 SPARK_LOCAL_IP=127.0.0.1 PYSPARK_PYTHON="$engines/bin/python" \
-    "${isolated[@]}" "${tests[@]}" --offline python:: -- --nocapture
+    "${isolated[@]}" "${tests[@]}" --offline --test integration python:: -- --nocapture
 }

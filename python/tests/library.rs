@@ -1,4 +1,4 @@
-//! Checks the built library. Cargo builds a `cdylib` for `cargo test` only if its package has an integration test.
+//! Checks the built library. Being an integration test, this also makes `cargo test` build it.
 
 use std::{env, fs};
 

@@ -1,4 +1,4 @@
-"""Ray and Spark against `kvctl aggregate`. Only `test_engines` in `python/dev.sh` runs them, without a network."""
+"""Ray and Spark against `kvctl aggregate`. Only `./dev engines` runs them, without a network."""
 
 import os
 import socket

@@ -55,7 +55,7 @@ async fn python_package_and_flight_clients_pass_their_tests() {
         .current_dir(python_directory())
         .env("PYTHONPATH", files.path())
         .env("PYTHONSAFEPATH", "1")
-        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env("PYTHONPYCACHEPREFIX", Path::new(env!("CARGO_TARGET_TMPDIR")).join("pycache"))
         .env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
         .env("KVORUM_TEST_KVCTL", program())
         .env("KVORUM_TEST_ENDPOINTS", cluster.endpoints().join(","))
