@@ -55,6 +55,8 @@ async fn python_package_and_flight_clients_pass_their_tests() {
         .current_dir(python_directory())
         .env("PYTHONPATH", files.path())
         .env("PYTHONSAFEPATH", "1")
+        // Without a bytecode cache, each Dask worker would spend ten seconds compiling pandas.
+        .env_remove("PYTHONDONTWRITEBYTECODE")
         .env("PYTHONPYCACHEPREFIX", Path::new(env!("CARGO_TARGET_TMPDIR")).join("pycache"))
         .env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
         .env("KVORUM_TEST_KVCTL", program())
