@@ -401,7 +401,8 @@ impl World {
         let machine = self.machines.get_mut(&id).expect("the fault schedule names existing machines");
         let now_ms = START_TIME_MS + self.started_at.elapsed().as_millis() as u64;
         let is_on_map = |shard, replica| self.observer.is_on_map(id, shard, replica);
-        let opened = match machine.disk.open(&shards, &is_on_map, boot.clone(), (seed, now_ms)) {
+        let interval_shards = self.observer.interval_shards();
+        let opened = match machine.disk.open(&shards, &is_on_map, &interval_shards, boot.clone(), (seed, now_ms)) {
             Ok(opened) => opened,
             // Expected on a full disk: a later restart succeeds.
             Err(StorageError::DiskFull(why)) if machine.disk.is_full() => {

@@ -1,7 +1,7 @@
 //! The register and increment workloads through HTTP and the Redis protocol.
 //!
-//! **Invariant.** A request is sent once. It counts as failed only if it was never sent, or its error states that it had
-//! no effect.
+//! **Invariant.** A request is sent once. It counts as failed only if it was never sent, or its error states that it
+//! had no effect.
 
 use super::{Call, CallError, Caller, Workload, keys::KeyRing, value_of};
 use crate::{history::Value, real::cluster::SPREAD};

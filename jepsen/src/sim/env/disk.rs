@@ -202,6 +202,7 @@ impl SimDisk {
 
     /// Opens the surviving data for a new boot. `shards` lists every shard that ever existed. `is_on_map` returns
     /// whether the newest map has the given replica of a shard or, for `None`, any replica on this node.
+    /// `interval_shards` are the AP shards that apply writes before they are synced.
     ///
     /// # Errors
     /// The disk cannot be read. This never happens to a correct node.
@@ -209,6 +210,7 @@ impl SimDisk {
         &mut self,
         shards: &[ShardSpec],
         is_on_map: &dyn Fn(ShardId, Option<ReplicaId>) -> bool,
+        interval_shards: &[ShardId],
         boot: Boot,
         (seed, now_ms): (u64, u64),
     ) -> Result<OpenedDisk, StorageError> {
@@ -261,7 +263,9 @@ impl SimDisk {
             // A peer that awaits a full repair needs no hints from the log.
             let hinted = rows.state().hints.into_values().filter(|peer| !peer.needs_full_repair);
             let flushed = hinted.map(|peer| peer.acked_index).fold(rows.merged(), u64::min);
-            let found = check_ap_recovery(&journal.group(shard.into()), rows.merged(), flushed);
+            // With interval durability the rows may be ahead of the log, which recovery handles.
+            let merged = if interval_shards.contains(&shard) { 0 } else { rows.merged() };
+            let found = check_ap_recovery(&journal.group(shard.into()), merged, flushed);
             violations.extend(found.map(|what| format!("shard {shard}, which has no leader: {what}")));
         }
         let journal = Arc::new(SlowJournal::new(journal, boot, Arc::clone(&self.sync_ms)));
@@ -480,7 +484,7 @@ mod tests {
         for draw in 0..40 {
             // The chosen file may be empty.
             corrupted += usize::from(disk.corrupt_journal(&mut SimRng::new(draw, "rot")).is_some());
-            let opened = disk.open(&[], &|_, _| true, Boot::begin(), (draw, 0)).unwrap();
+            let opened = disk.open(&[], &|_, _| true, &[], Boot::begin(), (draw, 0)).unwrap();
             assert_eq!(opened.violations, Vec::<String>::new());
             let vote = opened.journal.group(GroupId(1)).vote;
             assert_eq!(vote, Some("c".into()));

@@ -182,6 +182,13 @@ impl Observer {
         }
     }
 
+    /// The shards of the newest map whose keyspace has interval durability.
+    pub fn interval_shards(&self) -> Vec<ShardId> {
+        let Some(map) = self.newest_map() else { return Vec::new() };
+        let has_interval = |row: &&ShardRow| map.keyspaces.get(&row.keyspace).is_some_and(|it| it.interval_ms > 0);
+        map.shards.values().filter(has_interval).map(|row| row.shard).collect()
+    }
+
     /// The newest map that any node had.
     pub fn newest_map(&self) -> Option<&Arc<ClusterMap>> {
         self.maps.last_key_value().map(|(_, (map, _))| map)
