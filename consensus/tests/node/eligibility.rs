@@ -144,6 +144,7 @@ async fn every_worker_is_listed() {
             "hello",
             "founding",
             "expiry",
+            "transactions",
             "retention",
             "liveness",
             "closing",

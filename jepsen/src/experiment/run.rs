@@ -168,7 +168,7 @@ impl RunLog {
 /// # Errors
 /// A failure of the harness or the machine, which is not a verdict.
 pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> {
-    let Request { experiment, seed, is_secure, .. } = request;
+    let Request { experiment, seed, .. } = request;
     let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
     let CreatedNetwork { network: test_network, fallback_reason } =
         network::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
@@ -179,9 +179,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     }
     let preload = preload(request);
     let (program, count) = ((request.kvd.as_path(), &preload), (experiment.nodes, experiment.joiners));
-    let has_adapters = experiment.loads.iter().any(|load| load.kind.uses_adapter());
-    let features = Features { has_leases: experiment.has_leases, is_secure: *is_secure, has_adapters };
-    let mut cluster = Cluster::start(directory, test_network, program, count, features).await?;
+    let mut cluster = Cluster::start(directory, test_network, program, count, features(request)).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
         clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));
@@ -240,6 +238,11 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         panics: cluster.nodes.iter().flat_map(|node| node.panics()).collect(),
         directory: path,
     })
+}
+
+fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
+    let has_adapters = experiment.loads.iter().any(|load| load.kind.uses_adapter());
+    Features { has_leases: experiment.has_leases, is_secure: *is_secure, has_adapters }
 }
 
 /// The shim configuration that the experiment's faults need.

@@ -169,7 +169,11 @@ impl Connection {
             (Protocol::Redis, Request::Increment(step)) => self.redis(&format!("INCRBY {key} {step}")).await,
             (Protocol::Http, Request::Get) => self.http(&format!("GET {path}"), "").await,
             (Protocol::Http, Request::Put(value)) => self.http(&format!("PUT {path}"), &value.to_string()).await,
-            (Protocol::Http, Request::Increment(step)) => self.http(&format!("POST {path}?increment={step}"), "").await,
+            (Protocol::Http, Request::Increment(step)) => {
+                let reply = self.http(&format!("POST {path}?increment={step}"), "").await?;
+                let Ok(Some(body)) = reply else { return Ok(reply) };
+                Ok(Ok(Some(serde_json::from_slice::<serde_json::Value>(&body)?["number"].to_string().into())))
+            }
         }
     }
 

@@ -552,6 +552,7 @@ mod tests {
         const DOCUMENT: &str = include_str!("../../../docs/reference/errors.md");
         let rows: BTreeMap<String, Vec<String>> = DOCUMENT
             .lines()
+            .take_while(|line| *line != "## HTTP")
             .filter(|line| line.starts_with("| `"))
             .map(|line| {
                 let cells: Vec<String> = line.split('|').map(|cell| cell.trim().replace('`', "")).collect();
