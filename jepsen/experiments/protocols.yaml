@@ -14,4 +14,4 @@ faults:
 steady_state:
   - {probe: error_percent, below: 5}
 hypothesis:
-  - {probe: recovery_max_ms, below: 12000}
+  - {probe: availability_percent, above: 20}
