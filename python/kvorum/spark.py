@@ -50,7 +50,7 @@ class KvorumDataSource(DataSource):  # type: ignore[misc, unused-ignore]
 
     def reader(self, schema: StructType) -> DataSourceReader:
         # Spark calls this in another process than `schema`, and also with a schema of the user's.
-        return _Reader(self._plan(schema.names), to_arrow_schema(schema))
+        return _Reader(self._plan(schema.names), to_arrow_schema(schema, timezone="UTC"))
 
 
 class _Reader(DataSourceReader):  # type: ignore[misc, unused-ignore]

@@ -16,7 +16,9 @@ def only_loopback() -> None:
     assert [name for _, name in socket.if_nameindex()] == ["lo"], "these engines probe the network: use a namespace"
 
 
-def test_ray(flights: kvorum.Keyspace, by_carrier: dict[str, tuple[int, int]]) -> None:
+def test_ray(flights, by_carrier, monkeypatch, tmp_path) -> None:
+    # Workers import from the working directory first, and the sources there lack the native module.
+    monkeypatch.chdir(tmp_path)
     import ray
     from ray.data.aggregate import Count, Sum
 
