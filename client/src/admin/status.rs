@@ -68,7 +68,7 @@ pub(crate) async fn broadcast<T>(
     responses
 }
 
-async fn call_node<T>(
+pub(super) async fn call_node<T>(
     inner: &Inner,
     address: &str,
     time_limit: Duration,

@@ -15,7 +15,7 @@ fn unreachable_json(address: &str, failure: &Failure) -> Value {
     json!({ "address": address, "reachable": false, "reason": failure.reason, "message": failure.message })
 }
 
-fn reached_json(address: &str, status: &NodeStatusReply) -> Value {
+pub fn reached_json(address: &str, status: &NodeStatusReply) -> Value {
     let peer = |peer: &PeerStatus| {
         json!({
             "node": peer.node,

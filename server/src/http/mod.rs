@@ -10,6 +10,7 @@
 
 mod admin;
 mod body;
+mod console;
 mod json;
 mod keys;
 mod openapi;
@@ -51,7 +52,7 @@ use tokio::{sync::watch::Receiver, task::JoinSet};
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Keep a browser from rendering, caching or embedding a response, whatever it holds.
+/// Keep a browser from rendering, caching or embedding a response, whatever it holds. The console has its own policy.
 const BROWSER_HEADERS: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::CONTENT_SECURITY_POLICY, "sandbox; default-src 'none'"),
@@ -136,6 +137,7 @@ impl Server {
         request: hyper::Request<Incoming>,
     ) -> hyper::Response<axum::body::Body> {
         let is_read = request.method().is_safe() || request.uri().path().ends_with("/query");
+        let is_from_script = request.headers().contains_key("x-requested-with");
         let (mut head, content) =
             self.handle(client, request).await.unwrap_or_else(Problem::into_response).into_parts();
         let body = match content {
@@ -151,12 +153,21 @@ impl Server {
                 }
             },
         };
-        head.headers.extend(BROWSER_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        for (name, value) in BROWSER_HEADERS {
+            head.headers.entry(name).or_insert(HeaderValue::from_static(value));
+        }
+        // A challenge for a password would make the browser open its own dialog over the page.
+        if is_from_script && head.status == hyper::StatusCode::UNAUTHORIZED {
+            head.headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"kvorum\""));
+        }
         hyper::Response::from_parts(head, body)
     }
 
     async fn handle(&self, client: &ClientConnection, request: hyper::Request<Incoming>) -> Result<Response, Problem> {
         let (head, body) = request.into_parts();
+        if let Some(file) = console::file(&head) {
+            return Ok(file);
+        }
         self.origins.check(&head)?;
         let (route, captures) = routes::find(head.method.as_str(), head.uri.path())?;
         let mut request = Request::new(self, client, &head, route, captures)?;

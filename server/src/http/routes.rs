@@ -162,6 +162,7 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/keyspace-options", "Keyspaces/ListOptions", "", "List mirror and row cache options"),
     admin("GET", "/v1/transactions", "Txn/ListTransactions", "", "List the transactions that hold locks"),
     admin("GET", "/v1/status", "Admin/NodeStatus", "", "This node's status"),
+    admin("GET", "/v1/cluster", "Monitor/Sample", "", "The health, counters and resources of every node"),
     admin("GET", "/v1/row-cache", "Keyspaces/RowCacheStats", "", "This node's row cache statistics"),
     admin("GET", "/v1/capabilities", "Admin/Capabilities", "", "What each mode supports"),
     admin("GET", "/v1/nodes", "Admin/ListNodes", "", "List nodes"),

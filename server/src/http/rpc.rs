@@ -21,8 +21,9 @@ pub struct Replies(Streaming<Bytes>);
 
 /// Sends `message` to a method such as `Kv/Scan`.
 pub async fn open(request: &Request<'_>, method: &str, message: Vec<u8>) -> Result<Replies, Problem> {
-    let credentials = request.head.headers.get(AUTHORIZATION).map(|value| (AUTHORIZATION, value.clone()));
-    let metadata = MetadataMap::from_headers(HeaderMap::from_iter(credentials));
+    let passed_on = request.head.headers.iter().filter(|(name, _)| *name == AUTHORIZATION || *name == "traceparent");
+    let metadata =
+        MetadataMap::from_headers(HeaderMap::from_iter(passed_on.map(|(name, value)| (name.clone(), value.clone()))));
     let mut call = tonic::Request::from_parts(metadata, Extensions::new(), Bytes::from(message));
     call.extensions_mut().insert(request.client.clone());
     if let Some(timeout) = request.timeout()? {

@@ -1,7 +1,7 @@
 //! `kvctl lock` and `kvctl elect`: hold a lock while a command runs or until a signal, and show an election's leader.
 
 mod child;
-mod signals;
+pub(crate) mod signals;
 
 use crate::{
     TIMEOUT_DEFAULT,

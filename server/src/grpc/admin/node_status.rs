@@ -40,6 +40,7 @@ pub struct AdminContext {
     pub join_handler: Arc<JoinHandler>,
     /// Advisory liveness from gossip.
     pub gossip: GossipState,
+    pub sample_sources: super::monitor::SampleSources,
 }
 
 impl AdminContext {

@@ -99,7 +99,7 @@ fn malformed_parameters(curl: &Curl) {
     curl.get(&format!("{KEYS}?timeout=200000000000d")).is(200);
     curl.get(&format!("{key}?level=quorum")).fails(400, "LEVEL_NOT_OFFERED");
     curl.get(&key).fails(404, "KEY_NOT_FOUND");
-    curl.get("/").fails(404, "UNKNOWN_ROUTE");
+    curl.get("/v2").fails(404, "UNKNOWN_ROUTE");
     assert_eq!(curl.send("PUT", "/v1/keyspaces").is(405).header("allow"), "GET, POST");
 }
 

@@ -1,6 +1,7 @@
 //! The HTTP/JSON API, driven by the real `curl` and by schemathesis.
 
 mod bad_input;
+mod console;
 mod data;
 mod openapi;
 mod security;

@@ -1,0 +1,432 @@
+//! The checks of `kvctl doctor`: functions from facts about a cluster to findings.
+//!
+//! **Invariant.** A check whose facts could not be read says so; it never passes silently.
+
+use super::plural;
+use crate::{
+    args::parse::bytes,
+    output::sample::{duration_text, node_id},
+};
+use kvorum_api::{
+    proto::{ClusterSample, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply},
+    units,
+};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
+
+const DISK_FREE_PERCENT_MIN: u64 = 10;
+const OPEN_FILES_MIN: u64 = 16_384;
+const OPERATOR_AGE_MAX_MS: u64 = 10 * 60_000;
+const REPLICAS_SAFE: u32 = 3;
+/// Names in one message; the rest are counted.
+const NAMED_MAX: usize = 8;
+
+/// Prefixes of the settings that must be the same on all nodes. Budgets and paths may differ with the host.
+const COMMON_SETTINGS: [&str; 8] = [
+    "balance.",
+    "raft.",
+    "leaderless.",
+    "auth.allow_anonymous",
+    "auth.stale_max",
+    "audit.data_access",
+    "node.insecure",
+    "storage.change_",
+];
+
+/// An error says why a fact is unknown.
+pub struct Facts {
+    pub sample: ClusterSample,
+    pub upgrade: Result<UpgradeReply, String>,
+    pub has_access_control: Result<bool, String>,
+    pub backup_ages: Result<BTreeMap<String, Duration>, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Something has failed.
+    Error,
+    /// Something may fail, or makes a failure worse.
+    Warning,
+}
+
+impl Severity {
+    pub fn as_str(self) -> &'static str {
+        if self == Severity::Error { "error" } else { "warning" }
+    }
+}
+
+#[derive(Debug)]
+pub struct Finding {
+    pub severity: Severity,
+    /// A stable name, for programs.
+    pub check: &'static str,
+    pub message: String,
+    pub fix: String,
+}
+
+impl Finding {
+    pub fn json(&self) -> Value {
+        json!({ "severity": self.severity.as_str(), "check": self.check, "message": self.message, "fix": self.fix })
+    }
+}
+
+#[derive(Default)]
+struct Findings(Vec<Finding>);
+
+/// Errors first.
+pub fn run(facts: &Facts, backup_age_max: Duration, cert_ttl_min: Duration) -> Vec<Finding> {
+    let (mut found, sample) = (Findings::default(), &facts.sample);
+    for node in &sample.nodes {
+        found.node(node, sample.node, cert_ttl_min);
+    }
+    found.shards(sample);
+    found.replicas(sample);
+    found.moves(sample);
+    found.settings(sample);
+    found.backups(facts, backup_age_max);
+    found.upgrade(facts);
+    if found.known("access_control", &facts.has_access_control) == Some(&false) {
+        let fix = "`kvctl cert init DIR --hosts HOSTS` if there is no TLS yet, then `kvctl auth enable`";
+        found.warn("access_control", "access control is off: every client may read, change and drop everything", fix);
+    }
+    found.0.sort_by_key(|finding| finding.severity);
+    found.0
+}
+
+fn listed<T: Display>(names: &[T]) -> String {
+    let list = names.iter().take(NAMED_MAX).map(T::to_string).collect::<Vec<_>>().join(", ");
+    if names.len() > NAMED_MAX { format!("{list} and {} more", names.len() - NAMED_MAX) } else { list }
+}
+
+/// "node 1", or "nodes 1, 2".
+fn named<T: Display>(noun: &str, names: &[T]) -> String {
+    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, listed(names))
+}
+
+fn setting<'a>(node: &'a NodeSample, key: &str) -> &'a str {
+    node.settings.get(key).map_or("", String::as_str)
+}
+
+const CLOCK_FIX: &str = "synchronise its clock: `timedatectl set-ntp true`, or `chronyc makestep`";
+
+fn disk_fix(id: u64) -> String {
+    format!("add space, delete data, or move its replicas away with `kvctl node drain {id}`")
+}
+
+impl Findings {
+    fn error(&mut self, check: &'static str, message: impl Into<String>, fix: impl Into<String>) {
+        self.0.push(Finding { severity: Severity::Error, check, message: message.into(), fix: fix.into() });
+    }
+
+    fn warn(&mut self, check: &'static str, message: impl Into<String>, fix: impl Into<String>) {
+        self.0.push(Finding { severity: Severity::Warning, check, message: message.into(), fix: fix.into() });
+    }
+
+    fn known<'a, T>(&mut self, check: &'static str, fact: &'a Result<T, String>) -> Option<&'a T> {
+        if let Err(why) = fact {
+            self.warn(check, format!("not checked: {why}"), "fix the errors above, and run `kvctl doctor` again");
+        }
+        fact.as_ref().ok()
+    }
+
+    fn node(&mut self, node: &NodeSample, responding: u64, cert_ttl_min: Duration) {
+        let (id, address) = (node_id(node), node.description.as_ref().map_or("", |it| &it.client));
+        let Some(status) = &node.status else {
+            return self.error(
+                "node_down",
+                format!("node {id} at {address} does not answer node {responding}: {}", node.failure),
+                format!("start it (`systemctl start kvd`); if it is lost for good, `kvctl node forget {id}`"),
+            );
+        };
+        self.health(status, &node.unready);
+        let is_reported = |cause: &str| status.degraded.iter().any(|it| it.starts_with(cause));
+        let (offset, max) = (status.clock_offset_ms.unwrap_or(0), setting(node, "raft.clock_offset_max"));
+        let max_ms = units::duration(max).map_or(u64::MAX, |max| max.as_millis() as u64);
+        if offset.unsigned_abs() > max_ms / 2 && !is_reported("clock_suspect") {
+            let message = format!("the clock of node {id} is off by {offset:+} ms; beyond {max} it refuses writes");
+            self.warn("clock_skew", message, CLOCK_FIX);
+        }
+        let Some(resources) = &node.resources else {
+            let message = format!("node {id} runs an older build, so its disk, limits and settings are not checked");
+            return self.warn("upgrade", message, "install the new build on it, and restart it");
+        };
+        let (free, total) = (resources.disk_free_bytes, resources.disk_total_bytes);
+        let low_water = units::size(setting(node, "storage.low_water")).unwrap_or(0);
+        if free < (total / 100 * DISK_FREE_PERCENT_MIN).max(low_water.saturating_mul(2)) && !is_reported("disk_full") {
+            let message = format!("node {id} has {} of {} free on its disk", bytes(free), bytes(total));
+            self.warn("disk", message, disk_fix(id));
+        }
+        self.open_files(id, resources);
+        self.certificates((id, address), resources, cert_ttl_min);
+    }
+
+    fn health(&mut self, status: &NodeStatusReply, unready: &[String]) {
+        let (id, details) = (status.node, format!("`kvctl node status {}` shows details", status.node));
+        for cause in &status.degraded {
+            let (check, fix) = match cause.split(':').next().unwrap_or_default() {
+                "clock_suspect" => ("clock_skew", CLOCK_FIX.to_owned()),
+                "disk_full" => ("disk", disk_fix(id)),
+                "poisoned" | "sync_overdue" => ("disk", "check its disk, then `systemctl restart kvd`".to_owned()),
+                "differs" => {
+                    ("replicas_differ", "`kvctl shard describe ID`, then `kvctl shard move` the odd one".into())
+                }
+                "cut_off" => ("node_unready", "start the other nodes, or check the network to their peer ports".into()),
+                // The checks of the shards report what holds them up.
+                "held_up" => continue,
+                _ => ("node_unready", details.clone()),
+            };
+            self.error(check, format!("node {id}: {cause}"), fix);
+        }
+        if let Some(why) = unready.iter().find(|why| !status.degraded.contains(why)) {
+            self.error("node_unready", format!("node {id} is not ready: {why}"), &details);
+        }
+        for peer in status.peers.iter().filter(|peer| !peer.refused.is_empty()) {
+            self.error("peer_refused", format!("node {id} refuses node {}: {}", peer.node, peer.refused), &details);
+        }
+        for worker in status.workers.iter().filter(|worker| worker.state == "failed") {
+            let message = format!("node {id}: the background task {} fails: {}", worker.name, worker.last_error);
+            self.warn("worker", message, format!("see `kvctl workers --node {id}`, and the node's log"));
+        }
+    }
+
+    fn open_files(&mut self, id: u64, resources: &NodeResources) {
+        let (open, max) = (resources.open_files.unwrap_or(0), resources.open_files_max);
+        // Client connections are refused at 3/8 of the limit.
+        if max < OPEN_FILES_MIN || open > max / 3 {
+            self.warn(
+                "open_files",
+                format!("node {id} may open {max} files and has {open} open; clients may use {}", max * 3 / 8),
+                "set `LimitNOFILE=1048576` with `systemctl edit kvd`, or `ulimit -Hn 1048576`, and restart it",
+            );
+        }
+    }
+
+    fn certificates(&mut self, (id, address): (u64, &str), resources: &NodeResources, ttl_min: Duration) {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        for (port, ttl_s) in resources.certificate_ttl_s.iter().collect::<BTreeMap<_, _>>() {
+            let fix = match port.as_str() {
+                "client" => format!(
+                    "`kvctl cert issue NODE --dir DIR --hosts {host}`, and replace tls.cert_file and tls.key_file"
+                ),
+                _ => "renew it with your CA, and replace tls.peer_cert_file and tls.peer_key_file".to_owned(),
+            };
+            let subject = format!("the certificate of the {port} port of node {id}");
+            if *ttl_s == 0 {
+                self.error("certificate", format!("{subject} has expired"), fix);
+            } else if *ttl_s < ttl_min.as_secs() {
+                self.warn("certificate", format!("{subject} expires in {}", duration_text(ttl_s * 1_000)), fix);
+            }
+        }
+    }
+
+    fn shards(&mut self, sample: &ClusterSample) {
+        let down = sample.nodes.iter().filter(|node| node.status.is_none()).map(|node| node_id(node).to_string());
+        let down: Vec<String> = down.collect();
+        let restore = |otherwise: String| match down.is_empty() {
+            true => "fix the nodes named above; `kvctl shard list` shows where the replicas are".to_owned(),
+            false => format!("start {}; {otherwise}", named("node", &down)),
+        };
+        let recover = restore(format!("if that is impossible, `kvctl recover plan --lost {}`", down.join(",")));
+        if !sample.metadata_available {
+            let message = "the metadata group has no majority: keyspaces, users and replicas cannot change";
+            self.error("no_majority", message, &recover);
+        }
+        let rebuild = "otherwise they are rebuilt on a spare node after balance.replace_after (`kvctl node add`)";
+        for (check, what, fix) in [
+            ("no_majority", "without a majority of replicas", recover),
+            ("no_leader", "without a leader", "if it lasts, `kvctl shard describe ID` shows why".to_owned()),
+            ("under_replicated", "with too few replicas", restore(rebuild.to_owned())),
+        ] {
+            let affected = |keyspace: &KeyspaceSample| -> Vec<String> {
+                let shards = keyspace.shards.iter().filter(|shard| shard.health == check);
+                shards.map(|shard| format!("{}/{}", keyspace.name, shard.id)).collect()
+            };
+            let shards: Vec<String> = sample.keyspaces.iter().flat_map(affected).collect();
+            if !shards.is_empty() {
+                self.error(check, format!("{} {what}: {}", plural((shards.len(), "shard")), listed(&shards)), fix);
+            }
+        }
+    }
+
+    fn replicas(&mut self, sample: &ClusterSample) {
+        for KeyspaceSample { name, replicas, shards, .. } in &sample.keyspaces {
+            if *replicas < REPLICAS_SAFE {
+                let missing = (REPLICAS_SAFE as usize).saturating_sub(sample.nodes.len());
+                let first =
+                    (missing > 0).then(|| format!("add {} (`kvctl node add`), then ", plural((missing, "node"))));
+                self.warn(
+                    "single_replica",
+                    format!("keyspace {name} has one replica, so a lost disk loses its data"),
+                    format!("{}`kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`", first.unwrap_or_default()),
+                );
+            }
+            if let Some(shard) = shards.iter().find(|it| it.health == "healthy" && !it.repair_failure.is_empty()) {
+                let message = format!("the last repair of {name}/{} failed: {}", shard.id, shard.repair_failure);
+                self.warn("repair", message, format!("`kvctl repair start {name}`, then `kvctl repair status {name}`"));
+            }
+        }
+    }
+
+    fn moves(&mut self, sample: &ClusterSample) {
+        for it in sample.operators.iter().filter(|it| it.ended_ms.is_none() && it.age_ms > OPERATOR_AGE_MAX_MS) {
+            let (id, age) = (it.id, duration_text(it.age_ms));
+            let waits = if it.waits_for.is_empty() { String::new() } else { format!(": {}", it.waits_for) };
+            let message = format!("operator {id} on {}/{} has run for {age}{waits}", it.keyspace, it.shard);
+            self.warn("move", message, format!("if it makes no progress, `kvctl operator cancel {id}`"));
+        }
+        if let Some(why) = sample.nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.held_up).next() {
+            self.warn("move", format!("the balancer is blocked: {why}"), "`kvctl operator list` shows all that waits");
+        }
+    }
+
+    fn settings(&mut self, sample: &ClusterSample) {
+        let mut values: BTreeMap<&str, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
+        let (mut drift, mut insecure) = (BTreeMap::<&str, Vec<u64>>::new(), Vec::new());
+        for node in sample.nodes.iter().filter(|node| !node.settings.is_empty()) {
+            let common = node.settings.iter().filter(|(key, _)| COMMON_SETTINGS.iter().any(|it| key.starts_with(it)));
+            let is_on = |keys: &[&str]| if keys.iter().all(|key| setting(node, key).is_empty()) { "off" } else { "on" };
+            let features = [
+                ("TLS for clients", is_on(&["tls.cert_file"])),
+                ("encryption at rest", is_on(&["encryption.key_file", "encryption.key_command"])),
+            ];
+            for (key, value) in common.map(|(key, value)| (key.as_str(), value.as_str())).chain(features) {
+                values.entry(key).or_default().entry(value).or_default().push(node_id(node));
+            }
+            for text in node.resources.iter().flat_map(|resources| &resources.drift) {
+                drift.entry(text).or_default().push(node_id(node));
+            }
+            insecure.extend((setting(node, "node.insecure") == "true").then(|| node_id(node)));
+        }
+        for (key, values) in values.into_iter().filter(|(_, values)| !are_equal(values.keys().copied())) {
+            let each: Vec<_> =
+                values.iter().map(|(value, nodes)| format!("{value} on {}", named("node", nodes))).collect();
+            let fix = "configure all nodes alike, then `kvctl cluster rolling-restart --command COMMAND`";
+            self.warn("config_drift", format!("{key} is {}", each.join(", but ")), fix);
+        }
+        for (text, nodes) in drift {
+            let fix = "`kvctl keyspace alter`, or correct [[keyspaces]], which counts only at the first start";
+            self.warn("config_drift", format!("{}: {text}", named("node", &nodes)), fix);
+        }
+        if !insecure.is_empty() {
+            let message = format!("node.insecure allows unencrypted connections to {}", named("node", &insecure));
+            self.warn("tls", message, "`kvctl cert init DIR --hosts HOSTS`, set tls.cert_file, remove node.insecure");
+        }
+    }
+
+    fn backups(&mut self, facts: &Facts, age_max: Duration) {
+        let Some(ages) = self.known("backup", &facts.backup_ages) else { return };
+        let (mut never, mut old) = (Vec::new(), Vec::new());
+        for KeyspaceSample { name, .. } in &facts.sample.keyspaces {
+            match ages.get(name) {
+                None => never.push(name.clone()),
+                Some(age) if *age > age_max => old.push(format!("{name} ({})", duration_text(age.as_millis() as u64))),
+                Some(_) => {}
+            }
+        }
+        for (what, names) in [("no backup", never), ("no recent backup", old)] {
+            if !names.is_empty() {
+                let fix = "`kvctl backup create DESTINATION`; with `--every 1h` it repeats";
+                self.warn("backup", format!("there is {what} of {}", named("keyspace", &names)), fix);
+            }
+        }
+    }
+
+    fn upgrade(&mut self, facts: &Facts) {
+        let Some(upgrade) = self.known("upgrade", &facts.upgrade) else { return };
+        let mut builds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        for status in facts.sample.nodes.iter().flat_map(|node| &node.status) {
+            builds.entry(&status.build).or_default().push(status.node);
+        }
+        if builds.len() > 1 {
+            let each: Vec<_> =
+                builds.iter().map(|(build, nodes)| format!("{build} on {}", named("node", nodes))).collect();
+            let fix = "install one build everywhere, then `kvctl cluster rolling-restart --command COMMAND`";
+            self.warn("upgrade", format!("the nodes run different builds: {}", each.join("; ")), fix);
+        } else if upgrade.behaviour < upgrade.newest {
+            let (current, newest) = (upgrade.behaviour, upgrade.newest);
+            let message = format!("the cluster uses feature version {current}, though every node supports {newest}");
+            self.warn("upgrade", message, "`kvctl cluster upgrade finalize`, after which there is no rollback");
+        }
+    }
+}
+
+/// Whether the texts are one value, such as `1s` and `1000ms`.
+fn are_equal<'a>(texts: impl Iterator<Item = &'a str>) -> bool {
+    let value = |text: &'a str| {
+        units::duration(text).map(|it| it.as_millis() as u64).or_else(|_| units::size(text)).map_err(|_| text)
+    };
+    texts.map(value).collect::<std::collections::BTreeSet<_>>().len() <= 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::proto::{NodeDescription, OperatorDescription, ShardSample};
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn healthy() -> Facts {
+        let settings = [("raft.clock_offset_max", "500ms"), ("storage.low_water", "256MiB")];
+        let node = |id| NodeSample {
+            description: Some(NodeDescription { id, ..Default::default() }),
+            status: Some(NodeStatusReply { node: id, ..Default::default() }),
+            resources: Some(NodeResources { disk_free_bytes: 1 << 30, open_files_max: 1 << 20, ..Default::default() }),
+            settings: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+            ..Default::default()
+        };
+        let shards = vec![ShardSample { health: "healthy".to_owned(), ..Default::default() }];
+        let keyspaces = vec![KeyspaceSample { name: "k".to_owned(), replicas: 3, shards, ..Default::default() }];
+        let nodes = (1..=3).map(node).collect();
+        Facts {
+            sample: ClusterSample { nodes, keyspaces, metadata_available: true, ..Default::default() },
+            upgrade: Ok(UpgradeReply::default()),
+            has_access_control: Ok(true),
+            backup_ages: Ok([("k".to_owned(), Duration::ZERO)].into()),
+        }
+    }
+
+    fn status(facts: &mut Facts) -> &mut NodeStatusReply {
+        facts.sample.nodes[0].status.as_mut().unwrap()
+    }
+
+    fn resources(facts: &mut Facts) -> &mut NodeResources {
+        facts.sample.nodes[0].resources.as_mut().unwrap()
+    }
+
+    fn set(facts: &mut Facts, key: &str, value: &str) {
+        facts.sample.nodes[0].settings.insert(key.to_owned(), value.to_owned());
+    }
+
+    #[test]
+    fn each_fault_gives_exactly_its_finding() {
+        type Fault = fn(&mut Facts);
+        let faults: [(&str, Fault); 17] = [
+            ("", |it| set(it, "raft.clock_offset_max", "0.5s")),
+            ("error node_down", |it| it.sample.nodes[0].status = None),
+            ("error no_majority", |it| it.sample.metadata_available = false),
+            ("error no_leader", |it| it.sample.keyspaces[0].shards[0].health = "no_leader".to_owned()),
+            ("error disk", |it| status(it).degraded.push("poisoned: sync failed".to_owned())),
+            ("warning disk", |it| resources(it).disk_total_bytes = 20 << 30),
+            ("warning clock_skew", |it| status(it).clock_offset_ms = Some(-300)),
+            ("warning open_files", |it| resources(it).open_files = Some(1 << 19)),
+            ("warning certificate", |it| _ = resources(it).certificate_ttl_s.insert("client".to_owned(), 9)),
+            ("error certificate", |it| _ = resources(it).certificate_ttl_s.insert("peer".to_owned(), 0)),
+            ("warning config_drift", |it| set(it, "encryption.key_file", "(set)")),
+            ("warning tls", |it| set(it, "node.insecure", "true")),
+            ("warning backup", |it| it.backup_ages = Ok([("k".to_owned(), 2 * DAY)].into())),
+            ("warning backup", |it| it.backup_ages = Err("no answer".to_owned())),
+            ("warning upgrade", |it| it.upgrade.as_mut().unwrap().newest = 4),
+            ("warning upgrade", |it| status(it).build = "other".to_owned()),
+            ("warning move", |it| {
+                it.sample.operators.push(OperatorDescription { age_ms: 1 << 20, ..Default::default() })
+            }),
+        ];
+        for (expected, fault) in faults {
+            let mut facts = healthy();
+            fault(&mut facts);
+            let found = run(&facts, DAY, DAY);
+            let names: Vec<_> = found.iter().map(|it| format!("{} {}", it.severity.as_str(), it.check)).collect();
+            assert_eq!(names.join(", "), expected, "{found:?}");
+        }
+    }
+}

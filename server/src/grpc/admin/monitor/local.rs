@@ -1,0 +1,103 @@
+//! The sample of this node: its status, request counters, resources and settings.
+
+use super::counters::{self, series, sums};
+use crate::{
+    config::{self, Config},
+    grpc::admin::node_status::{AdminContext, node_status},
+    observability::http::metrics_page,
+    open_files::OpenFiles,
+};
+use kvorum_api::proto;
+use std::{collections::BTreeMap, fs, path::Path};
+
+/// The sections whose values are reported. Of any other, a sample says only whether a key is set.
+const OPEN_SECTIONS: [&str; 14] = [
+    "audit",
+    "auth",
+    "balance",
+    "fault",
+    "http",
+    "leaderless",
+    "limits",
+    "log",
+    "node",
+    "query",
+    "raft",
+    "redis",
+    "storage",
+    "tls",
+];
+
+/// The unit of the times in `/proc`, on every architecture that Linux runs on.
+const MS_PER_TICK: u64 = 10;
+
+pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample {
+    let (sources, node) = (&context.sample_sources, &context.frontend.node);
+    let page = if details { metrics_page(context, &sources.recorder) } else { sources.recorder.render() };
+    let (directory, engine) = (sources.config.node.data.clone(), context.engine.clone());
+    let measure =
+        move || proto::NodeResources { data_bytes: engine.stats().disk_bytes, ..of_host(&directory, details) };
+    let mut resources = context.blocking.run(measure).await;
+    resources.data_bytes += context.journal.status().bytes;
+    if let Some(free) = series(&page, "kv_server_disk_free_bytes").next() {
+        resources.disk_free_bytes = free.value as u64;
+    }
+    let now_s = node.stamp().ms() / 1_000;
+    let expiries = sums(&page, "kv_server_certificate_expiry_timestamp_seconds", "port").into_iter();
+    resources.certificate_ttl_s = expiries.map(|(port, at_s)| (port, at_s.saturating_sub(now_s))).collect();
+    resources.keyspace_requests =
+        context.frontend.router.table().keyspaces().map(|it| (it.row.name.clone(), it.stats.requests())).collect();
+    resources.drift = drift(context);
+    proto::NodeSample {
+        status: Some(node_status(context).await),
+        unready: context.unready_reasons(&node.status()),
+        requests: counters::requests(&page),
+        resources: Some(resources),
+        settings: if details { settings(&sources.config).into_iter().collect() } else { Default::default() },
+        metrics: if details { page } else { String::new() },
+        ..Default::default()
+    }
+}
+
+/// Split keys are user data, so a difference in them is only named.
+fn drift(context: &AdminContext) -> Vec<String> {
+    let without_keys = |text: String| match text.split_once("split_at is ") {
+        Some((before, _)) => format!("{before}split_at"),
+        None => text,
+    };
+    let map = context.frontend.node.map();
+    config::differences(&context.sample_sources.config, &map).into_iter().map(without_keys).collect()
+}
+
+/// What cannot be measured, as on a system without `/proc`, is 0. May block.
+fn of_host(directory: &Path, counts_files: bool) -> proto::NodeResources {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+    // The user and system times follow the process name, which may have spaces.
+    let ticks = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+    let disk = rustix::fs::statvfs(directory).map(|disk| [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize));
+    let [disk_free_bytes, disk_total_bytes] = disk.unwrap_or_default();
+    let files = counts_files.then(|| fs::read_dir("/proc/self/fd").ok()).flatten();
+    proto::NodeResources {
+        cpu_ms: ticks.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * MS_PER_TICK,
+        memory_bytes: resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10,
+        disk_free_bytes,
+        disk_total_bytes,
+        open_files_max: OpenFiles::of_process().limit as u64,
+        open_files: files.map(|files| files.count() as u64),
+        ..Default::default()
+    }
+}
+
+fn settings(config: &Config) -> BTreeMap<String, String> {
+    let mut settings = BTreeMap::new();
+    for (section, fields) in config.effective() {
+        for (name, value) in fields.as_table().into_iter().flatten() {
+            let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let is_shown = text.is_empty() || OPEN_SECTIONS.contains(&section.as_str());
+            settings.insert(format!("{section}.{name}"), if is_shown { text } else { "(set)".to_owned() });
+        }
+    }
+    settings
+}

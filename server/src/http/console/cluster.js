@@ -1,0 +1,243 @@
+// The pages that show the cluster: overview, keyspaces, and moves and repairs. Each is drawn anew from every sample.
+
+import { noKeyspaces } from "./api.js";
+import { lineChart } from "./chart.js";
+import { badge, card, code, facts, html, link, muted, notice, stack, table } from "./dom.js";
+import { count, duration, plural, rate, shown, size } from "./format.js";
+import { HISTORY_MS, SHARD_STATES, nodeState, problems, sum } from "./monitor.js";
+
+const needsClusterRead = (what) =>
+  notice(
+    "warn",
+    `Your roles do not show ${what}. An administrator can allow it with `,
+    code("kvctl auth grant ROLE read --cluster"),
+    ", which also allows reading every keyspace.",
+  );
+
+const tile = (title, value, tone) => card(title, html("p", { class: tone }, value));
+
+function tiles({ nodes, keyspaces, rates }) {
+  const shards = keyspaces.flatMap((keyspace) => keyspace.shards);
+  const share = (title, all, isGood) => {
+    const good = all.filter(isGood).length;
+    return tile(title, `${good} of ${all.length}`, good < all.length && "warn");
+  };
+  return html(
+    "div",
+    { class: "tiles" },
+    share("Nodes up", nodes, (node) => !node.failure),
+    share("Healthy shards", shards, (shard) => shard.health === "healthy"),
+    tile("Requests a second", rate(rates && rates.reads + rates.writes)),
+    tile("Latency, p99", duration(rates?.p99)),
+    tile("Errors a second", rate(rates?.errors), rates?.errors > 0 && "bad"),
+    tile("Data, one copy", size(sum(keyspaces, (keyspace) => keyspace.bytes))),
+  );
+}
+
+function charts(history, pageWidth) {
+  const to = history.at(-1).time;
+  // The window grows by whole minutes.
+  const span = Math.min(Math.ceil((to - history[0].time + 1) / 60_000) * 60_000, HISTORY_MS);
+  const x = {
+    from: to - span,
+    to,
+    format: (time) => (time === to ? "now" : `${Math.round((to - time) / 1000)} s ago`),
+  };
+  const width = Math.round((pageWidth >= 854 ? (pageWidth - 14) / 2 : pageWidth) - 34);
+  const chart = (label, names, format) => {
+    const series = names.map((name) => ({
+      name: `${name} ${format(history.at(-1).rates?.[name])}`,
+      points: history.map(({ time, rates }) => [time, rates?.[name]]),
+    }));
+    return card(label, lineChart({ label, width, series, x, format }));
+  };
+  return html(
+    "div",
+    { class: "columns" },
+    chart("Throughput, requests a second", ["reads", "writes", "errors"], rate),
+    chart("Latency in the nodes", ["p50", "p99"], duration),
+  );
+}
+
+const NODE_COLUMNS = [
+  ["Node", (node) => node.description.id],
+  ["State", (node) => badge(...nodeState(node))],
+  ["Address", (node) => shown(node.description.client)],
+  ["Zone", (node) => shown(node.description.zone) || null],
+  ["Replicas", (node) => node.description.replicas, "number"],
+  ["Leaders", (node) => node.status && node.leaders, "number"],
+  ["Requests/s", (node) => rate(node.rates?.requests), "number"],
+  ["p99", (node) => duration(node.rates?.p99), "number"],
+  ["CPU", (node) => node.rates && `${Math.round(node.rates.cpu)} %`, "number"],
+  ["Memory", (node) => size(node.resources?.memory_bytes), "number"],
+  ["Disk free", (node) => size(node.resources?.disk_free_bytes), "number"],
+  ["Uptime", (node) => duration(node.status?.uptime_ms), "number"],
+  ["Build", (node) => shown(node.description.build)],
+];
+
+const LIVENESS = { alive: ["good", "up"], lost: ["bad", "down"], unknown: ["muted", "unknown"] };
+
+export function overview(state, _, width) {
+  const { sample, history, nodes } = state;
+  if (!sample) {
+    const liveness = ["State", (node) => badge(...LIVENESS[node.description.liveness])];
+    const columns = NODE_COLUMNS.slice(0, 5).with(1, liveness);
+    const rows = nodes.map((description) => ({ description }));
+    return [
+      needsClusterRead("the health of shards, throughput and latency"),
+      card("Nodes", table("Nodes", columns, rows)),
+      card("Keyspaces", keyspaceTable(state)),
+    ];
+  }
+  const found = problems(sample);
+  const advice = muted(code("kvctl doctor"), " says how to fix this.");
+  return [
+    tiles(sample),
+    charts(history, width),
+    card("Nodes", table("Nodes", NODE_COLUMNS, sample.nodes)),
+    card("Keyspaces", keyspaceTable(state)),
+  ].toSpliced(
+    1,
+    0,
+    stack(
+      found.length > 0 && [
+        html(
+          "div",
+          { class: `notice ${found[0][0]}` },
+          found.map(([, text]) => html("p", {}, shown(text, 400))),
+          advice,
+        ),
+      ],
+    ),
+  );
+}
+
+// Each keyspace that the user may see, with its sample if the user may read the cluster.
+function merged({ keyspaces, sample }) {
+  const samples = new Map(sample?.keyspaces.map((keyspace) => [keyspace.name, keyspace]));
+  return keyspaces.map(({ name, wish: spec, shards }) => {
+    const sampled = samples.get(name);
+    const byId = new Map(sampled?.shards.map((shard) => [shard.id, shard]));
+    const merge = (shard) => ({ ...shard, ...(byId.has(shard.id) && { leader: null, ...byId.get(shard.id) }) });
+    return { ...sampled, name, spec, shards: shards.map(merge) };
+  });
+}
+
+function health(shards) {
+  const worst = Object.keys(SHARD_STATES).find((state) => shards.some((shard) => shard.health === state));
+  return worst && badge(...SHARD_STATES[worst]);
+}
+
+function leaders(shards) {
+  const byNode = Map.groupBy(
+    shards.filter((shard) => shard.leader),
+    (shard) => shard.leader,
+  );
+  return (
+    [...byNode]
+      .sort(([a], [b]) => a - b)
+      .map(([node, led]) => `${led.length} on node ${node}`)
+      .join(", ") || null
+  );
+}
+
+function keyspaceTable(state) {
+  if (state.keyspaces.length === 0) return noKeyspaces();
+  return table(
+    "Keyspaces",
+    [
+      ["Keyspace", (it) => link("keyspaces", it.name, it.name)],
+      ["Health", (it) => health(it.shards)],
+      ["Mode", (it) => [it.spec.mode.toUpperCase(), it.spec.merge].filter(Boolean).join(", ")],
+      ["Shards", (it) => `${it.shards.length} by ${it.spec.shard_by}`],
+      ["Replicas", (it) => it.spec.replicas, "number"],
+      ["Requests/s", (it) => rate(it.rates?.requests), "number"],
+      ["Size", (it) => size(it.bytes), "number"],
+      ["Leaders", (it) => (it.spec.mode === "ap" ? "leaderless" : leaders(it.shards)), "wrap"],
+    ],
+    merged(state),
+  );
+}
+
+export function keyspaces(state, name) {
+  const limited = !state.sample && needsClusterRead("health, sizes, and the leaders that this node does not know");
+  if (!name) return [limited, card(plural(state.keyspaces.length, "keyspace"), keyspaceTable(state))];
+  const keyspace = merged(state).find((it) => it.name === name);
+  if (!keyspace) return [notice("warn", "This keyspace does not exist, or your roles have no grant on it.")];
+  const { spec, shards } = keyspace;
+  const settings = facts([
+    ["Mode", spec.mode === "cp" ? "CP: a Raft group for each shard" : "AP: leaderless quorums"],
+    ["Sharding", `${plural(shards.length, "shard")} by ${spec.shard_by}, ${plural(spec.replicas, "replica")} each`],
+    ["Read level", spec.read_level],
+    ["Acknowledgement", spec.write_ack || "majority"],
+    ["Merge rule", spec.merge],
+    ["Change records", spec.changes || "off"],
+    ["Largest value", size(spec.value_bytes_max)],
+  ]);
+  const replica = ({ node, standing }) => (standing === "member" ? node : `${node} (${standing})`);
+  const columns = [
+    ["Shard", (shard) => shard.id],
+    ["Health", (shard) => health([shard])],
+    spec.shard_by === "range" && ["First key", (shard) => shown(shard.start, 60) || null, "mono"],
+    spec.mode === "cp" && ["Leader", (shard) => shard.leader && `node ${shard.leader}`],
+    ["Replicas on nodes", (shard) => shard.replicas.map(replica).join(", ")],
+    ["Epoch", (shard) => shard.epoch, "number"],
+    ["Size", (shard) => size(shard.bytes), "number"],
+  ];
+  const links = html("p", {}, link("keys", name, "Browse its keys"), " · ", link("query", name, "Query it"));
+  return [
+    limited,
+    card("Settings", stack(settings, links)),
+    card("Shards", table("Shards", columns.filter(Boolean), shards)),
+  ];
+}
+
+const OPERATOR_TONES = { running: "series-0", cancelling: "warn", done: "good", cancelled: "muted", failed: "bad" };
+const TASKS = { move: "move replica", add: "add replica", remove: "remove replica", lead: "transfer leader" };
+
+export function moves({ sample }) {
+  if (!sample) return [needsClusterRead("moves and repairs")];
+  const operators = table(
+    "Moves",
+    [
+      ["Operator", (it) => it.id],
+      ["State", (it) => badge(OPERATOR_TONES[it.state], it.state)],
+      ["Task", (it) => TASKS[it.task]],
+      ["Shard", (it) => `${it.keyspace}/${it.shard}`],
+      ["From node", (it) => it.from_node, "number"],
+      ["To node", (it) => it.to_node, "number"],
+      ["Time", (it) => duration(it.age_ms), "number"],
+      ["Origin", (it) => it.origin],
+      ["Detail", (it) => it.failure || it.waits_for || it.cause, "wrap"],
+    ],
+    sample.operators,
+    "No replica or leader has moved recently.",
+  );
+  const blocked = sample.nodes.flatMap((node) => node.status?.held_up ?? []);
+  const ap = sample.keyspaces.filter((keyspace) => keyspace.mode === "ap");
+  const pending = ap
+    .flatMap(({ name, shards }) => shards.map((shard) => ({ name, ...shard })))
+    .filter((shard) => shard.pending_hints > 0 || shard.full_repairs > 0 || shard.repair_failure);
+  const repairs = table(
+    "Repairs",
+    [
+      ["Shard", (it) => `${it.name}/${it.id}`],
+      ["Health", (it) => health([it])],
+      ["Hinted keys", (it) => count(it.pending_hints), "number"],
+      ["Full repairs", (it) => it.full_repairs, "number"],
+      ["Last error", (it) => it.repair_failure || null, "wrap"],
+    ],
+    pending,
+    ap.length > 0 ? "No AP shard has anything to repair." : "There is no AP keyspace.",
+  );
+  return [
+    card(
+      "Moves of replicas and leaders",
+      stack(
+        blocked.map((why) => notice("warn", `Blocked: ${why}`)),
+        operators,
+      ),
+    ),
+    card("Repairs of AP shards", repairs),
+  ];
+}
