@@ -170,7 +170,7 @@ impl Inner {
         proto::RequestHeader {
             keyspace: keyspace.to_owned(),
             stamp: self.pool.stamp().0,
-            traceparent: self.options.traceparent.clone().unwrap_or_default(),
+            traceparent: crate::trace::current(&self.options),
             epoch,
             session_token,
             write_ack: String::new(),

@@ -47,7 +47,7 @@ pub struct Options {
     pub avoid: Duration,
     /// A node whose mean latency exceeds this is tried last, where there is a choice.
     pub slow: Duration,
-    /// W3C trace context sent with every request; `None` sends none.
+    /// W3C trace context sent with every request; `None` sends none. See also [`crate::with_traceparent`].
     pub traceparent: Option<String>,
     /// How requests are sent.
     pub transport: Transport,

@@ -292,7 +292,8 @@ async fn try_node<C: Call>(
     call.admit(inner, address, deadline).await?;
     // Calls in a frame are never forwarded.
     let may_forward = needs_forwarding(inner, call);
-    let stream = if call.supports_frames() && !may_forward { inner.pool.stream(&node, left()).await? } else { None };
+    let is_framed = call.supports_frames() && !may_forward && !crate::trace::is_call_sampled();
+    let stream = if is_framed { inner.pool.stream(&node, left()).await? } else { None };
     let bytes = call.bytes();
     let attempt_timeout = inner.options.attempt_timeout.saturating_mul(call.attempt_scale());
     let budget = left().min(attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));

@@ -191,7 +191,9 @@ impl Call for CommitCall {
 
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let (node, (request, was_sent)) = (&*attempt.node.address, self.request(inner));
-        let reply = rpc::txn(attempt.node.channel.clone()).transact(with_timeout(request, attempt.budget)).await;
+        let mut request = with_timeout(request, attempt.budget);
+        crate::trace::add_to(request.metadata_mut(), &inner.options);
+        let reply = rpc::txn(attempt.node.channel.clone()).transact(request).await;
         match reply.map(tonic::Response::into_inner).map_err(|status| self.stalls.failure(inner, &status, node)) {
             Ok(reply) if reply.committed && reply.results.len() == self.transaction.operations.len() => Ok(reply),
             Ok(reply) if !reply.committed && reply.failure.is_some() => Ok(reply),

@@ -12,6 +12,7 @@
 use crate::{
     context::NodeContext,
     durability::{poison_if_fatal, wait_durable},
+    span::{Kind, Span},
 };
 use bytes::Bytes;
 use kvorum_api::GroupId;
@@ -86,6 +87,7 @@ struct PendingRecord {
     ap_record: ApRecord,
     bytes: usize,
     done: oneshot::Sender<ApplyResult>,
+    sync_span: Span,
 }
 
 impl ApLog {
@@ -106,7 +108,7 @@ impl ApLog {
         GroupId::from(self.shard.spec().shard)
     }
 
-    /// Appends a record; `bytes` is its encoding.
+    /// Appends a record; `bytes` is its encoding, and `trace` its trace context.
     ///
     /// # Errors
     /// A journal error, in which case the record was not appended and never will be.
@@ -114,6 +116,7 @@ impl ApLog {
         self: &Arc<Self>,
         ap_record: ApRecord,
         bytes: Bytes,
+        mut trace: Bytes,
     ) -> Result<AppendedRecord, StorageError> {
         let (done, applied) = oneshot::channel();
         let mut state = self.state.lock().await;
@@ -127,7 +130,13 @@ impl ApLog {
         queued.inspect_err(|error| poison_if_fatal(&self.shared.health, error))?;
         self.last.store(index, Ordering::Release);
         self.schedule_sync(index);
-        state.waiting.push_back(PendingRecord { index, ap_record, bytes: weight, done });
+        // With interval durability, the write does not wait for the sync.
+        let mut sync_span = match self.interval.is_zero() {
+            true => Span::enter("journal.sync", Kind::Internal, &mut trace),
+            false => Span::default(),
+        };
+        sync_span.number("kvorum.bytes", weight as u64);
+        state.waiting.push_back(PendingRecord { index, ap_record, bytes: weight, done, sync_span });
         if !std::mem::replace(&mut state.is_applying, true) {
             self.shared.tasks.spawn(self.clone().apply_loop());
         }
@@ -219,11 +228,13 @@ impl ApLog {
         state.is_applying.then_some(batch)
     }
 
-    async fn apply_batch(&self, batch: Vec<PendingRecord>) -> Result<(), StorageError> {
+    async fn apply_batch(&self, mut batch: Vec<PendingRecord>) -> Result<(), StorageError> {
         let last = batch.last().map_or(0, |waiting| waiting.index);
+        let applicable = self.wait_until_applicable(last).await;
+        batch.iter_mut().for_each(|waiting| waiting.sync_span = Span::default());
         let (records, senders): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|waiting| ((waiting.index, waiting.ap_record), waiting.done)).unzip();
-        let applied = match self.wait_until_applicable(last).await {
+        let applied = match applicable {
             Ok(()) => {
                 let shard = self.shard.clone();
                 self.shared.env.blocking.run(move || shard.merge(&records)).await

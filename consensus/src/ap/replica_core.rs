@@ -20,6 +20,7 @@ use crate::{
         message::{CallError, MessageKind, Outgoing},
         transport::Lane,
     },
+    span,
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -221,7 +222,7 @@ impl ReplicaCore {
         if let Some(highest) = record.writes.iter().map(|write| write.entry.version.stamp).max() {
             self.observe(highest);
         }
-        let appended = self.log.append(record, bytes).await?;
+        let appended = self.log.append(record, bytes, span::current()).await?;
         self.hints.ack_for_all_peers(appended.index);
         appended.applied().await
     }

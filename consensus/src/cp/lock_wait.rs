@@ -7,8 +7,10 @@
 //! **Invariant.** The queue affects liveness only: `apply` checks the locks again.
 
 use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
-use crate::replicator::{RequestContext, scan::to_read_error};
-use bytes::Bytes;
+use crate::{
+    replicator::{RequestContext, scan::to_read_error},
+    span,
+};
 use kvorum_api::{Effect, ReadError, ReadLevel, Refused, Stamp, WriteError};
 use kvorum_storage::{
     Command, CpShard, Outcome, StorageError, WriteCommand,
@@ -127,7 +129,7 @@ pub(crate) async fn propose_txn(
             // Until its locks are in the table, the place stands in for them.
             held_place = takes_locks.then_some(place);
         }
-        let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), Bytes::new()).await?;
+        let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), span::current()).await?;
         drop((held_place, permit));
         let is_locked = matches!(&applied.outcome, Outcome::Txn(outcome) if **outcome == TxnOutcome::Locked);
         if !is_locked || Instant::now() >= wait_until {
@@ -150,7 +152,7 @@ pub(super) async fn propose_unlocked(
             return Err(WriteError::DeadlineExceeded { shard, deadline: time_limit, effect: Effect::None });
         }
         drop(place);
-        match group.writes.propose(Command::Write(write), left(deadline), Bytes::new()).await? {
+        match group.writes.propose(Command::Write(write), left(deadline), span::current()).await? {
             AppliedCommand { outcome: Outcome::Locked(again), .. } => write = *again,
             applied => return Ok(applied),
         }

@@ -26,6 +26,7 @@ use crate::{
     clock::hlc::Hlc,
     env::{Clock, Env},
     health::Health,
+    span::{self, Kind, Span},
 };
 use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId};
@@ -299,15 +300,24 @@ impl Peers {
         if !self.table.lock().peers.contains_key(&message.to) {
             return Err(CallError::Unreachable(not_in_cluster_message(message.to)));
         }
+        let mut trace = span::current();
+        let mut span = Span::enter("peer.call", Kind::Client, &mut trace);
+        if span.context().is_some() {
+            span.text("kvorum.message", format_args!("{:?}", message.kind));
+            span.number("kvorum.peer", message.to.0);
+        }
         let request = self.wrap(EnvelopeForm::Request, message.to, message.kind as u8, message.payload);
         let request = Envelope {
             group: message.group,
             from_replica: message.from_replica,
             to_replica: message.to_replica,
-            trace: TRACE.try_with(Bytes::clone).unwrap_or_default(),
+            trace,
             ..request
         };
         let response = self.transport.call(message.to, message.lane, request.encode(), message.timeout).await;
+        if response.is_err() {
+            span.fail("no_response");
+        }
         let response = response.map_err(|error| match error {
             TransportError::Unreachable { .. } => CallError::Unreachable(error.to_string()),
             TransportError::Timeout { after, .. } => CallError::Timeout(after),

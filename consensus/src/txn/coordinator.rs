@@ -16,6 +16,7 @@ use super::{
     router::{Delivery, Router},
     wire::{Answer, Call, ShardError, Wait},
 };
+use crate::{net::peers::TRACE, span};
 use futures::future::join_all;
 use kvorum_api::{Effect, LogPosition, ShardId, Stamp, Version, limits::TXN_BYTES_MAX};
 use kvorum_storage::{
@@ -139,7 +140,7 @@ impl Coordinator {
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.router.context.tasks.spawn(work);
+        self.router.context.tasks.spawn(TRACE.scope(span::current(), work));
     }
 
     /// Runs a transaction to its outcome.

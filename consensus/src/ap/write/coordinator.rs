@@ -30,6 +30,7 @@ use crate::{
     batching::BatchDelay,
     net::{message::MessageKind, peers::TRACE, transport::Lane},
     replicator::RequestContext,
+    span::Span,
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -64,6 +65,8 @@ struct Round {
     bytes: Bytes,
     writes: Arc<Vec<(Bytes, Version)>>,
     waiters: Vec<Waiter>,
+    /// Ends once every replica has responded or got a hint.
+    _span: Span,
 }
 
 /// Coordinates the client writes that arrive at one replica.
@@ -201,8 +204,8 @@ impl WriteCoordinator {
             };
             return queued.into_iter().for_each(refused);
         }
-        let traces = queued.iter().map(|queued| queued.request.trace.clone());
-        let trace = traces.into_iter().find(|trace| !trace.is_empty()).unwrap_or_default();
+        let (mut span, trace) = Span::shared("ap.replicate", queued.iter().map(|queued| &queued.request.trace));
+        span.number("kvorum.shard", self.core.shard_id().0);
         let (rule, epoch) = (self.core.config().ap.rule, self.core.config().settings.epoch);
         let (ap_record, waiters) = match rule {
             MergeRule::Lww => self.plan(queued),
@@ -217,16 +220,18 @@ impl WriteCoordinator {
         let first = ap_record.first.map_or(0, |first| first.number);
         let is_crdt = ap_record.writes.iter().any(|write| write.entry.rule != MergeRule::Lww);
         let pending = is_crdt.then(|| ap_record.writes.clone());
-        match self.core.log.append(ap_record, bytes.clone()).await {
+        match self.core.log.append(ap_record, bytes.clone(), trace.clone()).await {
             Ok(appended) => {
                 self.core.observe(last);
                 pending.into_iter().for_each(|writes| self.pending_entries.add(appended.index, writes));
                 self.core.allocator.advance(writes.len());
-                let round = Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters };
+                let round =
+                    Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters, _span: span };
                 self.core.node.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
             }
             // The versions and dots never left this node, so the next round reuses them.
             Err(error) => {
+                span.fail("storage");
                 let error = append_error(&self.core, error);
                 waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
             }

@@ -19,9 +19,10 @@ use crate::{
         state::RaftRole,
     },
     net::peers::{Incoming, MessageKind},
+    span,
 };
 use bytes::Bytes;
-use openraft::raft::AppendEntriesResponse;
+use openraft::{EntryPayload, raft::AppendEntriesResponse};
 use std::sync::atomic::Ordering;
 
 /// Checks one message and passes it to openraft or the snapshot receiver.
@@ -90,7 +91,11 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
 }
 
 async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {
-    let (request, notes) = decode_append(payload)?;
+    let (mut request, notes) = decode_append(payload)?;
+    if let Some(EntryPayload::Normal(proposal)) = request.entries.last_mut().map(|entry| &mut entry.payload) {
+        // For the span of the sync. Copied, because the log store keeps it, and a slice would keep its envelope too.
+        proposal.trace = Bytes::copy_from_slice(&span::current());
+    }
     check_sender(from, request.vote.leader_id.voted_for)?;
     if !request.entries.is_empty()
         && let Err(full) = refuse_if_full(group)

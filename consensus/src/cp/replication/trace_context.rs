@@ -1,6 +1,6 @@
 //! Trace context propagation for Raft log entries.
 //!
-//! A proposal carries the W3C trace context of its first traced command. The context is not part of the log: the leader
+//! A proposal carries the W3C trace context of its first sampled command. The context is not part of the log: the leader
 //! keeps it for recent entries and puts it in the envelopes that carry them to followers. Heartbeats and ReadIndex
 //! rounds serve many requests at once and carry none.
 
@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// Maximum entries remembered. Older ones are sent to lagging followers without a context.
-const ENTRIES_MAX: usize = 1_024;
+const ENTRIES_MAX: usize = 128;
 
 /// The trace contexts of the newest entries, by index.
 #[derive(Default)]

@@ -7,10 +7,14 @@
 //! position that openraft requested.
 
 use super::{ReplicaStore, to_io};
-use crate::cp::{
-    codec::raft::{decode_entry, encode_entry, encode_log_id, encode_vote},
-    types::{Entry, LogId, Types, Vote},
+use crate::{
+    cp::{
+        codec::raft::{decode_entry, encode_entry, encode_log_id, encode_vote},
+        types::{Entry, LogId, Types, Vote},
+    },
+    span::Span,
 };
+use bytes::Bytes;
 use futures::{Stream, stream};
 use kvorum_storage::{
     StorageError,
@@ -47,10 +51,13 @@ impl LogStore {
         LogStore { store }
     }
 
-    /// Encodes an entry and records its trace context.
-    fn encode(&self, entry: &Entry) -> LogRecord {
-        if let EntryPayload::Normal(encoded) = &entry.payload {
+    /// Encodes an entry. Records its trace context, and adds it to `traces`.
+    fn encode(&self, entry: &Entry, traces: &mut Vec<Bytes>) -> LogRecord {
+        if let EntryPayload::Normal(encoded) = &entry.payload
+            && !encoded.trace.is_empty()
+        {
             self.store.traces.record(entry.log_id.index, &encoded.trace);
+            traces.push(encoded.trace.clone());
         }
         encode_entry(entry)
     }
@@ -91,17 +98,27 @@ impl LogStore {
         records.into_iter().map(|record| decode_entry(record).map_err(io::Error::from)).collect()
     }
 
-    /// Queues records. Waits out a full disk, because openraft treats any error as fatal.
-    async fn append_records(&self, records: Vec<LogRecord>, flushed: IOFlushed<Types>) -> Result<(), StorageError> {
+    /// Queues records. Waits out a full disk, because openraft treats any error as fatal. `span` ends with the
+    /// sync.
+    async fn append_records(
+        &self,
+        records: Vec<LogRecord>,
+        flushed: IOFlushed<Types>,
+        span: Span,
+    ) -> Result<(), StorageError> {
         let is_signal = matches!(flushed, IOFlushed::Signal(_));
-        let flushed = Arc::new(Mutex::new(Some(flushed)));
+        let flushed = Arc::new(Mutex::new(Some((flushed, span))));
         loop {
             let (store, callback_slot) = (self.store.clone(), flushed.clone());
             let on_complete = Box::new(move |result: Result<(), StorageError>| {
                 if let Err(error) = &result {
                     store.poison_if_fatal(error);
                 }
-                if let Some(flushed) = callback_slot.lock().take() {
+                if let Some((flushed, mut span)) = callback_slot.lock().take() {
+                    if result.is_err() {
+                        span.fail("storage");
+                    }
+                    drop(span);
                     flushed.io_completed(result.map_err(to_io));
                 }
             });
@@ -112,7 +129,7 @@ impl LogStore {
                 }
                 result => {
                     if planted!("bug-ack-before-durable")
-                        && let Some(flushed) = flushed.lock().take()
+                        && let Some((flushed, _)) = flushed.lock().take()
                     {
                         flushed.io_completed(Ok(()));
                     }
@@ -205,7 +222,8 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let records: Vec<LogRecord> = entries.into_iter().map(|entry| self.encode(&entry)).collect();
+        let mut traces = Vec::new();
+        let records: Vec<LogRecord> = entries.into_iter().map(|entry| self.encode(&entry, &mut traces)).collect();
         let (Some(first), Some(last)) = (records.first(), records.last()) else {
             callback.io_completed(Ok(()));
             return Ok(());
@@ -213,7 +231,9 @@ impl RaftLogStorage<Types> for LogStore {
         let last = LogId::new_term_index(last.term, last.index);
         let bytes = records.iter().map(|record| record.payload.len() as u64).sum();
         self.store.wait_for_end(first.index).await.map_err(to_io)?;
-        let appended = self.append_records(records, callback).await;
+        let (mut span, _) = Span::shared("journal.sync", traces.iter());
+        span.number("kvorum.bytes", bytes);
+        let appended = self.append_records(records, callback, span).await;
         appended.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         self.store.record_append(last, bytes);
         Ok(())

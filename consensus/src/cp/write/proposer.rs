@@ -27,6 +27,7 @@ use crate::{
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
     },
+    span::Span,
 };
 use bytes::Bytes;
 use futures::{
@@ -38,7 +39,7 @@ use kvorum_api::{Effect, Refused, WriteError};
 use kvorum_storage::{
     Operation,
     command::{Command, Proposal},
-    txn::{Step, Table},
+    txn::{Step, Table, TxnCommand},
 };
 use openraft::{
     Raft, ReadPolicy,
@@ -193,13 +194,19 @@ impl Proposer {
     async fn propose_batch(self, batch: Vec<QueuedCommand>, slot: Option<BatchSlot>) -> usize {
         let count = batch.len();
         slot.iter().for_each(|slot| slot.add_commands(count));
-        let trace = batch.iter().map(|pending| &pending.trace).find(|trace| !trace.is_empty()).cloned();
+        let (mut span, trace) = Span::shared("cp.replicate", batch.iter().map(|pending| &pending.trace));
+        span.number("kvorum.shard", self.core.shard_id().0);
+        span.number("kvorum.commands", count as u64);
         let (commands, responders): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|pending| (pending.command, pending.responder)).unzip();
-        let results: Vec<ProposalResult> = match self.propose_commands(commands, trace.unwrap_or_default()).await {
+        let results: Vec<ProposalResult> = match self.propose_commands(commands, trace).await {
             Ok(decided) => decided.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error); responders.len()],
+            Err(error) => {
+                span.fail("not_applied");
+                vec![Err(error); responders.len()]
+            }
         };
+        drop(span);
         assert_eq!(results.len(), responders.len(), "a shard returns one outcome per applied command");
         for (responder, result) in responders.into_iter().zip(results) {
             responder.respond(result);
@@ -310,6 +317,7 @@ fn needs_disk_space(command: &Command) -> bool {
         }
         Command::Expire { .. } => false,
         Command::Configure(_) => true,
+        Command::Txn(command) if matches!(**command, TxnCommand::Load { .. }) => true,
         // Ending a transaction or a lease must be possible on a full disk.
         Command::Txn(command) => command.part().iter().flat_map(|part| &part.steps).any(|(_, step)| {
             matches!(step, Step::Write(Table::Data, Operation::Put { .. } | Operation::Increment { .. }))
