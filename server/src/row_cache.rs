@@ -4,7 +4,7 @@ use crate::frontend::router::RoutingTable;
 use kvorum_api::proto;
 use kvorum_consensus::metadata::ClusterMap;
 use kvorum_storage::{Blocking, Engine, engine::ReadSource};
-use metrics::{counter, gauge};
+use metrics::gauge;
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
 
@@ -44,21 +44,8 @@ pub fn stats(engine: &dyn Engine, table: &RoutingTable) -> proto::RowCacheStatsR
 }
 
 /// Updates the row cache's metrics.
-pub fn record_metrics(engine: &dyn Engine, table: &RoutingTable) {
+pub fn record_metrics(engine: &dyn Engine) {
     let Some(cache) = engine.row_cache() else { return };
     gauge!("kv_storage_row_cache_bytes").set(cache.usage().bytes as f64);
     gauge!("kv_storage_row_cache_entries").set(cache.usage().entries as f64);
-    let results = [
-        ("hit", ReadSource::Cache),
-        ("negative_hit", ReadSource::NegativeEntry),
-        ("buffer_hit", ReadSource::WriteBuffer),
-        ("miss", ReadSource::Engine),
-    ];
-    for keyspace in table.keyspaces() {
-        let (name, state) = (&keyspace.row.name, cache.keyspace(keyspace.row.id));
-        for (result, source) in results {
-            counter!("kv_storage_row_cache_reads_total", "keyspace" => name.clone(), "result" => result)
-                .absolute(state.reads(source));
-        }
-    }
 }

@@ -220,6 +220,12 @@ impl Caller {
         }
     }
 
+    /// For the log: the user, or else the kind of credential, and the remote address.
+    #[must_use]
+    pub fn describe(&self) -> (String, Option<SocketAddr>) {
+        (self.event("", &"").user.unwrap_or_else(|| self.kind().to_owned()), self.remote)
+    }
+
     /// Whether events are written to the audit log.
     pub(super) fn is_audited(&self, policy: &Policy) -> bool {
         policy.rules.enabled || self.access.always_audits

@@ -7,6 +7,7 @@ use super::{
     convert::{from_proto::FullRequestId, response, validate},
     router::{NotLocal, ShardRoute},
 };
+use crate::observability::requests::within;
 use bytes::Bytes;
 use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,
@@ -222,7 +223,7 @@ impl Get {
     pub async fn run(self, resolved: &ResolvedRequest, deadline: Deadline) -> Result<Outcome, ReadError> {
         let shard = self.route.row.shard;
         let context = resolved.context(&self.route, self.epoch, deadline.shard_timeout);
-        let reading = self.replicator.get(self.key.clone(), self.level, context);
+        let reading = within(&resolved.trace, self.replicator.get(self.key.clone(), self.level, context));
         // The shard enforces its own timeout; this one covers a shard that hangs.
         let found = timeout_at(deadline.expires_at, reading)
             .await

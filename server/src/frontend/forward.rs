@@ -18,6 +18,7 @@ use kvorum_client::{
     Client, ClientError, Connector, Options, Routing, Security,
     forward::{ForwardedRows, Header, Reply},
 };
+use kvorum_consensus::span::{Kind, Span};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -109,7 +110,8 @@ impl Forwarder {
         wait_timeout: Deadline,
     ) -> Result<Reply<proto::WriteReply>, Failure> {
         let (client, _permit) = self.admit(entered, op, bytes)?;
-        let header = Header { principal, ..header(entered, None) };
+        let (header, _span) = header(entered, None);
+        let header = Header { principal, ..header };
         let reply = client.forward_write(&header, (id, ack), operations, time_left(wait_timeout)).await;
         reply.map_err(|failure| error::forwarded(&failure))
     }
@@ -126,7 +128,8 @@ impl Forwarder {
         wait_timeout: Deadline,
     ) -> Result<Reply<proto::GetReply>, Failure> {
         let (client, _permit) = self.admit(entered, Op::Get, key.len())?;
-        let reply = client.forward_get(&header(entered, Some(shard)), key, level, time_left(wait_timeout)).await;
+        let (header, _span) = header(entered, Some(shard));
+        let reply = client.forward_get(&header, key, level, time_left(wait_timeout)).await;
         reply.map_err(|failure| error::forwarded(&failure))
     }
 
@@ -142,7 +145,7 @@ impl Forwarder {
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let (client, _permit) = self.admit(entered, Op::Scan, 0)?;
-        let header = header(entered, Some(ShardId(request.shard)));
+        let (header, _span) = header(entered, Some(ShardId(request.shard)));
         let opened = client.forward_scan(&header, (placement, level), request, within).await;
         opened.map_err(|failure| error::forwarded(&failure))
     }
@@ -155,17 +158,20 @@ impl Forwarder {
     }
 }
 
-/// `read_from` is the shard whose part of the session token a read needs.
-fn header(entered: &ResolvedRequest, read_from: Option<ShardId>) -> Header {
+/// The header and the span of the second hop. `read_from` is the shard whose part of the session token a read needs.
+fn header(entered: &ResolvedRequest, read_from: Option<ShardId>) -> (Header, Span) {
+    let mut trace = Bytes::from(entered.trace.clone());
+    let span = Span::enter("forward", Kind::Client, &mut trace);
     let token = entered.session.as_ref().zip(read_from).map(|(token, shard)| token.of_shard(shard).encode());
-    Header {
+    let header = Header {
         keyspace: entered.keyspace.row.name.as_str().into(),
         keyspace_id: entered.keyspace_id(),
         stamp: entered.stamp,
-        traceparent: entered.trace.clone(),
+        traceparent: String::from_utf8_lossy(&trace).into_owned(),
         session_token: token.unwrap_or_default(),
         principal: None,
-    }
+    };
+    (header, span)
 }
 
 fn time_left(wait_timeout: Deadline) -> Duration {

@@ -56,14 +56,19 @@ impl Frontend {
         // window.
         header.stamp = header.stamp.max(id.map_or(Stamp::default(), |id| id.parts.first_sent));
         let mut deadline = self.deadline(timeout, write.bytes);
-        let resolved =
-            &self.resolve_or_refresh(header, write.bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
-        session.check_room(&resolved.keyspace.row, &operations)?;
-        let permit = self.admit(write.bytes).map_err(refused)?;
+        let mut resolved =
+            self.resolve_or_refresh(header, write.bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
+        let (mut observed, resolved) = (self.telemetry.observe(caller, write.op, &mut resolved), &resolved);
+        let has_room = session.check_room(&resolved.keyspace.row, &operations).map_err(Failure::from);
+        let permit = match has_room.and_then(|()| self.admit(write.bytes).map_err(refused)) {
+            Ok(permit) => permit,
+            Err(failure) => return observed.end(Err(failure)),
+        };
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
         let local = async {
             let (mutations, author) = (Mutations::Batch(operations), session.author());
             let call = self.prepare_write(resolved, WriteRequest { id, mutations, author, options })?;
+            observed.shard = Some(call.route.row.shard);
             let span = tracing::debug_span!(
                 "write", op = write.op.as_str(), keyspace = %resolved.keyspace.row.name, shard = %call.route.row.shard,
                 trace = %resolved.trace
@@ -73,19 +78,20 @@ impl Frontend {
         let local = local.await;
         drop(permit);
         let reply = match local {
-            Ok(outcome) => Reply::Framed(outcome),
+            Ok(outcome) => Ok(Reply::Framed(outcome)),
             Err(error) if options.epoch == 0 && can_forward_write(&error) => {
+                observed.shard = keys.first().map(|key| resolved.keyspace.shard_of_key(key));
                 let bound = |(sent, id): (_, from_proto::FullRequestId)| proto::RequestId {
                     client: id.client.to_be_bytes().to_vec().into(),
                     ..sent
                 };
                 let id = write.request_id.zip(id).map(bound);
                 let (size, options) = ((write.op, write.bytes), (id, options.ack, session.author()));
-                Box::pin(self.forwarder.write(resolved, size, options, write.operations, deadline)).await?
+                Box::pin(self.forwarder.write(resolved, size, options, write.operations, deadline)).await
             }
-            Err(error) => return Err(error::write_failure(&error, Some(&resolved.table))),
+            Err(error) => Err(error::write_failure(&error, Some(&resolved.table))),
         };
-        match reply {
+        match observed.end(reply)? {
             Reply::Unary(reply) => Ok(reply),
             Reply::Framed(Outcome::Written { delivered: wire_receipt, applied, repeated, results }) => {
                 Ok(proto::WriteReply {
@@ -116,12 +122,19 @@ impl Frontend {
         session.authorize(Need::read(&header.keyspace, &request.key))?;
         let _share = session.admit_request(bytes)?;
         let mut deadline = self.deadline(timeout, bytes);
-        let resolved = &self.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
-        let permit = self.admit(bytes).map_err(refused)?;
-        let level = from_proto::read_level(request.level).map_err(refused)?;
-        let (epoch, key, keyspace) = (options.read_epoch().map_err(refused)?, request.key, &resolved.keyspace);
+        let mut resolved =
+            self.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
+        let (level, epoch) = (from_proto::read_level(request.level), options.read_epoch());
+        let (level, epoch) = (level.map_err(refused)?, epoch.map_err(refused)?);
+        let (mut observed, resolved) = (self.telemetry.observe(caller, Op::Get, &mut resolved), &resolved);
+        let permit = match self.admit(bytes) {
+            Ok(permit) => permit,
+            Err(why) => return observed.end(Err(refused(why))),
+        };
+        let (key, keyspace) = (request.key, &resolved.keyspace);
         let local = async {
             let call = self.prepare_get(resolved, &key, level, epoch)?.into_owned(epoch);
+            observed.shard = Some(call.route.row.shard);
             let span = tracing::debug_span!(
                 "get", keyspace = %keyspace.row.name, shard = %call.route.row.shard, level = %call.level,
                 trace = %resolved.trace
@@ -131,15 +144,15 @@ impl Frontend {
         let local = local.await;
         drop(permit);
         let reply = match local {
-            Ok(outcome) => Reply::Framed(outcome),
+            Ok(outcome) => Ok(Reply::Framed(outcome)),
             Err(error) if epoch == 0 && can_forward_read(&error) => {
                 let level = validate::read_level(level, &keyspace.row).map_err(refused)?;
-                let shard = keyspace.shard_of(&keyspace.row.sharding.placement_key(&key)).row.shard;
-                Box::pin(self.forwarder.get(resolved, (shard, key.clone()), level, deadline)).await?
+                let shard = *observed.shard.insert(keyspace.shard_of_key(&key));
+                Box::pin(self.forwarder.get(resolved, (shard, key.clone()), level, deadline)).await
             }
-            Err(error) => return Err(error::read_failure(&error, Some(&resolved.table))),
+            Err(error) => Err(error::read_failure(&error, Some(&resolved.table))),
         };
-        match reply {
+        match observed.end(reply)? {
             Reply::Unary(reply) => Ok(reply),
             Reply::Framed(Outcome::Found { delivered: wire_receipt, entry, context }) => Ok(proto::GetReply {
                 receipt: Some(to_proto::receipt(&wire_receipt)),

@@ -18,7 +18,7 @@ pub(crate) mod scan_plan;
 pub(crate) mod testing;
 pub mod txn;
 
-use crate::{access::Access, config::Limits, frontend::forward::Forwarder};
+use crate::{access::Access, config::Limits, frontend::forward::Forwarder, observability::requests::Telemetry};
 use admission::{Admission, Permit};
 use bytes::Bytes;
 use convert::from_proto;
@@ -43,6 +43,7 @@ pub struct Frontend {
     pub admission: Arc<Admission>,
     /// Reaches shards on other nodes.
     pub forwarder: Forwarder,
+    pub telemetry: Telemetry,
     pub cluster: ClusterId,
     /// This node.
     pub id: NodeId,

@@ -10,6 +10,7 @@ use super::{
 use crate::{
     access::{Caller, Need},
     grpc::error,
+    observability::metrics::Op,
 };
 use bytes::Bytes;
 use futures::future::join_all;
@@ -66,15 +67,19 @@ impl Frontend {
             self.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
         resolved.session = token.filter(|token| token.keyspace == resolved.keyspace.row.id);
         let level = validate::read_level(level, &resolved.keyspace.row).map_err(refused)?;
+        let mut observed = self.telemetry.observe(caller, Op::Get, &mut resolved);
+        observed.count = keys.len() as u64;
         let found = Found { entries: vec![None; keys.len()], seen: Vec::new() };
         let mut get =
             MultiGet { frontend: self, resolved: &resolved, keys, level, deadline, found, remote: Vec::new() };
-        let permit = self.admit(bytes).map_err(refused)?;
-        get.read_local().await.map_err(|error| error::read_failure(&error, None))?;
-        drop(permit);
-        if !get.remote.is_empty() {
-            Box::pin(get.forward()).await?;
-        }
+        let read = async {
+            let permit = self.admit(bytes).map_err(refused)?;
+            get.read_local().await.map_err(|error| error::read_failure(&error, None))?;
+            drop(permit);
+            if get.remote.is_empty() { Ok(()) } else { Box::pin(get.forward()).await }
+        };
+        let read = read.await;
+        observed.end(read)?;
         Ok(get.found)
     }
 }
@@ -126,7 +131,7 @@ impl MultiGet<'_> {
         let (keyspace, mut reads) = (&self.resolved.keyspace, Vec::new());
         for index in &self.remote {
             let key = self.keys[*index].clone();
-            let shard = keyspace.shard_of(&keyspace.row.sharding.placement_key(&key)).row.shard;
+            let shard = keyspace.shard_of_key(&key);
             reads.push(self.frontend.forwarder.get(self.resolved, (shard, key), self.level, self.deadline));
         }
         let replies = join_all(reads).await;

@@ -11,6 +11,7 @@
 //!
 //! Routing does not enforce consistency; read levels and acknowledgements are implemented in `consensus`.
 
+use crate::observability::keyspaces::KeyspaceStats;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use kvorum_api::{NodeId, Refused, ShardId};
@@ -50,6 +51,8 @@ pub enum NotLocal {
 /// A keyspace with the routes to its shards.
 pub struct Keyspace {
     pub row: KeyspaceRow,
+    /// Shared with the tables of other revisions.
+    pub stats: Arc<KeyspaceStats>,
     shards: Vec<Arc<ShardRoute>>,
 }
 
@@ -110,6 +113,12 @@ impl Keyspace {
         &self.shards[after.checked_sub(1).expect("the first shard starts at the empty key")]
     }
 
+    /// The shard of a user's key.
+    #[must_use]
+    pub fn shard_of_key(&self, key: &Bytes) -> ShardId {
+        self.shard_of(&self.row.sharding.placement_key(key)).row.shard
+    }
+
     /// Returns the shard that contains all the keys. A batch is atomic only within one shard.
     ///
     /// # Errors
@@ -131,7 +140,7 @@ impl Keyspace {
 }
 
 impl RoutingTable {
-    fn new(map: Arc<ClusterMap>, local_node: NodeId, replicator_of: &ReplicatorLookup) -> Self {
+    fn new(map: Arc<ClusterMap>, local_node: NodeId, replicator_of: &ReplicatorLookup, previous: &Self) -> Self {
         let mut shards: BTreeMap<_, Vec<Arc<ShardRoute>>> = BTreeMap::new();
         for row in map.shards.values() {
             let is_local = map.replica_on(row.shard, local_node).is_some();
@@ -145,7 +154,9 @@ impl RoutingTable {
             shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
             // A keyspace without its first shard is being created or dropped; do not route to it.
             if shards.first().is_some_and(|first| first.row.range.start.is_empty()) {
-                keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), shards }));
+                let known = previous.keyspaces.get(&row.name).filter(|known| known.row.id == row.id);
+                let stats = known.map(|known| known.stats.clone()).unwrap_or_default();
+                keyspaces.insert(row.name.clone(), Arc::new(Keyspace { row: row.clone(), stats, shards }));
             }
         }
         RoutingTable { map, keyspaces }
@@ -208,7 +219,7 @@ impl Router {
         if map.revision <= self.table.load().map.revision {
             return;
         }
-        self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of)));
+        self.table.store(Arc::new(RoutingTable::new(map.clone(), self.local_node, &self.replicator_of, &self.table())));
     }
 
     /// Returns the current table. A request loads it once and keeps it until it completes.

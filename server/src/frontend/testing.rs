@@ -191,6 +191,7 @@ impl Fixture {
             forwarder: crate::frontend::forward::Forwarder::new(LOCAL_NODE, &limits),
             cluster: ClusterId::default(),
             id: LOCAL_NODE,
+            telemetry: crate::observability::requests::Telemetry::new(&config),
             limits,
             clock_offset_max: Duration::from_millis(500),
             tasks: TaskTracker::new(),

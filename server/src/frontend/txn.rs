@@ -4,7 +4,7 @@
 //! runs.
 
 use super::{
-    Frontend,
+    Frontend, RequestHeader,
     admission::Permit,
     convert::{
         from_proto, malformed,
@@ -15,6 +15,7 @@ use super::{
 use crate::{
     access::{Need, Session, Share},
     grpc::error::{self, txn_failure},
+    observability::{metrics::Op, requests::within},
 };
 use kvorum_api::{
     AdminError, KeyspaceId, Mode, Refused, Stamp,
@@ -34,6 +35,8 @@ pub struct TxnCall<'a> {
     frontend: &'a Frontend,
     session: &'a Session<'a>,
     timeout: Duration,
+    /// W3C trace context; empty if none.
+    trace: String,
     _admitted: (Option<Share>, Permit),
 }
 
@@ -52,7 +55,12 @@ impl<'a> TxnCall<'a> {
     ) -> Result<Self, Failure> {
         frontend.observe(Stamp::default()).map_err(refused)?;
         let admitted = (session.admit_request(bytes)?, frontend.admit(bytes).map_err(refused)?);
-        Ok(TxnCall { frontend, session, timeout, _admitted: admitted })
+        Ok(TxnCall { frontend, session, timeout, trace: String::new(), _admitted: admitted })
+    }
+
+    #[must_use]
+    pub fn with_trace(self, trace: String) -> Self {
+        TxnCall { trace, ..self }
     }
 
     pub async fn transact(&self, request: proto::TransactRequest) -> Result<proto::TransactReply, Failure> {
@@ -69,10 +77,20 @@ impl<'a> TxnCall<'a> {
         let stamp = Stamp(request.stamp).max(id.map(|id| id.first_sent).unwrap_or_default());
         self.frontend.observe(stamp).map_err(refused)?;
         let reservation = request.reservation.map(|token| self.reservation(token)).transpose()?;
+        let keyspace = requested.first().map(|(keyspace, _)| keyspace.clone()).unwrap_or_default();
         let actions = self.actions(requested).await?;
         let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
         let request = Request { id, principal: self.session.author(), reservation, actions };
-        let mut reply = self.frontend.node.transactions().transact(request, self.timeout).await.map_err(txn_failure)?;
+        let work = Box::pin(self.frontend.node.transactions().transact(request, self.timeout));
+        // It is observed in the keyspace of its first operation.
+        let header = RequestHeader { keyspace, trace: self.trace.clone(), ..RequestHeader::default() };
+        let mut reply = match self.frontend.resolve(header) {
+            Ok(mut resolved) => {
+                let observed = self.frontend.telemetry.observe(self.session.caller, Op::Txn, &mut resolved);
+                observed.end(within(&resolved.trace, work).await.map_err(txn_failure))?
+            }
+            Err(_) => work.await.map_err(txn_failure)?,
+        };
         let map = self.frontend.node.map();
         let tokens = std::mem::take(&mut reply.sessions).into_iter();
         let tokens =

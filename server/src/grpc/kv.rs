@@ -10,7 +10,10 @@ use crate::{
         Frontend,
         kv::{Timeout, Write},
     },
-    observability::metrics::{Op, RequestMetrics},
+    observability::{
+        metrics::{Op, RequestMetrics},
+        requests::traceparent,
+    },
 };
 use kvorum_api::{
     ReadError, Stamp,
@@ -41,7 +44,8 @@ impl KvService {
     ) -> Result<Response<proto::WriteReply>, Status> {
         let (started, (metadata, extensions, request)) = (Instant::now(), request.into_parts());
         let bytes = request.encoded_len();
-        let (header, request_id, operations) = parts(request);
+        let (mut header, request_id, operations) = parts(request);
+        add_trace(&mut header, &metadata);
         let write = Write { op, bytes, header, request_id, operations };
         let result = async {
             let caller = caller(&self.frontend.access, &extensions);
@@ -53,13 +57,15 @@ impl KvService {
     }
 
     async fn try_get(&self, request: Request<proto::GetRequest>) -> Result<proto::GetReply, Status> {
-        let (metadata, extensions, request) = request.into_parts();
+        let (metadata, extensions, mut request) = request.into_parts();
+        add_trace(&mut request.header, &metadata);
         let caller = caller(&self.frontend.access, &extensions);
         self.frontend.get(&caller, request, timeout(&metadata)?).await.map_err(error::to_status)
     }
 
     async fn try_scan(&self, request: Request<proto::ScanRequest>) -> Result<scan::ScanStream, Status> {
-        let (metadata, extensions, request) = request.into_parts();
+        let (metadata, extensions, mut request) = request.into_parts();
+        add_trace(&mut request.header, &metadata);
         self.frontend.scan(caller(&self.frontend.access, &extensions), request, timeout(&metadata)?).await
     }
 
@@ -91,6 +97,13 @@ impl KvService {
 
 fn timeout(metadata: &MetadataMap) -> Result<Timeout, Status> {
     deadline::grpc_timeout(metadata).map_err(|refused| error::refused(&refused))
+}
+
+/// A header without a trace context gets that of the call's metadata.
+fn add_trace(header: &mut Option<proto::RequestHeader>, metadata: &MetadataMap) {
+    if let Some(header) = header.as_mut().filter(|header| header.traceparent.is_empty()) {
+        header.traceparent = traceparent(metadata);
+    }
 }
 
 fn single_operation(kind: Kind) -> Vec<proto::Operation> {

@@ -23,7 +23,7 @@ use crate::{
         forward::can_forward_read,
         scan_plan::{self, ScanSpec, ShardScan},
     },
-    observability::metrics,
+    observability::metrics::{self, Op},
 };
 use kvorum_api::{ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
 use kvorum_client::forward::ForwardedRows;
@@ -118,7 +118,9 @@ pub async fn open(
     let permit = frontend.admission.scan(2 * limits::SCAN_MESSAGE_BYTES_MAX as u64);
     let permit = permit.map_err(|refused| error::refused(&refused))?;
     let first = producer.parts.pop_front().expect("every range lies in at least one shard");
-    let source = producer.open_part(&first).await.map_err(error::to_status)?;
+    let mut observed = frontend.telemetry.observe(caller, Op::Scan, &mut producer.resolved);
+    observed.shard = Some(first.route.row.shard);
+    let source = observed.end(producer.open_part(&first).await).map_err(error::to_status)?;
     let (sender, receiver) = mpsc::channel(1);
     frontend.tasks.spawn(producer.run(source, sender, permit));
     Ok(ScanStream { receiver, shard: first.route.row.shard, time_limit, is_finished: false })

@@ -3,7 +3,10 @@
 use super::{access_layer::caller, deadline, error};
 use crate::{
     frontend::{Frontend, txn::TxnCall},
-    observability::metrics::{Op, RequestMetrics},
+    observability::{
+        metrics::{Op, RequestMetrics},
+        requests::traceparent,
+    },
 };
 use kvorum_api::{frame::Failure, proto};
 use std::sync::Arc;
@@ -35,7 +38,7 @@ macro_rules! serve {
             let (caller, bytes) = (caller(&frontend.access, &extensions), prost::Message::encoded_len(&$request));
             let session = caller.session()?;
             let timeout = deadline::unary(&metadata, &frontend.limits, bytes).map_err(|it| error::refusal(&it))?;
-            let $call = TxnCall::admit(frontend, &session, bytes, timeout.shard)?;
+            let $call = TxnCall::admit(frontend, &session, bytes, timeout.shard)?.with_trace(traceparent(&metadata));
             Result::<_, Failure>::Ok($body)
         };
         let result = run.await.map_err(error::to_status);

@@ -6,11 +6,16 @@
 //!   /readyz    200 ready │ 503 with one reason per line
 //! ```
 
-use super::metrics;
+use super::{help::with_help, keyspaces, metrics};
 use crate::grpc::admin::node_status::AdminContext;
 use axum::{Router, extract::State, http::StatusCode, routing::get};
+use kvorum_api::ShardId;
 use metrics_exporter_prometheus::PrometheusHandle;
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::timeout;
+
+/// A disk that hangs costs a scrape only the sizes of the keyspaces.
+const SIZES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the HTTP handlers.
 #[derive(Clone)]
@@ -29,10 +34,23 @@ pub fn routes(admin: HttpState) -> Router {
 }
 
 async fn render_metrics(State(admin): State<HttpState>) -> String {
-    metrics::collect(&admin.context, admin.context.engine.as_ref());
-    crate::row_cache::record_metrics(admin.context.engine.as_ref(), &admin.context.frontend.router.table());
-    admin.context.watches.record_metrics();
-    metrics::with_aliases(admin.recorder.render())
+    let sizes = timeout(SIZES_TIMEOUT, admin.context.frontend.node.metadata().local_shard_sizes()).await;
+    page_with(&admin.context, &admin.recorder, &sizes.unwrap_or_default())
+}
+
+/// The metrics in the Prometheus text format, without the sizes of keyspaces, which may have to wait for the disk.
+#[must_use]
+pub fn metrics_page(context: &AdminContext, recorder: &PrometheusHandle) -> String {
+    page_with(context, recorder, &BTreeMap::new())
+}
+
+fn page_with(context: &AdminContext, recorder: &PrometheusHandle, sizes: &BTreeMap<ShardId, u64>) -> String {
+    let engine = context.engine.as_ref();
+    metrics::collect(context, engine);
+    crate::row_cache::record_metrics(engine);
+    context.watches.record_metrics();
+    let keyspaces = keyspaces::render(&context.frontend.router.table(), engine, sizes, context.frontend.access.now_ms());
+    metrics::with_aliases(with_help(&[recorder.render(), keyspaces].concat()))
 }
 
 async fn ready(State(admin): State<HttpState>) -> (StatusCode, String) {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// In seconds, from a cached read up to a request timeout.
-const LATENCY_BUCKETS: &[f64] =
+pub const LATENCY_BUCKETS: &[f64] =
     &[0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// Gauges not updated for this long are dropped, such as those of a dropped shard. Live gauges are set on every scrape
@@ -27,6 +27,15 @@ const GAUGE_IDLE_MAX: Duration = Duration::from_secs(10);
 
 const REQUESTS: &str = "kv_server_requests_total";
 const REQUEST_SECONDS: &str = "kv_server_request_seconds";
+
+/// Exported from 0 on, since Prometheus sees no increase in the first sample of a series.
+const ALERTING_COUNTERS: [&str; 5] = [
+    "kv_consensus_elections_won_total",
+    "kv_consensus_hash_mismatches_total",
+    "kv_server_audit_dropped_total",
+    "kv_server_log_dropped_total",
+    "kv_server_slow_requests_total",
+];
 
 /// Metrics that are also exported under an older name.
 const ALIASES: &[(&str, &str)] = &[
@@ -102,7 +111,9 @@ fn builder(gauge_idle_max: Duration) -> Result<PrometheusBuilder, BuildError> {
 #[must_use]
 pub fn with_aliases(mut page: String) -> String {
     for (name, old_name) in ALIASES {
-        let is_of_metric = |line: &&str| line.trim_start_matches("# TYPE ").split([' ', '{']).next() == Some(name);
+        let is_of_metric = |line: &&str| {
+            line.trim_start_matches("# HELP ").trim_start_matches("# TYPE ").split([' ', '{']).next() == Some(name)
+        };
         let copy: String =
             page.lines().filter(is_of_metric).map(|line| line.replacen(name, old_name, 1) + "\n").collect();
         page += &copy;
@@ -210,7 +221,7 @@ pub fn disk(free_bytes: u64, is_full: bool) {
 }
 
 /// The gRPC code as a label.
-fn outcome(code: Code) -> &'static str {
+pub(super) fn outcome(code: Code) -> &'static str {
     match code {
         Code::Ok => "ok",
         Code::Cancelled => "cancelled",
@@ -239,6 +250,9 @@ pub fn collect(context: &AdminContext, engine: &dyn Engine) {
     gauge!("kv_server_in_flight_requests").set(in_flight.requests as f64);
     gauge!("kv_server_in_flight_scans").set(in_flight.scans as f64);
     gauge!("kv_server_uptime_seconds").set(context.started.elapsed().as_secs_f64());
+    for name in ALERTING_COUNTERS {
+        counter!(name).increment(0);
+    }
 
     let journal = context.journal.status();
     gauge!("kv_storage_journal_segments").set(journal.segments as f64);
@@ -278,6 +292,8 @@ fn collect_replica_metrics(context: &AdminContext) {
     let reachable = status.peers.iter().filter(|peer| peer.heard_ago.is_some_and(|ago| ago.as_secs() < 10)).count();
     gauge!("kv_consensus_peers_reachable").set(reachable as f64);
     gauge!("kv_consensus_peers_refused").set(status.peers.iter().filter(|peer| peer.refused.is_some()).count() as f64);
+    gauge!("kv_consensus_peers_known").set(status.peers.len() as f64);
+    gauge!("kv_server_ready_state").set(f64::from(context.unready_reasons(&status).is_empty()));
     gauge!("kv_consensus_degraded_causes").set(status.degraded.len() as f64);
     if let Some(offset) = status.clock_offset_ms {
         gauge!("kv_consensus_clock_offset_seconds").set(offset as f64 / 1_000.0);

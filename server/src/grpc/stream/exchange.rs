@@ -195,8 +195,8 @@ impl Exchange {
 
     /// Buffers the responses of completed calls and returns the work that is still pending.
     fn complete(&mut self, done: Completion) -> Option<Work> {
-        let now = Instant::now();
-        done.respond(|call, response| {
+        let (now, frontend, caller) = (Instant::now(), self.frontend.clone(), self.caller.clone());
+        done.respond((&frontend.telemetry, &caller), now, |call, response| {
             self.calls_in_flight -= 1;
             self.bytes_in_flight -= call.bytes;
             self.request_metrics.record_stream_call(call.op, now.duration_since(call.started), &response.outcome);

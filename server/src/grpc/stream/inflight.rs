@@ -14,7 +14,10 @@ use crate::{
         router::ShardRoute,
     },
     grpc::{deadline, error},
-    observability::metrics::Op,
+    observability::{
+        metrics::Op,
+        requests::{Served, Telemetry, within},
+    },
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
@@ -22,7 +25,7 @@ use kvorum_api::{
     MergeRule, Mode, ReadError, ReadLevel, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
-use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult};
+use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
 use kvorum_storage::{Entry, WriteCommand};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -51,8 +54,17 @@ enum Outcomes {
     Values(Vec<Option<Entry>>, Box<WireReceipt>),
 }
 
+/// What the calls of one unit of work have in common.
+struct Origin {
+    /// The frame's header, with the trace context of `span`.
+    resolved: Arc<ResolvedRequest>,
+    shard: ShardId,
+    span: Span,
+}
+
 /// Calls that completed or timed out, with their outcomes.
 pub struct Completion {
+    origin: Origin,
     /// `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
     outcomes: Outcomes,
@@ -68,15 +80,14 @@ pub enum Work {
 
 /// A single read.
 pub struct PendingGet {
-    resolved: Arc<ResolvedRequest>,
+    origin: Origin,
     call: AdmittedCall,
     get: Get,
 }
 
 /// The writes, or the gets, of one frame that were submitted to one shard as a batch.
 pub struct PendingBatch {
-    resolved: Arc<ResolvedRequest>,
-    shard: ShardId,
+    origin: Origin,
     /// In submission order; `None` for a call that was already answered.
     calls: Vec<Option<AdmittedCall>>,
     future: BoxFuture<'static, Outcomes>,
@@ -170,7 +181,12 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
         match frame.prepare(call, &mut batches) {
             Ok(Some(get)) => emit(StartResult::Work(get)),
             Ok(None) => {}
-            Err(failure) => emit(refused(id, op, failure)),
+            Err(failure) => {
+                let (keyspace, trace, elapsed) = (&*frame.resolved.keyspace, &*frame.resolved.trace, started.elapsed());
+                let served = Served { caller, op, keyspace, shard: None, trace, elapsed, count: 1 };
+                frontend.telemetry.record(served, &mut Span::default(), Some(&failure));
+                emit(refused(id, op, failure));
+            }
         }
     }
     let ShardBatches { writes, gets } = batches;
@@ -231,8 +247,8 @@ impl Frame<'_> {
                     let full = if gets.calls.len() < GETS_MAX { None } else { batches.gets.remove(&batch_key) };
                     return Ok(full.map(|gets| self.submit_gets(gets, call.epoch, routed.level)));
                 }
-                let pending_get =
-                    PendingGet { resolved: self.resolved.clone(), call: admitted, get: routed.into_owned(call.epoch) };
+                let origin = self.origin(Op::Get, routed.route);
+                let pending_get = PendingGet { origin, call: admitted, get: routed.into_owned(call.epoch) };
                 return Ok(Some(Work::Get(Box::new(pending_get))));
             }
             Body::Single { request, operation } => (request, Mutations::Single(operation)),
@@ -274,9 +290,21 @@ impl Frame<'_> {
         FullRequestId { client, ack_watermark: self.lowest_unanswered, parts }
     }
 
+    /// Starts the span of a unit of work, if it is traced.
+    fn origin(&self, op: Op, route: &ShardRoute) -> Origin {
+        let (resolved, span) = match self.frontend.telemetry.sample(self.session.caller, op, &self.resolved) {
+            None => (self.resolved.clone(), Span::default()),
+            Some((span, trace)) => {
+                (Arc::new(ResolvedRequest { trace, ..ResolvedRequest::clone(&self.resolved) }), span)
+            }
+        };
+        Origin { resolved, shard: route.row.shard, span }
+    }
+
     fn submit_writes(&self, writes: ShardBatch<WriteCommand>, epoch: u64, ack: WriteAck) -> Work {
-        let context = RequestContext { ack, ..self.resolved.context(&writes.route, epoch, writes.max_timeout()) };
-        let ShardBatch { replicator, requests, route, calls } = writes;
+        let origin = self.origin(writes.calls.iter().flatten().next().map_or(Op::Batch, |call| call.op), &writes.route);
+        let context = RequestContext { ack, ..origin.resolved.context(&writes.route, epoch, writes.max_timeout()) };
+        let ShardBatch { replicator, requests, calls, .. } = writes;
         let resolved = self.resolved.clone();
         let future = async move {
             let results = replicator.write_many(requests, context).await.into_iter();
@@ -286,13 +314,13 @@ impl Frame<'_> {
             });
             Outcomes::Each(Box::new(outcomes))
         };
-        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
-        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
+        Work::PendingBatch(PendingBatch { origin, calls, future: Box::pin(future) })
     }
 
     fn submit_gets(&self, gets: ShardBatch<Bytes>, epoch: u64, level: ReadLevel) -> Work {
-        let context = self.resolved.context(&gets.route, epoch, gets.max_timeout());
-        let ShardBatch { replicator, requests, route, calls } = gets;
+        let origin = self.origin(Op::Get, &gets.route);
+        let context = origin.resolved.context(&gets.route, epoch, gets.max_timeout());
+        let ShardBatch { replicator, requests, calls, .. } = gets;
         let resolved = self.resolved.clone();
         let future = async move {
             // The keys are needed only to build the causal contexts of siblings.
@@ -310,8 +338,8 @@ impl Frame<'_> {
             });
             Outcomes::Each(Box::new(outcomes))
         };
-        let (resolved, shard) = (self.resolved.clone(), route.row.shard);
-        Work::PendingBatch(PendingBatch { resolved, shard, calls, future: Box::pin(future) })
+        let future = within(&origin.resolved.trace, Box::pin(future));
+        Work::PendingBatch(PendingBatch { origin, calls, future })
     }
 }
 
@@ -377,10 +405,10 @@ impl Work {
 
 impl PendingGet {
     async fn run(self) -> Completion {
-        let PendingGet { resolved, call, get } = self;
-        let read = get.run(&resolved, call.deadline).await;
-        let outcome = std::iter::once(read.unwrap_or_else(|error| read_failed(&error, &resolved)));
-        Completion { calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
+        let PendingGet { origin, call, get } = self;
+        let read = get.run(&origin.resolved, call.deadline).await;
+        let outcome = std::iter::once(read.unwrap_or_else(|error| read_failed(&error, &origin.resolved)));
+        Completion { origin, calls: vec![Some(call)], outcomes: Outcomes::Each(Box::new(outcome)), pending: None }
     }
 }
 
@@ -399,20 +427,23 @@ impl PendingBatch {
     }
 
     fn into_completion(self, outcomes: Outcomes) -> Completion {
-        Completion { calls: self.calls, outcomes, pending: None }
+        Completion { origin: self.origin, calls: self.calls, outcomes, pending: None }
     }
 
     /// Fails the calls whose deadline has passed; the effect of such a write is unknown.
     fn expire_overdue(mut self) -> Completion {
         let now = Instant::now();
         let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
+        // The span ends with the first timeout.
+        let span = std::mem::take(&mut self.origin.span);
+        let origin = Origin { resolved: self.origin.resolved.clone(), shard: self.origin.shard, span };
         for slot in &mut self.calls {
             if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
-                let (shard, deadline) = (self.shard, call.deadline.shard_timeout);
+                let (shard, deadline) = (origin.shard, call.deadline.shard_timeout);
                 let outcome = if call.op == Op::Get {
-                    read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &self.resolved)
+                    read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &origin.resolved)
                 } else {
-                    write_failed(&write_timeout_error(shard, call.deadline), &self.resolved)
+                    write_failed(&write_timeout_error(shard, call.deadline), &origin.resolved)
                 };
                 calls.push(Some(call));
                 outcomes.push(outcome);
@@ -420,16 +451,39 @@ impl PendingBatch {
         }
         let is_finished = self.calls.iter().all(Option::is_none);
         let outcomes = Outcomes::Each(Box::new(outcomes.into_iter()));
-        Completion { calls, outcomes, pending: (!is_finished).then_some(Work::PendingBatch(self)) }
+        Completion { origin, calls, outcomes, pending: (!is_finished).then_some(Work::PendingBatch(self)) }
     }
 }
 
 impl Completion {
-    /// Passes each call its response, and returns the work that is still pending.
-    pub fn respond(self, mut respond: impl FnMut(&AdmittedCall, &Response)) -> Option<Work> {
+    /// Records the calls, passes each its response, and returns the work that is still pending.
+    pub fn respond(
+        self,
+        (telemetry, caller): (&Telemetry, &Caller),
+        now: Instant,
+        mut respond: impl FnMut(&AdmittedCall, &Response),
+    ) -> Option<Work> {
+        let Origin { resolved, shard, mut span } = self.origin;
+        let (keyspace, shard, trace) = (&*resolved.keyspace, Some(shard), &*resolved.trace);
+        let served = |call: &AdmittedCall, count| Served {
+            caller,
+            op: call.op,
+            keyspace,
+            shard,
+            trace,
+            elapsed: now.duration_since(call.started),
+            count,
+        };
+        // They started together, so all that succeeded are recorded at once.
+        let mut succeeded = self.calls.iter().flatten().count() as u64;
         match self.outcomes {
             Outcomes::Each(outcomes) => {
                 for (call, outcome) in unanswered(&self.calls, outcomes) {
+                    if let Outcome::Failed(failure) = &outcome {
+                        succeeded -= 1;
+                        // The first failure ends the span.
+                        telemetry.record(served(call, 1), &mut std::mem::take(&mut span), Some(failure));
+                    }
                     respond(call, &Response { id: call.id, outcome });
                 }
             }
@@ -446,6 +500,9 @@ impl Completion {
                     respond(call, &response);
                 }
             }
+        }
+        if let Some(call) = self.calls.iter().flatten().next().filter(|_| succeeded > 0) {
+            telemetry.record(served(call, succeeded), &mut span, None);
         }
         self.pending
     }

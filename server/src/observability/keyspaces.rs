@@ -1,0 +1,136 @@
+//! Metrics by keyspace.
+//!
+//! **Invariant.** The counters live in the routing table, not in the global recorder, which never forgets a counter. So
+//! a dropped keyspace leaves no series, and a name that does not exist creates none.
+
+use super::metrics::Op;
+use crate::frontend::router::RoutingTable;
+use kvorum_api::ShardId;
+use kvorum_storage::engine::{Engine, ReadSource};
+use std::{
+    collections::BTreeMap,
+    fmt::Write as _,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+/// Upper bounds in microseconds. Fewer than a node's, since every keyspace has them.
+const BUCKETS_US: [u64; 9] = [500, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 5_000_000];
+
+const KINDS: [&str; 2] = ["read", "write"];
+
+const CACHE_RESULTS: [(&str, ReadSource); 4] = [
+    ("hit", ReadSource::Cache),
+    ("negative_hit", ReadSource::NegativeEntry),
+    ("buffer_hit", ReadSource::WriteBuffer),
+    ("miss", ReadSource::Engine),
+];
+
+/// How a request ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Ok,
+    /// Redirected, invalid, denied, in conflict, or abandoned by its caller.
+    Refused,
+    /// The cluster could not serve it.
+    Error,
+}
+
+/// The requests of one keyspace that reached this node: reads, then writes.
+#[derive(Debug, Default)]
+pub struct KeyspaceStats([KindStats; 2]);
+
+#[derive(Debug, Default)]
+struct KindStats {
+    /// Not cumulative; the last has no bound.
+    buckets: [AtomicU64; BUCKETS_US.len() + 1],
+    sum_us: AtomicU64,
+    /// By [`Outcome`].
+    outcomes: [AtomicU64; 3],
+}
+
+impl KeyspaceStats {
+    /// Counts requests that ended together.
+    pub fn record(&self, op: Op, outcome: Outcome, elapsed: Duration, count: u64) {
+        let (stats, us) = (&self.0[usize::from(!matches!(op, Op::Get | Op::Scan))], elapsed.as_micros() as u64);
+        stats.outcomes[outcome as usize].fetch_add(count, Relaxed);
+        // Redirects are immediate, and would hide the latency of real work.
+        if outcome != Outcome::Refused {
+            stats.buckets[BUCKETS_US.iter().take_while(|bound| us > **bound).count()].fetch_add(count, Relaxed);
+            stats.sum_us.fetch_add(us * count, Relaxed);
+        }
+    }
+
+    /// All requests since the node started.
+    #[must_use]
+    pub fn requests(&self) -> u64 {
+        self.0.iter().flat_map(|stats| &stats.outcomes).map(|count| count.load(Relaxed)).sum()
+    }
+}
+
+/// The series of one metric in the Prometheus text format.
+struct Family {
+    name: &'static str,
+    text: String,
+}
+
+impl Family {
+    fn new(name: &'static str, kind: &str) -> Family {
+        Family { name, text: format!("# TYPE {name} {kind}\n") }
+    }
+
+    fn add(&mut self, suffix: &str, labels: impl std::fmt::Display, value: impl std::fmt::Display) {
+        // Writing to a string cannot fail.
+        let _ = writeln!(self.text, "{}{suffix}{{{labels}}} {value}", self.name);
+    }
+
+    fn add_histogram(&mut self, labels: &str, stats: &KindStats) {
+        let bounds = BUCKETS_US.iter().map(|us| (*us as f64 / 1e6).to_string()).chain(["+Inf".to_owned()]);
+        let mut count = 0;
+        for (bound, bucket) in bounds.zip(&stats.buckets) {
+            count += bucket.load(Relaxed);
+            self.add("_bucket", format_args!("{labels},le=\"{bound}\""), count);
+        }
+        self.add("_sum", labels, stats.sum_us.load(Relaxed) as f64 / 1e6);
+        self.add("_count", labels, count);
+    }
+}
+
+/// Renders the metrics of every keyspace. `sizes` has the bytes of this node's replicas.
+#[must_use]
+pub fn render(table: &RoutingTable, engine: &dyn Engine, sizes: &BTreeMap<ShardId, u64>, now_ms: u64) -> String {
+    let mut requests = Family::new("kv_keyspace_requests_total", "counter");
+    let mut seconds = Family::new("kv_keyspace_request_seconds", "histogram");
+    let mut stored = Family::new("kv_keyspace_stored_bytes", "gauge");
+    let mut cache_reads = Family::new("kv_storage_row_cache_reads_total", "counter");
+    let mut backup_time = Family::new("kv_backup_last_success_timestamp_seconds", "gauge");
+    let mut backup_age = Family::new("kv_backup_age_seconds", "gauge");
+    for keyspace in table.keyspaces() {
+        // Names consist of `a-z 0-9 -`, so they need no escaping.
+        let label = format!("keyspace=\"{}\"", keyspace.row.name);
+        for (kind, stats) in KINDS.iter().zip(&keyspace.stats.0) {
+            let counts = stats.outcomes.each_ref().map(|count| count.load(Relaxed));
+            if counts != [0; 3] {
+                let labels = format!("{label},kind=\"{kind}\"");
+                for (outcome, count) in ["ok", "refused", "error"].into_iter().zip(counts) {
+                    requests.add("", format_args!("{labels},outcome=\"{outcome}\""), count);
+                }
+                seconds.add_histogram(&labels, stats);
+            }
+        }
+        let held = keyspace.shards().iter().filter_map(|route| sizes.get(&route.row.shard).copied());
+        if let Some(bytes) = held.reduce(u64::saturating_add) {
+            stored.add("", &label, bytes);
+        }
+        if let backup_ms @ 1.. = keyspace.row.options.backup_ms {
+            backup_time.add("", &label, backup_ms as f64 / 1e3);
+            backup_age.add("", &label, now_ms.saturating_sub(backup_ms) as f64 / 1e3);
+        }
+        if let Some(cache) = engine.row_cache().map(|cache| cache.keyspace(keyspace.row.id)) {
+            for (result, source) in CACHE_RESULTS {
+                cache_reads.add("", format_args!("{label},result=\"{result}\""), cache.reads(source));
+            }
+        }
+    }
+    [requests, seconds, stored, cache_reads, backup_time, backup_age].map(|family| family.text).join("\n")
+}

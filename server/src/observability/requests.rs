@@ -1,0 +1,285 @@
+//! What is observed of a request to a keyspace: its span, its keyspace's metrics, and a log line if it was slow.
+//!
+//! **Invariant.** None of them holds a key, a value or an error's message, which may quote a key. Spans and log lines
+//! are rate-limited, whatever clients send.
+
+use super::{
+    keyspaces::Outcome,
+    metrics::{self, Op},
+    otlp::random_id,
+};
+use crate::{
+    access::{Caller, Credential},
+    config::Config,
+    frontend::{ResolvedRequest, router::Keyspace},
+};
+use futures::future::BoxFuture;
+use kvorum_api::{ShardId, frame::Failure};
+use kvorum_consensus::{
+    net::peers::TRACE,
+    span::{Kind, Span, TraceContext},
+};
+use parking_lot::Mutex;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+use tonic::{Code, metadata::MetadataMap};
+
+const SLOW_LINES_PER_SECOND_MAX: u64 = 10;
+
+/// Samples traces and logs slow requests.
+#[derive(Debug)]
+pub struct Telemetry {
+    slow_after: Duration,
+    slow_lines: RateLimit,
+    /// `None` if tracing is off.
+    sampler: Option<Sampler>,
+}
+
+#[derive(Debug)]
+struct Sampler {
+    one_in: u64,
+    /// Requests without a trace context so far.
+    seen: AtomicU64,
+    traces: RateLimit,
+}
+
+/// A fixed-window rate limit.
+#[derive(Debug)]
+struct RateLimit {
+    per_second_max: u64,
+    window: Mutex<Window>,
+}
+
+#[derive(Debug)]
+struct Window {
+    began: Instant,
+    admitted: u64,
+    /// Since the last that was admitted.
+    refused: u64,
+}
+
+impl RateLimit {
+    fn new(per_second_max: u64) -> Self {
+        RateLimit { per_second_max, window: Mutex::new(Window { began: Instant::now(), admitted: 0, refused: 0 }) }
+    }
+
+    /// `None` beyond the limit; otherwise how many were refused since the last that was admitted.
+    fn admit(&self) -> Option<u64> {
+        let mut window = self.window.lock();
+        if window.began.elapsed() >= Duration::from_secs(1) {
+            (window.began, window.admitted) = (Instant::now(), 0);
+        }
+        if window.admitted == self.per_second_max {
+            window.refused += 1;
+            return None;
+        }
+        window.admitted += 1;
+        Some(std::mem::take(&mut window.refused))
+    }
+}
+
+/// Requests of one caller that ended together.
+#[derive(Clone, Copy)]
+pub struct Served<'a> {
+    pub caller: &'a Caller,
+    pub op: Op,
+    pub keyspace: &'a Keyspace,
+    /// `None` if they were not routed, or concern several shards.
+    pub shard: Option<ShardId>,
+    pub trace: &'a str,
+    pub elapsed: Duration,
+    pub count: u64,
+}
+
+impl Telemetry {
+    #[must_use]
+    pub fn new(config: &Config) -> Self {
+        let tracing = &config.tracing;
+        let sampler = tracing.endpoint.is_some().then(|| Sampler {
+            one_in: tracing.sample_one_in,
+            seen: AtomicU64::new(0),
+            traces: RateLimit::new(tracing.traces_per_second_max),
+        });
+        let slow_after = config.log.slow_request.unwrap_or(Duration::MAX);
+        Telemetry { slow_after, slow_lines: RateLimit::new(SLOW_LINES_PER_SECOND_MAX), sampler }
+    }
+
+    /// Decides whether a request is traced. Returns its span and the context to pass on, unless that stays as it is.
+    #[inline]
+    pub fn sample(&self, caller: &Caller, op: Op, request: &ResolvedRequest) -> Option<(Span, String)> {
+        self.sampler.as_ref()?.sample(caller, op, request)
+    }
+
+    /// Starts observing a request, and replaces its trace context if it is traced.
+    pub fn observe<'a>(&'a self, caller: &'a Caller, op: Op, request: &mut ResolvedRequest) -> Observation<'a> {
+        let mut span = Span::default();
+        if let Some(sampled) = self.sample(caller, op, request) {
+            (span, request.trace) = sampled;
+        }
+        let (keyspace, trace, started) = (request.keyspace.clone(), request.trace.clone(), Instant::now());
+        Observation { telemetry: self, caller, op, keyspace, trace, started, span, shard: None, count: 1 }
+    }
+
+    /// Records the end of requests: their success, or their failure.
+    pub fn record(&self, served: Served<'_>, span: &mut Span, failure: Option<&Failure>) {
+        match failure {
+            None => self.record_as(served, span, Code::Ok, ""),
+            Some(failure) => self.record_as(served, span, Code::from_i32(failure.code.into()), &failure.reason),
+        }
+    }
+
+    fn record_as(&self, served: Served<'_>, span: &mut Span, code: Code, reason: &str) {
+        let outcome = classify(code, reason);
+        // The node that forwarded it counts it.
+        if !is_node(served.caller) {
+            served.keyspace.stats.record(served.op, outcome, served.elapsed, served.count);
+        }
+        if span.context().is_some() {
+            served.shard.into_iter().for_each(|shard| span.number("kvorum.shard", shard.0));
+            span.number("kvorum.requests", served.count);
+            if outcome != Outcome::Ok {
+                span.text("kvorum.reason", reason);
+            }
+            if outcome == Outcome::Error {
+                span.fail(metrics::outcome(code));
+            }
+        }
+        if served.elapsed >= self.slow_after {
+            self.log_slow(served, code);
+        }
+    }
+
+    #[cold]
+    fn log_slow(&self, served: Served<'_>, code: Code) {
+        ::metrics::counter!("kv_server_slow_requests_total").increment(served.count);
+        let Some(suppressed) = self.slow_lines.admit() else { return };
+        let (caller, from) = served.caller.describe();
+        let trace_id = TraceContext::parse(served.trace.as_bytes()).map(|context| format!("{:032x}", context.trace_id));
+        tracing::warn!(
+            op = served.op.as_str(),
+            keyspace = served.keyspace.row.name,
+            shard = served.shard.map(|shard| shard.0),
+            caller,
+            from = from.map(tracing::field::display),
+            duration_ms = served.elapsed.as_millis() as u64,
+            outcome = metrics::outcome(code),
+            requests = served.count,
+            trace_id,
+            suppressed,
+            "slow request"
+        );
+    }
+}
+
+impl Sampler {
+    fn sample(&self, caller: &Caller, op: Op, request: &ResolvedRequest) -> Option<(Span, String)> {
+        let parent = match TraceContext::parse(request.trace.as_bytes()) {
+            Some(parent) => Some(parent).filter(|parent| parent.is_sampled)?,
+            // The node that forwarded it has decided.
+            None if is_node(caller) || self.one_in == 0 => return None,
+            None if !self.seen.fetch_add(1, Relaxed).is_multiple_of(self.one_in) => return None,
+            None => {
+                let trace_id = u128::from(random_id()) << 64 | u128::from(random_id());
+                TraceContext { trace_id, span_id: 0, is_sampled: true }
+            }
+        };
+        if self.traces.admit().is_none() {
+            let unsampled = TraceContext { is_sampled: false, ..parent };
+            return (parent.span_id != 0).then(|| (Span::default(), unsampled.to_string()));
+        }
+        let mut span = Span::under(op.as_str(), Kind::Server, parent);
+        span.text("db.system.name", "kvorum");
+        span.text("db.namespace", &request.keyspace.row.name);
+        let context = span.context()?.to_string();
+        Some((span, context))
+    }
+}
+
+fn is_node(caller: &Caller) -> bool {
+    matches!(caller.credential, Credential::Node(_))
+}
+
+fn classify(code: Code, reason: &str) -> Outcome {
+    match code {
+        Code::Ok => Outcome::Ok,
+        _ if ["QUOTA_EXCEEDED", "TXN_CONFLICT", "ACCESS_CHANGED"].contains(&reason) => Outcome::Refused,
+        Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted => Outcome::Error,
+        Code::Internal | Code::DataLoss | Code::Unknown => Outcome::Error,
+        _ => Outcome::Refused,
+    }
+}
+
+/// A request in progress. If it is dropped before [`Observation::end`], its caller has gone.
+pub struct Observation<'a> {
+    telemetry: &'a Telemetry,
+    caller: &'a Caller,
+    op: Op,
+    keyspace: Arc<Keyspace>,
+    trace: String,
+    started: Instant,
+    span: Span,
+    pub shard: Option<ShardId>,
+    /// How many requests it stands for; 0 once they are recorded.
+    pub count: u64,
+}
+
+impl Observation<'_> {
+    /// Records the result, and returns it.
+    ///
+    /// # Errors
+    /// That of `result`.
+    pub fn end<T>(mut self, result: Result<T, Failure>) -> Result<T, Failure> {
+        match &result {
+            Ok(_) => self.record(Code::Ok, ""),
+            Err(failure) => self.record(Code::from_i32(failure.code.into()), &failure.reason),
+        }
+        result
+    }
+
+    fn record(&mut self, code: Code, reason: &str) {
+        let (caller, op, shard, count) = (self.caller, self.op, self.shard, std::mem::take(&mut self.count));
+        let elapsed = self.started.elapsed();
+        let served = Served { caller, op, keyspace: &self.keyspace, shard, trace: &self.trace, elapsed, count };
+        self.telemetry.record_as(served, &mut self.span, code, reason);
+    }
+}
+
+impl Drop for Observation<'_> {
+    fn drop(&mut self) {
+        if self.count > 0 {
+            self.record(Code::Cancelled, "CANCELLED");
+        }
+    }
+}
+
+/// Makes `trace` the context of the messages that `work` sends to other nodes.
+#[must_use]
+pub fn within<'a, T: 'a>(trace: &str, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+    if trace.is_empty() { work } else { Box::pin(TRACE.scope(trace.to_owned().into(), work)) }
+}
+
+/// The trace context in a gRPC call's metadata, where OpenTelemetry's instrumentation puts it; empty if none is valid.
+#[must_use]
+pub fn traceparent(metadata: &MetadataMap) -> String {
+    let context = metadata.get("traceparent").and_then(|value| TraceContext::parse(value.as_bytes()));
+    context.map(|context| context.to_string()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_limit_reports_what_it_refused() {
+        let limit = RateLimit::new(2);
+        assert_eq!([(); 5].map(|()| limit.admit()), [Some(0), Some(0), None, None, None]);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!([(); 3].map(|()| limit.admit()), [Some(3), Some(0), None]);
+    }
+}
