@@ -66,6 +66,7 @@ pub mod query;
 mod retry;
 mod routing;
 mod security;
+mod trace;
 mod transport;
 pub mod txn;
 pub mod watch;
@@ -94,3 +95,4 @@ pub use retry::unknown_write::UnknownWrite;
 pub use security::Security;
 #[doc(hidden)]
 pub use security::{Connector, Io};
+pub use trace::with_traceparent;

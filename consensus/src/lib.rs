@@ -18,6 +18,7 @@
 //! from [`Env`].
 
 pub mod ap;
+pub mod backup;
 pub mod batching;
 pub mod clock;
 pub mod codec;
@@ -38,6 +39,7 @@ mod rate_limit;
 pub mod recovery;
 pub mod replicas;
 pub mod replicator;
+pub mod span;
 pub mod status;
 pub mod txn;
 pub mod worker;

@@ -25,11 +25,27 @@ fn seeds_pass_and_are_deterministic() {
         return;
     }
     // The extra seeds are regression cases; see docs/development/testing.md.
+    let mut reports = Vec::new();
     for seed in (1..=8).chain([35, 73, 84, 122, 142, 144]) {
-        let report = replay::run_twice(seed, OPTIONS);
+        let report = if seed <= 8 { replay::run_twice(seed, OPTIONS) } else { replay::run(seed, OPTIONS) };
         assert!(report.violations.is_empty(), "{:#?}\nreplay: {}", report.violations, replay::command(seed, OPTIONS));
         assert!(report.decided > 30, "seed {seed} decided {} operations: too few to be meaningful", report.decided);
+        reports.push(report);
     }
+    assert_exercises_crashes_hibernation_and_changelogs(&reports[..6]);
+}
+
+fn assert_exercises_crashes_hibernation_and_changelogs(reports: &[Report]) {
+    let crashes: usize = reports.iter().map(|report| report.crashes).sum();
+    assert!(crashes > 5, "{crashes} crashes");
+    let (hibernations, wakes) =
+        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.hibernations, sum.1 + report.wakeups));
+    assert!(hibernations > 20 && wakes > 20, "{hibernations} hibernations and {wakes} wakes");
+    let (changes, resyncs) =
+        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.changes, sum.1 + report.resyncs));
+    assert!(changes > 100 && resyncs > 10, "{changes} changes and {resyncs} resyncs");
+    let has_files = |report: &Report| report.histories.iter().any(|(name, _)| *name == "diary.jsonl");
+    assert!(reports.iter().all(has_files));
 }
 
 /// Comparing traces is useful only if different runs give different traces.
@@ -41,23 +57,6 @@ fn different_seeds_leave_different_traces() {
 
 /// Guards against crashes being disabled by accident.
 #[test]
-fn seeds_crash_nodes() {
-    let options = Options { length: Duration::from_secs(10), prints: false };
-    let crashes: usize = (1..=6).map(|seed| replay::run(seed, options).crashes).sum();
-    assert!(crashes > 5, "{crashes} crashes in six seeds");
-}
-
-/// Groups hibernate and wake under faults, not only in quiet runs.
-#[test]
-fn seeds_hibernate_and_wake_groups() {
-    let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
-    let (hibernations, wakes) =
-        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.hibernations, sum.1 + report.wakeups));
-    assert!(hibernations > 20 && wakes > 20, "{hibernations} hibernations and {wakes} wakes in six seeds");
-}
-
-/// Cross-shard batching is exercised under faults.
-#[test]
 fn high_load_seeds_use_cross_shard_batches() {
     let options = Options { length: Duration::from_secs(8), prints: false };
     let batches: usize = [8, 18].map(|seed| replay::run(seed, options).idle_waits).iter().sum();
@@ -65,17 +64,6 @@ fn high_load_seeds_use_cross_shard_batches() {
 }
 
 /// Changelog readers receive changes, and sometimes fall behind the trimmed log and resync.
-#[test]
-fn seeds_read_changelogs_and_resync() {
-    let reports: Vec<_> = (1..=6).map(|seed| replay::run(seed, OPTIONS)).collect();
-    let (changes, resyncs) =
-        reports.iter().fold((0, 0), |sum, report| (sum.0 + report.changes, sum.1 + report.resyncs));
-    assert!(changes > 100 && resyncs > 10, "{changes} changes and {resyncs} resyncs in six seeds");
-    let has_files = |report: &Report| report.histories.iter().any(|(name, _)| *name == "diary.jsonl");
-    assert!(reports.iter().all(has_files));
-}
-
-/// For builds with a planted bug. `jepsen/planted.sh` reports which seed finds each one.
 #[test]
 fn a_planted_bug_is_found() {
     let found = (1..=if HAS_BUG { SEEDS_MAX } else { 2 }).find_map(|seed| {

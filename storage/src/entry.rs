@@ -33,8 +33,8 @@ pub struct Entry {
     pub value: Option<Bytes>,
     /// The entry expires when the shard's logged time reaches this, in Unix milliseconds.
     pub expires_ms: Option<u64>,
-    /// AP: the coordinator's write counter in this shard; with the version's actor it forms the entry's [`Dot`]. 0 in
-    /// CP.
+    /// AP: the coordinator's write counter in this shard; with the version's actor it forms the entry's [`Dot`]. CP:
+    /// the lease that the key is attached to, or 0.
     pub number: u64,
     /// How concurrent entries merge (AP). Unless LWW, the value is an encoded [`CrdtState`].
     pub rule: MergeRule,

@@ -8,7 +8,9 @@
 //! **Invariant.** A change that may have been applied is never retried automatically: the error reports
 //! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
 
+mod backup;
 pub(crate) mod keyspace_options;
+pub mod monitor;
 pub mod operators;
 pub mod recovery;
 pub mod repair;
@@ -30,6 +32,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
+pub use backup::{BackupPages, Backups};
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{

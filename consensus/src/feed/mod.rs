@@ -114,13 +114,18 @@ impl Subscription {
         Ok(snapshot)
     }
 
-    async fn pin_rows(&self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
+    /// Continues at another change, which may be ahead of this replica.
+    pub(crate) fn seek(&mut self, next_seq: u64) {
+        self.reader.seek(next_seq);
+    }
+
+    pub(crate) async fn pin_rows(&self, range: ScanRange) -> Result<RowSnapshot, FeedError> {
         let now_ms = self.context.hlc.physical_ms();
         self.blocking(move |source| Ok(source.row_snapshot(&range, now_ms)?)).await
     }
 
     /// The next changes below the batch boundary `until_seq`, from memory or else from the stored changelog.
-    async fn read(&mut self, bytes_max: usize, until_seq: u64) -> Result<Changes, FeedError> {
+    pub(crate) async fn read(&mut self, bytes_max: usize, until_seq: u64) -> Result<Changes, FeedError> {
         let until_seq = match self.reader.read(bytes_max, until_seq) {
             Ok(changes) => return Ok(changes),
             Err(RingMiss::Closed) => return Err(self.removed()),
@@ -132,7 +137,7 @@ impl Subscription {
         Ok(changes)
     }
 
-    async fn blocking<T: Send + 'static>(
+    pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         job: impl FnOnce(&dyn ChangeSource) -> Result<T, SourceError> + Send + 'static,
     ) -> Result<T, FeedError> {

@@ -1068,7 +1068,13 @@ pub(super) mod tests {
         assert_eq!(Row::decode(sets.key(), ap.clone().into()).unwrap(), sets);
         let Row::Keyspace(sets) = sets else { panic!() };
         let row_cache = kvorum_api::RowCachePolicy::Off;
-        let options = KeyspaceOptions { ap_changelog: true, columnar: true, schema: "a".to_owned(), row_cache };
+        let options = KeyspaceOptions {
+            ap_changelog: true,
+            columnar: true,
+            schema: "a".to_owned(),
+            row_cache,
+            ..KeyspaceOptions::default()
+        };
         let with_options = Row::Keyspace(KeyspaceRow { options, ..sets });
         ap[0] = 4;
         ap.extend([3, 3, 0, 0, 0, 1, b'a']);

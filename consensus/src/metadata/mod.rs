@@ -24,6 +24,7 @@ pub use model::{
 };
 pub use options::{KeyspaceOptions, OptionsSpec, check_feature_version};
 pub use plan::access::AccessChange;
+pub use plan::keyspace_spec::check_name;
 pub(crate) use plan::node::unknown_node;
 pub use plan::node::{build_too_old, common_feature_version, upgrade_blockers};
 pub use plan::recovery::Recovery;
@@ -126,6 +127,10 @@ pub enum MetadataCommand {
     Recover(Box<Recovery>),
     /// Changes users, roles, tokens or quotas.
     ChangeAccess(AccessChange),
+    /// Notes up to when keyspaces are backed up, in Unix milliseconds.
+    RecordBackup(Vec<(KeyspaceId, u64)>),
+    /// Gives a keyspace that has been restored its name.
+    FinishRestore(KeyspaceId, String),
     /// Reports that the leaders of these shards have applied their initial `Configure`.
     ShardsReady {
         /// The shards.

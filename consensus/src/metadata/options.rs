@@ -1,4 +1,4 @@
-//! Keyspace options that need feature version 4: the AP changelog, the columnar mirror and the row cache policy.
+//! Keyspace options that need feature version 4: the AP changelog, the columnar mirror, the row cache and backups.
 
 use super::{
     ClusterMap, ClusterVersion, KeyspaceSpec,
@@ -20,6 +20,8 @@ const SCHEMA_BYTES_MAX: usize = 16 << 10;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;
+const IS_RESTORING: u8 = 4;
+const HAS_BACKUP: u8 = 8;
 
 /// The options of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +34,10 @@ pub struct KeyspaceOptions {
     pub schema: String,
     /// How the row cache treats the keyspace.
     pub row_cache: RowCachePolicy,
+    /// Whether a restore is filling the keyspace, under a temporary name.
+    pub is_restoring: bool,
+    /// The time of its last good backup, in Unix milliseconds; 0 = none.
+    pub backup_ms: u64,
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -45,6 +51,8 @@ pub struct OptionsSpec {
     pub schema: Option<String>,
     /// See [`KeyspaceOptions::row_cache`].
     pub row_cache: Option<RowCachePolicy>,
+    /// Sets [`KeyspaceOptions::is_restoring`].
+    pub is_restoring: bool,
 }
 
 impl KeyspaceOptions {
@@ -68,30 +76,41 @@ impl KeyspaceOptions {
             None => String::new(),
         };
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache: options.row_cache.unwrap_or(self.row_cache) })
+        let (row_cache, is_restoring) =
+            (options.row_cache.unwrap_or(self.row_cache), self.is_restoring || options.is_restoring);
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, backup_ms: self.backup_ms })
     }
 
     pub(super) fn encode(&self, writer: &mut Writer) {
-        let flag = |bit, is_set| if is_set { bit } else { 0 };
-        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar));
+        let backup = flag(IS_RESTORING, self.is_restoring) | flag(HAS_BACKUP, self.backup_ms > 0);
+        writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup);
         writer.u8(self.row_cache as u8);
         writer.bytes(self.schema.as_bytes());
+        if self.backup_ms > 0 {
+            writer.u64(self.backup_ms);
+        }
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
-        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR)?;
-        Ok(KeyspaceOptions {
+        let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP)?;
+        let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
             columnar: flags & IS_COLUMNAR != 0,
             row_cache: row_cache(reader)?,
             schema: text(reader)?,
-        })
+            is_restoring: flags & IS_RESTORING != 0,
+            backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
+        };
+        match flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
+            true => Err(reader.format_error("a backup at time 0")),
+            false => Ok(options),
+        }
     }
 }
 
 impl OptionsSpec {
     pub(super) fn encode(&self, writer: &mut Writer) {
-        writer.u8(self.drop_changelog.into());
+        writer.u8(flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring));
         put_option(writer, self.columnar.as_ref(), |writer, columnar| writer.u8((*columnar).into()));
         put_option(writer, self.row_cache.as_ref(), |writer, policy| writer.u8(*policy as u8));
         put_option(writer, self.schema.as_ref(), |writer, schema| writer.bytes(schema.as_bytes()));
@@ -99,14 +118,20 @@ impl OptionsSpec {
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
         let flag = |reader: &mut Reader| Ok(reader.flags(1)? == 1);
+        let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING)?;
         let spec = OptionsSpec {
-            drop_changelog: flag(reader)?,
+            drop_changelog: flags & HAS_CHANGELOG != 0,
+            is_restoring: flags & IS_RESTORING != 0,
             columnar: option(reader, flag)?,
             row_cache: option(reader, row_cache)?,
             schema: option(reader, text)?,
         };
         if spec == OptionsSpec::default() { Err(reader.format_error("empty keyspace options")) } else { Ok(spec) }
     }
+}
+
+fn flag(bit: u8, is_set: bool) -> u8 {
+    if is_set { bit } else { 0 }
 }
 
 fn row_cache(reader: &mut Reader) -> Result<RowCachePolicy, StorageError> {
@@ -124,6 +149,7 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
         ("columnar", options.columnar.is_some()),
         ("schema", options.schema.is_some()),
         ("row_cache", options.row_cache.is_some()),
+        ("request", options.is_restoring),
         ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
     ];
     set.into_iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(field, _)| require_feature_version(map, field))

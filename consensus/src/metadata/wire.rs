@@ -457,12 +457,33 @@ fn put_command(writer: &mut Writer, command: &MetadataCommand) {
             writer.u8(18);
             put_access_change(writer, change);
         }
+        MetadataCommand::RecordBackup(times) => put_backup_times(writer, times),
+        MetadataCommand::FinishRestore(keyspace, name) => put_finish_restore(writer, *keyspace, name),
         MetadataCommand::ShardsReady { shards } => {
             writer.u8(6);
             writer.count(shards.len());
             shards.iter().for_each(|shard| writer.u64(shard.0));
         }
     }
+}
+
+fn put_backup_times(writer: &mut Writer, times: &[(KeyspaceId, u64)]) {
+    writer.u8(19);
+    writer.count(times.len());
+    for (keyspace, time_ms) in times {
+        writer.u32(keyspace.0);
+        writer.u64(*time_ms);
+    }
+}
+
+fn backup_times(reader: &mut Reader) -> Result<Vec<(KeyspaceId, u64)>, StorageError> {
+    (0..reader.count(12)?).map(|_| Ok((KeyspaceId(reader.u32()?), reader.u64()?))).collect()
+}
+
+fn put_finish_restore(writer: &mut Writer, keyspace: KeyspaceId, name: &str) {
+    writer.u8(20);
+    writer.u32(keyspace.0);
+    writer.bytes(name.as_bytes());
 }
 
 fn put_access_change(writer: &mut Writer, change: &AccessChange) {
@@ -528,6 +549,8 @@ fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
         15 => MetadataCommand::CreateKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
         16 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
         18 => MetadataCommand::ChangeAccess(access_change(reader)?),
+        19 => MetadataCommand::RecordBackup(backup_times(reader)?),
+        20 => MetadataCommand::FinishRestore(KeyspaceId(reader.u32()?), text(reader)?),
         WITH_OPTIONS => {
             let options = OptionsSpec::decode(reader)?;
             let (is_create, name, spec) = match reader.u8()? {
@@ -742,6 +765,7 @@ mod tests {
             interval_ms: rest.4.2,
             options: crate::metadata::OptionsSpec {
                 drop_changelog: sharding == Some(true),
+                is_restoring: mode == Some(true),
                 columnar: mode,
                 schema: shards.map(|shards| shards.to_string()),
                 row_cache: replicas.and_then(|number| kvorum_api::RowCachePolicy::from_number(number as u8 % 4)),
@@ -814,6 +838,9 @@ mod tests {
                 }
             ),
             vec(any::<u64>().prop_map(ShardId), 0..5).prop_map(|shards| MetadataCommand::ShardsReady { shards }),
+            any::<(u32, u64)>()
+                .prop_map(|(id, time_ms)| MetadataCommand::RecordBackup(vec![(KeyspaceId(id), time_ms)])),
+            any::<(u32, String)>().prop_map(|(id, name)| MetadataCommand::FinishRestore(KeyspaceId(id), name)),
             any::<(u64, u128, String)>().prop_map(|(serial, id, value)| {
                 let edits = vec![(id, Some(Bytes::from(value))), (!id, None)];
                 MetadataCommand::ChangeAccess(AccessChange { serial, edits })

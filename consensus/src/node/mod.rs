@@ -45,6 +45,7 @@ use crate::{
     recovery::{Coordinator, RecoveryPlan},
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
     replicator::Replicator,
+    span::{Kind, Span},
     txn::Transactions,
     worker::Workers,
 };
@@ -181,7 +182,8 @@ impl Node {
             Ok(request) => request,
             Err(refusal) => return refusal,
         };
-        let trace = request.envelope.trace.clone();
+        let mut trace = request.envelope.trace.clone();
+        let _span = Span::enter("peer.handle", Kind::Server, &mut trace);
         TRACE.scope(trace, dispatch::respond(self, request)).await
     }
 

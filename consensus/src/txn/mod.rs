@@ -25,11 +25,12 @@ use crate::{context::NodeContext, metadata::MetadataService, replicas::ReplicaRe
 use bytes::Bytes;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
-use kvorum_api::{Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Version, WriteError};
+use kvorum_api::{Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError,
     command::Previous,
-    txn::{Pending, TxnCommand},
+    cp_shard::Row,
+    txn::{Pending, TxnCommand, TxnOutcome},
 };
 use participant::Participant;
 use plan::Plan;
@@ -37,7 +38,7 @@ use router::Router;
 use std::{sync::Arc, time::Duration};
 use thiserror::Error;
 use tokio::time::Instant;
-use wire::{Answer, Call};
+use wire::{Answer, Call, ShardError, Wait};
 
 /// Shards that are asked for their transactions at once.
 const LIST_CONCURRENCY: usize = 64;
@@ -236,6 +237,27 @@ impl Transactions {
             (shard, parts.map(|parts| parts.into_iter().map(part).collect()))
         };
         Ok(stream::iter(shards).map(list).buffered(LIST_CONCURRENCY).collect().await)
+    }
+
+    /// Logs a barrier in a shard, and returns its stamp.
+    pub(crate) async fn barrier(&self, shard: ShardId, time_limit: Duration) -> Result<Stamp, TxnError> {
+        match self.propose(shard, TxnCommand::Barrier, time_limit).await? {
+            Answer::Outcome(TxnOutcome::Prepared { stamp, .. }, _) => Ok(stamp),
+            other => Err(ShardError::Unavailable(format!("a barrier got the answer {other:?}")).into_txn_error(shard)),
+        }
+    }
+
+    /// Stores restored rows in a shard.
+    pub(crate) async fn load(&self, shard: ShardId, rows: Vec<Row>, time_limit: Duration) -> Result<(), TxnError> {
+        self.propose(shard, TxnCommand::Load { rows }, time_limit).await.map(drop)
+    }
+
+    async fn propose(&self, shard: ShardId, command: TxnCommand, time_limit: Duration) -> Result<Answer, TxnError> {
+        plan::check_supported(&self.router().map())?;
+        // The wait is for no lock: it gives a large command more time.
+        let wait = Wait { limit_ms: time_limit.as_millis() as u64 / 2, ..Wait::default() };
+        let (call, deadline) = (Call::Propose(Arc::new(command), wait), Instant::now() + time_limit);
+        self.router().call(shard, &call, deadline).await.result.map_err(|error| error.into_txn_error(shard))
     }
 
     /// The leases of a keyspace.

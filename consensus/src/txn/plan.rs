@@ -93,7 +93,9 @@ impl<'a> Shards<'a> {
                         put(lease.attachment_row(&placed), Bytes::new()),
                     ]
                 });
-                attach.map(|step| (self.lease_home(), step)).chain([(shard, Step::Write(table, operation))]).collect()
+                let mark = lease.filter(|_| is_attached).map(|lease| Step::Attach(Key(table, placed.clone()), lease.0));
+                let write = [Step::Write(table, operation)].into_iter().chain(mark).map(|step| (shard, step));
+                attach.map(|step| (self.lease_home(), step)).chain(write).collect()
             }
             Action::Scan(range, limit) => {
                 self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()

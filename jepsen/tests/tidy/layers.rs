@@ -3,7 +3,8 @@
 use crate::{Source, dependencies::code_only};
 
 /// From the top down. Every other module is in the bottom layer, whose modules may import each other.
-const LAYERS: [&[&str]; 3] = [&["node"], &["recovery", "replicas", "txn"], &["ap", "cp", "hard_state", "metadata"]];
+const LAYERS: [&[&str]; 4] =
+    [&["backup"], &["node"], &["recovery", "replicas", "txn"], &["ap", "cp", "hard_state", "metadata"]];
 
 /// The imports allowed within a layer, as (importer, imported).
 const WITHIN_LAYER: [(&str, &str); 5] =

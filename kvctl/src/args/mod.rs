@@ -3,6 +3,7 @@
 //! **Invariant.** A flag that a command would not use is rejected, not ignored ([`refuse_unused`]).
 
 mod analytics;
+mod backup;
 mod cluster;
 mod data;
 mod files;
@@ -17,6 +18,7 @@ pub(crate) mod security;
 
 use crate::commands::lock::{Elect, LockArgs};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
+pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups, RestoreBackup};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
@@ -150,6 +152,9 @@ pub enum Command {
     Import(Import),
     /// Write keys and values as JSON Lines that `import` can load
     Export(Export),
+    /// Create, list, verify, prune and restore backups
+    #[command(subcommand)]
+    Backup(Backup),
     /// Counts, sums, averages and quantiles, by groups, over a keyspace of JSON values or a file
     Aggregate(Aggregate),
     /// Run one SQL SELECT over a keyspace of JSON values or a file
@@ -184,6 +189,10 @@ pub enum Command {
     Cluster(Cluster),
     /// Short for `cluster status`
     Status(ClusterStatus),
+    /// Watch nodes, keyspaces, request rates, latency and moves
+    Top(crate::commands::top::Top),
+    /// List what is wrong or risky in the cluster, and how to fix it
+    Doctor(crate::commands::doctor::Doctor),
     /// Access control: users, roles, grants and tokens
     #[command(subcommand)]
     Auth(Auth),
@@ -201,6 +210,8 @@ pub enum Command {
     Context(Context),
     /// Print a completion script for a shell
     Completions { shell: clap_complete::Shell },
+    /// Write the manual pages of all commands into a directory
+    Manual { directory: PathBuf },
     /// Print the version
     Version,
 }
@@ -227,7 +238,11 @@ fn unused(command: &Command) -> &'static [&'static str] {
         }
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
+        Command::Backup(Backup::List(_) | Backup::Verify(_) | Backup::Prune(_)) => {
+            &["level", "request_id", "keyspace", "endpoints", "session", "transport"]
+        }
         Command::Shard(Shard::List)
+        | Command::Backup(Backup::Create(_) | Backup::Restore(_))
         | Command::Cache(_)
         | Command::Auth(Auth::CanI(_) | Auth::Grant(_) | Auth::Revoke(_) | Auth::Token(Token::Create(_))) => {
             &["level", "request_id", "session", "transport"]
@@ -240,6 +255,8 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Quota(_)
         | Command::Cluster(_)
         | Command::Status(_)
+        | Command::Top(_)
+        | Command::Doctor(_)
         | Command::Keyspace(_)
         | Command::Node(_)
         | Command::Operator(_)
@@ -256,7 +273,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
             UNUSED_BY_FILES
         }
         Command::Aggregate(_) | Command::Query(_) | Command::Correlate(_) => &["request_id", "transport"],
-        Command::Completions { .. } => {
+        Command::Completions { .. } | Command::Manual { .. } => {
             &["level", "request_id", "keyspace", "endpoints", "timeout", "output", "quiet", "session", "transport"]
         }
         Command::Version => {
@@ -297,11 +314,14 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Lease(_)
                 | Command::Import(_)
                 | Command::Export(_)
+                | Command::Backup(_)
                 | Command::Aggregate(_)
                 | Command::Query(_)
                 | Command::Correlate(_)
                 | Command::Cluster(_)
                 | Command::Status(_)
+                | Command::Top(_)
+                | Command::Doctor(_)
                 | Command::Keyspace(_)
                 | Command::Node(_)
                 | Command::Shard(_)

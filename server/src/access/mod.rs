@@ -16,6 +16,7 @@ mod password;
 mod policy;
 mod quota;
 mod rego;
+mod restore;
 pub mod rows;
 mod session;
 pub mod token;

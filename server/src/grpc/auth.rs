@@ -132,6 +132,23 @@ impl AuthService {
         self.commit(&caller, &metadata, edit).await
     }
 
+    /// Adds the rules of a backup that the cluster lacks.
+    pub(super) async fn restore(
+        &self,
+        request: Request<proto::RestoreAccessRequest>,
+    ) -> Result<proto::RestoreAccessReply, Status> {
+        let (metadata, extensions, request) = request.into_parts();
+        let (backup, mut reply) =
+            (Rules::decode(&(0..).zip(request.access).collect()), proto::RestoreAccessReply::default());
+        let edit = |session: &Session<'_>, rules: &mut Rules| {
+            session.check(ADMIN)?;
+            reply = rules.restore(&backup);
+            Ok(format!("restore {} users and {} roles from a backup", reply.users, reply.roles))
+        };
+        self.commit(&caller(&self.0.access, &extensions), &metadata, edit).await?;
+        Ok(reply)
+    }
+
     async fn add_token(
         &self,
         request: Request<proto::CreateTokenRequest>,

@@ -14,6 +14,7 @@ pub mod admin;
 #[cfg(test)]
 mod ap_tests;
 pub mod auth;
+pub mod backup;
 pub mod deadline;
 pub mod decode_error_layer;
 pub mod error;

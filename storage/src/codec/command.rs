@@ -62,7 +62,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
 pub fn decode_proposal(bytes: Bytes) -> Result<Proposal, StorageError> {
     let mut reader = Reader::open("proposal", bytes, FORMAT)?;
     let (time_ms, stamp, actor) = (reader.u64()?, reader.stamp()?, reader.actor()?);
-    let count = reader.count(6)?;
+    let count = reader.count(2)?;
     let commands = (0..count).map(|_| command(&mut reader)).collect::<Result<_, _>>()?;
     reader.end()?;
     Ok(Proposal { time_ms, stamp, actor, commands })

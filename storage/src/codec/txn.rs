@@ -3,10 +3,11 @@
 //! ```text
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
 //!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
-//!             6 reserve │ id │ footprint    7 release │ id
+//!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
+//!             8 attach │ key │ lease
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
 //!             3 locked    4 aborted    5 decided │ version?    6 done
 //!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
@@ -63,7 +64,7 @@ record!(Commit { id, request, part, participants, after, others });
 record!(StepResult { at, found, number, rows });
 record!(Failure { at, cause, found });
 record!(Finished { id, version, repeated, verdict });
-record!(Intent { key, value, expires_ms, has_ttl });
+record!(Intent { key, value, expires_ms, has_ttl, lease });
 record!(Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
 record!(CommitRecord { version, participants });
 record!(Pending { id, state, locks });
@@ -88,6 +89,7 @@ tagged!(Step {
     5 => DeleteVersion { 0: key, 1: version },
     6 => Scan { 0: span, 1: limit },
     7 => CheckSpan { 0: span, 1: fingerprint },
+    8 => Attach { 0: key, 1: lease },
 });
 tagged!(TxnCommand {
     1 => Prepare { id: txn, primary: shard, part: steps },
@@ -97,6 +99,8 @@ tagged!(TxnCommand {
     5 => Forget { ids: txns },
     6 => Reserve { id: txn, footprint: locks },
     7 => Release { id: txn },
+    8 => Barrier {},
+    9 => Load { rows: restored },
 });
 tagged!(TxnOutcome {
     1 => Prepared { stamp: highest, verdict: results },
@@ -137,6 +141,9 @@ pub(crate) fn decode_decision(bytes: Bytes) -> Decoded<Option<CommitRecord>> {
 
 /// The size of an encoded command.
 pub(super) fn command_bytes(command: &TxnCommand) -> usize {
+    if let TxnCommand::Load { rows } = command {
+        return 1 + 4 + rows.iter().map(|row| 4 + row.key.len() + 4 + row.entry.encoded_bytes()).sum::<usize>();
+    }
     let mut writer = Writer::with_capacity(512);
     command.put(&mut writer);
     writer.as_slice().len()
@@ -204,14 +211,21 @@ mod tests {
             time_ms: 3,
             expires_ms: None,
             footprint: Footprint::new(Hold::Locks, vec![(key.clone(), true)], Vec::new()),
-            intents: vec![Intent { key, value: Some("v".into()), expires_ms: Some(4), has_ttl: true }],
+            intents: vec![Intent { key, value: Some("v".into()), expires_ms: Some(4), has_ttl: true, lease: 9 }],
         };
         let fixture = "01 010000000000000006 00000000 0000000000000003 00 01 00000001 00000000016b01 00000000 \
-                       00000001 00000000016b 010000000176 010000000000000004 01";
+                       00000001 00000000016b 010000000176 010000000000000004 01 0000000000000009";
         assert_eq!(hex(encode_row(&prepared)), fixture.replace(' ', ""));
         let failure = Failure { at: 1, cause: Cause::Overflow, found: Previous::Absent };
         let finished = TxnOutcome::Finished(Finished { id: ID, version: None, repeated: true, verdict: Err(failure) });
         assert_eq!(hex(encode_row(&finished)), format!("0102{version}000101000000010301"));
         assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
+        assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");
+        assert_eq!(hex(encode_row(&TxnCommand::Barrier)), "0108");
+        let rule = kvorum_api::MergeRule::Lww;
+        let entry = Entry { version: ID.0, value: Some("v".into()), expires_ms: None, number: 0, rule };
+        let load = TxnCommand::Load { rows: vec![Row { key: "k".into(), entry }] };
+        assert_eq!(hex(encode_row(&load)), format!("010900000001000000016b0000001b0101{version}76"));
+        assert_eq!(command_bytes(&load), encode_row(&load).len() - 1);
     }
 }

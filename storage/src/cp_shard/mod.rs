@@ -231,6 +231,7 @@ impl CpShard {
                 }
                 Command::Txn(command) => match &**command {
                     TxnCommand::Commit(commit) if !is_known(&commit.request) => false,
+                    TxnCommand::Load { .. } => false,
                     TxnCommand::Resolve { id, .. } => self.txns.read().get(*id).is_none_or(|prepared| {
                         prepared.intents.iter().all(|intent| intent.key.0 == Table::Data && is_cached(&intent.key.1))
                     }),

@@ -57,6 +57,8 @@ pub enum CrdtOp {
     },
     /// Set: adds an element.
     Add(Bytes),
+    /// Siblings and set: adds restored values.
+    AddAll(Vec<Bytes>),
     /// Set: removes the observed additions of an element.
     Remove(Bytes),
     /// Counter: adds a delta.
@@ -100,6 +102,11 @@ impl CrdtState {
             CrdtOp::Add(element) => {
                 self.items.retain(|(_, present)| *present != element);
                 self.items.insert((dot, element));
+            }
+            CrdtOp::AddAll(values) => {
+                let values: BTreeSet<Bytes> = values.into_iter().collect();
+                self.items.retain(|(_, present)| !values.contains(present));
+                self.items.extend(values.into_iter().map(|value| (dot, value)));
             }
             CrdtOp::Remove(element) => self.items.retain(|(_, present)| *present != element),
             CrdtOp::Increment(delta) => number = Some(counter::increment(&mut self.items, dot, delta)?),

@@ -91,6 +91,8 @@ pub enum Step {
     Scan(Span, u32),
     /// Fails unless the rows of the span have this [`fingerprint`].
     CheckSpan(Span, u128),
+    /// Notes in the row that the step before has written which lease it is attached to.
+    Attach(Key, u64),
 }
 
 /// What a step reads or writes.
@@ -106,9 +108,9 @@ impl Step {
             Step::Get(Key(table, key)) | Step::Check(Key(table, key), _) => {
                 Target::Row { table: *table, key, is_write: false }
             }
-            Step::Touch(Key(table, key)) | Step::DeleteVersion(Key(table, key), _) => {
-                Target::Row { table: *table, key, is_write: true }
-            }
+            Step::Touch(Key(table, key))
+            | Step::DeleteVersion(Key(table, key), _)
+            | Step::Attach(Key(table, key), _) => Target::Row { table: *table, key, is_write: true },
             Step::Scan(span, _) | Step::CheckSpan(span, _) => Target::Span(span),
         }
     }
@@ -205,6 +207,12 @@ pub enum TxnCommand {
     Release {
         id: TxnId,
     },
+    /// Backup: every version assigned or prepared after it is in a later millisecond than those before it.
+    Barrier,
+    /// Restore: stores the rows whose keys are absent, with their versions.
+    Load {
+        rows: Vec<Row>,
+    },
 }
 
 impl TxnCommand {
@@ -217,7 +225,9 @@ impl TxnCommand {
             | TxnCommand::Abort { .. }
             | TxnCommand::Forget { .. }
             | TxnCommand::Reserve { .. }
-            | TxnCommand::Release { .. } => None,
+            | TxnCommand::Release { .. }
+            | TxnCommand::Barrier
+            | TxnCommand::Load { .. } => None,
         }
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct Intent {
     pub(crate) expires_ms: Option<u64>,
     /// Whether the expiry is a time to live, which starts again when the intent is applied.
     pub(crate) has_ttl: bool,
+    /// The lease that the key is attached to; 0 = none.
+    pub(crate) lease: u64,
 }
 
 /// A primary's record that a transaction committed.

@@ -91,7 +91,10 @@ impl<'a> CrdtPlanner<'a> {
         let principal = command.principal.take();
         let (key, change) = change_of(self.rule, command)?;
         check_key(self.core, &key)?;
-        let adds = matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
+        // Concurrent writes may have taken a restored value beyond the limits.
+        let is_restored = matches!(change, CrdtOp::AddAll(_));
+        let adds = is_restored
+            || matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
         if let Some(why) = self.core.node.health.causes().disk_full.filter(|_| adds) {
             return Err(WriteError::DiskFull { why });
         }
@@ -110,7 +113,9 @@ impl<'a> CrdtPlanner<'a> {
             let problem = format!("is refused: {overflow}, and the counter stays as it is");
             Refused::Malformed { field: "increment", problem }
         })?;
-        self.check_size(&held, &state)?;
+        if !is_restored {
+            self.check_size(&held, &state)?;
+        }
         let version = match known {
             Some(position) => self.drafts[position].version,
             None => {
@@ -182,6 +187,18 @@ impl<'a> CrdtPlanner<'a> {
 /// Converts a command into a CRDT change. Rejects operations that do not fit the merge rule, as the frontend also does.
 fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
     let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
+    if let [first, _, ..] = &command.operations[..]
+        && rule != MergeRule::Counter
+    {
+        // Only a restore sends several puts of one key: the frontend refuses batches.
+        let value = |operation: &Operation| match operation {
+            Operation::Put { key, value, .. } if key == first.key() => Some(value.clone()),
+            Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => None,
+        };
+        if let Some(values) = command.operations.iter().map(value).collect() {
+            return Ok((first.key().clone(), CrdtOp::AddAll(values)));
+        }
+    }
     let Ok([operation]) = <[Operation; 1]>::try_from(command.operations) else {
         return refuse("an ap keyspace takes one operation at a time: send several writes".to_owned());
     };

@@ -41,7 +41,10 @@ pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> AdminE
 }
 
 /// The alphabet is restricted because names appear in file names, addresses and metrics.
-pub(crate) fn check_name(name: &str) -> Result<(), AdminError> {
+///
+/// # Errors
+/// It is not a valid name.
+pub fn check_name(name: &str) -> Result<(), AdminError> {
     let is_allowed = |letter: char| matches!(letter, 'a'..='z' | '0'..='9' | '-');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());

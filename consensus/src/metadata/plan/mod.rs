@@ -9,6 +9,7 @@
 pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
+mod backup;
 pub mod keyspace_spec;
 pub(crate) mod node;
 mod operator;
@@ -89,6 +90,8 @@ pub fn plan(
         }
         MetadataCommand::Recover(recovery) => builder.recover(recovery, now_ms, lost)?,
         MetadataCommand::ChangeAccess(change) => builder.change_access(change)?,
+        MetadataCommand::RecordBackup(times) => builder.record_backup(times)?,
+        MetadataCommand::FinishRestore(keyspace, name) => builder.finish_restore(*keyspace, name)?,
         MetadataCommand::ShardsReady { shards } => builder.shards_ready(shards),
     }
     Ok(builder.finish())

@@ -501,6 +501,8 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::SetNodeState { .. }
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
+        | MetadataCommand::RecordBackup(_)
+        | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => true,
         MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }

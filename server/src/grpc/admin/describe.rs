@@ -100,7 +100,9 @@ pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace
     }
 }
 
-fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
+/// The settings that would create the keyspace again.
+#[must_use]
+pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {
     let KeyspaceRow {
         mode, sharding, replicas, read_level, write_ack, limits, images, has_leases, interval_ms, ..
     } = &keyspace.row;

@@ -3,8 +3,8 @@
 use super::{AdminService, keyspace_spec, node_status::AdminContext, to_response};
 use crate::{grpc::access_layer::caller, query::shard::check_merge_rule, row_cache};
 use kvorum_analytics::keyspace::parse_schema;
-use kvorum_api::{AdminError, RowCachePolicy, proto};
-use kvorum_consensus::metadata::{KeyspaceSpec, MetadataCommand};
+use kvorum_api::{AdminError, MergeRule, RowCachePolicy, proto};
+use kvorum_consensus::metadata::{KeyspaceRow, KeyspaceSpec, MetadataCommand};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -26,22 +26,42 @@ impl KeyspacesService {
         command: fn(String, KeyspaceSpec) -> MetadataCommand,
     ) -> Result<proto::KeyspaceDescription, AdminError> {
         let (metadata, _, request) = request.into_parts();
-        let (mut spec, options) =
-            (keyspace_spec::parsed(request.spec.unwrap_or_default())?, request.options.unwrap_or_default());
-        if let Some(schema) = &options.schema {
-            parse_schema(schema)
-                .map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
-        }
-        if options.columnar == Some(true) {
-            let existing =
-                self.facts.frontend.router.table().keyspace(&request.name).map(|keyspace| keyspace.row.merge).ok();
-            let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
-            checked.map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
-        }
-        spec.options.columnar = options.columnar;
-        spec.options.schema = options.schema;
-        spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+        let existing = self.facts.frontend.router.table().keyspace(&request.name).map(|it| it.row.merge).ok();
+        let spec = parsed(request.spec, request.options, existing)?;
         AdminService::new(self.facts.clone()).change_keyspace(&metadata, command(request.name, spec)).await
+    }
+}
+
+/// Parses a spec with its options. `existing` is the merge rule of a keyspace that is altered.
+///
+/// # Errors
+/// An unknown name, an invalid schema, or a mirror for a merge rule that has none.
+pub fn parsed(
+    spec: Option<proto::KeyspaceSpec>,
+    options: Option<proto::KeyspaceOptions>,
+    existing: Option<MergeRule>,
+) -> Result<KeyspaceSpec, AdminError> {
+    let (mut spec, options) = (keyspace_spec::parsed(spec.unwrap_or_default())?, options.unwrap_or_default());
+    if let Some(schema) = &options.schema {
+        parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
+    }
+    if options.columnar == Some(true) {
+        let checked = spec.merge.or(existing).map_or(Ok(()), check_merge_rule);
+        checked.map_err(|error| AdminError::Invalid { field: "columnar", problem: error.to_string() })?;
+    }
+    spec.options.columnar = options.columnar;
+    spec.options.schema = options.schema;
+    spec.options.row_cache = options.row_cache.as_deref().map(row_cache_policy).transpose()?;
+    Ok(spec)
+}
+
+/// The options of a keyspace, all set.
+#[must_use]
+pub fn options(KeyspaceRow { options, .. }: &KeyspaceRow) -> proto::KeyspaceOptions {
+    proto::KeyspaceOptions {
+        columnar: Some(options.columnar),
+        schema: Some(options.schema.clone()),
+        row_cache: Some(options.row_cache.to_string()),
     }
 }
 
@@ -80,15 +100,8 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         let table = self.facts.frontend.router.table();
         let caller = caller(&self.facts.frontend.access, request.extensions());
         let session = caller.session()?;
-        let keyspaces = table.keyspaces().filter(|keyspace| session.sees(&keyspace.row.name)).map(|keyspace| {
-            let options = &keyspace.row.options;
-            let options = proto::KeyspaceOptions {
-                columnar: Some(options.columnar),
-                schema: Some(options.schema.clone()),
-                row_cache: Some(options.row_cache.to_string()),
-            };
-            (keyspace.row.name.clone(), options)
-        });
+        let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| session.sees(&row.name));
+        let keyspaces = rows.map(|row| (row.name.clone(), options(row)));
         Ok(Response::new(proto::ListOptionsReply { keyspaces: keyspaces.collect() }))
     }
 

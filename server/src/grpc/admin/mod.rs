@@ -14,6 +14,7 @@
 pub mod describe;
 pub mod keyspace_options;
 mod keyspace_spec;
+pub mod monitor;
 pub mod node_status;
 pub mod operator;
 pub mod recovery;
@@ -57,7 +58,7 @@ impl AdminService {
     }
 
     /// Submits a metadata command and waits until the local routing table includes it.
-    async fn change(
+    pub(super) async fn change(
         &self,
         metadata: &MetadataMap,
         command: MetadataCommand,

@@ -68,7 +68,7 @@ pub(super) fn engine_key(spec: ShardSpec, Key(table, key): &Key) -> (ColumnFamil
 /// The entry that an intent writes.
 pub(super) fn entry_of(intent: &Intent, version: Version) -> Option<Entry> {
     let value = Some(intent.value.clone()?);
-    Some(Entry { version, value, expires_ms: intent.expires_ms, number: 0, rule: MergeRule::Lww })
+    Some(Entry { version, value, expires_ms: intent.expires_ms, number: intent.lease, rule: MergeRule::Lww })
 }
 
 /// Whether the shard owns every key that the steps name.
@@ -140,6 +140,7 @@ impl Evaluator<'_, '_> {
                     self.stage(key.clone(), None, None, false);
                 }
             }
+            Step::Attach(key, lease) => self.staged.get_mut(key).into_iter().for_each(|intent| intent.lease = *lease),
             Step::Scan(span, limit) => result.rows = self.scan(span, *limit as usize)?,
             Step::CheckSpan(span, expected) => {
                 let mut sum = 0u128;
@@ -169,7 +170,7 @@ impl Evaluator<'_, '_> {
     }
 
     fn stage(&mut self, key: Key, value: Option<Bytes>, expires_ms: Option<u64>, has_ttl: bool) {
-        self.staged.insert(key.clone(), Intent { key, value, expires_ms, has_ttl });
+        self.staged.insert(key.clone(), Intent { key, value, expires_ms, has_ttl, lease: 0 });
     }
 
     fn find(&mut self, key: &Key) -> Result<Option<Entry>, StorageError> {

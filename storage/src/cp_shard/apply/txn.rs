@@ -1,4 +1,4 @@
-//! Applies transaction commands: two-phase commit as one shard sees it.
+//! Applies transaction commands: two-phase commit as one shard sees it, and the barriers and loads of backups.
 //!
 //! **Invariant.** Every change to the lock table is also a row of the batch, so the table can be rebuilt from the
 //! engine. An abort record is dropped only once the request horizon refuses its transaction anyway.
@@ -11,6 +11,7 @@ use super::{
 use crate::{
     codec::txn::encode_row,
     command::{ChangeImages, Outcome, Proposal},
+    cp_shard::Row,
     engine::ColumnFamily,
     entry::Entry,
     error::StorageError,
@@ -21,7 +22,7 @@ use crate::{
         table::{CommitRecord, Intent, Prepared},
     },
 };
-use kvorum_api::{ShardId, Version};
+use kvorum_api::{ShardId, Stamp, Version};
 
 /// Applies one command to the batch of `context`.
 pub(super) fn apply(
@@ -40,6 +41,8 @@ pub(super) fn apply(
         TxnCommand::Abort { id } => apply.abort(*id),
         TxnCommand::Forget { ids } => apply.forget(ids),
         TxnCommand::Reserve { id, footprint } => apply.reserve(*id, footprint),
+        TxnCommand::Barrier => apply.barrier(),
+        TxnCommand::Load { rows } => return apply.load(rows),
     })))
 }
 
@@ -190,6 +193,31 @@ impl TxnApply<'_, '_> {
             }
         }
         TxnOutcome::Done
+    }
+
+    fn barrier(&mut self) -> TxnOutcome {
+        let last = &mut self.context.state.last_version;
+        let end_ms = self.proposal.stamp.max(last.stamp.next()).ms() + 1;
+        *last = Version { stamp: Stamp(Stamp::from_ms(end_ms).0 - 1), actor: self.proposal.actor };
+        TxnOutcome::Prepared { stamp: last.stamp, verdict: Ok(Vec::new()) }
+    }
+
+    fn load(&mut self, rows: &[Row]) -> Result<Outcome, StorageError> {
+        let context = &mut *self.context;
+        let settings = context.state.settings.as_ref();
+        if let Some(settings) = settings.filter(|it| !rows.iter().all(|row| it.range.contains(&row.key))) {
+            return Ok(Outcome::OutOfRange { epoch: settings.epoch });
+        }
+        for Row { key, entry } in rows {
+            keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
+            if context.overlay.get(ColumnFamily::Data, &context.data_key)?.is_none() {
+                let (key, after, version) = (key.clone(), Some(entry.clone()), entry.version);
+                context.state.last_version = context.state.last_version.max(version);
+                let row = RowChange { key, stored: None, was_expired: false, after, version };
+                context.change_row(row, Author::default(), self.images, true);
+            }
+        }
+        Ok(outcome(TxnOutcome::Done))
     }
 
     fn drop_old_aborts(&mut self) {

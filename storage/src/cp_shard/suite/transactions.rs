@@ -6,13 +6,14 @@ use super::{
 };
 use crate::{
     command::{Command, Condition, Operation, Outcome, Previous, RequestId},
-    cp_shard::ScanRange,
+    cp_shard::{Row, ScanRange},
+    entry::Entry,
     txn::{
         Cause, Commit, Finished, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
         fingerprint,
     },
 };
-use kvorum_api::{Actor, PlacementRange, ShardId, Stamp, Version};
+use kvorum_api::{Actor, MergeRule, PlacementRange, ShardId, Stamp, Version};
 
 pub(super) const CASES: &[Case] = &[
     ("locks_block_writers_until_resolved_across_a_restart", locks_block_writers_until_resolved_across_a_restart),
@@ -22,6 +23,8 @@ pub(super) const CASES: &[Case] = &[
     ("locked_entry_does_not_expire", locked_entry_does_not_expire),
     ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
     ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
+    ("barrier_is_below_every_later_version", barrier_is_below_every_later_version),
+    ("load_keeps_versions_and_replaces_nothing", load_keeps_versions_and_replaces_nothing),
 ];
 
 fn id(replica: &TestReplica<'_>, number: u64) -> TxnId {
@@ -187,4 +190,33 @@ fn snapshot_carries_locks_and_decisions(fixture: &mut dyn Fixture) {
     follower.install(&receiver.finish().unwrap()).unwrap();
     assert_eq!(follower.pending_transactions().len(), 2);
     assert_eq!(follower.pending_transactions(), replica.shard.pending_transactions());
+}
+
+fn barrier_is_below_every_later_version(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let before = replica.write_ok(vec![put("a", "1")])[0].version;
+    let TxnOutcome::Prepared { stamp: barrier, .. } = run(&mut replica, TxnCommand::Barrier) else { panic!() };
+    assert!(before.is_some_and(|version| version.stamp <= barrier));
+    // A new leader's clock may be behind.
+    replica.time_ms -= 100;
+    let txn = id(&replica, 1);
+    let prepared = prepare(&mut replica, txn, vec![write(put("b", "1"))]);
+    assert!(matches!(prepared, TxnOutcome::Prepared { stamp, .. } if stamp.next().ms() > barrier.ms()));
+    let after = replica.write_ok(vec![put("a", "2")])[0].version;
+    assert!(after.is_some_and(|version| version.stamp.ms() > barrier.ms()));
+}
+
+fn load_keeps_versions_and_replaces_nothing(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let (version, now_ms) = (id(&replica, 1 << 30).0, replica.time_ms);
+    let load = |value, expires_ms| {
+        let entry = Entry { version, value: Some(bytes(value)), expires_ms, number: 0, rule: MergeRule::Lww };
+        TxnCommand::Load { rows: vec![Row { key: bytes("a"), entry }] }
+    };
+    run(&mut replica, load("1", Some(now_ms + 100)));
+    run(&mut replica, load("2", None));
+    assert_eq!((replica.value("a"), replica.changes(1)[0].version), (Some("1".to_owned()), version));
+    assert!(replica.write_ok(vec![put("b", "1")])[0].version > Some(version));
+    let expired = replica.apply(vec![Command::Expire { up_to_ms: now_ms + 100 }]);
+    assert_eq!(expired, [Outcome::Expired { removed: 1, more: false }]);
 }

@@ -1,0 +1,373 @@
+//! Backup and restore of one shard: reads its rows and changes with resolved timestamps, and loads rows into a new one.
+//!
+//! ```text
+//!   barrier ─▶ scan ─▶ changes ─▶ barrier ─▶ changes up to it ─▶ resolved ─▶ changes …
+//!               ▲         │ the changelog no longer reaches back
+//!               └─────────┘
+//! ```
+//!
+//! **Invariant.** The pages up to a resolved time give the shard's rows at that time. In CP every later write has a
+//! larger version, so a cut at one time through several shards holds a transaction whole or not at all.
+
+use crate::{
+    Node,
+    feed::{ChangeKind, Changes, FeedError, Point, Subscription},
+    replicator::{Replicator, RequestContext},
+    txn::TxnError,
+};
+use bytes::Bytes;
+use kvorum_api::{
+    Effect, MergeRule, Mode, ReadError, ReadLevel, Refused, ShardId, Stamp, Version, VersionVector, WriteAck,
+};
+use kvorum_storage::{
+    Condition, Entry, Operation, WriteCommand,
+    changelog::{ChangeSource, RowSnapshot, SourceError},
+    cp_shard::{Row, ScanRange},
+};
+use std::{sync::Arc, time::Duration};
+use thiserror::Error;
+use tokio::time::{Instant, sleep, timeout_at};
+
+const PAGE_BYTES: usize = 256 << 10;
+const PAGE_ROWS_MAX: usize = 4_096;
+
+/// Bytes of values that one page of changes reads from the rows.
+const FILLED_BYTES_MAX: usize = 4 << 20;
+
+/// How often a reader that has caught up resolves a new time.
+const BARRIER_INTERVAL: Duration = Duration::from_millis(400);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an AP replica waits for all others before it settles for a quorum.
+const ALL_REPLICAS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause of a reader that has caught up, so that its pages are not tiny.
+const IDLE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The writes that a backup is known to hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    /// CP: every version up to this.
+    pub stamp: Stamp,
+    /// AP.
+    pub vector: VersionVector,
+}
+
+/// Where a reader continues, on any replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    pub covered: Coverage,
+    /// An unfinished scan: its last placement key, and what will be covered once it ends.
+    pub scan: Option<(Bytes, Coverage)>,
+    /// The change that follows the scan; `None` if a scan must come first.
+    pub next_seq: Option<u64>,
+}
+
+/// What a backup stores about a placement key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Record {
+    Present(Row),
+    Deleted(Bytes, Version),
+    /// The backup has this row already.
+    Unchanged(Bytes),
+}
+
+/// One step of a reader.
+#[derive(Debug)]
+pub enum Page {
+    Scan {
+        records: Vec<Record>,
+        is_first: bool,
+    },
+    /// With gaps, the times since the last resolved one cannot be restored.
+    Changes {
+        records: Vec<Record>,
+        has_gaps: bool,
+    },
+    Resolved(Stamp),
+}
+
+/// Why a shard cannot be read now.
+#[derive(Debug, Error)]
+pub enum BackupError {
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Barrier(#[from] TxnError),
+}
+
+/// Reads the local replica of a shard for a backup.
+pub struct ShardReader {
+    node: Arc<Node>,
+    shard: ShardId,
+    mode: Mode,
+    replica: Arc<dyn Replicator>,
+    subscription: Subscription,
+    position: Position,
+    snapshot: Option<Box<RowSnapshot>>,
+    /// A barrier that is resolved once the changes up to its point are read.
+    pending: Option<(Stamp, Point)>,
+    next_barrier: Instant,
+}
+
+impl ShardReader {
+    /// Continues at `position`.
+    ///
+    /// # Errors
+    /// The shard has no usable replica on this node.
+    pub async fn open(
+        node: Arc<Node>,
+        (shard, mode): (ShardId, Mode),
+        mut position: Position,
+    ) -> Result<Self, BackupError> {
+        let replica = node.replicator(shard).ok_or_else(|| no_replica(shard))?;
+        let mut subscription = replica.subscribe().await?;
+        if mode == Mode::Ap {
+            // Its seqs mean nothing to another replica or another run of the node.
+            position.next_seq = None;
+        }
+        position.next_seq.into_iter().for_each(|next_seq| subscription.seek(next_seq));
+        let (snapshot, pending, next_barrier) = (None, None, Instant::now());
+        Ok(ShardReader { node, shard, mode, replica, subscription, position, snapshot, pending, next_barrier })
+    }
+
+    /// The position after the last page.
+    #[must_use]
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+
+    /// Waits for the next page. Not cancel-safe.
+    ///
+    /// # Errors
+    /// The replica cannot serve; open another at the last position.
+    pub async fn next(&mut self) -> Result<Page, BackupError> {
+        loop {
+            if self.position.scan.is_some() || self.position.next_seq.is_none() {
+                return Box::pin(self.next_of_scan()).await;
+            }
+            let next_seq = self.subscription.next_seq();
+            if let Some((stamp, point)) = self.pending.take_if(|(_, point)| next_seq >= point.next_seq) {
+                self.position.covered = Coverage { stamp, vector: point.vector };
+                return Ok(Page::Resolved(stamp));
+            }
+            if self.pending.is_none() && Instant::now() >= self.next_barrier {
+                self.pending = Some(Box::pin(self.barrier()).await?);
+                continue;
+            }
+            match self.subscription.read(PAGE_BYTES, u64::MAX).await {
+                Ok(changes) if changes.iter().next().is_none() => {
+                    let _ = timeout_at(self.next_barrier, self.subscription.wait()).await;
+                    sleep(IDLE_PAUSE).await;
+                }
+                Ok(changes) => return self.page_of(changes).await,
+                Err(FeedError::Truncated(_)) => (self.position.next_seq, self.pending) = (None, None),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// A time, and a point of this replica behind all changes up to it. The time is the last stamp of its millisecond.
+    async fn barrier(&mut self) -> Result<(Stamp, Point), BackupError> {
+        let wait = |level, timeout| self.replica.read_barrier(level, RequestContext { timeout, ..Default::default() });
+        let stamp = match self.mode {
+            Mode::Cp => {
+                let stamp = self.node.transactions().barrier(self.shard, BARRIER_TIMEOUT).await?;
+                // This also waits for the transactions that were prepared before the barrier.
+                wait(ReadLevel::Linearizable, BARRIER_TIMEOUT).await?;
+                stamp
+            }
+            Mode::Ap => {
+                let stamp = self.node.stamp();
+                if wait(ReadLevel::All, ALL_REPLICAS_TIMEOUT).await.is_err() {
+                    wait(ReadLevel::Quorum, BARRIER_TIMEOUT).await?;
+                }
+                stamp
+            }
+        };
+        self.next_barrier = Instant::now() + BARRIER_INTERVAL;
+        Ok((stamp, self.subscription.head()))
+    }
+
+    /// Begins a scan, or continues one that another reader began.
+    async fn pin_rows(&mut self) -> Result<Box<RowSnapshot>, BackupError> {
+        let (stamp, _) = self.barrier().await?;
+        let Some((after, coverage)) = &mut self.position.scan else {
+            let snapshot = self.subscription.snapshot(ScanRange::default()).await?;
+            self.position.scan = Some((Bytes::new(), Coverage { stamp, vector: snapshot.point.vector.clone() }));
+            self.position.next_seq = Some(snapshot.point.next_seq);
+            self.pending = Some((stamp, snapshot.point.clone())).filter(|_| self.mode == Mode::Ap);
+            self.next_barrier = Instant::now();
+            return Ok(Box::new(snapshot));
+        };
+        let start = [&after[..], &[0]].concat().into();
+        let snapshot = self.subscription.pin_rows(ScanRange { start, ..ScanRange::default() }).await?;
+        if !snapshot.point.vector.covers(&coverage.vector) {
+            coverage.vector = VersionVector::new();
+        }
+        Ok(Box::new(snapshot))
+    }
+
+    async fn next_of_scan(&mut self) -> Result<Page, BackupError> {
+        let is_first = self.position.scan.is_none();
+        let mut snapshot = match self.snapshot.take() {
+            Some(snapshot) => snapshot,
+            None => self.pin_rows().await?,
+        };
+        let read = move |_: &dyn ChangeSource| Ok((snapshot.next(PAGE_BYTES, PAGE_ROWS_MAX)?, snapshot));
+        let (rows, snapshot) = self.subscription.blocking(read).await?;
+        match (rows.last(), self.position.scan.take()) {
+            (Some(last), Some((_, coverage))) => {
+                (self.position.scan, self.snapshot) = (Some((last.key.clone(), coverage)), Some(snapshot));
+            }
+            (_, scan) => self.position.covered = scan.unwrap_or_default().1,
+        }
+        let record = |row: Row| match self.is_covered(&row.entry) {
+            true => Record::Unchanged(row.key),
+            false => Record::Present(row),
+        };
+        let records = rows.into_iter().filter(|row| !is_leased(self.mode, &row.entry)).map(record).collect();
+        Ok(Page::Scan { records, is_first })
+    }
+
+    fn is_covered(&self, entry: &Entry) -> bool {
+        let Coverage { stamp, vector } = &self.position.covered;
+        match (self.mode, entry.crdt()) {
+            (Mode::Cp, _) => entry.version.stamp <= *stamp,
+            (Mode::Ap, None) => entry.dot().is_some_and(|dot| vector.has(dot)),
+            (Mode::Ap, Some(state)) => state.latest_dots().all(|dot| vector.has(dot)),
+        }
+    }
+
+    async fn page_of(&mut self, changes: Changes) -> Result<Page, BackupError> {
+        let mode = self.mode;
+        let (records, has_gaps, next_seq) =
+            self.subscription.blocking(move |source| records_of(source, mode, &changes)).await?;
+        self.subscription.seek(next_seq);
+        self.position.next_seq = Some(next_seq);
+        if has_gaps {
+            // The write that replaced a missing value may be newer than the barrier.
+            self.pending = None;
+        }
+        Ok(Page::Changes { records, has_gaps })
+    }
+}
+
+/// A key with a lease is left out: nobody would hold the lease after a restore, and the key would stay for ever.
+fn is_leased(mode: Mode, entry: &Entry) -> bool {
+    mode == Mode::Cp && entry.number != 0
+}
+
+/// The records of some or all of `changes`, whether values are missing, and the seq that follows them. A value that the
+/// changelog did not keep is read from its row.
+fn records_of(
+    source: &dyn ChangeSource,
+    mode: Mode,
+    changes: &Changes,
+) -> Result<(Vec<Record>, bool, u64), SourceError> {
+    let (mut records, mut has_gaps, mut filled_bytes) = (Vec::new(), false, 0);
+    for change in changes.iter() {
+        if filled_bytes > FILLED_BYTES_MAX {
+            return Ok((records, has_gaps, change.seq));
+        }
+        let entry = match (change.kind, &change.new) {
+            // The stored row has its expiry.
+            (ChangeKind::Expire, _) => continue,
+            (ChangeKind::Remove | ChangeKind::RemoveAbsent, _) => None,
+            (ChangeKind::Insert | ChangeKind::Modify, Some(new)) => Some(new.clone()),
+            (ChangeKind::Insert | ChangeKind::Modify, None) => {
+                let row = source.current_row(&change.key)?;
+                has_gaps |= row.as_ref().is_none_or(|row| row.version != change.version);
+                if row.as_ref().is_some_and(|row| row.version != change.version) {
+                    continue;
+                }
+                filled_bytes += row.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
+                row
+            }
+        };
+        records.push(match entry.filter(|entry| !entry.is_deleted() && !is_leased(mode, entry)) {
+            Some(entry) => Record::Present(Row { key: change.key.clone(), entry }),
+            None => Record::Deleted(change.key.clone(), change.version),
+        });
+    }
+    Ok((records, has_gaps, changes.end.next_seq))
+}
+
+fn no_replica(shard: ShardId) -> ReadError {
+    ReadError::Stopped { shard, why: "this node has no replica of it".to_owned() }
+}
+
+/// A row to restore.
+#[derive(Clone, Debug)]
+pub struct RestoredRow {
+    /// Its placement key.
+    pub key: Bytes,
+    pub version: Version,
+    /// As a read returns them.
+    pub values: Vec<Bytes>,
+    pub expires_ms: Option<u64>,
+}
+
+/// Stores rows in a shard that is being restored, without those that have expired. A CP shard keeps their versions.
+/// An AP shard gets them as new writes: the old actors may be in use in this cluster, and tombstone collection ignores
+/// old stamps.
+///
+/// # Errors
+/// A row does not fit the merge rule, or the shard did not take all rows in time.
+pub async fn load(
+    node: &Node,
+    (shard, mode, rule): (ShardId, Mode, MergeRule),
+    mut rows: Vec<RestoredRow>,
+    timeout: Duration,
+) -> Result<(), TxnError> {
+    let now_ms = node.stamp().ms();
+    rows.retain(|row| row.expires_ms.is_none_or(|expires_ms| expires_ms > now_ms));
+    let is_single = matches!(rule, MergeRule::Lww | MergeRule::Counter);
+    if rows.iter().any(|row| row.values.is_empty() || is_single && row.values.len() > 1) {
+        return Err(malformed(format!("has a number of values that the merge rule {rule} does not allow")).into());
+    }
+    if mode == Mode::Cp {
+        let row = |RestoredRow { key, version, mut values, expires_ms }| Row {
+            key,
+            entry: Entry { version, value: values.pop(), expires_ms, number: 0, rule },
+        };
+        return node.transactions().load(shard, rows.into_iter().map(row).collect(), timeout).await;
+    }
+    let unavailable = |why: String, effect| TxnError::Unavailable { why, effect };
+    let replica = node.replicator(shard).ok_or_else(|| unavailable(no_replica(shard).to_string(), Effect::None))?;
+    let commands = rows.into_iter().map(|row| command_of(row, rule, now_ms)).collect::<Result<_, _>>()?;
+    let context = RequestContext { timeout, ack: WriteAck::Quorum, ..RequestContext::default() };
+    let results = replica.write_many(commands, context).await;
+    let errors = || results.iter().filter_map(|result| result.as_ref().err());
+    let had_no_effect = errors().filter(|error| error.effect() == Effect::None).count() == results.len();
+    match errors().next() {
+        None => Ok(()),
+        Some(error) if had_no_effect => Err(error.clone().into()),
+        Some(error) => Err(unavailable(error.to_string(), Effect::Unknown)),
+    }
+}
+
+fn malformed(problem: String) -> Refused {
+    Refused::Malformed { field: "rows", problem }
+}
+
+fn command_of(row: RestoredRow, rule: MergeRule, now_ms: u64) -> Result<WriteCommand, Refused> {
+    let (key, ttl_ms) = (row.key, row.expires_ms.map(|expires_ms| expires_ms - now_ms));
+    let operation = |value: Bytes| {
+        let (key, return_previous) = (key.clone(), false);
+        let condition = match rule {
+            MergeRule::Lww | MergeRule::Set => Condition::Always,
+            MergeRule::Siblings => Condition::Seen(VersionVector::new()),
+            MergeRule::Counter => {
+                let delta = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
+                let delta = delta.ok_or_else(|| malformed("has a counter that is not a 64-bit number".to_owned()))?;
+                return Ok(Operation::Increment { key, delta, return_previous });
+            }
+        };
+        Ok(Operation::Put { key, value, ttl_ms, condition, return_previous })
+    };
+    let operations = row.values.into_iter().map(operation).collect::<Result<_, Refused>>()?;
+    Ok(WriteCommand { request: None, principal: None, operations })
+}

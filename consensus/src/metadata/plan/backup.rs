@@ -1,0 +1,35 @@
+//! Plans what backups and restores change in the map: the time of a keyspace's last backup, and the end of a restore.
+
+use super::{PlanBuilder, keyspace_spec};
+use crate::metadata::{Row, options::require_feature_version};
+use kvorum_api::{AdminError, KeyspaceId};
+
+impl PlanBuilder<'_> {
+    /// Skips keyspaces that were dropped.
+    pub(super) fn record_backup(&mut self, times: &[(KeyspaceId, u64)]) -> Result<(), AdminError> {
+        require_feature_version(self.map, "request")?;
+        for (id, time_ms) in times {
+            if let Some(mut row) = self.map.keyspaces.get(id).filter(|it| it.options.backup_ms < *time_ms).cloned() {
+                row.options.backup_ms = *time_ms;
+                self.put(Row::Keyspace(row));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish_restore(&mut self, id: KeyspaceId, name: &str) -> Result<(), AdminError> {
+        keyspace_spec::check_name(name)?;
+        self.keyspace = Some(id);
+        match self.map.keyspace(name) {
+            Some(row) if row.id == id => return Ok(()),
+            Some(_) => return Err(AdminError::Exists { what: format!("keyspace {name:?}") }),
+            None => {}
+        }
+        let Some(mut row) = self.map.keyspaces.get(&id).filter(|row| row.options.is_restoring).cloned() else {
+            return Err(AdminError::NotFound { what: format!("restore into keyspace number {id}") });
+        };
+        (row.name, row.options.is_restoring) = (name.to_owned(), false);
+        self.put(Row::Keyspace(row));
+        Ok(())
+    }
+}

@@ -1,0 +1,211 @@
+//! Copies one shard: follows its pages from any replica, and writes them as data files.
+//!
+//! **Invariant.** What [`ShardCopy::save`] returns has a cursor that lies exactly behind its files.
+
+use super::{
+    Cluster, RETRY_PAUSE,
+    destination::Destination,
+    manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
+    progress::Progress,
+};
+use crate::exit::print_stderr;
+use bytes::BytesMut;
+use kvorum_api::proto::{self, backup_page::Kind};
+use kvorum_client::{ClientError, Failure, FailureKind};
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    sync::{Mutex, Semaphore, SemaphorePermit},
+    time::{Instant, sleep},
+};
+
+/// Bytes of rows in a file. Every shard may hold changes at once, but only a few scan.
+const SCAN_FILE_BYTES: usize = 8 << 20;
+const CHANGES_FILE_BYTES: usize = 1 << 20;
+
+/// A node that sends nothing for this long is given up.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// What the copies of one backup share.
+pub struct Shared {
+    pub cluster: Arc<Cluster>,
+    pub destination: Arc<Destination>,
+    pub progress: Progress,
+    /// One permit for each shard that has not caught up yet.
+    pub catching_up: Semaphore,
+    pub is_continuous: bool,
+}
+
+pub struct ShardCopy {
+    shared: Arc<Shared>,
+    /// As of the last catalog.
+    pub route: parking_lot::Mutex<proto::Shard>,
+    /// An AP shard has no cut to wait for, so a single backup needs only its scan.
+    pub ends_after_scan: bool,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// Where files go; `None` once the copy has ended.
+    directory: Option<String>,
+    /// Its cursor and windows include the buffer.
+    backup: ShardBackup,
+    buffer: Option<Buffer>,
+    /// The first time resolved in this run. No write that was acknowledged before the run is later.
+    first_ms: Option<u64>,
+}
+
+/// The rows of the next file.
+struct Buffer {
+    kind: FileKind,
+    after_ms: u64,
+    rows: u64,
+    bytes: BytesMut,
+}
+
+impl ShardCopy {
+    pub fn new(shared: Arc<Shared>, route: proto::Shard, is_ap: bool, directory: &str, backup: ShardBackup) -> Self {
+        let state = State { directory: Some(directory.to_owned()), backup, buffer: None, first_ms: None };
+        let ends_after_scan = is_ap && !shared.is_continuous;
+        ShardCopy { shared, route: route.into(), ends_after_scan, state: state.into() }
+    }
+
+    /// The newest times that can be restored and include every write from before this run.
+    pub async fn window(&self) -> Option<Window> {
+        let state = self.state.lock().await;
+        let (from, to) = *state.backup.windows.last()?;
+        Some((from.max(state.first_ms?), to))
+    }
+
+    /// Writes the buffer and returns what is stored. Later files go to the directory `next`; `None` ends the copy.
+    pub async fn save(&self, next: Option<&str>) -> anyhow::Result<ShardBackup> {
+        let mut state = self.state.lock().await;
+        state.flush(&self.shared.destination).await?;
+        let saved = state.backup.clone();
+        if state.directory.is_some() && state.directory.as_deref() != next {
+            if next.is_some() {
+                state.backup = saved.continued();
+            }
+            state.directory = next.map(str::to_owned);
+        }
+        Ok(saved)
+    }
+
+    /// Copies until the copy is ended, or the destination fails, or a single backup has waited too long for the shard.
+    pub async fn run(self: Arc<Self>, keyspace: String) -> anyhow::Result<()> {
+        let (shared, mut last_page) = (&*self.shared, None);
+        let mut permit = Some(shared.catching_up.acquire().await?);
+        for attempt in 0.. {
+            let (shard, nodes) = {
+                let route = self.route.lock();
+                (route.id, shared.cluster.nodes_for(&route, false))
+            };
+            let since = last_page.get_or_insert_with(Instant::now);
+            let Some(failure) = self.follow(&nodes[attempt % nodes.len()], since, &mut permit).await? else { break };
+            let is_late = since.elapsed() > shared.cluster.timeout;
+            let what = format!("cannot read shard {shard} of keyspace {keyspace}");
+            if self.state.lock().await.directory.is_none() {
+                break;
+            } else if failure.kind == FailureKind::Denied || is_late && !shared.is_continuous {
+                return Err(anyhow::Error::from(ClientError::from(failure)).context(what));
+            } else if is_late {
+                print_stderr(&format!("warning: {what}, still trying: {failure}"));
+                (*since, permit) = (Instant::now(), None);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Stores the pages of one node. Returns why it sends no more, or `None` if the copy has ended.
+    async fn follow(
+        &self,
+        node: &str,
+        last_page: &mut Instant,
+        permit: &mut Option<SemaphorePermit<'_>>,
+    ) -> anyhow::Result<Option<Failure>> {
+        let request = {
+            let state = self.state.lock().await;
+            proto::BackupReadRequest { shard: state.backup.id, cursor: state.backup.cursor.0.clone() }
+        };
+        let mut pages = match self.shared.cluster.backups.read(node, request).await {
+            Ok(pages) => pages,
+            Err(failure) => return Ok(Some(failure)),
+        };
+        loop {
+            let page = match pages.next(SILENCE_MAX).await {
+                Ok(page) => page,
+                Err(failure) => return Ok(Some(failure)),
+            };
+            let is_resolved = page.kind() == Kind::Resolved;
+            self.shared.progress.add(page.row_count.into(), page.rows.len()).await;
+            let mut state = self.state.lock().await;
+            if state.directory.is_none() {
+                return Ok(None);
+            }
+            state.add(page, &self.shared.destination).await?;
+            *last_page = Instant::now();
+            permit.take_if(|_| is_resolved);
+            if is_resolved && self.ends_after_scan {
+                return state.flush(&self.shared.destination).await.map(|()| None);
+            }
+        }
+    }
+}
+
+impl State {
+    async fn add(&mut self, page: proto::BackupPage, destination: &Destination) -> anyhow::Result<()> {
+        let kind = match Kind::try_from(page.kind) {
+            Ok(Kind::ScanStart) => FileKind::ScanStart,
+            Ok(Kind::Scan) => FileKind::Scan,
+            Ok(Kind::Changes | Kind::ChangesWithGaps) => FileKind::Changes,
+            Ok(Kind::Resolved) => {
+                self.resolve(page.resolved_ms);
+                self.backup.cursor = Base64(page.cursor);
+                // The last rows of a scan must not wait in memory while other shards scan.
+                let is_scan = self.buffer.as_ref().is_some_and(|buffer| buffer.kind != FileKind::Changes);
+                return if is_scan { self.flush(destination).await } else { Ok(()) };
+            }
+            Err(_) => anyhow::bail!("the cluster is newer than this kvctl: use the kvctl of its release"),
+        };
+        let is_changes = kind == FileKind::Changes;
+        let bytes_max = if is_changes { CHANGES_FILE_BYTES } else { SCAN_FILE_BYTES };
+        let fits = |buffer: &Buffer| (buffer.kind == FileKind::Changes) == is_changes && buffer.bytes.len() < bytes_max;
+        if kind == FileKind::ScanStart || !self.buffer.as_ref().is_none_or(fits) {
+            self.flush(destination).await?;
+        }
+        // A scan without rows has a file too: it says that the earlier rows are gone.
+        if kind == FileKind::ScanStart || page.row_count > 0 {
+            let after_ms = self.backup.resolved_ms();
+            let buffer = self.buffer.get_or_insert_with(|| Buffer { kind, after_ms, rows: 0, bytes: BytesMut::new() });
+            // Protobuf messages that follow each other are one message with all their rows.
+            buffer.bytes.extend_from_slice(&page.rows);
+            buffer.rows += u64::from(page.row_count);
+        }
+        self.backup.is_exact &= page.kind() == Kind::Changes;
+        self.backup.cursor = Base64(page.cursor);
+        Ok(())
+    }
+
+    fn resolve(&mut self, time_ms: u64) {
+        let backup = &mut self.backup;
+        // The replicas of an AP shard have different clocks.
+        let time_ms = time_ms.max(backup.resolved_ms() + 1);
+        match backup.windows.last_mut() {
+            Some(window) if backup.is_exact => window.1 = time_ms,
+            _ => backup.windows.push((time_ms, time_ms)),
+        }
+        backup.is_exact = true;
+        self.first_ms.get_or_insert(time_ms);
+    }
+
+    async fn flush(&mut self, destination: &Destination) -> anyhow::Result<()> {
+        let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
+        let path = format!("{directory}/{}-{}.rows", self.backup.id, self.backup.files.len());
+        // The buffer stays until it is stored, in case this fails or is cancelled.
+        let (bytes, checksum) = destination.put(&path, buffer.bytes.clone().freeze()).await?;
+        let Buffer { kind, after_ms, rows, .. } = *buffer;
+        self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum });
+        self.buffer = None;
+        Ok(())
+    }
+}

@@ -1,0 +1,135 @@
+//! The envelope of every file of a backup: compression, encryption and checksum.
+//!
+//! ```text
+//!   │ "KVBK" │ format 1 │ 0 plain, 1 encrypted │ nonce (24)? │ zstd frame, encrypted or not │ XXH3-128 of all before │
+//! ```
+//!
+//! The checksum tells damage from a wrong key. The cipher, XChaCha20-Poly1305, binds a file to its path.
+
+use crate::exit::Usage;
+use anyhow::Context as _;
+use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce, aead::AeadInPlace as _};
+use rand::TryRngCore as _;
+use sha2::{Digest as _, Sha256};
+use std::{fs::File, io::Read as _, path::Path};
+use thiserror::Error;
+use xxhash_rust::xxh3::xxh3_128;
+
+const MAGIC: &[u8; 4] = b"KVBK";
+const FORMAT: u8 = 1;
+const NONCE_BYTES: usize = 24;
+const CHECKSUM_BYTES: usize = 16;
+const KEY_FILE_BYTES: std::ops::RangeInclusive<usize> = 32..=4_096;
+const COMPRESSION_LEVEL: i32 = 1;
+
+/// Of a file, packed or not. The largest is a manifest, or a data file that ends with rows of the largest size.
+pub const FILE_BYTES_MAX: usize = 512 << 20;
+
+/// Why a file cannot be opened. Reads as the end of a sentence about it.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum EnvelopeError {
+    #[error("is damaged: its checksum does not match")]
+    Damaged,
+    #[error("has format {0}, and this kvctl knows format {FORMAT}: use a newer kvctl")]
+    Format(u8),
+    #[error("is encrypted: pass its key with --backup-key-file")]
+    NoKey,
+    #[error("is not encrypted: leave --backup-key-file out, or use another destination for encrypted backups")]
+    NotEncrypted,
+    #[error("cannot be decrypted: pass the --backup-key-file that the backup was made with")]
+    WrongKey,
+}
+
+/// Packs and opens files, with a key or without.
+#[derive(Clone, Default)]
+pub struct Envelope(Option<XChaCha20Poly1305>);
+
+impl Envelope {
+    /// The key is the SHA-256 of the file, without white space at its ends.
+    pub fn with_key_file(path: &Path) -> anyhow::Result<Self> {
+        let mut secret = Vec::new();
+        let read = File::open(path).and_then(|it| it.take(*KEY_FILE_BYTES.end() as u64 + 1).read_to_end(&mut secret));
+        read.with_context(|| format!("cannot read the key file {}", path.display()))?;
+        if secret.len() > *KEY_FILE_BYTES.end() || !KEY_FILE_BYTES.contains(&secret.trim_ascii().len()) {
+            let (path, min, max) = (path.display(), KEY_FILE_BYTES.start(), KEY_FILE_BYTES.end());
+            let fix = "make one with `openssl rand -hex 32`";
+            return Err(Usage(format!("the key file {path} must hold {min} to {max} bytes: {fix}")).into());
+        }
+        Ok(Envelope(Some(XChaCha20Poly1305::new(&Sha256::digest(secret.trim_ascii())))))
+    }
+
+    pub fn pack(&self, path: &str, content: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL)?;
+        let mut file = Vec::with_capacity(body.len() + 64);
+        file.extend(MAGIC.iter().chain(&[FORMAT, self.0.is_some().into()]));
+        if let Some(cipher) = &self.0 {
+            let mut nonce = XNonce::default();
+            rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
+            cipher.encrypt_in_place(&nonce, path.as_bytes(), &mut body).ok().context("cannot encrypt")?;
+            file.extend_from_slice(&nonce);
+        }
+        file.extend_from_slice(&body);
+        file.extend(xxh3_128(&file).to_be_bytes());
+        Ok(file)
+    }
+
+    pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
+        let (checked, checksum) = file.split_last_chunk::<CHECKSUM_BYTES>().ok_or(EnvelopeError::Damaged)?;
+        let intact = checked.strip_prefix(MAGIC).filter(|_| xxh3_128(checked).to_be_bytes() == *checksum);
+        let mut decrypted;
+        let body = match (intact.ok_or(EnvelopeError::Damaged)?, &self.0) {
+            ([FORMAT, 0, body @ ..], None) => body,
+            ([FORMAT, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
+            ([FORMAT, 1, ..], None) => return Err(EnvelopeError::NoKey),
+            ([FORMAT, 1, rest @ ..], Some(cipher)) => {
+                let (nonce, body) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(EnvelopeError::Damaged)?;
+                decrypted = body.to_vec();
+                let opened = cipher.decrypt_in_place(&XNonce::from(*nonce), path.as_bytes(), &mut decrypted);
+                opened.map_err(|_| EnvelopeError::WrongKey)?;
+                &decrypted[..]
+            }
+            ([] | [FORMAT, ..], _) => return Err(EnvelopeError::Damaged),
+            ([format, ..], _) => return Err(EnvelopeError::Format(*format)),
+        };
+        let size = zstd::zstd_safe::get_frame_content_size(body).ok().flatten();
+        let size = size.filter(|size| *size <= FILE_BYTES_MAX as u64).ok_or(EnvelopeError::Damaged)?;
+        zstd::bulk::decompress(body, size as usize).map_err(|_| EnvelopeError::Damaged)
+    }
+}
+
+/// The checksum at the end of a file, which its manifest repeats.
+pub fn checksum(file: &[u8]) -> String {
+    crate::output::hex(&file[file.len().saturating_sub(CHECKSUM_BYTES)..])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyed(byte: u8) -> Envelope {
+        Envelope(Some(XChaCha20Poly1305::new(&[byte; 32].into())))
+    }
+
+    #[test]
+    fn every_flipped_byte_and_every_truncation_is_damage() {
+        for envelope in [Envelope::default(), keyed(1)] {
+            let file = envelope.pack("a/1-0.rows", b"some rows").unwrap();
+            assert_eq!(envelope.open("a/1-0.rows", &file).unwrap(), b"some rows");
+            for at in 0..file.len() {
+                let mut flipped = file.clone();
+                flipped[at] ^= 1;
+                assert_eq!(envelope.open("a/1-0.rows", &flipped), Err(EnvelopeError::Damaged));
+                assert_eq!(envelope.open("a/1-0.rows", &file[..at]), Err(EnvelopeError::Damaged));
+            }
+        }
+    }
+
+    #[test]
+    fn encrypted_file_needs_its_key_and_its_path() {
+        let file = keyed(1).pack("a", b"some rows").unwrap();
+        assert_eq!(keyed(2).open("a", &file), Err(EnvelopeError::WrongKey));
+        assert_eq!(keyed(1).open("b", &file), Err(EnvelopeError::WrongKey));
+        assert_eq!(Envelope::default().open("a", &file), Err(EnvelopeError::NoKey));
+        assert_eq!(keyed(1).open("a", &Envelope::default().pack("a", b"").unwrap()), Err(EnvelopeError::NotEncrypted));
+    }
+}

@@ -1,0 +1,134 @@
+//! `kvctl backup list` and `verify`.
+
+use super::{
+    destination::{Damage, Destination},
+    inventory::{Inventory, State},
+    manifest::{Manifest, Window},
+    progress::Progress,
+    time_text,
+};
+use crate::{
+    args::{OutputFormat, parse},
+    exit::{self, NotFound, print_stderr},
+    output::{Output, escaped, table::table},
+};
+use futures::{StreamExt as _, stream};
+use indicatif::HumanCount;
+use serde_json::{Value, json};
+use std::{collections::BTreeSet, process::ExitCode};
+
+const NAMES_SHOWN_MAX: usize = 4;
+const FILES_AT_ONCE: usize = 4;
+
+pub fn window_text((from, to): Window) -> String {
+    if from == to { time_text(to) } else { format!("{} to {}", time_text(from), time_text(to)) }
+}
+
+pub fn keyspace_names(manifest: &Manifest) -> String {
+    let names = manifest.keyspaces.iter().map(|keyspace| escaped(keyspace.name.as_bytes()));
+    match manifest.keyspaces.len() {
+        1..=NAMES_SHOWN_MAX => names.collect::<Vec<_>>().join(", "),
+        count => format!("{count} keyspaces"),
+    }
+}
+
+pub fn backup_json(manifest: &Manifest) -> Value {
+    let times = |windows: Vec<Window>| -> Vec<Value> {
+        windows.into_iter().map(|(from, to)| json!({ "from": time_text(from), "to": time_text(to) })).collect()
+    };
+    let keyspaces = manifest.keyspaces.iter();
+    let keyspaces =
+        keyspaces.map(|it| json!({ "name": it.name, "dropped": it.is_dropped, "times": times(it.windows()) }));
+    json!({
+        "id": manifest.id,
+        "state": "finished",
+        "parent": manifest.parent,
+        "continuous": manifest.is_continuous,
+        "cluster": manifest.cluster,
+        "whole_cluster": manifest.only.is_none(),
+        "times": times(manifest.windows(None)),
+        "keyspaces": keyspaces.collect::<Vec<_>>(),
+        "files": manifest.files().count(),
+        "rows": manifest.files().map(|file| file.rows).sum::<u64>(),
+        "bytes": manifest.files().map(|file| file.bytes).sum::<u64>(),
+    })
+}
+
+pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<ExitCode> {
+    let inventory = Inventory::read(destination).await?;
+    if output.format == OutputFormat::Json {
+        let backups = inventory.0.iter().map(|(id, state)| match state {
+            State::Finished(manifest) => backup_json(manifest),
+            State::Unfinished => json!({ "id": id, "state": "unfinished" }),
+            State::Damaged(damage) => json!({ "id": id, "state": "damaged", "problem": damage.to_string() }),
+        });
+        output.json(&json!({ "backups": backups.collect::<Vec<_>>() }))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let rows = inventory.0.iter().map(|(id, state)| {
+        let without_manifest = |state: &str| [id, state, "-", "-", "-", "-"].map(str::to_owned);
+        let manifest = match state {
+            State::Finished(manifest) => manifest,
+            State::Unfinished => return without_manifest("unfinished"),
+            State::Damaged(_) => return without_manifest("damaged"),
+        };
+        let mut times: Vec<String> = manifest.windows(None).into_iter().map(window_text).collect();
+        for keyspace in manifest.keyspaces.iter().filter(|keyspace| keyspace.is_dropped) {
+            let name = escaped(keyspace.name.as_bytes());
+            times.extend(keyspace.windows().pop().map(|last| format!("{} (dropped: {name})", window_text(last))));
+        }
+        [
+            id.clone(),
+            manifest.kind().to_owned(),
+            keyspace_names(manifest),
+            HumanCount(manifest.files().map(|file| file.rows).sum()).to_string(),
+            parse::bytes(manifest.files().map(|file| file.bytes).sum()),
+            times.join("\n"),
+        ]
+    });
+    match inventory.0.is_empty() {
+        true => output.line("no backups")?,
+        false => output.line(&table(["backup", "kind", "keyspaces", "rows", "size", "restores to"], rows))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>) -> anyhow::Result<ExitCode> {
+    let (inventory, mut problems) = (Inventory::read(destination).await?, BTreeSet::new());
+    let manifests: Vec<&Manifest> = match id {
+        Some(id) => inventory.chain(destination, inventory.get(destination, id)?)?,
+        None => inventory.finished().collect(),
+    };
+    for state in inventory.0.values().filter(|_| id.is_none()) {
+        problems.extend(match state {
+            State::Finished(manifest) => inventory.chain(destination, manifest).err().map(|it| it.to_string()),
+            State::Damaged(damage) => Some(damage.to_string()),
+            State::Unfinished => None,
+        });
+    }
+    if manifests.is_empty() && problems.is_empty() {
+        return Err(NotFound(format!("{} has no finished backup", destination.name)).into());
+    }
+    let (progress, files) = (Progress::new(output, "checked", None), || manifests.iter().flat_map(|it| it.files()));
+    let check = |file| async move { (file, destination.get_rows(file).await.map(drop)) };
+    let mut checks = stream::iter(files()).map(check).buffer_unordered(FILES_AT_ONCE);
+    while let Some((file, checked)) = checks.next().await {
+        match checked {
+            Ok(()) => progress.add(file.rows, file.bytes as usize).await,
+            Err(error) => drop(problems.insert(error.downcast::<Damage>()?.to_string())),
+        }
+    }
+    progress.hide();
+    let (backups, files) = (manifests.len(), files().count());
+    match output.format {
+        OutputFormat::Json => output.json(&json!({ "backups": backups, "files": files, "problems": problems }))?,
+        _ if problems.is_empty() => output.line(&format!("ok: {backups} backups, {files} data files"))?,
+        _ => {}
+    }
+    if problems.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    problems.iter().for_each(|problem| print_stderr(&format!("error: {problem}")));
+    print_stderr("hint: put a good copy of each file back, or make a full backup with `kvctl backup create`");
+    Ok(exit::LOCAL.into())
+}

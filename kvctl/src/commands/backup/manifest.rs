@@ -1,0 +1,204 @@
+//! The manifest of a backup: its keyspaces, its files, and the times that it can restore.
+//!
+//! Stored as JSON. Fields may be added with a default, and never change.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The first and the last millisecond of a period.
+pub type Window = (u64, u64);
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Manifest {
+    /// The name of its directory.
+    pub id: String,
+    /// The backup whose files it continues.
+    pub parent: Option<String>,
+    pub cluster: String,
+    /// The keyspace, unless it is a backup of the whole cluster.
+    pub only: Option<String>,
+    pub is_continuous: bool,
+    /// When the full backup that it builds on began.
+    pub full_ms: u64,
+    pub keyspaces: Vec<KeyspaceBackup>,
+    /// The rows of users, roles, tokens and quotas.
+    pub access: Vec<Base64>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct KeyspaceBackup {
+    pub id: u32,
+    pub name: String,
+    pub created_ms: u64,
+    /// An encoded `BackupSettings`.
+    pub settings: Base64,
+    /// Whether it was dropped while a continuous backup ran.
+    pub is_dropped: bool,
+    pub shards: Vec<ShardBackup>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct ShardBackup {
+    pub id: u64,
+    /// Where the next backup continues.
+    pub cursor: Base64,
+    /// The times that can be restored, ascending.
+    pub windows: Vec<Window>,
+    /// Whether every change since the last window is in the files, so that the next resolved time extends it.
+    pub is_exact: bool,
+    /// In the order of writing.
+    pub files: Vec<DataFile>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct DataFile {
+    pub path: String,
+    pub kind: FileKind,
+    /// The shard's last resolved time when the file began. A restore up to then does not use the file.
+    pub after_ms: u64,
+    pub rows: u64,
+    pub bytes: u64,
+    pub checksum: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileKind {
+    ScanStart,
+    Scan,
+    Changes,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Base64(pub Bytes);
+
+impl From<Base64> for String {
+    fn from(bytes: Base64) -> String {
+        BASE64_STANDARD.encode(bytes.0)
+    }
+}
+
+impl TryFrom<String> for Base64 {
+    type Error = base64::DecodeError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Ok(Base64(BASE64_STANDARD.decode(text)?.into()))
+    }
+}
+
+/// The path of a backup's manifest.
+pub fn finished_path(id: &str) -> String {
+    format!("{id}/manifest")
+}
+
+/// The path of the file that marks a backup as being written or deleted. It may hold a manifest to continue from.
+pub fn unfinished_path(id: &str) -> String {
+    format!("{id}/unfinished")
+}
+
+/// The times that are in every list.
+fn intersection(lists: impl IntoIterator<Item = Vec<Window>>) -> Vec<Window> {
+    let both = |left: Vec<Window>, right: Vec<Window>| {
+        let overlaps = left.iter().flat_map(|a| right.iter().map(move |b| (a.0.max(b.0), a.1.min(b.1))));
+        overlaps.filter(|(from, to)| from <= to).collect()
+    };
+    lists.into_iter().reduce(both).unwrap_or_default()
+}
+
+impl ShardBackup {
+    pub fn resolved_ms(&self) -> u64 {
+        self.windows.last().map_or(0, |window| window.1)
+    }
+
+    /// What a following backup starts with.
+    pub fn continued(&self) -> Self {
+        let windows = self.windows.last().copied().into_iter().collect();
+        ShardBackup { id: self.id, cursor: self.cursor.clone(), windows, is_exact: self.is_exact, files: Vec::new() }
+    }
+}
+
+impl KeyspaceBackup {
+    pub fn windows(&self) -> Vec<Window> {
+        intersection(self.shards.iter().map(|shard| shard.windows.clone()))
+    }
+
+    pub fn newest_ms(&self) -> Option<u64> {
+        self.windows().last().map(|window| window.1)
+    }
+}
+
+impl Manifest {
+    pub fn files(&self) -> impl Iterator<Item = &DataFile> {
+        self.keyspaces.iter().flat_map(|keyspace| &keyspace.shards).flat_map(|shard| &shard.files)
+    }
+
+    pub fn kind(&self) -> &'static str {
+        match (self.is_continuous, &self.parent) {
+            (true, None) => "full, continuous",
+            (true, Some(_)) => "continuous",
+            (false, None) => "full",
+            (false, Some(_)) => "incremental",
+        }
+    }
+
+    /// The times at which the keyspace `only`, or else the keyspaces that still exist, can be restored.
+    pub fn windows(&self, only: Option<&str>) -> Vec<Window> {
+        let Some(name) = only else {
+            let existing = self.keyspaces.iter().filter(|keyspace| !keyspace.is_dropped);
+            // One that was just created has none yet.
+            return intersection(existing.map(KeyspaceBackup::windows).filter(|windows| !windows.is_empty()));
+        };
+        let mut windows: Vec<_> =
+            self.keyspaces.iter().filter(|it| it.name == name).flat_map(|it| it.windows()).collect();
+        windows.sort_unstable();
+        windows
+    }
+
+    /// The keyspaces to restore as of `time_ms`; `None` unless it has them all.
+    pub fn keyspaces_at(&self, time_ms: u64, only: Option<&str>) -> Option<Vec<&KeyspaceBackup>> {
+        let mut selected = Vec::new();
+        for keyspace in self.keyspaces.iter().filter(|keyspace| only.is_none_or(|name| keyspace.name == name)) {
+            let is_gone = keyspace.is_dropped && keyspace.newest_ms().is_none_or(|newest_ms| newest_ms < time_ms);
+            if keyspace.windows().iter().any(|(from, to)| (*from..=*to).contains(&time_ms)) {
+                selected.push(keyspace);
+            } else if keyspace.created_ms <= time_ms && !is_gone {
+                return None;
+            }
+        }
+        Some(selected).filter(|selected| !selected.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keyspace(name: &str, created_ms: u64, is_dropped: bool, shards: &[&[Window]]) -> KeyspaceBackup {
+        let shards = shards.iter().map(|windows| ShardBackup { windows: windows.to_vec(), ..Default::default() });
+        KeyspaceBackup { name: name.into(), created_ms, is_dropped, shards: shards.collect(), ..Default::default() }
+    }
+
+    #[test]
+    fn time_is_restored_only_if_every_shard_of_every_keyspace_has_it() {
+        let keyspaces = vec![
+            keyspace("gap", 0, false, &[&[(10, 90)], &[(12, 20), (30, 95)]]),
+            keyspace("dropped", 0, true, &[&[(10, 40)]]),
+            keyspace("late", 50, false, &[&[(55, 99)]]),
+        ];
+        let manifest = Manifest { keyspaces, ..Manifest::default() };
+        let names = |time_ms, only| {
+            manifest.keyspaces_at(time_ms, only).map(|all| all.iter().map(|it| &*it.name).collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(manifest.windows(None), [(55, 90)]);
+        assert_eq!(manifest.windows(Some("gap")), [(12, 20), (30, 90)]);
+        assert_eq!(names(35, None).unwrap(), "gap dropped");
+        assert_eq!(names(45, None).unwrap(), "gap");
+        assert_eq!(names(90, None).unwrap(), "gap late");
+        assert_eq!(names(25, Some("dropped")).unwrap(), "dropped");
+        for (time_ms, only) in [(11, None), (25, None), (52, None), (91, None), (41, Some("dropped"))] {
+            assert_eq!(names(time_ms, only), None, "{time_ms}");
+        }
+    }
+}

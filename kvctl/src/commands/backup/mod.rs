@@ -1,0 +1,110 @@
+//! `kvctl backup`: creates, lists, verifies, prunes and restores backups. `docs/internals/backup.md` has the format.
+//!
+//! ```text
+//!   create    schedule ─▶ run ─▶ a copy of each shard ─▶ data files, then the manifest ─▶ destination
+//!   restore   inventory ─▶ a manifest and a time ─▶ replay ─▶ loader ─▶ temporary keyspaces ─▶ their names
+//! ```
+//!
+//! **Invariant.** A backup exists once its manifest does, and a manifest is written after the files that it names. Only
+//! `prune` deletes or changes a finished backup.
+
+mod copy;
+mod destination;
+mod envelope;
+mod inspect;
+mod inventory;
+mod loader;
+mod lock;
+mod manifest;
+mod progress;
+mod prune;
+mod replay;
+mod restore;
+mod run;
+mod schedule;
+
+use crate::{
+    args::{Backup, Globals},
+    output::Output,
+};
+use destination::Destination;
+use kvorum_api::proto;
+use kvorum_client::admin::Backups;
+use std::{io, process::ExitCode, time::Duration};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// How long a request to the cluster or the destination may take, and how long a shard may be unavailable.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
+/// The pause before a shard is tried at another node.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspace: bool) -> anyhow::Result<ExitCode> {
+    let (timeout, only) = (globals.timeout.unwrap_or(TIMEOUT_DEFAULT), has_keyspace.then(|| globals.keyspace.clone()));
+    let open = |location| Destination::open(location, timeout, false);
+    match &command {
+        Backup::Create(create) => {
+            let cluster = Cluster::new(globals, timeout)?;
+            schedule::create((cluster, Destination::open(&create.location, timeout, true)?), output, create, only).await
+        }
+        Backup::List(location) => inspect::list(&open(location)?, output).await,
+        Backup::Verify(verify) => inspect::verify(&open(&verify.location)?, output, verify.id.as_deref()).await,
+        Backup::Prune(prune) => prune::command(&open(&prune.location)?, output, prune).await,
+        Backup::Restore(restore) => {
+            let (cluster, destination) = (Cluster::new(globals, timeout)?, open(&restore.location)?);
+            Box::pin(restore::restore((&cluster, &destination), output, restore, only.as_deref())).await
+        }
+    }
+}
+
+/// The cluster that is backed up or restored into.
+struct Cluster {
+    client: kvorum_client::Client,
+    backups: Backups,
+    endpoints: Vec<String>,
+    timeout: Duration,
+}
+
+impl Cluster {
+    fn new(globals: &Globals, timeout: Duration) -> anyhow::Result<Self> {
+        let client = crate::client(globals, crate::TIMEOUT_LONG / 2)?;
+        Ok(Cluster { backups: client.backups(), client, endpoints: globals.endpoints.clone(), timeout })
+    }
+
+    /// The nodes to try for a shard: its leader or its other replicas first, and last the endpoints, in case only they
+    /// can be reached.
+    fn nodes_for(&self, shard: &proto::Shard, is_leader_first: bool) -> Vec<String> {
+        let mut replicas = shard.replicas.clone();
+        let turn = (shard.id as usize).checked_rem(replicas.len()).unwrap_or(0);
+        replicas.rotate_left(turn);
+        replicas.sort_by_key(|replica| (shard.leader == Some(replica.node)) != is_leader_first);
+        let mut nodes: Vec<String> = replicas.into_iter().map(|replica| replica.address).collect();
+        let others: Vec<String> = self.endpoints.iter().filter(|it| !nodes.contains(it)).cloned().collect();
+        nodes.extend(others);
+        nodes
+    }
+}
+
+/// Completes at Ctrl-C or SIGTERM.
+fn interruption() -> io::Result<impl Future<Output = ()>> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}
+
+/// Unix milliseconds as `--at` takes them.
+fn time_text(unix_ms: u64) -> String {
+    let time = chrono::DateTime::from_timestamp_millis(unix_ms as i64).unwrap_or_default();
+    time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
+}
+
+/// Tells people something that is neither an error nor the result.
+fn note(output: &Output, text: &str) {
+    if !output.quiet {
+        crate::exit::print_stderr(text);
+    }
+}

@@ -1,0 +1,79 @@
+//! Counts the rows that a backup or restore has copied, shows that, and limits their rate.
+
+use crate::{args::parse, exit::print_stderr, output::Output};
+use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
+use parking_lot::Mutex;
+use std::{
+    io::{self, IsTerminal as _},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep_until};
+
+/// How often a line is printed where there is no terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+pub struct Progress {
+    bar: ProgressBar,
+    verb: &'static str,
+    bytes_per_second: Option<u64>,
+    counts: Mutex<Counts>,
+}
+
+struct Counts {
+    rows: u64,
+    bytes: u64,
+    /// When the rate allows more.
+    next_bytes: Instant,
+    /// `None` if no lines are printed.
+    next_line: Option<Instant>,
+}
+
+impl Progress {
+    pub fn new(output: &Output, verb: &'static str, bytes_per_second: Option<u64>) -> Self {
+        let target = if output.quiet { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let bar = ProgressBar::new_spinner();
+        bar.set_draw_target(target);
+        let next_line = (!output.quiet && !io::stderr().is_terminal()).then(|| Instant::now() + LINE_INTERVAL);
+        let counts = Mutex::new(Counts { rows: 0, bytes: 0, next_bytes: Instant::now(), next_line });
+        Progress { bar, verb, bytes_per_second, counts }
+    }
+
+    /// Counts rows, and waits until the rate allows them.
+    pub async fn add(&self, rows: u64, bytes: usize) {
+        let (now, until);
+        {
+            let mut counts = self.counts.lock();
+            (counts.rows, counts.bytes) = (counts.rows + rows, counts.bytes + bytes as u64);
+            let text = format!("{} {} rows, {}", self.verb, HumanCount(counts.rows), parse::bytes(counts.bytes));
+            now = Instant::now();
+            if let Some(next_line) = counts.next_line.as_mut().filter(|next_line| now >= **next_line) {
+                *next_line = now + LINE_INTERVAL;
+                print_stderr(&text);
+            }
+            self.bar.set_message(text);
+            until = counts.next_bytes;
+            let cost = self.bytes_per_second.map_or(0.0, |rate| bytes as f64 / rate as f64);
+            counts.next_bytes = until.max(now) + Duration::from_secs_f64(cost);
+        }
+        if bytes > 0 && until > now {
+            sleep_until(until).await;
+        }
+    }
+
+    pub fn rows(&self) -> u64 {
+        self.counts.lock().rows
+    }
+
+    /// Shows nothing more.
+    pub fn hide(&self) {
+        self.counts.lock().next_line = None;
+        self.bar.finish_and_clear();
+        self.bar.set_draw_target(ProgressDrawTarget::hidden());
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.hide();
+    }
+}

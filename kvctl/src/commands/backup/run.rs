@@ -1,0 +1,244 @@
+//! One backup, single or continuous: starts the copies of the shards, finds the cut, and writes the manifests.
+//!
+//! **Invariant.** A single backup is finished at a time that every shard has resolved and none has a gap at.
+
+use super::{
+    copy::{ShardCopy, Shared},
+    inventory::new_id,
+    manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
+};
+use crate::exit::print_stderr;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvorum_api::proto;
+use prost::Message as _;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How often the manifest or the checkpoint is written, and the catalog is read.
+pub const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often a continuous backup tells the cluster how far it is.
+const RECORD_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A continuous backup goes on in a new manifest after this many files, since each is rewritten whole.
+const MANIFEST_FILES_MAX: usize = 1_024;
+
+const SAVES_AT_ONCE: usize = 16;
+
+pub struct Run {
+    shared: Arc<Shared>,
+    /// As last saved.
+    pub manifest: Manifest,
+    /// By shard id.
+    copies: BTreeMap<u64, Arc<ShardCopy>>,
+    tasks: JoinSet<anyhow::Result<()>>,
+    /// Whether the directory has its manifest.
+    is_published: bool,
+    /// When a continuous backup first had every shard.
+    pub caught_up_at: Option<Instant>,
+    /// The cluster's clock at the last catalog.
+    pub cluster_ms: u64,
+    next_save: Instant,
+    next_record: Instant,
+}
+
+impl Run {
+    /// Starts copying into the directory of `manifest`, from where its shards are.
+    pub async fn start(shared: Shared, manifest: Manifest, catalog: proto::BackupCatalog) -> anyhow::Result<Self> {
+        shared.destination.put_manifest(&unfinished_path(&manifest.id), &manifest).await?;
+        let mut run = Run {
+            shared: Arc::new(shared),
+            manifest,
+            copies: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            is_published: false,
+            caught_up_at: None,
+            cluster_ms: 0,
+            next_save: Instant::now() + SAVE_INTERVAL,
+            next_record: Instant::now(),
+        };
+        let exists = |kept: &KeyspaceBackup| {
+            catalog.keyspaces.iter().any(|keyspace| (keyspace.id, keyspace.created_ms) == (kept.id, kept.created_ms))
+        };
+        run.manifest.keyspaces.retain(exists);
+        run.follow_catalog(catalog, true).await?;
+        Ok(run)
+    }
+
+    /// Does what is due, and waits a moment. Returns true once a single backup is finished. Not cancel-safe.
+    pub async fn step(&mut self) -> anyhow::Result<bool> {
+        while let Some(ended) = self.tasks.try_join_next() {
+            ended??;
+        }
+        let mut windows = Vec::with_capacity(self.copies.len());
+        for copy in self.copies.values() {
+            windows.push(copy.window().await.map(|(from, to)| (from, Some(to).filter(|_| !copy.ends_after_scan))));
+        }
+        if let Some(windows) = windows.into_iter().collect::<Option<Vec<_>>>() {
+            let from = windows.iter().map(|window| window.0).max().unwrap_or(self.cluster_ms);
+            let to = windows.iter().filter_map(|window| window.1).min().unwrap_or(from);
+            if !self.shared.is_continuous && from <= to {
+                return self.finish(to).await.map(|()| true);
+            }
+            if self.shared.is_continuous && self.caught_up_at.is_none() {
+                (self.caught_up_at, self.next_save) = (Some(Instant::now()), Instant::now() + SAVE_INTERVAL / 2);
+                self.shared.progress.hide();
+            }
+        }
+        if Instant::now() >= self.next_save {
+            self.next_save = Instant::now() + SAVE_INTERVAL;
+            // The shards that can be read are saved while the cluster's metadata cannot.
+            if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.cluster.backups.catalog()).await {
+                self.follow_catalog(catalog, self.shared.is_continuous).await?;
+            }
+            self.save().await?;
+        }
+        sleep(POLL_INTERVAL).await;
+        Ok(false)
+    }
+
+    /// Saves what has been copied, for the next run to continue from.
+    pub async fn stop(&mut self) -> anyhow::Result<()> {
+        self.shared.progress.hide();
+        self.collect(None).await?;
+        self.write_manifest().await
+    }
+
+    /// Takes over settings and routes, ends the copies of dropped keyspaces, and starts the missing ones.
+    async fn follow_catalog(&mut self, catalog: proto::BackupCatalog, may_add: bool) -> anyhow::Result<()> {
+        let manifest = &mut self.manifest;
+        // A cluster that is built again from the same configuration has the same ids.
+        let is_another = |now: &proto::BackupKeyspace| {
+            manifest.keyspaces.iter().any(|kept| kept.id == now.id && kept.created_ms != now.created_ms)
+        };
+        if catalog.cluster != manifest.cluster || catalog.keyspaces.iter().any(is_another) {
+            anyhow::bail!("the endpoints now belong to another cluster");
+        }
+        self.cluster_ms = catalog.time_ms;
+        if manifest.only.is_none() {
+            manifest.access = catalog.access.into_iter().map(Base64).collect();
+        }
+        for kept in manifest.keyspaces.iter_mut().filter(|it| !catalog.keyspaces.iter().any(|now| now.id == it.id)) {
+            kept.is_dropped = true;
+            for shard in &mut kept.shards {
+                if let Some(copy) = self.copies.remove(&shard.id) {
+                    *shard = copy.save(None).await?;
+                }
+            }
+        }
+        for keyspace in catalog.keyspaces {
+            let is_wanted = may_add && manifest.only.as_ref().is_none_or(|only| *only == keyspace.name);
+            let proto::BackupKeyspace { id, name, created_ms, settings, shards } = keyspace;
+            if is_wanted && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
+                manifest.keyspaces.push(KeyspaceBackup { id, name, created_ms, ..KeyspaceBackup::default() });
+            }
+            let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
+            let settings = settings.unwrap_or_default();
+            let is_ap = settings.spec.as_ref().is_some_and(|spec| spec.mode == "ap");
+            kept.settings = Base64(settings.encode_to_vec().into());
+            for route in shards {
+                if let Some(copy) = self.copies.get(&route.id) {
+                    *copy.route.lock() = route;
+                    continue;
+                }
+                let backup = kept.shards.iter().find(|shard| shard.id == route.id).cloned().unwrap_or_else(|| {
+                    kept.shards.push(ShardBackup { id: route.id, ..ShardBackup::default() });
+                    ShardBackup { id: route.id, ..ShardBackup::default() }
+                });
+                let shard = route.id;
+                let copy = Arc::new(ShardCopy::new(self.shared.clone(), route, is_ap, &manifest.id, backup));
+                self.tasks.spawn(copy.clone().run(kept.name.clone()));
+                self.copies.insert(shard, copy);
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts what the copies have stored into the manifest. Their later files go to `next`.
+    async fn collect(&mut self, next: Option<&str>) -> anyhow::Result<()> {
+        let saved = stream::iter(self.copies.values()).map(|copy| copy.save(next)).buffer_unordered(SAVES_AT_ONCE);
+        let mut saved: BTreeMap<u64, ShardBackup> = saved.map_ok(|shard| (shard.id, shard)).try_collect().await?;
+        for shard in self.manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
+            if let Some(saved) = saved.remove(&shard.id) {
+                *shard = saved;
+            }
+        }
+        Ok(())
+    }
+
+    async fn save(&mut self) -> anyhow::Result<()> {
+        let is_full = self.is_published && self.manifest.files().count() >= MANIFEST_FILES_MAX;
+        let next = if is_full { new_id(self.cluster_ms) } else { self.manifest.id.clone() };
+        if is_full {
+            self.shared.destination.put(&unfinished_path(&next), Bytes::new()).await?;
+        }
+        self.collect(Some(&next)).await?;
+        self.write_manifest().await?;
+        if is_full {
+            self.manifest = Manifest { id: next, ..continued(&self.manifest) };
+            self.is_published = false;
+            self.write_manifest().await?;
+        }
+        if self.is_published && Instant::now() >= self.next_record {
+            self.record().await;
+        }
+        Ok(())
+    }
+
+    async fn write_manifest(&mut self) -> anyhow::Result<()> {
+        let (destination, id) = (&self.shared.destination, &self.manifest.id);
+        if self.caught_up_at.is_none() {
+            return destination.put_manifest(&unfinished_path(id), &self.manifest).await;
+        }
+        destination.put_manifest(&finished_path(id), &self.manifest).await?;
+        if !std::mem::replace(&mut self.is_published, true) {
+            destination.delete(vec![unfinished_path(id).into()]).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a single backup at `cut_ms`.
+    async fn finish(&mut self, cut_ms: u64) -> anyhow::Result<()> {
+        self.shared.progress.hide();
+        self.collect(None).await?;
+        self.manifest.keyspaces.retain(|keyspace| !keyspace.is_dropped);
+        if let Some(only) = self.manifest.only.as_ref().filter(|_| self.manifest.keyspaces.is_empty()) {
+            anyhow::bail!("keyspace {only} was dropped during its backup");
+        }
+        for shard in self.manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
+            if self.copies.get(&shard.id).is_some_and(|copy| copy.ends_after_scan) {
+                (shard.windows, shard.is_exact) = (vec![(cut_ms, cut_ms)], false);
+            }
+        }
+        self.caught_up_at = Some(Instant::now());
+        self.write_manifest().await?;
+        self.record().await;
+        Ok(())
+    }
+
+    /// A failure costs only the metric.
+    async fn record(&mut self) {
+        let times = self.manifest.keyspaces.iter().filter_map(|keyspace| Some((keyspace.id, keyspace.newest_ms()?)));
+        let times = proto::BackupTimes { time_ms: times.collect() };
+        self.next_record = Instant::now() + RECORD_INTERVAL;
+        let limit = if self.shared.is_continuous { SAVE_INTERVAL } else { self.shared.cluster.timeout };
+        if !matches!(timeout(limit, self.shared.cluster.backups.record(times)).await, Ok(Ok(_))) {
+            print_stderr("warning: the backup is stored, but the cluster could not note its time for the metrics");
+        }
+    }
+}
+
+/// The start of a backup that builds on `parent`, without an id.
+pub fn continued(parent: &Manifest) -> Manifest {
+    let mut manifest = Manifest { id: String::new(), parent: Some(parent.id.clone()), ..parent.clone() };
+    manifest.keyspaces.retain(|keyspace| !keyspace.is_dropped);
+    let shards = manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards);
+    shards.for_each(|shard| *shard = shard.continued());
+    manifest
+}
