@@ -28,9 +28,10 @@ impl Bundle {
         if path.symlink_metadata().is_ok() {
             return Err(Usage(format!("--bundle {}: this exists already; name a new file", path.display())).into());
         }
-        let file = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(|error| error.kind());
-        let file =
-            file.map_err(|kind| anyhow::anyhow!("cannot write {}: {kind}; name another file", path.display()))?;
+        let file = NamedTempFile::new_in(path.parent().unwrap_or(path));
+        // The error itself would name the temporary file.
+        let problem = || format!("cannot write {}: its directory must exist and be writable", path.display());
+        let file = file.ok().with_context(problem)?;
         Ok(Bundle { file, path: path.to_owned() })
     }
 

@@ -183,7 +183,15 @@ impl Findings {
         for peer in status.peers.iter().filter(|peer| !peer.refused.is_empty()) {
             self.error("peer_refused", format!("node {id} refuses node {}: {}", peer.node, peer.refused), &details);
         }
-        for worker in status.workers.iter().filter(|worker| worker.state == "failed") {
+        let stopped = status.replicas.iter().filter(|replica| replica.role == "stopped");
+        let stopped: Vec<String> = stopped.map(|replica| format!("{}/{}", replica.keyspace, replica.shard)).collect();
+        if !stopped.is_empty() {
+            let message = format!("node {id} has stopped its replica of {}", named("shard", &stopped));
+            self.error("replica_stopped", message, "its log says why; then `systemctl restart kvd`");
+        }
+        // A node that is down is reported once, not by each task that calls it.
+        for worker in status.workers.iter().filter(|it| it.state == "failed" && !it.last_error.contains("unreachable"))
+        {
             let message = format!("node {id}: the background task {} fails: {}", worker.name, worker.last_error);
             self.warn("worker", message, format!("see `kvctl workers --node {id}`, and the node's log"));
         }
