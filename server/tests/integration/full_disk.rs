@@ -19,13 +19,13 @@ use tonic::Code;
 const MIB: u64 = 1 << 20;
 
 /// A small tmpfs for the data directory only, so that the log file still has space. Unmounted on drop.
-struct SmallDisk {
+pub struct SmallDisk {
     root: tempfile::TempDir,
 }
 
 impl SmallDisk {
     /// Returns `None` if mounting is not possible.
-    fn mount(mib: u64) -> Option<Self> {
+    pub fn mount(mib: u64) -> Option<Self> {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("data")).unwrap();
         let mounted = Command::new("mount")
@@ -46,7 +46,7 @@ impl SmallDisk {
     }
 
     /// The node directory, whose `data` is on this file system.
-    fn node_directory(&self) -> &Path {
+    pub fn node_directory(&self) -> &Path {
         self.root.path()
     }
 

@@ -29,9 +29,10 @@ async fn populate(client: &Client) {
     for key in ["kept", "changed", "gone"] {
         carts.put(key, "eggs").await.unwrap();
         likes.counters().increment(key, -7).await.unwrap();
+        let unseen = drafts.siblings().get(key).await.unwrap().context;
         for value in ["red", "green"] {
             tags.sets().add(key, value).await.unwrap();
-            drafts.siblings().put(key, value, "").await.unwrap();
+            drafts.siblings().put(key, value, unseen.clone()).await.unwrap();
         }
     }
     auth.add_role("reader").await.unwrap();
@@ -50,7 +51,8 @@ async fn change(client: &Client) {
     likes.counters().reset("gone").await.unwrap();
     tags.sets().remove("changed", "red").await.unwrap();
     tags.sets().clear("gone").await.unwrap();
-    drafts.siblings().put("changed", "blue", "").await.unwrap();
+    let seen = drafts.siblings().get("changed").await.unwrap().context;
+    drafts.siblings().put("changed", "blue", seen).await.unwrap();
 }
 
 async fn assert_same(left: &Client, right: &Client) {
@@ -225,7 +227,7 @@ async fn schedule_makes_new_full_backups_and_prunes_the_old() {
         })
         .await;
         assert_eq!(backup.terminate().await, 0);
-        kvctl(&cluster, &["backup", "restore", &place, "--as", name]).await.ok();
+        kvctl(&cluster, &["backup", "restore", &place, "-k", "default", "--as", name]).await.ok();
         assert_eq!(content(&client, name).await, content(&client, "default").await);
     }
 }

@@ -56,8 +56,13 @@ pub fn program() -> PathBuf {
 
 /// Runs kvctl against `endpoints` with an otherwise empty environment.
 pub async fn kvctl_at(endpoints: &[String], arguments: &[&str]) -> Run {
+    kvctl_with(&[("KVCTL_ENDPOINTS", &endpoints.join(","))], arguments).await
+}
+
+/// Runs kvctl with exactly this environment.
+pub async fn kvctl_with(environment: &[(&str, &str)], arguments: &[&str]) -> Run {
     let mut command = Command::new(program());
-    command.env_clear().env("KVCTL_ENDPOINTS", endpoints.join(",")).args(arguments).stdin(Stdio::null());
+    command.env_clear().envs(environment.iter().copied()).args(arguments).stdin(Stdio::null());
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     Run {
         code: output.status.code().expect("ends by itself"),
