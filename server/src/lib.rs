@@ -22,6 +22,7 @@
 
 mod acceptor;
 pub mod access;
+mod cgroup;
 pub mod cluster_key;
 pub mod config;
 pub mod connection;

@@ -9,8 +9,9 @@ use crate::{
     grpc::{
         REQUEST_BYTES_MAX,
         access_layer::{AccessLayer, AccessService},
-        admin::{AdminService, keyspace_options::KeyspacesService, node_status::AdminContext},
+        admin::{AdminService, keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext},
         auth::AuthService,
+        backup::BackupService,
         decode_error_layer::DecodeErrorLayer,
         kv::KvService,
         query::QueryService,
@@ -27,7 +28,9 @@ use crate::{
     tls::{self, NodeTls, PeerTls},
 };
 use futures::{StreamExt as _, future::OptionFuture};
-use kvorum_api::proto::{self, admin_server::AdminServer, kv_server::KvServer, peer_server::PeerServer};
+use kvorum_api::proto::{
+    self, admin_server::AdminServer, backup_server::BackupServer, kv_server::KvServer, peer_server::PeerServer,
+};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{net::TcpListener, sync::watch};
 use tonic::{service::Routes, transport::Server};
@@ -122,11 +125,13 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
     let watch = WatchService { frontend: frontend.clone(), watches: context.watches.clone() };
     Routes::new(KvServer::new(KvService::new(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(BackupServer::new(BackupService(context.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(proto::leases_server::LeasesServer::new(txn))
         .add_service(proto::auth_server::AuthServer::new(AuthService(frontend.clone())))
         .add_service(StreamService::new(frontend.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
+        .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
         .add_service(AdminServer::new(AdminService::new(context.clone())))
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))
         .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))
@@ -202,6 +207,7 @@ pub async fn serve_redis(
 pub async fn serve_peers(
     listener: TcpListener,
     tls: PeerTls,
+    discovery: crate::startup::discovery::DiscoveryService,
     context: Arc<AdminContext>,
     stop: watch::Receiver<bool>,
 ) -> Result<(), ListenError> {
@@ -218,6 +224,7 @@ pub async fn serve_peers(
     server(PEER_STREAMS_MAX)
         .layer(DecodeErrorLayer)
         .add_service(peer)
+        .add_service(proto::discovery_server::DiscoveryServer::new(discovery))
         .serve_with_incoming_shutdown(
             crate::peer::acceptor::demultiplex(incoming, handle, stop.clone()),
             wait_for_stop(stop),

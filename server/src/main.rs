@@ -3,11 +3,11 @@
 //! Exit codes: 0 after a clean shutdown; 1 for a startup or runtime failure; 2 for a usage or configuration error. A
 //! failure is reported as one line on stderr.
 
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use kvorum_server::{
     access::token::admin_token,
     cluster_key::{self, ClusterKey, KeyError},
-    config::{self, Config},
+    config::{self, Config, ConfigError},
     observability::{logging::Logger, metrics},
     open_files, reload, run,
     startup::{self, Fatal, Options},
@@ -33,6 +33,11 @@ struct Arguments {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 
+    /// Form a cluster of these 1, 3 or 5 nodes, or join theirs (overrides cluster.peers). Give every node the same list
+    /// and the same cluster key.
+    #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
+    peers: Vec<String>,
+
     /// Join an existing cluster through these peer addresses. Requires the cluster key. Not needed after the node has
     /// joined.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
@@ -54,6 +59,10 @@ struct Arguments {
     /// Print the effective configuration and exit.
     #[arg(long)]
     print_config: bool,
+
+    /// Write the manual page into a directory, and exit.
+    #[arg(long, value_name = "DIRECTORY", exclusive = true)]
+    manual: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
@@ -69,7 +78,13 @@ fn main() -> ExitCode {
             Err(error) => fail(1, &error),
         };
     }
-    let config = match Config::load(arguments.config.as_deref()) {
+    if let Some(directory) = arguments.manual {
+        return match clap_mangen::Man::new(Arguments::command().name("kvd")).section("8").generate_to(&directory) {
+            Ok(_) => ExitCode::SUCCESS,
+            Err(error) => fail(1, &format!("cannot write into {}: {error}", directory.display())),
+        };
+    }
+    let config = match load_config(&arguments) {
         Ok(config) => config,
         Err(error) => return fail(EXIT_USAGE, &error),
     };
@@ -95,6 +110,15 @@ fn main() -> ExitCode {
             logger.write_line(&format!("kvd: {error}"));
             ExitCode::FAILURE
         }
+    }
+}
+
+fn load_config(arguments: &Arguments) -> Result<Config, ConfigError> {
+    let config = Config::load(arguments.config.as_deref())?;
+    let config = if arguments.peers.is_empty() { config } else { config.with_peers(&arguments.peers)? };
+    match config.peers.is_empty() || arguments.join.is_empty() {
+        true => Ok(config),
+        false => Err(ConfigError::invalid("cluster.peers", "replaces --join: leave one of them out")),
     }
 }
 

@@ -19,10 +19,13 @@ use crate::{
     },
     gossip,
     listen::{self, ListenError, Listeners},
-    observability::http::HttpState,
+    observability::{http::HttpState, otlp},
     reload,
     server::Server,
-    startup::{self, Fatal, Options},
+    startup::{
+        self, Fatal, Options,
+        discovery::{self, DiscoveryService},
+    },
 };
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
@@ -54,16 +57,23 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     if let Err(error) = disk.release_ballast_if_low() {
         tracing::warn!(%error, "disk check for the ballast file failed");
     }
-    let startup = tokio::select! {
+    let starting = async {
+        let (config, options) = discovery::complete((config, options), &directory, &listeners.peer, &clock).await?;
+        startup::resolve(&config, &options, &directory, &clock).await.map(|startup| (config, options, startup))
+    };
+    let (config, options, startup) = tokio::select! {
         biased;
         () = any_signal(&mut terminate, &mut interrupt) => return Ok(()),
-        startup = Box::pin(startup::resolve(&config, &options, &directory, &clock)) => startup?,
+        started = Box::pin(starting) => started?,
     };
-    log_startup(&config, &startup.identity);
+    let identity = startup.identity.clone();
+    log_startup(&config, &identity);
+    let _exporter = otlp::start(&config.tracing, identity.cluster, identity.node).map_err(Fatal::of)?;
     let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.path());
     let (tls, hangups) = (startup.tls.clone(), signal(SignalKind::hangup()).map_err(Fatal::of)?);
 
-    let server = Server::build(config.clone(), &directory, disk, startup, gossip_port, clock).await?;
+    let server =
+        Server::build((config.clone(), recorder.clone()), &directory, disk, startup, gossip_port, clock).await?;
     let (health, _) = tonic_health::server::health_reporter();
     let (stop, stopped) = watch::channel(false);
     let mut listener_tasks = JoinSet::new();
@@ -76,7 +86,9 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         limits,
         stopped.clone(),
     ));
-    listener_tasks.spawn(listen::serve_peers(listeners.peer, tls.peer.clone(), server.context(), stopped.clone()));
+    let probes = DiscoveryService::of_member(&config, &identity, server.context().frontend.node.clone());
+    let peers = listen::serve_peers(listeners.peer, tls.peer.clone(), probes, server.context(), stopped.clone());
+    listener_tasks.spawn(peers);
     if let Some(listener) = listeners.redis {
         let databases = config.redis_databases.clone();
         let serving = listen::serve_redis((listener, tls.clone()), server.context(), databases, stopped.clone());
@@ -147,6 +159,18 @@ fn log_startup(config: &Config, identity: &Identity) {
         zone = %node.zone, "node starts"
     );
     tracing::info!(config = %config.to_toml_for_log(), "effective configuration");
+    let mib = |bytes: u64| bytes >> 20;
+    tracing::info!(
+        memory_limit_mib = config.limits.memory.map(mib),
+        engine_mib = mib(config.storage.engine_memory),
+        queries_mib = mib(config.query.memory_max),
+        mirrors_mib = mib(config.query.mirror_bytes_max),
+        requests_mib = mib(config.limits.request_bytes_in_flight_max),
+        // Both default to the cores that the cgroup's quota and the CPU affinity allow.
+        worker_threads = tokio::runtime::Handle::current().metrics().num_workers(),
+        query_threads = config.query.threads,
+        "memory budgets and threads"
+    );
     for (field, address) in config.non_loopback_addresses() {
         tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");
     }

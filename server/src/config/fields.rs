@@ -74,6 +74,9 @@ pub const FIELDS: &[Field] = &[
         "file with the cluster key, 64 hexadecimal digits, the same on all nodes; during a rotation up to 8 keys, \
          one a line; required if `[[cluster.nodes]]` lists more than one node; a single node generates `cluster.key` \
          in its data directory"),
+    field("cluster", "peers", Kind::Texts, Some("[]"),
+        "names of 1, 3 or 5 nodes as `host` or `host:port` of their peer listeners, the same on all nodes; they form \
+         the cluster, and other nodes join through them; replaces `[[cluster.nodes]]`, `node.id` and `--join`"),
     field("cluster.nodes", "id", Kind::Number(1, NODE_ID_MAX), None,
         "node id; never reused"),
     field("cluster.nodes", "client", Kind::Text, None,
@@ -146,6 +149,9 @@ pub const FIELDS: &[Field] = &[
         "further host names by which browsers and proxies may address the HTTP listener"),
     field("redis", "databases", Kind::Texts, Some("[\"default\"]"),
         "the keyspaces of the Redis databases 0, 1, and so on"),
+    field("limits", "memory", Kind::Size, None,
+        "memory from which the budgets that are not set are derived; default the limit of the node's cgroup; without \
+         one, or with 0B, they have the defaults given here"),
     field("limits", "request_bytes_in_flight_max", Kind::Size, Some("128MiB"),
         "total size of requests in flight; further requests are rejected"),
     field("limits", "requests_in_flight_max", Kind::Number(1, 1_000_000), Some("16384"),
@@ -276,6 +282,14 @@ pub const FIELDS: &[Field] = &[
         "log levels by module, e.g. `info,kvorum_consensus=debug`"),
     field("log", "format", Kind::Word(&["auto", "text", "json"]), Some("auto"),
         "`auto`: text on a terminal, JSON otherwise"),
+    field("log", "slow_request", Kind::Duration, Some("1s"),
+        "a request that takes this long is logged, up to ten a second; 0s disables it"),
+    field("tracing", "endpoint", Kind::Text, Some(""),
+        "`http://host:port` of an OpenTelemetry collector's OTLP/gRPC receiver; tracing is off if empty"),
+    field("tracing", "sample_one_in", Kind::Number(0, 1_000_000_000), Some("1000"),
+        "one in so many requests without a trace context starts a trace; 0 traces only what clients have sampled"),
+    field("tracing", "traces_per_second_max", Kind::Number(1, 1_000_000), Some("100"),
+        "maximum requests a second that this node traces, including those that clients have sampled"),
     field("fault", "clock_offset", Kind::SignedDuration, Some("0ms"),
         "for tests: added to this node's wall clock"),
     field("fault", "disk_free_from", Kind::Text, Some(""),
@@ -352,6 +366,9 @@ impl Field {
         let value = match self.kind {
             Kind::Flag => text.parse().map(toml::Value::Boolean).unwrap_or(toml::Value::String(text.into())),
             Kind::Number(..) => text.parse().map(toml::Value::Integer).unwrap_or(toml::Value::String(text.into())),
+            Kind::Texts if !text.trim_start().starts_with('[') || text.contains("]:") && !text.contains('"') => {
+                toml::Value::Array(text.split_terminator(',').map(|item| item.trim().into()).collect())
+            }
             Kind::Texts => text.parse().map_err(|_| format!("is {text:?}: write a list, such as [\"a\", \"b\"]"))?,
             Kind::Text | Kind::Duration | Kind::SignedDuration | Kind::Size | Kind::Word(_) => {
                 toml::Value::String(text.into())

@@ -51,6 +51,7 @@ impl ConfigError {
 pub fn effective(
     file: Option<&str>,
     environment: impl IntoIterator<Item = (String, String)>,
+    cgroup_limit: Option<u64>,
 ) -> Result<Table, ConfigError> {
     let mut table = match file {
         None => Table::new(),
@@ -71,6 +72,7 @@ pub fn effective(
     for (section, fields) in overrides {
         section_mut(&mut table, &section).extend(fields.as_table().cloned().unwrap_or_default());
     }
+    super::sizing::fill_budgets(&mut table, cgroup_limit)?;
     fill_defaults(&mut table);
     Ok(table)
 }
@@ -185,7 +187,7 @@ fn fill_defaults(table: &mut Table) {
     }
 }
 
-fn section_mut<'a>(table: &'a mut Table, section: &str) -> &'a mut Table {
+pub(super) fn section_mut<'a>(table: &'a mut Table, section: &str) -> &'a mut Table {
     let section = table.entry(section).or_insert_with(|| Value::Table(Table::new()));
     section.as_table_mut().expect("checked: sections are tables")
 }
@@ -193,6 +195,13 @@ fn section_mut<'a>(table: &'a mut Table, section: &str) -> &'a mut Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn effective(
+        file: Option<&str>,
+        environment: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Table, ConfigError> {
+        super::effective(file, environment, None)
+    }
 
     fn variable(name: &str, text: &str) -> [(String, String); 1] {
         [(name.to_owned(), text.to_owned())]

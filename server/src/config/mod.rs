@@ -11,7 +11,9 @@ mod cluster;
 mod drift;
 pub mod fields;
 mod layers;
+mod peers;
 mod security;
+mod sizing;
 pub mod units;
 
 pub use cluster::{FIRST_NODE, KEYSPACE_NAME_BYTES_MAX, Keyspace, Member};
@@ -48,6 +50,8 @@ pub struct Config {
     pub key_file: Option<PathBuf>,
     /// The nodes of `[[cluster.nodes]]`, sorted by id; may be empty.
     pub initial_members: Vec<Member>,
+    /// `cluster.peers`, sorted, each as `host:port`; may be empty.
+    pub peers: Vec<String>,
     /// Whether the file has `[[keyspaces]]`.
     pub lists_keyspaces: bool,
     /// Keyspaces created at bootstrap; one named `default` if none are listed.
@@ -70,6 +74,7 @@ pub struct Config {
     /// `None` if encryption at rest is off.
     pub storage_key: Option<StorageKeySource>,
     pub log: Log,
+    pub tracing: Tracing,
     pub fault: Fault,
     effective: Table,
 }
@@ -97,6 +102,8 @@ pub struct Node {
 /// `[limits]`
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
+    /// The memory from which budgets were derived; `None` if they have their fixed defaults.
+    pub memory: Option<u64>,
     pub request_bytes_in_flight_max: u64,
     pub requests_in_flight_max: u64,
     pub scans_max: u64,
@@ -201,6 +208,18 @@ pub struct Log {
     /// Levels by module.
     pub filter: String,
     pub format: LogFormat,
+    /// The duration from which a request is logged; `None` logs none.
+    pub slow_request: Option<Duration>,
+}
+
+/// `[tracing]`
+#[derive(Clone, Debug)]
+pub struct Tracing {
+    /// The collector; `None` if tracing is off.
+    pub endpoint: Option<String>,
+    /// One in so many requests without a trace context is traced; 0 means none.
+    pub sample_one_in: u64,
+    pub traces_per_second_max: u64,
 }
 
 /// `[fault]`: for tests.
@@ -231,10 +250,10 @@ impl Config {
             let name = name.to_string_lossy().into_owned();
             name.starts_with(ENVIRONMENT_PREFIX).then(|| (name, text.to_string_lossy().into_owned()))
         });
-        Config::parse(text.as_deref(), environment)
+        Config::parse_within(text.as_deref(), environment, crate::cgroup::memory_limit())
     }
 
-    /// Like `load`, from the file's text and the given environment.
+    /// Like `load`, from the file's text and the given environment, without a cgroup.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -242,14 +261,24 @@ impl Config {
         text: Option<&str>,
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, ConfigError> {
-        let effective = layers::effective(text, environment)?;
+        Config::parse_within(text, environment, None)
+    }
+
+    fn parse_within(
+        text: Option<&str>,
+        environment: impl IntoIterator<Item = (String, String)>,
+        cgroup_limit: Option<u64>,
+    ) -> Result<Self, ConfigError> {
+        let effective = layers::effective(text, environment, cgroup_limit)?;
         let read = Reader(&effective);
         let node = node(&read)?;
         let (cluster, initial_members) = cluster::initial_members(&effective, &node)?;
+        let peers = read.texts("cluster", "peers");
         let config = Config {
             cluster,
             key_file: read.path("cluster", "key_file"),
             initial_members,
+            peers: Vec::new(),
             lists_keyspaces: effective.contains_key("keyspaces"),
             keyspaces: cluster::keyspaces(&effective)?,
             node,
@@ -272,7 +301,9 @@ impl Config {
                     "json" => LogFormat::Json,
                     _ => LogFormat::Auto,
                 },
+                slow_request: Some(read.duration("log", "slow_request")).filter(|after| !after.is_zero()),
             },
+            tracing: tracing(&read)?,
             fault: Fault {
                 clock_offset_ms: units::signed_duration_ms(read.text("fault", "clock_offset")).expect("checked"),
                 disk_free_from: read.path("fault", "disk_free_from"),
@@ -281,13 +312,33 @@ impl Config {
         };
         config.check()?;
         config.check_protocols()?;
-        Ok(config)
+        config.with_peers(&peers)
+    }
+
+    /// Replaces `cluster.peers`.
+    ///
+    /// # Errors
+    /// An entry is invalid, or the list conflicts with another key.
+    pub fn with_peers(self, entries: &[String]) -> Result<Self, ConfigError> {
+        Ok(Config { peers: peers::parse(entries, &self)?, ..self })
+    }
+
+    /// `cluster.peers` without this node's advertised address.
+    #[must_use]
+    pub fn other_peers(&self) -> Vec<String> {
+        self.peers.iter().filter(|peer| Some(*peer) != self.node.advertise_peer.as_ref()).cloned().collect()
     }
 
     /// The effective configuration as TOML, every default written out.
     #[must_use]
     pub fn to_toml(&self) -> String {
         layers::print(&self.effective)
+    }
+
+    /// Every section with its keys, defaults included.
+    #[must_use]
+    pub fn effective(&self) -> &Table {
+        &self.effective
     }
 
     /// As [`Config::to_toml`], without `encryption.key_command`, which may hold a credential.
@@ -439,6 +490,7 @@ fn node(read: &Reader<'_>) -> Result<Node, ConfigError> {
 
 fn limits(read: &Reader<'_>) -> Limits {
     Limits {
+        memory: read.optional("limits", "memory").map(|_| read.size("limits", "memory")).filter(|bytes| *bytes > 0),
         request_bytes_in_flight_max: read.size("limits", "request_bytes_in_flight_max"),
         requests_in_flight_max: read.number("limits", "requests_in_flight_max"),
         scans_max: read.number("limits", "scans_max"),
@@ -498,6 +550,25 @@ fn query(read: &Reader<'_>) -> QueryConfig {
         replica_timeout: read.duration("query", "replica_timeout"),
         gpu: read.flag("query", "gpu"),
     }
+}
+
+fn tracing(read: &Reader<'_>) -> Result<Tracing, ConfigError> {
+    let endpoint = Some(read.text("tracing", "endpoint")).filter(|text| !text.is_empty());
+    let is_valid = |text: &str| {
+        let address = text.strip_prefix("http://").map(|rest| rest.strip_suffix('/').unwrap_or(rest));
+        address.is_some_and(|address| is_host_and_port(address) && !address.contains(['@', '/', ' ']))
+    };
+    if !endpoint.is_none_or(is_valid) {
+        // Not quoted, since a URL may hold a password.
+        let problem = "must be http://host:port of an OTLP/gRPC receiver, such as http://127.0.0.1:4317; for TLS, run a \
+                       collector on this host";
+        return Err(ConfigError::invalid("tracing.endpoint", problem));
+    }
+    Ok(Tracing {
+        endpoint: endpoint.map(str::to_owned),
+        sample_one_in: read.number("tracing", "sample_one_in"),
+        traces_per_second_max: read.number("tracing", "traces_per_second_max"),
+    })
 }
 
 fn balance(read: &Reader<'_>) -> Balance {

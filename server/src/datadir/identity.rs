@@ -60,7 +60,8 @@ pub enum IdentityError {
     MembersMismatch { directory: PathBuf, found: BTreeSet<NodeId>, expected: BTreeSet<NodeId> },
     /// A directory with an unfinished join was started without `--join`.
     #[error(
-        "data directory {} has not finished joining a cluster: start it with --join and the peer address of any member",
+        "data directory {} has not finished joining a cluster: start it with --join and the peer address of any \
+         member, or with cluster.peers",
         .0.display()
     )]
     JoinIncomplete(PathBuf),
@@ -213,6 +214,21 @@ impl DataDirectory {
         record.directory = Some(if_new);
         write(&self.path, &record)?;
         Ok(if_new)
+    }
+
+    /// Durably makes a directory that has a number, and no id yet, an initial member.
+    ///
+    /// # Errors
+    /// The identity file is missing or corrupt, or cannot be read or written.
+    pub fn record_initial_member(
+        &self,
+        cluster: ClusterId,
+        node: NodeId,
+        members: BTreeSet<NodeId>,
+    ) -> Result<(), IdentityError> {
+        let missing = || IdentityError::Corrupt { file: self.path.join(FILE), why: Corruption::Missing("directory") };
+        let record = read(&self.path)?.ok_or_else(missing)?;
+        write(&self.path, &IdentityRecord { member: Some((cluster, node)), members, ..record })
     }
 
     /// Checks the claim against the stored identity, then durably advances the start count.

@@ -30,7 +30,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     net::{UdpSocket, lookup_host},
     task::JoinSet,
-    time::{Instant, MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 /// Interval between gossip rounds.
@@ -175,7 +175,7 @@ impl Supervisor {
         let mut rounds = interval(round);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut published: Option<(Summary, Instant)> = None;
-        let mut last_contact: Option<Instant> = None;
+        let (mut last_contact, mut contacts): (Option<Instant>, usize) = (None, 0);
         loop {
             // Check for termination first: a stopped chitchat has only stale state.
             tokio::select! {
@@ -197,6 +197,8 @@ impl Supervisor {
             if last_contact.is_none_or(is_due) {
                 last_contact = Some(Instant::now());
                 self.contact_silent_nodes(&running.0, &nodes, &view).await;
+                contacts += 1;
+                self.contact_by_name(&running.0, &nodes, contacts).await;
             }
             self.state.0.store(Arc::new(view));
         }
@@ -212,6 +214,19 @@ impl Supervisor {
             Some((node, id.generation_id, GossipPeer { is_alive, start, summary }))
         });
         GossipView::of(states, nodes.keys().copied())
+    }
+
+    /// Gossips to one of the nodes that have a name, in rotation. Chitchat itself uses the IP address that a node's name
+    /// had when it started, which in a new pod can be that of the previous one.
+    async fn contact_by_name(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, turn: usize) {
+        let others = nodes.iter().filter(|(node, _)| **node != self.config.node).map(|(_, address)| address);
+        let named: Vec<&String> = others.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
+        if let Some(name) = named.get(turn % named.len().max(1))
+            && let Ok(Some(address)) = timeout(ROUND, resolve(name, self.config.advertised)).await
+        {
+            // If chitchat has exited, the termination watcher reports it.
+            let _ = handle.gossip(address);
+        }
     }
 
     /// Gossips to every node of the map that is not seen alive. This makes first contact, and finds a node whose

@@ -9,8 +9,11 @@
 //!   identity (start count incremented) · cluster keys · certificates · map
 //! ```
 //!
+//! With `cluster.peers`, `discovery` runs first and chooses between these paths.
+//!
 //! **Invariant.** A failed start persists nothing that would block a retry with corrected settings.
 
+pub mod discovery;
 pub mod join;
 pub(crate) mod node_config;
 
@@ -77,7 +80,7 @@ pub struct StartupInfo {
     pub client: String,
     /// Advertised peer address.
     pub peer: String,
-    /// The peer addresses of `--join`.
+    /// The peer addresses of `--join` or `cluster.peers`.
     pub seeds: Vec<String>,
     /// The latest known cluster map; `None` while bootstrapping.
     pub map: Option<ClusterMap>,
@@ -128,7 +131,8 @@ pub async fn resolve(
     }
     let tls = NodeTls { peer: peer_tls(Some(identity.node)).map_err(Fatal::of)?, client: client_tls };
     tls.peer.set_map(Arc::new(map.clone().unwrap_or_default()));
-    Ok(StartupInfo { identity, keys, tls, client, peer, seeds: options.join.clone(), map })
+    let seeds = if config.peers.is_empty() { options.join.clone() } else { config.other_peers() };
+    Ok(StartupInfo { identity, keys, tls, client, peer, seeds, map })
 }
 
 /// The membership recorded in the data directory.

@@ -58,7 +58,7 @@ impl Protocol {
 pub enum PeerIdentity {
     /// Nothing: it runs a build without TLS.
     Plaintext,
-    /// It has the cluster key and no id yet. It may only join.
+    /// It has the cluster key and no id yet. It may only probe and join.
     Joiner,
     /// The operator's own certificates name no id.
     Node(Option<NodeId>),
@@ -220,7 +220,7 @@ impl PeerTls {
     pub async fn connect(&self, socket: TcpStream, protocol: Protocol) -> Result<Connection<PeerInfo>, ConnectError> {
         let remote = socket.peer_addr()?;
         socket.set_nodelay(true)?;
-        let connected = self.connect_to(socket, remote, protocol).await;
+        let connected = self.connect_to(socket, remote, protocol, false).await;
         if let Err(why) = &connected
             && !matches!(why, ConnectError::Io(_))
             && self.0.warnings.is_due()
@@ -228,6 +228,16 @@ impl PeerTls {
             tracing::warn!(%remote, %why, "cannot secure a connection to another node");
         }
         connected
+    }
+
+    /// As [`PeerTls::connect`] for gRPC, but the other end need not have an id yet.
+    ///
+    /// # Errors
+    /// The connection failed, or one end rejected the other.
+    pub async fn connect_to_any(&self, socket: TcpStream) -> Result<Connection<PeerInfo>, ConnectError> {
+        let remote = socket.peer_addr()?;
+        socket.set_nodelay(true)?;
+        self.connect_to(socket, remote, Protocol::Grpc, true).await
     }
 
     /// How the embedded client reaches the client ports of other nodes, as a node.
@@ -248,6 +258,7 @@ impl PeerTls {
         socket: TcpStream,
         remote: SocketAddr,
         protocol: Protocol,
+        admits_joiner: bool,
     ) -> Result<Connection<PeerInfo>, ConnectError> {
         let connector = TlsConnector::from(self.credentials().client.clone());
         let connecting = connector.with_alpn(vec![protocol.alpn().to_vec()]);
@@ -267,7 +278,8 @@ impl PeerTls {
         // In TLS 1.3 the verdict on this end's certificate follows the handshake. Both protocols start with the server.
         stream.fill_buf().await.map_err(|error| self.explain(error))?;
         match self.admit(stream.get_ref().1).map_err(ConnectError::Certificate)? {
-            (identity @ PeerIdentity::Node(_), revocation) => {
+            (PeerIdentity::Joiner, _) if !admits_joiner => Err(ConnectError::NotMember),
+            (identity @ (PeerIdentity::Node(_) | PeerIdentity::Joiner), revocation) => {
                 Ok(Connection::new(stream, PeerInfo { remote, identity, protocol }).with_revocation(revocation))
             }
             _ => Err(ConnectError::NotMember),

@@ -3,11 +3,14 @@
 
 mod access;
 mod ap_crdt;
+mod backup;
 mod cache;
 mod client_failover;
 mod cluster;
 mod compatibility;
 mod configuration;
+mod discovery;
+mod doctor;
 mod durability;
 mod encryption;
 mod forwarding;
@@ -33,9 +36,11 @@ mod rocks_raft;
 mod rocks_shard;
 mod rolling_upgrade;
 mod secure_cli;
+mod soak;
 mod sql;
 mod starting;
 mod stream;
+mod telemetry;
 mod tls;
 mod txn_cli;
 mod txn_library;

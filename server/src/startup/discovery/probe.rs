@@ -1,0 +1,106 @@
+//! Both ends of `kv.v1.Discovery`, by which a node without an id asks another about its cluster.
+//!
+//! **Invariant.** Probes are sent and answered only over mutual TLS, whatever `node.insecure` allows.
+
+use super::decision::Probe;
+use crate::{
+    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
+    config::Config,
+    datadir::identity::Identity,
+    open_files::OpenFiles,
+    startup::Fatal,
+    tls::{PeerIdentity, PeerInfo, PeerTls, Protocol},
+};
+use anyhow::{Context as _, anyhow, ensure};
+use bytes::Bytes;
+use futures::{StreamExt as _, future::ready};
+use kvorum_api::proto::{
+    ProbeReply, ProbeRequest,
+    discovery_client::DiscoveryClient,
+    discovery_server::{Discovery, DiscoveryServer},
+};
+use kvorum_consensus::Node;
+use std::{io, os::fd::AsFd as _, sync::Arc, time::Duration};
+use tokio::{
+    net::{TcpListener, TcpStream, lookup_host},
+    time::timeout,
+};
+use tonic::{
+    Code, Request, Response, Status,
+    transport::{Endpoint, Server},
+};
+
+/// Includes the name lookup, of which one lost datagram costs five seconds.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Answers probes.
+pub struct DiscoveryService {
+    reply: ProbeReply,
+    node: Option<Arc<Node>>,
+}
+
+impl DiscoveryService {
+    /// The service of a node that has an id.
+    #[must_use]
+    pub fn of_member(config: &Config, identity: &Identity, node: Arc<Node>) -> Self {
+        let cluster = Bytes::copy_from_slice(&identity.cluster.0);
+        DiscoveryService { reply: ProbeReply { cluster, ..own_reply(config, identity.directory) }, node: Some(node) }
+    }
+}
+
+#[tonic::async_trait]
+impl Discovery for DiscoveryService {
+    async fn probe(&self, request: Request<ProbeRequest>) -> Result<Response<ProbeReply>, Status> {
+        if request.extensions().get::<PeerInfo>().is_none_or(|info| info.identity == PeerIdentity::Plaintext) {
+            return Err(Status::unauthenticated("discovery requires TLS"));
+        }
+        let is_bootstrapped = self.node.as_ref().is_some_and(|node| node.map().is_bootstrapped());
+        Ok(Response::new(ProbeReply { is_bootstrapped, ..self.reply.clone() }))
+    }
+}
+
+/// What this node answers while it has no id.
+pub(super) fn own_reply(config: &Config, directory: u128) -> ProbeReply {
+    ProbeReply {
+        directory: Bytes::copy_from_slice(&directory.to_be_bytes()),
+        peers: config.peers.clone(),
+        client: config.node.advertise_client.clone().unwrap_or_default(),
+        client_port: config.node.listen_client.port().into(),
+        zone: config.node.zone.clone(),
+        ..ProbeReply::default()
+    }
+}
+
+/// Answers probes on the peer port until it is dropped, which leaves the port open. Returns only on failure.
+pub(super) async fn serve(listener: &TcpListener, tls: PeerTls, reply: ProbeReply) -> Fatal {
+    let duplicate = listener.as_fd().try_clone_to_owned().and_then(|socket| TcpListener::from_std(socket.into()));
+    let acceptor = match duplicate {
+        Ok(listener) => Acceptor::new(listener, "peer", OpenFiles::of_process().peers, HTTP2_PREFACE_BYTES),
+        Err(error) => return Fatal::of(format!("cannot serve the peer port: {error}")),
+    };
+    let connections = acceptor.handshakes(move |socket| tls.clone().accept(socket));
+    let incoming = connections.filter(|it| ready(it.info.protocol == Protocol::Grpc)).map(io::Result::Ok);
+    let service = DiscoveryServer::new(DiscoveryService { reply, node: None });
+    let outcome = Server::builder().serve_with_incoming(service, incoming).await;
+    Fatal::of(format!("the peer listener has stopped: {outcome:?}"))
+}
+
+/// Asks one listed node, over a new connection.
+pub(super) async fn send(peer: &str, tls: &PeerTls) -> Probe {
+    let reply = timeout(PROBE_TIMEOUT, Box::pin(request(peer, tls))).await;
+    let reply = reply.unwrap_or_else(|_| Err(anyhow!("no response")));
+    Probe { peer: peer.to_owned(), reply: reply.map_err(|error| error.to_string()) }
+}
+
+async fn request(peer: &str, tls: &PeerTls) -> anyhow::Result<ProbeReply> {
+    let addresses: Vec<_> = lookup_host(peer).await.context("the name does not resolve")?.collect();
+    let socket = TcpStream::connect(addresses.as_slice()).await.context("cannot connect")?;
+    let endpoint = Endpoint::from_shared(format!("http://{peer}"))?;
+    let channel = tls.connect_to_any(socket).await?.into_channel(endpoint).await?;
+    let reply = DiscoveryClient::new(channel).probe(ProbeRequest {}).await.map_err(|status| match status.code() {
+        Code::Unimplemented => anyhow!("this is not a peer port: list the address of node.listen_peer"),
+        _ => anyhow!("{}", status.message()),
+    })?;
+    ensure!(reply.get_ref().directory.len() == 16, "its response has no directory number");
+    Ok(reply.into_inner())
+}
