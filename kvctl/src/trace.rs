@@ -30,6 +30,10 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
+fn endpoint() -> Option<String> {
+    variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or_else(|| variable("OTEL_EXPORTER_OTLP_ENDPOINT"))
+}
+
 /// The trace context to send with requests.
 pub fn traceparent() -> Option<String> {
     CONTEXT.get().cloned().or_else(|| variable("TRACEPARENT"))
@@ -58,7 +62,7 @@ fn now() -> SystemTime {
 }
 
 fn start(matches: &ArgMatches) -> Option<SpanData> {
-    variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or_else(|| variable("OTEL_EXPORTER_OTLP_ENDPOINT"))?;
+    endpoint()?;
     let parent = variable("TRACEPARENT").and_then(|text| parse(&text));
     let is_disabled = variable("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"));
     if is_disabled || parent.as_ref().is_some_and(|parent| !parent.is_sampled()) {
@@ -95,6 +99,8 @@ fn parse(traceparent: &str) -> Option<SpanContext> {
 }
 
 async fn export(span: SpanData) -> anyhow::Result<()> {
+    let is_plain = endpoint().is_some_and(|endpoint| endpoint.starts_with("http://"));
+    anyhow::ensure!(is_plain, "write http://host:port of an OTLP/gRPC receiver; for TLS, run a collector on this host");
     let mut exporter = SpanExporter::builder().with_tonic().with_retry_policy(RetryPolicy::disabled()).build()?;
     let name = variable("OTEL_SERVICE_NAME").unwrap_or_else(|| "kvctl".to_owned());
     exporter.set_resource(&Resource::builder().with_service_name(name).build());

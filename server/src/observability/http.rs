@@ -49,7 +49,8 @@ fn page_with(context: &AdminContext, recorder: &PrometheusHandle, sizes: &BTreeM
     metrics::collect(context, engine);
     crate::row_cache::record_metrics(engine);
     context.watches.record_metrics();
-    let keyspaces = keyspaces::render(&context.frontend.router.table(), engine, sizes, context.frontend.access.now_ms());
+    let keyspaces =
+        keyspaces::render(&context.frontend.router.table(), engine, sizes, context.frontend.access.now_ms());
     metrics::with_aliases(with_help(&[recorder.render(), keyspaces].concat()))
 }
 

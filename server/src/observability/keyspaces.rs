@@ -56,7 +56,11 @@ impl KeyspaceStats {
         stats.outcomes[outcome as usize].fetch_add(count, Relaxed);
         // Redirects are immediate, and would hide the latency of real work.
         if outcome != Outcome::Refused {
-            stats.buckets[BUCKETS_US.iter().take_while(|bound| us > **bound).count()].fetch_add(count, Relaxed);
+            let mut bucket = 0;
+            while bucket < BUCKETS_US.len() && us > BUCKETS_US[bucket] {
+                bucket += 1;
+            }
+            stats.buckets[bucket].fetch_add(count, Relaxed);
             stats.sum_us.fetch_add(us * count, Relaxed);
         }
     }

@@ -32,6 +32,9 @@ use tonic::{Code, metadata::MetadataMap};
 
 const SLOW_LINES_PER_SECOND_MAX: u64 = 10;
 
+/// A caller that leaves after this long has probably timed out, before an overloaded node could report it.
+const CANCELLED_AS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Samples traces and logs slow requests.
 #[derive(Debug)]
 pub struct Telemetry {
@@ -135,7 +138,7 @@ impl Telemetry {
     }
 
     fn record_as(&self, served: Served<'_>, span: &mut Span, code: Code, reason: &str) {
-        let outcome = classify(code, reason);
+        let outcome = classify(code, reason, served.elapsed);
         // The node that forwarded it counts it.
         if !is_node(served.caller) {
             served.keyspace.stats.record(served.op, outcome, served.elapsed, served.count);
@@ -205,9 +208,10 @@ fn is_node(caller: &Caller) -> bool {
     matches!(caller.credential, Credential::Node(_))
 }
 
-fn classify(code: Code, reason: &str) -> Outcome {
+fn classify(code: Code, reason: &str, elapsed: Duration) -> Outcome {
     match code {
         Code::Ok => Outcome::Ok,
+        Code::Cancelled if elapsed >= CANCELLED_AS_TIMEOUT => Outcome::Error,
         _ if ["QUOTA_EXCEEDED", "TXN_CONFLICT", "ACCESS_CHANGED"].contains(&reason) => Outcome::Refused,
         Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted | Code::Aborted => Outcome::Error,
         Code::Internal | Code::DataLoss | Code::Unknown => Outcome::Error,

@@ -1,11 +1,11 @@
 //! The metrics page and the slow-request log.
 
 use super::{connect, dashboard_queries, load, page, start, sum};
-use crate::cluster::{Cluster, calls, program::kvctl, wait_until};
+use crate::cluster::{Cluster, Kvd, calls, program::kvctl, wait_until};
 use futures::future::join_all;
 use rustix::process::Signal;
 use serde_json::Value;
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 /// Exported only with TLS, whose tests check it.
 const CERTIFICATE_EXPIRY: &str = "kv_server_certificate_expiry_timestamp_seconds";
@@ -17,7 +17,7 @@ async fn every_metric_has_help_and_rules_and_dashboard_name_only_exported_ones()
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
     let text = dashboard_queries().join(" ") + include_str!("../../../../deploy/monitoring/alerts.yml");
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    let named: BTreeSet<_> = words.filter(|word| word.starts_with("kv_") || word.starts_with("kvorum_")).collect();
+    let named: BTreeSet<_> = words.filter(|word| word.starts_with("kv_")).collect();
     assert!(named.len() > 30, "{named:?}");
     let pages = || cluster.nodes.iter().map(page).collect::<String>();
     for name in named.into_iter().filter(|name| *name != CERTIFICATE_EXPIRY) {
@@ -72,14 +72,21 @@ async fn keyspaces_have_few_series_which_go_with_them() {
 #[tokio::test]
 async fn slow_requests_are_logged_without_data_and_within_a_rate() {
     const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
-    let cluster = Cluster::start_with(3, |_| "[log]\nslow_request = \"100ms\"\n".to_owned()).await;
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);
+    let config = cluster
+        .configuration("[limits]\nrequest_timeout_default = \"600ms\"")
+        .replace("format = \"text\"", "format = \"json\"\nslow_request = \"100ms\"");
+    for node in &mut cluster.nodes {
+        node.configure(&config);
+        node.start();
+    }
+    join_all(cluster.nodes.iter_mut().map(Kvd::ready)).await;
     connect(&cluster).await.keyspace("default").put("k", "v").await.unwrap();
     let id = cluster.leader().await;
     let leader = &cluster.nodes[id as usize - 1];
     cluster.nodes.iter().filter(|node| node.id != id).for_each(|node| node.signal(Signal::STOP));
     let put = || async {
         let mut request = tonic::Request::new(calls::put("secret-key", "secret-value"));
-        request.set_timeout(Duration::from_millis(600));
         request.metadata_mut().insert("traceparent", format!("00-{TRACE_ID}-b7ad6b7169203331-00").parse().unwrap());
         leader.kv().put(request).await.unwrap_err()
     };
