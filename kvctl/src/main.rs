@@ -16,6 +16,7 @@ mod output;
 mod overwrite;
 mod session;
 mod shard_status;
+mod trace;
 
 use args::{Cli, Command, Globals, TransportArg};
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
@@ -37,7 +38,9 @@ fn main() -> ExitCode {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome = match runtime {
-        Ok(runtime) => runtime.block_on(run(cli, &matches)),
+        Ok(runtime) => {
+            runtime.block_on(trace::in_span(&matches, args::connects(&cli.command), Box::pin(run(cli, &matches))))
+        }
         Err(error) => Err(error.into()),
     };
     exit::code_of(outcome)
@@ -66,6 +69,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Elect(elect) => commands::lock::elect(&globals, &output, elect).await,
         Command::Import(import) => commands::import::run(&globals, &output, import).await,
         Command::Export(export) => commands::export::run(&globals, &output, export).await,
+        Command::Backup(backup) => Box::pin(commands::backup::run(&globals, &output, backup, is_keyspace_given)).await,
         Command::Aggregate(aggregate) => commands::analytics::aggregate(&globals, &output, &aggregate).await,
         Command::Query(query) => commands::analytics::query(globals, &output, &query, is_keyspace_given).await,
         Command::Correlate(correlate) => commands::analytics::correlate(&globals, &output, &correlate).await,
@@ -78,6 +82,8 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Cache(commands::cache::Cache::Stats) => {
             commands::cache::stats(&globals, &output, is_keyspace_given).await
         }
+        Command::Top(top) => commands::top::run(&globals, &output, top).await,
+        Command::Doctor(doctor) => commands::doctor::run(&globals, &output, doctor).await,
         Command::Workers(workers) => commands::node::workers(&globals, &output, workers).await,
         Command::Cluster(args::Cluster::Status(status)) | Command::Status(status) => {
             commands::cluster::status::status(&globals, &output, status).await
@@ -96,6 +102,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Cert(cert) => commands::cert::run(&output, cert),
         Command::Context(context) => commands::context::run(&globals, &output, context, matches),
         Command::Completions { shell } => output.completions(shell),
+        Command::Manual { directory } => output::write_manual(&directory),
         Command::Version => output.version(),
     }
 }
@@ -103,7 +110,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
 /// Creates a client for the command line's endpoints, without connecting.
 fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, ClientError> {
     let timeout = globals.timeout.unwrap_or(timeout_default);
-    let traceparent = std::env::var("TRACEPARENT").ok().filter(|text| !text.is_empty());
+    let traceparent = trace::traceparent();
     let transport = match globals.transport {
         Some(TransportArg::Unary) => Transport::Unary,
         Some(TransportArg::Stream) => Transport::Stream,

@@ -4,6 +4,7 @@
 
 pub(crate) mod dry_run;
 pub(crate) mod node_status;
+pub(crate) mod sample;
 pub(crate) mod table;
 
 use crate::{
@@ -73,6 +74,13 @@ fn json_text(value: &Value) -> String {
 
 fn closed_or_error(error: io::Error) -> anyhow::Error {
     if error.kind() == io::ErrorKind::BrokenPipe { OutputClosed.into() } else { error.into() }
+}
+
+/// Writes one manual page for each command.
+pub fn write_manual(directory: &std::path::Path) -> anyhow::Result<ExitCode> {
+    clap_mangen::generate_to(Cli::command(), directory)
+        .map_err(|error| anyhow::anyhow!("cannot write into {}: {error}", directory.display()))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 impl Output {

@@ -216,8 +216,8 @@ impl Supervisor {
         GossipView::of(states, nodes.keys().copied())
     }
 
-    /// Gossips to one of the nodes that have a name, in rotation. Chitchat itself uses the IP address that a node's name
-    /// had when it started, which in a new pod can be that of the previous one.
+    /// Gossips to one of the nodes that have a name, in rotation. Chitchat itself uses the IP address that a node's
+    /// name had when it started, which in a new pod can be that of the previous one.
     async fn contact_by_name(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, turn: usize) {
         let others = nodes.iter().filter(|(node, _)| **node != self.config.node).map(|(_, address)| address);
         let named: Vec<&String> = others.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
