@@ -64,7 +64,7 @@ tests:
           - exp_labels: {severity: warning, job: kvorum}
             exp_annotations:
               summary: Shards have too few live replicas.
-              runbook: 'Restart the node that is down, or wait for balance.replace_after; `kvctl operator list` shows the repair.'
+              runbook: 'Restart the node that is down, or wait for balance.replace_after; see `kvctl operator list`.'
   - interval: 1m
     input_series:
       - {series: 'kv_storage_journal_poisoned_state{job="kvorum",instance="n1"}', values: 1x60}

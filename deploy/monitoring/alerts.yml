@@ -36,7 +36,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Shards have too few live replicas.
-          runbook: 'Restart the node that is down, or wait for balance.replace_after; `kvctl operator list` shows the repair.'
+          runbook: 'Restart the node that is down, or wait for balance.replace_after; see `kvctl operator list`.'
       - alert: KvorumJournalPoisoned
         expr: kv_storage_journal_poisoned_state == 1
         labels: {severity: critical}

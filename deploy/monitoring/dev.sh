@@ -25,5 +25,6 @@ test_monitoring() {
   "$programs/promtool" check config deploy/monitoring/prometheus.yml
   "$programs/promtool" test rules deploy/monitoring/alerts-test.yml
   cargo test --locked --workspace --no-run
-  KVORUM_TEST_PROMETHEUS=$programs cargo test --locked --workspace --test integration telemetry::prometheus -- --nocapture
+  KVORUM_TEST_PROMETHEUS=$programs \
+    cargo test --locked --workspace --test integration telemetry::prometheus -- --nocapture
 }
