@@ -255,7 +255,7 @@ impl ShardReader {
     }
 }
 
-/// A key with a lease is left out: nobody would hold the lease after a restore, and the key would stay for ever.
+/// A key with a lease is left out: no client would hold the lease after a restore, and the key would stay for ever.
 fn is_leased(mode: Mode, entry: &Entry) -> bool {
     mode == Mode::Cp && entry.number != 0
 }

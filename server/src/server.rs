@@ -20,7 +20,8 @@ use crate::{
     },
     frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router},
     gossip::{self, Gossip, GossipConfig, Summary},
-    grpc::admin::node_status::AdminContext,
+    grpc::admin::{monitor::SampleSources, node_status::AdminContext},
+    observability::requests::Telemetry,
     peer::{
         join::{AddNodeFn, JoinHandler},
         transport::TcpTransport,
@@ -73,7 +74,7 @@ impl Server {
     /// # Errors
     /// A message that states what to correct.
     pub async fn build(
-        config: Config,
+        (config, recorder): (Config, PrometheusHandle),
         directory: &DataDirectory,
         disk: Arc<DiskMonitor>,
         startup: StartupInfo,
@@ -113,6 +114,7 @@ impl Server {
             forwarder: Forwarder::new(identity.node, &config.limits).with_connector(peer_tls.connector()),
             cluster: identity.cluster,
             id: identity.node,
+            telemetry: Telemetry::new(&config),
             limits: config.limits,
             clock_offset_max: config.raft.clock_offset_max,
             tasks: TaskTracker::new(),
@@ -135,6 +137,7 @@ impl Server {
             queries,
             join_handler: Arc::new(join_handler),
             gossip: gossip.state(),
+            sample_sources: SampleSources { config: config.clone(), recorder },
             watches: crate::watch::Watches::new(frontend.clone()),
             frontend,
             journal: env.journal.clone(),

@@ -6,7 +6,7 @@ use super::rows::Rules;
 use kvorum_api::proto::RestoreAccessReply;
 
 impl Rules {
-    /// Adds what only `backup` has. A user's tokens come only with the user: a namesake may be somebody else.
+    /// Adds what only `backup` has. A user's tokens come only with the user: one name may stand for two users.
     pub fn restore(&mut self, backup: &Rules) -> RestoreAccessReply {
         let mut reply =
             RestoreAccessReply { was_enabled: backup.enabled, is_enabled: self.enabled, ..Default::default() };

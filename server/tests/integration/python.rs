@@ -35,7 +35,7 @@ fn install(directory: &Path) {
 #[tokio::test]
 async fn python_package_and_flight_clients_pass_their_tests() {
     let Some(python) = env::var_os("KVORUM_TEST_PYTHON") else {
-        return println!("skipped: KVORUM_TEST_PYTHON names no Python with python/tests/requirements.txt");
+        return println!("skipped: KVORUM_TEST_PYTHON is not set: run ./dev clients");
     };
     let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
     let tls = ca.tls_config(files.path());

@@ -1,6 +1,6 @@
 //! Trace context propagation for Raft log entries.
 //!
-//! A proposal carries the W3C trace context of its first sampled command. The context is not part of the log: the leader
+//! A proposal has the W3C trace context of its first sampled command. The context is not part of the log: the leader
 //! keeps it for recent entries and puts it in the envelopes that carry them to followers. Heartbeats and ReadIndex
 //! rounds serve many requests at once and carry none.
 

@@ -33,6 +33,8 @@ pub struct Shared {
     /// One permit for each shard that has not caught up yet.
     pub catching_up: Semaphore,
     pub is_continuous: bool,
+    /// In the names of the files, so that a run that has lost its lock overwrites none of its successor's.
+    pub token: u32,
 }
 
 pub struct ShardCopy {
@@ -79,7 +81,7 @@ impl ShardCopy {
     /// Writes the buffer and returns what is stored. Later files go to the directory `next`; `None` ends the copy.
     pub async fn save(&self, next: Option<&str>) -> anyhow::Result<ShardBackup> {
         let mut state = self.state.lock().await;
-        state.flush(&self.shared.destination).await?;
+        state.flush(&self.shared).await?;
         let saved = state.backup.clone();
         if state.directory.is_some() && state.directory.as_deref() != next {
             if next.is_some() {
@@ -142,18 +144,18 @@ impl ShardCopy {
             if state.directory.is_none() {
                 return Ok(None);
             }
-            state.add(page, &self.shared.destination).await?;
+            state.add(page, &self.shared).await?;
             *last_page = Instant::now();
             permit.take_if(|_| is_resolved);
             if is_resolved && self.ends_after_scan {
-                return state.flush(&self.shared.destination).await.map(|()| None);
+                return state.flush(&self.shared).await.map(|()| None);
             }
         }
     }
 }
 
 impl State {
-    async fn add(&mut self, page: proto::BackupPage, destination: &Destination) -> anyhow::Result<()> {
+    async fn add(&mut self, page: proto::BackupPage, shared: &Shared) -> anyhow::Result<()> {
         let kind = match Kind::try_from(page.kind) {
             Ok(Kind::ScanStart) => FileKind::ScanStart,
             Ok(Kind::Scan) => FileKind::Scan,
@@ -163,7 +165,7 @@ impl State {
                 self.backup.cursor = Base64(page.cursor);
                 // The last rows of a scan must not wait in memory while other shards scan.
                 let is_scan = self.buffer.as_ref().is_some_and(|buffer| buffer.kind != FileKind::Changes);
-                return if is_scan { self.flush(destination).await } else { Ok(()) };
+                return if is_scan { self.flush(shared).await } else { Ok(()) };
             }
             Err(_) => anyhow::bail!("the cluster is newer than this kvctl: use the kvctl of its release"),
         };
@@ -171,7 +173,7 @@ impl State {
         let bytes_max = if is_changes { CHANGES_FILE_BYTES } else { SCAN_FILE_BYTES };
         let fits = |buffer: &Buffer| (buffer.kind == FileKind::Changes) == is_changes && buffer.bytes.len() < bytes_max;
         if kind == FileKind::ScanStart || !self.buffer.as_ref().is_none_or(fits) {
-            self.flush(destination).await?;
+            self.flush(shared).await?;
         }
         // A scan without rows has a file too: it says that the earlier rows are gone.
         if kind == FileKind::ScanStart || page.row_count > 0 {
@@ -198,11 +200,11 @@ impl State {
         self.first_ms.get_or_insert(time_ms);
     }
 
-    async fn flush(&mut self, destination: &Destination) -> anyhow::Result<()> {
+    async fn flush(&mut self, shared: &Shared) -> anyhow::Result<()> {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
-        let path = format!("{directory}/{}-{}.rows", self.backup.id, self.backup.files.len());
+        let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let (bytes, checksum) = destination.put(&path, buffer.bytes.clone().freeze()).await?;
+        let (bytes, checksum) = shared.destination.put(&path, buffer.bytes.clone().freeze()).await?;
         let Buffer { kind, after_ms, rows, .. } = *buffer;
         self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum });
         self.buffer = None;

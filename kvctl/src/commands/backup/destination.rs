@@ -22,7 +22,7 @@ use object_store::{
 use prost::Message as _;
 use std::{fs, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, time::Duration};
 use thiserror::Error;
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::Instant};
 
 /// Any of these says where the credentials come from. Without one the library would ask the cloud's metadata address.
 const CREDENTIAL_SOURCES: [S3Key; 5] = [
@@ -46,6 +46,8 @@ pub struct Destination {
     pub name: String,
     pub store: Arc<dyn ObjectStore>,
     pub directory: Option<PathBuf>,
+    /// Until when the lock in S3 is known to be held.
+    pub locked_until: parking_lot::Mutex<Option<Instant>>,
     envelope: Envelope,
 }
 
@@ -54,11 +56,17 @@ impl Destination {
     pub fn open(location: &BackupLocation, timeout: Duration, may_create: bool) -> anyhow::Result<Self> {
         let envelope =
             location.backup_key_file.as_deref().map(Envelope::with_key_file).transpose()?.unwrap_or_default();
-        let name = location.destination.clone();
+        let (name, locked_until) = (location.destination.clone(), None.into());
         if let Some(address) = name.strip_prefix("s3://") {
-            return Ok(Destination { store: open_s3(address, timeout)?, name, directory: None, envelope });
+            return Ok(Destination {
+                store: open_s3(address, timeout)?,
+                name,
+                directory: None,
+                locked_until,
+                envelope,
+            });
         }
-        if name.contains("://") || name.is_empty() {
+        if name.contains("://") || name.starts_with("s3:") || name.is_empty() {
             return Err(Usage(format!("{name:?} is not a destination: name a directory, or s3://BUCKET/PREFIX")).into());
         }
         let directory = PathBuf::from(&name);
@@ -69,7 +77,7 @@ impl Destination {
             return Err(NotFound(format!("there is no directory {name}: name the one given to `backup create`")).into());
         }
         let store = LocalFileSystem::new_with_prefix(&directory)?.with_fsync(true);
-        Ok(Destination { name, store: Arc::new(store), directory: Some(directory), envelope })
+        Ok(Destination { name, store: Arc::new(store), directory: Some(directory), locked_until, envelope })
     }
 
     /// Adds what failed, and the likely fix, to an error of the store.
@@ -101,11 +109,18 @@ impl Destination {
         Damage { file: self.shown(path), problem: problem.to_string() }
     }
 
+    fn check_lock(&self) -> anyhow::Result<()> {
+        let is_held = self.locked_until.lock().is_none_or(|until| Instant::now() < until);
+        anyhow::ensure!(is_held, "the lock of {} was not renewed in time: it is slow or unreachable", self.name);
+        Ok(())
+    }
+
     /// Writes a file whole or not at all. Returns its size and checksum.
     pub async fn put(&self, path: &str, content: Bytes) -> anyhow::Result<(u64, String)> {
         let (envelope, name) = (self.envelope.clone(), path.to_owned());
         let file = spawn_blocking(move || envelope.pack(&name, &content)).await??;
         let written = (file.len() as u64, envelope::checksum(&file));
+        self.check_lock()?;
         self.store.put(&Path::from(path), file.into()).await.map_err(|error| self.explain("write", path, error))?;
         Ok(written)
     }
@@ -165,6 +180,7 @@ impl Destination {
 
     /// A file that is gone already is no error.
     pub async fn delete(&self, paths: Vec<Path>) -> anyhow::Result<()> {
+        self.check_lock()?;
         let first = paths.first().map(Path::to_string).unwrap_or_default();
         let mut deleted = self.store.delete_stream(futures::stream::iter(paths).map(Ok).boxed());
         while let Some(result) = deleted.next().await {

@@ -45,17 +45,18 @@ pub enum EnvelopeError {
 pub struct Envelope(Option<XChaCha20Poly1305>);
 
 impl Envelope {
-    /// The key is the SHA-256 of the file, without white space at its ends.
+    /// The key is the SHA-256 of the file, without a byte order mark and white space at its ends.
     pub fn with_key_file(path: &Path) -> anyhow::Result<Self> {
         let mut secret = Vec::new();
         let read = File::open(path).and_then(|it| it.take(*KEY_FILE_BYTES.end() as u64 + 1).read_to_end(&mut secret));
         read.with_context(|| format!("cannot read the key file {}", path.display()))?;
-        if secret.len() > *KEY_FILE_BYTES.end() || !KEY_FILE_BYTES.contains(&secret.trim_ascii().len()) {
+        let trimmed = secret.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&secret).trim_ascii();
+        if secret.len() > *KEY_FILE_BYTES.end() || !KEY_FILE_BYTES.contains(&trimmed.len()) {
             let (path, min, max) = (path.display(), KEY_FILE_BYTES.start(), KEY_FILE_BYTES.end());
             let fix = "make one with `openssl rand -hex 32`";
             return Err(Usage(format!("the key file {path} must hold {min} to {max} bytes: {fix}")).into());
         }
-        Ok(Envelope(Some(XChaCha20Poly1305::new(&Sha256::digest(secret.trim_ascii())))))
+        Ok(Envelope(Some(XChaCha20Poly1305::new(&Sha256::digest(trimmed)))))
     }
 
     pub fn pack(&self, path: &str, content: &[u8]) -> anyhow::Result<Vec<u8>> {

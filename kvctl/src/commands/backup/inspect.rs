@@ -25,9 +25,10 @@ pub fn window_text((from, to): Window) -> String {
 }
 
 pub fn keyspace_names(manifest: &Manifest) -> String {
-    let names = manifest.keyspaces.iter().map(|keyspace| escaped(keyspace.name.as_bytes()));
-    match manifest.keyspaces.len() {
-        1..=NAMES_SHOWN_MAX => names.collect::<Vec<_>>().join(", "),
+    let existing = manifest.keyspaces.iter().filter(|keyspace| keyspace.dropped_ms.is_none());
+    let names: Vec<String> = existing.map(|keyspace| escaped(keyspace.name.as_bytes())).collect();
+    match names.len() {
+        1..=NAMES_SHOWN_MAX => names.join(", "),
         count => format!("{count} keyspaces"),
     }
 }
@@ -37,14 +38,15 @@ pub fn backup_json(manifest: &Manifest) -> Value {
         windows.into_iter().map(|(from, to)| json!({ "from": time_text(from), "to": time_text(to) })).collect()
     };
     let keyspaces = manifest.keyspaces.iter();
-    let keyspaces =
-        keyspaces.map(|it| json!({ "name": it.name, "dropped": it.is_dropped, "times": times(it.windows()) }));
+    let keyspaces = keyspaces
+        .map(|it| json!({ "name": it.name, "dropped": it.dropped_ms.is_some(), "times": times(it.windows()) }));
     json!({
         "id": manifest.id,
         "state": "finished",
         "parent": manifest.parent,
         "continuous": manifest.is_continuous,
         "cluster": manifest.cluster,
+        "first_of_cluster": manifest.lineage,
         "whole_cluster": manifest.only.is_none(),
         "times": times(manifest.windows(None)),
         "keyspaces": keyspaces.collect::<Vec<_>>(),
@@ -73,13 +75,16 @@ pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<
             State::Damaged(_) => return without_manifest("damaged"),
         };
         let mut times: Vec<String> = manifest.windows(None).into_iter().map(window_text).collect();
-        for keyspace in manifest.keyspaces.iter().filter(|keyspace| keyspace.is_dropped) {
+        for keyspace in manifest.keyspaces.iter().filter(|keyspace| keyspace.dropped_ms.is_some()) {
             let name = escaped(keyspace.name.as_bytes());
             times.extend(keyspace.windows().pop().map(|last| format!("{} (dropped: {name})", window_text(last))));
         }
         [
             id.clone(),
-            manifest.kind().to_owned(),
+            match inventory.finished().next_back().is_some_and(|newest| newest.lineage != manifest.lineage) {
+                true => format!("{}, of an earlier cluster", manifest.kind()),
+                false => manifest.kind().to_owned(),
+            },
             keyspace_names(manifest),
             HumanCount(manifest.files().map(|file| file.rows).sum()).to_string(),
             parse::bytes(manifest.files().map(|file| file.bytes).sum()),

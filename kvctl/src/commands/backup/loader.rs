@@ -105,7 +105,8 @@ impl<'a> Loader<'a> {
             let Err(failure) = self.cluster.backups.load(&nodes[turn % nodes.len()], request.clone()).await else {
                 return Ok(());
             };
-            let is_final = matches!(failure.kind, FailureKind::Request | FailureKind::Denied);
+            let is_final =
+                matches!(failure.kind, FailureKind::Request | FailureKind::Denied) || failure.reason == "NOT_FOUND";
             if self.has_counters && failure.effect == Effect::Unknown {
                 anyhow::bail!("a batch of counters cannot be sent twice: run the restore again ({failure})");
             } else if is_final || Instant::now() >= deadline {

@@ -1,12 +1,14 @@
 //! The lock that lets one `create` or `prune` at a time write to a destination.
 //!
 //! A directory is locked by the operating system. In S3 the holder rewrites the object `lock` every two seconds, and a
-//! lock that stays the same for fifteen is taken over, so no clocks are compared.
+//! lock that stays the same for fifteen is taken over, so no clocks are compared. Every write of it is conditional, and
+//! a holder that has not renewed it for ten seconds writes nothing else.
 
 use super::{destination::Destination, note};
 use crate::{exit::Conflict, output::Output};
 use anyhow::Context as _;
-use object_store::{ObjectStore as _, PutMode, path::Path};
+use bytes::Bytes;
+use object_store::{Error, ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion, path::Path};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{
     fs::{File, TryLockError},
@@ -16,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 const OBJECT: &str = "lock";
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+const HELD_FOR: Duration = Duration::from_secs(10);
 const ABANDONED_AFTER: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -49,40 +52,57 @@ fn in_use(destination: &Destination) -> anyhow::Error {
     Conflict(format!("another backup or prune is writing to {}: {fix}", destination.name)).into()
 }
 
-async fn write(destination: &Destination, text: String, mode: PutMode) -> anyhow::Result<()> {
-    match destination.store.put_opts(&Path::from(OBJECT), text.into(), mode.into()).await {
-        Ok(_) => Ok(()),
-        Err(object_store::Error::AlreadyExists { .. }) => Err(in_use(destination)),
-        Err(error) => Err(destination.explain("write", OBJECT, error)),
+/// The lock's text and version, if there is one.
+async fn read(destination: &Destination) -> anyhow::Result<Option<(Bytes, UpdateVersion)>> {
+    let read = async {
+        let found = destination.store.get(&Path::from(OBJECT)).await?;
+        let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+        Ok((found.bytes().await?, version))
+    };
+    match read.await {
+        Err(Error::NotFound { .. }) => Ok(None),
+        read => read.map(Some).map_err(|error| destination.explain("read", OBJECT, error)),
     }
 }
 
+async fn write(destination: &Destination, text: String, mode: PutMode) -> anyhow::Result<()> {
+    let began = Instant::now();
+    match destination.store.put_opts(&Path::from(OBJECT), text.into(), mode.into()).await {
+        Ok(_) => *destination.locked_until.lock() = Some(began + HELD_FOR),
+        Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => return Err(in_use(destination)),
+        Err(error) => return Err(destination.explain("write", OBJECT, error)),
+    }
+    Ok(())
+}
+
 async fn acquire(destination: &Destination, output: &Output, holder: &str) -> anyhow::Result<()> {
-    let Some(first) = destination.get_stored(OBJECT).await? else {
+    let Some((first, version)) = read(destination).await? else {
         return write(destination, holder.to_owned(), PutMode::Create).await;
     };
     note(output, &format!("{} is locked: waiting to see whether its holder still runs", destination.name));
     let until = Instant::now() + ABANDONED_AFTER;
     while Instant::now() < until {
         sleep(POLL_INTERVAL).await;
-        match destination.get_stored(OBJECT).await? {
+        match read(destination).await? {
             None => return write(destination, holder.to_owned(), PutMode::Create).await,
-            Some(now) if now != first => return Err(in_use(destination)),
+            Some((now, _)) if now != first => return Err(in_use(destination)),
             Some(_) => {}
         }
     }
-    write(destination, holder.to_owned(), PutMode::Overwrite).await
+    write(destination, holder.to_owned(), PutMode::Update(version)).await
 }
 
-/// Returns once the lock is another's. A destination that fails is reported by the work itself.
+/// Returns once the lock is gone or another's. A destination that fails is reported by the work itself.
 async fn renew(destination: &Destination, holder: &str) -> anyhow::Error {
     let mut renewals = 0_u64;
     loop {
         sleep(RENEW_INTERVAL).await;
         renewals += 1;
-        match destination.get_stored(OBJECT).await {
-            Ok(Some(now)) if !now.starts_with(holder.as_bytes()) => return in_use(destination),
-            Ok(_) => drop(write(destination, format!("{holder} {renewals}"), PutMode::Overwrite).await),
+        match read(destination).await {
+            Ok(Some((now, version))) if now.starts_with(holder.as_bytes()) => {
+                drop(write(destination, format!("{holder} {renewals}"), PutMode::Update(version)).await);
+            }
+            Ok(_) => return Conflict(format!("another command took over the lock of {}", destination.name)).into(),
             Err(_) => {}
         }
     }

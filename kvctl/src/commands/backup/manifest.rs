@@ -4,7 +4,11 @@
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use kvorum_api::proto::BackupCatalog;
 use serde::{Deserialize, Serialize};
+
+/// How far the clocks of two metadata leaders may differ.
+const SKEW_MS: u64 = 60_000;
 
 /// The first and the last millisecond of a period.
 pub type Window = (u64, u64);
@@ -16,6 +20,10 @@ pub struct Manifest {
     /// The backup whose files it continues.
     pub parent: Option<String>,
     pub cluster: String,
+    /// The first backup of that cluster here. It tells apart clusters that were built from one configuration.
+    pub lineage: String,
+    /// Before this time the cluster had keyspaces that the manifest does not list.
+    pub from_ms: u64,
     /// The keyspace, unless it is a backup of the whole cluster.
     pub only: Option<String>,
     pub is_continuous: bool,
@@ -33,8 +41,10 @@ pub struct KeyspaceBackup {
     pub created_ms: u64,
     /// An encoded `BackupSettings`.
     pub settings: Base64,
-    /// Whether it was dropped while a continuous backup ran.
-    pub is_dropped: bool,
+    /// Up to this time it did not exist under its name.
+    pub absent_ms: u64,
+    /// When it was found to be dropped.
+    pub dropped_ms: Option<u64>,
     pub shards: Vec<ShardBackup>,
 }
 
@@ -107,6 +117,17 @@ fn intersection(lists: impl IntoIterator<Item = Vec<Window>>) -> Vec<Window> {
     lists.into_iter().reduce(both).unwrap_or_default()
 }
 
+/// The same times, ascending and without overlaps.
+fn union(mut windows: Vec<Window>) -> Vec<Window> {
+    windows.sort_unstable();
+    windows.dedup_by(|next, last| {
+        let touches = next.0 <= last.1.saturating_add(1);
+        last.1 = if touches { last.1.max(next.1) } else { last.1 };
+        touches
+    });
+    windows
+}
+
 impl ShardBackup {
     pub fn resolved_ms(&self) -> u64 {
         self.windows.last().map_or(0, |window| window.1)
@@ -143,31 +164,36 @@ impl Manifest {
         }
     }
 
-    /// The times at which the keyspace `only`, or else the keyspaces that still exist, can be restored.
+    /// The times at which the keyspace `only`, or else every keyspace that existed then, can be restored.
     pub fn windows(&self, only: Option<&str>) -> Vec<Window> {
-        let Some(name) = only else {
-            let existing = self.keyspaces.iter().filter(|keyspace| !keyspace.is_dropped);
-            // One that was just created has none yet.
-            return intersection(existing.map(KeyspaceBackup::windows).filter(|windows| !windows.is_empty()));
-        };
-        let mut windows: Vec<_> =
-            self.keyspaces.iter().filter(|it| it.name == name).flat_map(|it| it.windows()).collect();
-        windows.sort_unstable();
-        windows
+        let only = only.or(self.only.as_deref());
+        let selected = || self.keyspaces.iter().filter(|keyspace| only.is_none_or(|name| keyspace.name == name));
+        let some = union(selected().flat_map(KeyspaceBackup::windows).collect());
+        if only.is_some() {
+            return some;
+        }
+        let kept_or_absent = selected().map(|keyspace| {
+            let absent = [Some((0, keyspace.absent_ms)), keyspace.dropped_ms.map(|dropped_ms| (dropped_ms, u64::MAX))];
+            union(keyspace.windows().into_iter().chain(absent.into_iter().flatten()).collect())
+        });
+        intersection(kept_or_absent.chain([some, vec![(self.from_ms, u64::MAX)]]))
     }
 
     /// The keyspaces to restore as of `time_ms`; `None` unless it has them all.
     pub fn keyspaces_at(&self, time_ms: u64, only: Option<&str>) -> Option<Vec<&KeyspaceBackup>> {
-        let mut selected = Vec::new();
-        for keyspace in self.keyspaces.iter().filter(|keyspace| only.is_none_or(|name| keyspace.name == name)) {
-            let is_gone = keyspace.is_dropped && keyspace.newest_ms().is_none_or(|newest_ms| newest_ms < time_ms);
-            if keyspace.windows().iter().any(|(from, to)| (*from..=*to).contains(&time_ms)) {
-                selected.push(keyspace);
-            } else if keyspace.created_ms <= time_ms && !is_gone {
-                return None;
-            }
-        }
-        Some(selected).filter(|selected| !selected.is_empty())
+        let has = |windows: Vec<Window>| windows.iter().any(|(from, to)| (*from..=*to).contains(&time_ms));
+        let selected = self.keyspaces.iter().filter(|it| only.is_none_or(|name| it.name == name) && has(it.windows()));
+        has(self.windows(only)).then(|| selected.collect())
+    }
+
+    /// Whether it is a backup of this cluster. One that was built again from the same configuration has the same id,
+    /// but its keyspaces are younger than their ids allow.
+    pub fn is_of(&self, catalog: &BackupCatalog) -> bool {
+        let is_too_young = |kept: &KeyspaceBackup, id: u32, created_ms: u64| {
+            id == kept.id && created_ms != kept.created_ms || id < kept.id && created_ms > kept.created_ms + SKEW_MS
+        };
+        let differs = |kept| catalog.keyspaces.iter().any(|now| is_too_young(kept, now.id, now.created_ms));
+        self.cluster == catalog.cluster && !self.keyspaces.iter().any(differs)
     }
 }
 
@@ -175,29 +201,30 @@ impl Manifest {
 mod tests {
     use super::*;
 
-    fn keyspace(name: &str, created_ms: u64, is_dropped: bool, shards: &[&[Window]]) -> KeyspaceBackup {
+    fn keyspace(name: &str, absent_ms: u64, dropped_ms: Option<u64>, shards: &[&[Window]]) -> KeyspaceBackup {
         let shards = shards.iter().map(|windows| ShardBackup { windows: windows.to_vec(), ..Default::default() });
-        KeyspaceBackup { name: name.into(), created_ms, is_dropped, shards: shards.collect(), ..Default::default() }
+        KeyspaceBackup { name: name.into(), absent_ms, dropped_ms, shards: shards.collect(), ..Default::default() }
     }
 
     #[test]
     fn time_is_restored_only_if_every_shard_of_every_keyspace_has_it() {
         let keyspaces = vec![
-            keyspace("gap", 0, false, &[&[(10, 90)], &[(12, 20), (30, 95)]]),
-            keyspace("dropped", 0, true, &[&[(10, 40)]]),
-            keyspace("late", 50, false, &[&[(55, 99)]]),
+            keyspace("gap", 0, None, &[&[(10, 90)], &[(12, 20), (30, 95)]]),
+            keyspace("dropped", 0, Some(44), &[&[(10, 40)]]),
+            keyspace("late", 50, None, &[&[(55, 99)]]),
+            keyspace("unread", 80, None, &[&[]]),
         ];
-        let manifest = Manifest { keyspaces, ..Manifest::default() };
+        let manifest = Manifest { keyspaces, from_ms: 15, ..Manifest::default() };
         let names = |time_ms, only| {
             manifest.keyspaces_at(time_ms, only).map(|all| all.iter().map(|it| &*it.name).collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(manifest.windows(None), [(55, 90)]);
+        assert_eq!(manifest.windows(None), [(15, 20), (30, 40), (44, 50), (55, 80)]);
         assert_eq!(manifest.windows(Some("gap")), [(12, 20), (30, 90)]);
         assert_eq!(names(35, None).unwrap(), "gap dropped");
         assert_eq!(names(45, None).unwrap(), "gap");
-        assert_eq!(names(90, None).unwrap(), "gap late");
+        assert_eq!(names(80, None).unwrap(), "gap late");
         assert_eq!(names(25, Some("dropped")).unwrap(), "dropped");
-        for (time_ms, only) in [(11, None), (25, None), (52, None), (91, None), (41, Some("dropped"))] {
+        for (time_ms, only) in [(14, None), (25, None), (42, None), (52, None), (81, None), (41, Some("dropped"))] {
             assert_eq!(names(time_ms, only), None, "{time_ms}");
         }
     }

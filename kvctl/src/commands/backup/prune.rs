@@ -57,16 +57,15 @@ pub async fn prune(destination: &Destination, keep: Duration, is_dry_run: bool) 
 
 /// Newest first.
 fn unneeded(inventory: &Inventory, keep_from_ms: u64) -> Vec<String> {
-    let newest: BTreeMap<_, _> = inventory.finished().map(|it| ((&it.cluster, &it.only), &it.id)).collect();
-    let newest_of_cluster = inventory.finished().next_back().map(|manifest| &manifest.cluster);
+    let newest: BTreeMap<_, _> = inventory.finished().map(|it| ((&it.lineage, &it.only), &it.id)).collect();
     let (mut wanted, mut needed) = (Vec::new(), BTreeSet::new());
     for (id, state) in &inventory.0 {
         let is_recent = time_of_id(id).is_some_and(|began_ms| began_ms >= keep_from_ms);
         let is_kept = match state {
             State::Finished(manifest) => {
                 let ends_ms = manifest.keyspaces.iter().filter_map(|keyspace| keyspace.newest_ms()).max();
-                let is_newest = newest.get(&(&manifest.cluster, &manifest.only)) == Some(&id);
-                is_recent || ends_ms >= Some(keep_from_ms) || is_newest && Some(&manifest.cluster) == newest_of_cluster
+                let is_newest = newest.get(&(&manifest.lineage, &manifest.only)) == Some(&id);
+                is_recent || ends_ms >= Some(keep_from_ms) || is_newest
             }
             // Only the last can be continued.
             State::Unfinished => inventory.0.keys().next_back() == Some(id),

@@ -65,9 +65,9 @@ pub async fn restore(
     };
     progress.hide();
     if !matches!(filled, Ok(true)) {
-        for keyspace in created.iter().map(|keyspace| &keyspace.name) {
-            if cluster.client.admin().drop_keyspace(keyspace).await.is_err() {
-                print_stderr(&format!("warning: the next restore drops the temporary keyspace {keyspace}"));
+        for keyspace in &created {
+            if drop_temporary(cluster, keyspace).await.is_err() {
+                print_stderr(&format!("warning: the next restore drops the temporary keyspace {}", keyspace.name));
             }
         }
         filled.context("nothing was restored")?;
@@ -81,6 +81,15 @@ pub async fn restore(
     let has_access = only.is_none() && args.name.is_none() && !choice.chain[0].access.is_empty();
     let access = if has_access { Some(restore_access(cluster, choice.chain[0]).await?) } else { None };
     report(output, &choice, progress.rows(), access.unwrap_or_default())
+}
+
+/// Drops a keyspace, unless another restore to the same name has replaced it.
+async fn drop_temporary(cluster: &Cluster, keyspace: &proto::BackupKeyspace) -> anyhow::Result<()> {
+    let admin = cluster.client.admin();
+    if admin.keyspaces(&[&keyspace.name]).await?.iter().any(|now| now.id == keyspace.id) {
+        admin.drop_keyspace(&keyspace.name).await?;
+    }
+    Ok(())
 }
 
 /// Reads the inventory. A continuous backup that runs is a moment behind, and is waited for.
@@ -114,6 +123,10 @@ fn choose<'a>(
         (None, Some(_), _) => all().collect(),
     };
     candidates.retain(|manifest| manifest.keyspaces.iter().any(|it| only.is_none_or(|only| it.name == only)));
+    if args.at.is_none() && candidates.iter().any(|manifest| manifest.lineage != candidates[0].lineage) {
+        let fix = "choose with --backup ID or --at TIME, as `kvctl backup list` shows them";
+        return Err(Usage(format!("{place} has backups of more than one cluster: {fix}")).into());
+    }
     let has = |manifest: &'a Manifest, time_ms| Some((manifest, time_ms, manifest.keyspaces_at(time_ms, only)?));
     let found = match args.at {
         Some(at) => candidates.iter().find_map(|manifest| has(manifest, at)),

@@ -63,10 +63,6 @@ impl Run {
             next_save: Instant::now() + SAVE_INTERVAL,
             next_record: Instant::now(),
         };
-        let exists = |kept: &KeyspaceBackup| {
-            catalog.keyspaces.iter().any(|keyspace| (keyspace.id, keyspace.created_ms) == (kept.id, kept.created_ms))
-        };
-        run.manifest.keyspaces.retain(exists);
         run.follow_catalog(catalog, true).await?;
         Ok(run)
     }
@@ -113,19 +109,13 @@ impl Run {
     /// Takes over settings and routes, ends the copies of dropped keyspaces, and starts the missing ones.
     async fn follow_catalog(&mut self, catalog: proto::BackupCatalog, may_add: bool) -> anyhow::Result<()> {
         let manifest = &mut self.manifest;
-        // A cluster that is built again from the same configuration has the same ids.
-        let is_another = |now: &proto::BackupKeyspace| {
-            manifest.keyspaces.iter().any(|kept| kept.id == now.id && kept.created_ms != now.created_ms)
-        };
-        if catalog.cluster != manifest.cluster || catalog.keyspaces.iter().any(is_another) {
-            anyhow::bail!("the endpoints now belong to another cluster");
-        }
-        self.cluster_ms = catalog.time_ms;
+        anyhow::ensure!(manifest.is_of(&catalog), "the endpoints now belong to another cluster");
+        let last_catalog_ms = std::mem::replace(&mut self.cluster_ms, catalog.time_ms);
         if manifest.only.is_none() {
             manifest.access = catalog.access.into_iter().map(Base64).collect();
         }
         for kept in manifest.keyspaces.iter_mut().filter(|it| !catalog.keyspaces.iter().any(|now| now.id == it.id)) {
-            kept.is_dropped = true;
+            kept.dropped_ms.get_or_insert(catalog.time_ms);
             for shard in &mut kept.shards {
                 if let Some(copy) = self.copies.remove(&shard.id) {
                     *shard = copy.save(None).await?;
@@ -136,7 +126,15 @@ impl Run {
             let is_wanted = may_add && manifest.only.as_ref().is_none_or(|only| *only == keyspace.name);
             let proto::BackupKeyspace { id, name, created_ms, settings, shards } = keyspace;
             if is_wanted && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
-                manifest.keyspaces.push(KeyspaceBackup { id, name, created_ms, ..KeyspaceBackup::default() });
+                // A restored keyspace gets its name long after it was created.
+                let absent_ms = created_ms.saturating_sub(1).max(last_catalog_ms);
+                manifest.keyspaces.push(KeyspaceBackup {
+                    id,
+                    name,
+                    created_ms,
+                    absent_ms,
+                    ..KeyspaceBackup::default()
+                });
             }
             let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
             let settings = settings.unwrap_or_default();
@@ -207,8 +205,9 @@ impl Run {
     async fn finish(&mut self, cut_ms: u64) -> anyhow::Result<()> {
         self.shared.progress.hide();
         self.collect(None).await?;
-        self.manifest.keyspaces.retain(|keyspace| !keyspace.is_dropped);
-        if let Some(only) = self.manifest.only.as_ref().filter(|_| self.manifest.keyspaces.is_empty()) {
+        let dropped = self.manifest.keyspaces.iter_mut().filter_map(|keyspace| keyspace.dropped_ms.as_mut());
+        dropped.for_each(|dropped_ms| *dropped_ms = cut_ms.min(*dropped_ms));
+        if let Some(only) = self.manifest.only.as_ref().filter(|_| self.copies.is_empty()) {
             anyhow::bail!("keyspace {only} was dropped during its backup");
         }
         for shard in self.manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
@@ -237,7 +236,8 @@ impl Run {
 /// The start of a backup that builds on `parent`, without an id.
 pub fn continued(parent: &Manifest) -> Manifest {
     let mut manifest = Manifest { id: String::new(), parent: Some(parent.id.clone()), ..parent.clone() };
-    manifest.keyspaces.retain(|keyspace| !keyspace.is_dropped);
+    manifest.from_ms = parent.keyspaces.iter().filter_map(|it| it.dropped_ms).fold(parent.from_ms, u64::max);
+    manifest.keyspaces.retain(|keyspace| keyspace.dropped_ms.is_none());
     let shards = manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards);
     shards.for_each(|shard| *shard = shard.continued());
     manifest

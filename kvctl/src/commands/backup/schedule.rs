@@ -22,6 +22,7 @@ use crate::{
 use futures::{FutureExt as _, future::BoxFuture};
 use indicatif::HumanCount;
 use kvorum_api::proto;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
     sync::Semaphore,
@@ -51,10 +52,12 @@ pub async fn create(
     args: &CreateBackup,
     only: Option<String>,
 ) -> anyhow::Result<ExitCode> {
-    let (cluster, destination, interrupted) = (cluster.into(), Arc::new(destination), interruption()?.boxed().shared());
-    let mut schedule =
-        Schedule { cluster, destination: destination.clone(), output, args, only, interrupted, has_succeeded: false };
-    locked(&destination, output, Box::pin(schedule.run())).await
+    let (cluster, destination) = (Arc::new(cluster), Arc::new(destination));
+    let work = async {
+        let (destination, interrupted) = (destination.clone(), interruption()?.boxed().shared());
+        Schedule { cluster, destination, output, args, only, interrupted, has_succeeded: false }.run().await
+    };
+    locked(&destination, output, Box::pin(work)).await
 }
 
 impl Schedule<'_> {
@@ -70,6 +73,8 @@ impl Schedule<'_> {
                 }
                 (Err(error), _) => {
                     print_stderr(&format!("warning: the backup failed, and is tried again: {error:#}"));
+                    // The destination may be full. If this fails too, so does the next backup.
+                    drop(self.prune().await);
                     Instant::now() + RESTART_PAUSE
                 }
             };
@@ -143,6 +148,7 @@ impl Schedule<'_> {
             progress: Progress::new(self.output, "read", Some(self.args.rate)),
             catching_up: Semaphore::new(SCANS_AT_ONCE),
             is_continuous: self.args.continuous,
+            token: SmallRng::from_os_rng().random(),
         };
         Run::start(shared, Manifest { is_continuous: self.args.continuous, ..manifest }, catalog).await
     }
@@ -154,8 +160,13 @@ impl Schedule<'_> {
         catalog: &proto::BackupCatalog,
         may_build_on: bool,
     ) -> anyhow::Result<Manifest> {
-        let is_alike = |manifest: &Manifest| manifest.cluster == catalog.cluster && manifest.only == self.only;
-        let id = new_id(catalog.time_ms);
+        let is_alike = |manifest: &Manifest| manifest.is_of(catalog) && manifest.only == self.only;
+        let (id, same) = (new_id(catalog.time_ms), inventory.finished().rfind(|manifest| manifest.is_of(catalog)));
+        let lineage = same.map_or(&id, |manifest| &manifest.lineage).clone();
+        if same.is_none() && inventory.finished().next().is_some() {
+            let (name, consequence) = (&self.destination.name, "a restore from it needs --backup or --at");
+            print_stderr(&format!("warning: {name} has backups of another cluster: from now on {consequence}"));
+        }
         for (other, state) in inventory.0.iter().rev() {
             let (manifest, is_finished) = match state {
                 State::Finished(manifest) => (Some(manifest.clone()), true),
@@ -167,7 +178,9 @@ impl Schedule<'_> {
             };
             let Some(manifest) = manifest.filter(is_alike) else { continue };
             let is_full = !is_finished && manifest.parent.is_none();
-            if !is_full && (!may_build_on || self.is_full_due(&manifest, catalog.time_ms)) {
+            // A continuous backup first catches up, so that its pause leaves no gap.
+            let is_due = !self.args.continuous && self.is_full_due(&manifest, catalog.time_ms);
+            if !is_full && (!may_build_on || is_due) {
                 break;
             }
             if let Err(damage) = self.check_files(inventory, &manifest).await? {
@@ -181,7 +194,7 @@ impl Schedule<'_> {
             return Ok(manifest);
         }
         let (cluster, only) = (catalog.cluster.clone(), self.only.clone());
-        Ok(Manifest { id, cluster, only, full_ms: catalog.time_ms, ..Manifest::default() })
+        Ok(Manifest { id, cluster, lineage, only, full_ms: catalog.time_ms, ..Manifest::default() })
     }
 
     /// Whether the files that a new backup would build on are there. `verify` reads them.
@@ -213,6 +226,10 @@ impl Schedule<'_> {
             let time = time.unwrap_or_default();
             self.output.line(&format!("{kind} backup {id} of {keyspaces}: {rows} rows in {bytes}{time}"))?;
         }
+        self.prune().await
+    }
+
+    async fn prune(&self) -> anyhow::Result<()> {
         if let Some(keep) = self.args.keep {
             let deleted = prune::prune(&self.destination, keep, false).await?;
             deleted.iter().for_each(|id| note(self.output, &format!("deleted backup {id}")));

@@ -3,7 +3,7 @@
 mod describe;
 mod mirrors;
 pub mod options;
-mod ready;
+pub(super) mod ready;
 mod spec;
 
 use crate::{

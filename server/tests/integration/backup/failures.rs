@@ -44,8 +44,10 @@ async fn killed_backup_is_continued_and_killed_restore_leaves_nothing_under_its_
     // The first files come with the first checkpoint.
     wait_until("data files", || async {
         let directory = fs::read_dir(&place).ok()?.next()?.ok()?.path();
-        let written = |name: &str| fs::metadata(directory.join(name)).and_then(|it| it.modified()).ok();
-        (written("unfinished")? >= written("1-0.rows")?).then_some(())
+        let written = |path: PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
+        let mut files = fs::read_dir(&directory).ok()?.flatten().map(|file| file.path());
+        let first = written(files.find(|file| file.extension().is_some_and(|it| it == "rows"))?)?;
+        (written(directory.join("unfinished"))? >= first).then_some(())
     })
     .await;
     assert_fails(kvctl(&cluster, &["backup", "create", &place]).await, 5, &["another backup or prune"]);
@@ -71,16 +73,17 @@ async fn killed_backup_is_continued_and_killed_restore_leaves_nothing_under_its_
 }
 
 #[tokio::test]
-async fn rebuilt_cluster_with_the_same_ids_does_not_build_on_the_old_backups() {
+async fn rebuilt_cluster_with_the_same_ids_neither_builds_on_nor_hides_nor_prunes_the_old_backup() {
     let ((old, old_client), (new, client)) = tokio::join!(start(1), start(1));
     let place = destination(&old);
     old_client.keyspace("default").put("old", "1").await.unwrap();
     client.keyspace("default").put("new", "1").await.unwrap();
-    for cluster in [&old, &new] {
-        kvctl(cluster, &["backup", "create", &place, "--incremental"]).await.ok();
-    }
-    kvctl(&new, &["backup", "restore", &place, "--as", "copy"]).await.ok();
-    assert_eq!(entries(&client, "copy").await, entries(&client, "default").await);
+    let first = kvctl_json(&old, &["backup", "create", &place]).await;
+    let second = kvctl(&new, &["backup", "create", &place, "--incremental", "--keep", "1ms"]).await.ok();
+    assert!(second.out.starts_with("full") && second.err.contains("another cluster"), "{second:?}");
+    kvctl(&new, &["backup", "restore", &place, "--as", "copy"]).await.refused(&["more than one cluster"]);
+    kvctl(&new, &["backup", "restore", &place, "--as", "copy", "--backup", first["id"].as_str().unwrap()]).await.ok();
+    assert_eq!(entries(&client, "copy").await, entries(&old_client, "default").await);
 }
 
 #[tokio::test]

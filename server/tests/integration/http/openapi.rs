@@ -24,7 +24,7 @@ parameters = { "query.timeout" = "5ms" }
 #[tokio::test]
 async fn server_conforms_to_its_openapi_document() {
     let Some(python) = env::var_os("KVORUM_TEST_PYTHON") else {
-        return println!("skipped: KVORUM_TEST_PYTHON names no Python with schemathesis");
+        return println!("skipped: KVORUM_TEST_PYTHON names no Python with schemathesis: run ./dev clients");
     };
     let mut cluster = Cluster::start(1).await;
     let curl = Curl::of(&cluster.nodes[0]);

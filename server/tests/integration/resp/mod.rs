@@ -45,11 +45,11 @@ async fn start(nodes: u64) -> Cluster {
     Cluster::start_with(nodes, |_| format!("[limits]\nrequest_timeout_default = \"30s\"\n{DATABASES}")).await
 }
 
-/// The path in an environment variable that `./dev test` sets.
+/// The path in an environment variable that `./dev clients` sets.
 fn third_party(variable: &str) -> Option<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
     if path.is_none() {
-        println!("skipped: {variable} is not set; `./dev test` installs what it names");
+        println!("skipped: {variable} is not set; `./dev clients` installs what it names");
     }
     path
 }
