@@ -472,6 +472,8 @@ async fn keyspace_is_not_dropped_while_it_holds_a_decision_that_another_needs() 
         }
         cluster.node(participant).start();
         cluster.node(participant).ready().await;
+        // A part that is left from this round would be taken for that of the next.
+        until_no_locks_are_left(&client).await;
     }
     let refused = admin.drop_keyspace("dropped").await.unwrap_err();
     assert!(refused.to_string().contains("holds the decision"), "{refused}");
