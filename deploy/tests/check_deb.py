@@ -48,10 +48,10 @@ def main() -> None:
     sh("kvctl backup verify /var/backups/kvorum")
     passed("the backup unit makes a backup")
 
-    sh("dpkg-deb -R /packages/*.deb /root/next; sed -i 's/^Version: .*/&+1/' /root/next/DEBIAN/control")
-    sh("dpkg-deb -Znone -b /root/next /root/next.deb; echo '# edited' >>/etc/kvorum/kvd.toml")
+    sh("dpkg-deb -R /packages/*.deb /var/tmp/next; sed -i 's/^Version: .*/&+1/' /var/tmp/next/DEBIAN/control")
+    sh("dpkg-deb -Znone -b /var/tmp/next /var/tmp/next.deb; echo '# edited' >>/etc/kvorum/kvd.toml")
     before = sh("systemctl show -p MainPID kvd")
-    assert "one node at a time" in sh("apt-get install -y /root/next.deb")
+    assert "one node at a time" in sh("apt-get install -y /var/tmp/next.deb")
     assert sh("systemctl show -p MainPID kvd") == before
     sh("grep -q edited /etc/kvorum/kvd.toml; systemctl restart kvd")
     wait_for_value()
