@@ -131,6 +131,14 @@ pub const COMPILED_IN: &[&str] = &[
     "repeat-skips-primary",
     #[cfg(feature = "bug-lease-ends-early")]
     "lease-ends-early",
+    #[cfg(feature = "bug-read-vote-ignored")]
+    "read-vote-ignored",
+    #[cfg(feature = "bug-read-before-first-commit")]
+    "read-before-first-commit",
+    #[cfg(feature = "bug-read-ignores-old-voters")]
+    "read-ignores-old-voters",
+    #[cfg(feature = "bug-failover-ignores-lease")]
+    "failover-ignores-lease",
 ];
 
 /// The active bugs, read once from the environment.

@@ -72,6 +72,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::ReadIndex
         | MessageKind::HashCheck
         | MessageKind::Transaction
+        | MessageKind::TermCheck
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

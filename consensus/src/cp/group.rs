@@ -15,7 +15,7 @@ use super::{
     leadership,
     lock_wait::LockQueue,
     maintenance, metrics,
-    read::{ReadPath, lease::campaign_after_guard, read_index::read_index},
+    read::{ReadPath, lease::campaign_after_guard, read_index::read_index, shared_round::SharedRounds},
     replication::{handler, network::Network, ticker::run_ticker},
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
     state::{GroupState, MetricsReceiver, RaftRole},
@@ -31,7 +31,7 @@ use super::{
 use crate::{config::ShardConfig, context::NodeContext, env::Env, error::StartError, net::message::Incoming};
 use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
-use kvorum_storage::{CpShard, cp_shard::ShardSpec};
+use kvorum_storage::{CpShard, cp_shard::ShardSpec, planted};
 use openraft::{
     Config, Raft, SnapshotPolicy,
     async_runtime::watch::{RecvError, WatchReceiver},
@@ -79,6 +79,8 @@ pub struct GroupContext {
     pub config: ShardConfig,
     /// The node's cross-shard batcher.
     pub batcher: Arc<CrossShardBatcher>,
+    /// The node's ReadIndex rounds.
+    pub shared_rounds: Arc<SharedRounds>,
 }
 
 /// One replica of one Raft group. It is the CP `Replicator`.
@@ -249,6 +251,11 @@ impl Group {
         self.core.transfer_started_in(term).is_some()
     }
 
+    /// Answers a term check: whether this replica is in `term`, and so has voted in no later one.
+    pub(crate) fn confirms_term(&self, term: u64) -> bool {
+        self.core.saved_term() == Some(term) || planted!("bug-read-vote-ignored")
+    }
+
     /// When this replica last promised a leader not to vote for another candidate.
     pub(crate) fn promised_at(&self) -> Option<Instant> {
         self.core.lease.promised_at()
@@ -256,7 +263,7 @@ impl Group {
 
     /// The number of ReadIndex rounds so far. Many reads share one round.
     pub fn read_rounds(&self) -> u64 {
-        self.reads.read_index.rounds()
+        self.reads.read_index.rounds() + self.core.shared_rounds_joined.load(Ordering::Relaxed)
     }
 
     /// The number of ReadIndex requests sent to the leader so far. Many reads share one request.

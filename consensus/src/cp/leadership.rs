@@ -114,10 +114,10 @@ pub(crate) async fn wait_for_leader(group: &Group, previous: (u64, Option<Replic
     let _ = timeout(wait_timeout, elected).await;
 }
 
-/// Campaigns repeatedly until there is a leader, since the other replicas may notice the lost leader slightly later.
-pub(crate) async fn campaign_until_elected(group: &Group, time_limit: Duration) {
-    let deadline = Instant::now() + time_limit;
-    let (term, previous) = group.core.known_leader();
+/// Campaigns repeatedly until there is another term or leader than the given, since the other replicas may notice the
+/// lost leader slightly later.
+pub(crate) async fn campaign_until_elected(group: &Group, (term, previous): (u64, Option<ReplicaId>)) {
+    let deadline = Instant::now() + 2 * group.core.context.timing.election_max;
     while Instant::now() < deadline {
         let (now, leader) = group.core.known_leader();
         if group.core.is_leading() || (leader.is_some() && (now, leader) != (term, previous)) || group.is_stopped() {

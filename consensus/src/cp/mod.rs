@@ -6,11 +6,11 @@
 //!                         network ◀──┘  └── handler     (other replicas, through the node's peers)
 //!                                    ▼
 //!                              state_machine ─▶ shard
-//!   read  ─▶ lease, read_index, staleness ─▶ shard
+//!   read  ─▶ lease, shared_round, read_index, staleness ─▶ shard
 //! ```
 //!
-//! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `membership`,
-//! `hibernate` and `maintenance` act on a running group. Only this module uses openraft.
+//! [`group`] assembles the parts, and [`service`] is the interface to the router. `leadership`, `failover`,
+//! `membership`, `hibernate` and `maintenance` act on a running group. Only this module uses openraft.
 //!
 //! **Invariant.** An acknowledged write is durable on a majority and applied here. A linearizable read is confirmed by
 //! a majority after it arrived, or covered by the leader lease.
@@ -21,6 +21,7 @@ pub mod codec;
 mod consistency_check;
 mod detached_call;
 pub mod error;
+pub(crate) mod failover;
 pub mod group;
 pub(crate) mod hibernate;
 pub(crate) mod leadership;
@@ -39,4 +40,5 @@ mod write;
 
 pub use group::{Group, GroupContext};
 pub use membership::{Members, MembershipView};
+pub use read::shared_round::SharedRounds;
 pub use write::cross_shard_batch::CrossShardBatcher;

@@ -11,7 +11,7 @@ use super::{
     write::queue::AppliedCommand,
 };
 use crate::replicator::{
-    ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult,
+    MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult, get_each,
     scan::{ShardRows, row_pages, to_read_error},
 };
 use bytes::Bytes;
@@ -102,6 +102,59 @@ async fn look_up_key(group: &Group, key: Bytes) -> Result<GetResult, StorageErro
     }
 }
 
+/// Like [`look_up_key`] for each key, with at most one visit to the blocking pool.
+async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, StorageError>> {
+    let (mut results, mut missed) = (Vec::with_capacity(keys.len()), Vec::new());
+    for (index, key) in keys.iter().enumerate() {
+        results.push(group.shard().get_cached(key).map(|lookup| match lookup {
+            Lookup::Known(result) => result,
+            Lookup::WouldBlock => {
+                missed.push((index, key.clone()));
+                GetResult::default()
+            }
+        }));
+    }
+    if !missed.is_empty() {
+        let shard = group.shard().clone();
+        let read = move || missed.into_iter().map(|(index, key)| (index, shard.get(&key))).collect::<Vec<_>>();
+        for (index, result) in group.core.context.env.blocking.run(read).await {
+            results[index] = result;
+        }
+    }
+    results
+}
+
+/// Reads several keys under one proof of the level.
+async fn read_batch(
+    group: &Group,
+    keys: &[Bytes],
+    level: ReadLevel,
+    context: &RequestContext,
+) -> Result<MultiGetResult, ReadError> {
+    let time = (Instant::now(), context.timeout);
+    let look_up = || async {
+        let mut is_current = true;
+        for key in keys {
+            is_current &= group.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
+        }
+        Ok((look_up_keys(group, keys).await, is_current))
+    };
+    let ((results, is_current), staleness) = group.reads.read(level, context, look_up).await?;
+    let position_of = |result: &Result<GetResult, _>| result.as_ref().ok().map(|it| it.position.unwrap_or_default());
+    let position = results.first().and_then(position_of).unwrap_or_default();
+    let receipt = Receipt { level: Some(level), ..receipt(group, position, None, staleness.filter(|_| is_current)) };
+    if results.iter().all(|result| position_of(result) == Some(position)) {
+        let entries = results.into_iter().flatten().map(|result| result.entry).collect();
+        return Ok(MultiGetResult::SharedReceipt { entries, receipt });
+    }
+    let read = |result: Result<GetResult, StorageError>| {
+        let GetResult { entry, position } = result.map_err(|error| to_read_error(group.core.shard_id(), error))?;
+        let (version, position) = (entry.as_ref().map(|entry| entry.version), position.unwrap_or_default());
+        Ok(ReadResult { entry, receipt: Receipt { version, position, ..receipt.clone() } })
+    };
+    Ok(MultiGetResult::PerKey(results.into_iter().map(read).collect()))
+}
+
 /// The tracing span of a request. Never includes keys or values.
 fn span(group: &Group, operation: &'static str, context: &RequestContext) -> tracing::Span {
     let (shard, replica) = (group.core.shard_id(), group.core.replica);
@@ -159,6 +212,18 @@ impl Replicator for Group {
             let receipt =
                 Receipt { level: Some(level), ..receipt(self, position.unwrap_or_default(), version, staleness) };
             Ok(ReadResult { entry, receipt })
+        };
+        Box::pin(found.instrument(span))
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
+        if self.shard().has_locks() {
+            return get_each(self, keys, level, context);
+        }
+        let span = span(self, level.as_str(), &context);
+        let found = async move {
+            let found = read_batch(self, &keys, level, &context).await;
+            found.unwrap_or_else(|error| MultiGetResult::PerKey(vec![Err(error); keys.len()]))
         };
         Box::pin(found.instrument(span))
     }

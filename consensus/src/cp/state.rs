@@ -4,7 +4,7 @@
 //! them.
 
 use super::{
-    CrossShardBatcher,
+    CrossShardBatcher, SharedRounds,
     codec::message::{AppendExtras, LocalTime, ReplyExtras},
     group::GroupContext,
     read::{
@@ -40,6 +40,11 @@ pub(crate) struct GroupState {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) config: ShardConfig,
     pub(crate) batcher: Arc<CrossShardBatcher>,
+    pub(crate) shared_rounds: Arc<SharedRounds>,
+    /// How many of the node's shared rounds had reads of this group.
+    pub(crate) shared_rounds_joined: AtomicU64,
+    /// The highest commit index that this replica has sent to a follower, which may apply it before the leader does.
+    pub(crate) commit_sent: AtomicU64,
     pub(crate) replica: ReplicaId,
     pub(crate) group: GroupId,
     pub(crate) store: Arc<ReplicaStore>,
@@ -84,7 +89,7 @@ impl GroupState {
         store: Arc<ReplicaStore>,
         promised_before: Instant,
     ) -> Arc<Self> {
-        let GroupContext { node: context, config, batcher } = context;
+        let GroupContext { node: context, config, batcher, shared_rounds } = context;
         // HLC timestamps are unique across restarts of the node, so one identifies this run of the replica.
         let run_id = context.hlc.now().0;
         let may_have_promised = Lease::may_have_promised(&store, &config.settings);
@@ -108,6 +113,9 @@ impl GroupState {
             context,
             config,
             batcher,
+            shared_rounds,
+            shared_rounds_joined: AtomicU64::new(0),
+            commit_sent: AtomicU64::new(0),
             store,
         })
     }
@@ -183,6 +191,12 @@ impl GroupState {
     pub(crate) fn known_leader(&self) -> (u64, Option<ReplicaId>) {
         let known = self.with_metrics(|metrics| (metrics.current_term, metrics.current_leader.map(ReplicaId)));
         known.unwrap_or_default()
+    }
+
+    /// The term of the last vote that was saved; `None` if there is none, or if a later Raft instance may have voted.
+    pub(crate) fn saved_term(&self) -> Option<u64> {
+        let vote = self.store.with_bounds(|bounds| bounds.vote).filter(|_| self.stopped.get().is_none());
+        vote.map(|vote| vote.leader_id.term)
     }
 
     pub(crate) fn is_leading(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Failure detector: tracks which nodes are alive, from their handshake responses.
 //!
 //! ```text
-//!   unknown ──responds────────▶ alive ──silent for too long, poisoned, or restarted───▶ lost
+//!   unknown ──responds────────▶ alive ──silent too long, exited, poisoned, restarted──▶ lost
 //!                                 ▲                                                      │
 //!                                 └───────────────────────responds───────────────────────┘
 //! ```
@@ -28,7 +28,7 @@ pub enum NodeLiveness {
         /// The start of its current uninterrupted uptime.
         since: Instant,
     },
-    /// It is silent, poisoned, or has just restarted.
+    /// It is silent, refuses connections, is poisoned, or has just restarted.
     Lost,
     /// This process has not run long enough to decide.
     Unknown,
@@ -94,8 +94,8 @@ impl Liveness {
     /// Updates liveness from the peer table and returns what changed.
     pub fn observe(&self, seen: &BTreeMap<NodeId, PeerState>) -> LivenessChanges {
         let observations = seen.iter().map(|(node, seen)| {
-            let responded_at =
-                seen.hello.as_ref().filter(|(hello, _)| !hello.is_poisoned).map(|(_, responded_at)| *responded_at);
+            let hello = seen.hello.as_ref().filter(|(hello, _)| !hello.is_poisoned && !seen.has_exited);
+            let responded_at = hello.map(|(_, responded_at)| *responded_at);
             let is_poisoned = seen.hello.as_ref().is_some_and(|(hello, _)| hello.is_poisoned);
             (*node, seen.boot.map(|boot| boot.start), responded_at, is_poisoned)
         });

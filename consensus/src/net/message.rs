@@ -44,6 +44,8 @@ pub enum MessageKind {
     HashCheck = 16,
     /// Node to node: a coordinator's call to the leader of a shard.
     Transaction = 17,
+    /// Node to node: asks whether replicas are still in their leaders' terms. From feature version 4 on.
+    TermCheck = 18,
     /// AP: stores writes and adds dots to the version vector.
     Replicate = 20,
     /// AP: reads one key.
@@ -88,6 +90,7 @@ impl MessageKind {
             15 => MessageKind::Recover,
             16 => MessageKind::HashCheck,
             17 => MessageKind::Transaction,
+            18 => MessageKind::TermCheck,
             20 => MessageKind::Replicate,
             21 => MessageKind::Read,
             22 => MessageKind::GetVector,

@@ -31,6 +31,8 @@ pub struct PeerState {
     pub refused: Option<String>,
     /// Its last handshake response in this run, and when that arrived.
     pub hello: Option<(Handshake, Instant)>,
+    /// Whether it has refused a connection since that response, so that its process has probably ended.
+    pub has_exited: bool,
     /// Since when it has rejected this node as not a member of its cluster.
     pub(super) rejects_us_since: Option<Instant>,
 }

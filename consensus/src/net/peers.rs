@@ -40,7 +40,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 pub use super::peer_table::PeerState;
 
@@ -147,6 +147,16 @@ impl Peers {
         table.next_node = table.next_node.max(next_node);
     }
 
+    /// Marks every peer that refuses a connection as exited, and then notifies `changed`.
+    pub(crate) fn watch_exits(self: &Arc<Self>, changed: Arc<Notify>) {
+        let peers = Arc::downgrade(self);
+        self.transport.on_refused_connection(Arc::new(move |node| {
+            let Some(peers) = peers.upgrade() else { return };
+            peers.table.lock().peers.entry(node).and_modify(|peer| peer.has_exited = true);
+            changed.notify_one();
+        }));
+    }
+
     /// The other nodes that count towards a majority.
     pub fn quorum_nodes(&self) -> BTreeSet<NodeId> {
         self.table.lock().quorum_nodes()
@@ -198,7 +208,7 @@ impl Peers {
         let mut table = self.table.lock();
         // It may have left the cluster during the call.
         let peer = table.peers.get_mut(&to).ok_or_else(|| CallError::Unreachable(not_in_cluster_message(to)))?;
-        peer.hello = Some((hello, Instant::now()));
+        (peer.hello, peer.has_exited) = (Some((hello, Instant::now())), false);
         // The measurement error is up to half a round trip, so a slow response is not used.
         if round_trip <= Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX) {
             let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::NodeId;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use thiserror::Error;
 
 /// Messages of different urgency travel on different connections, so that a snapshot never delays a heartbeat.
@@ -43,6 +43,9 @@ pub enum TransportError {
     },
 }
 
+/// Called with a node that has refused a connection.
+pub type RefusalListener = Arc<dyn Fn(NodeId) + Send + Sync>;
+
 /// Sends envelopes to other nodes.
 pub trait Transport: Send + Sync + 'static {
     /// Sends one envelope and waits for the response.
@@ -58,4 +61,8 @@ pub trait Transport: Send + Sync + 'static {
     /// flight to a moved or removed node fail as on a broken connection. A transport that routes by node id can ignore
     /// this.
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>);
+
+    /// Reports each node that refuses a connection at an address where it has responded before. Its process has most
+    /// likely ended, but a firewall can look the same, so only liveness may depend on it.
+    fn on_refused_connection(&self, _listener: RefusalListener) {}
 }

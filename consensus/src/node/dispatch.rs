@@ -4,6 +4,8 @@
 
 use super::{Node, handshakes::handle_handshake};
 use crate::{
+    codec::DecodeError,
+    cp::codec::term_check::{TermCheck, decode_term_checks, encode_confirmations},
     metadata::ShardStage,
     net::{
         envelope::Refusal,
@@ -47,6 +49,7 @@ pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
         | MessageKind::EnterJoint
         | MessageKind::GcFence => dispatch_to_ap_replica(node, &request).await,
         MessageKind::Heartbeats => return handle_heartbeats(node, &request).await,
+        MessageKind::TermCheck => check_terms(node, request.envelope.payload.clone()).map_err(refused),
         MessageKind::Transaction => node.transactions.handle(request.envelope.payload.clone()).await.map_err(refused),
         MessageKind::Recover => Participant::new(&node.reconciler).handle(&request).await.map_err(refused),
     };
@@ -77,6 +80,15 @@ async fn handle_heartbeats(node: &Node, request: &VerifiedRequest) -> Bytes {
         Ok(payload) => node.context.peers.reply(request, payload),
         Err(error) => node.context.peers.refuse(request, Refusal::Malformed, error.to_string()),
     }
+}
+
+/// Answers from the replicas' saved votes, without waking their tasks. Needs no wipe check: a wiped replica has no vote.
+fn check_terms(node: &Node, payload: Bytes) -> Result<Bytes, DecodeError> {
+    let confirms = |check: &TermCheck| {
+        let group = node.replicas.get(check.group).and_then(|replica| replica.group());
+        group.is_some_and(|group| group.replica() == check.replica && group.confirms_term(check.term))
+    };
+    Ok(encode_confirmations(decode_term_checks(payload)?.iter().map(confirms)))
 }
 
 /// Needs no wipe check: AP replica ids are never reused and a wiped directory holds no replica, so any correctly

@@ -64,7 +64,9 @@ pub(super) fn start_all(node: &Arc<Node>) {
     start(node, "expiry", 250, expire);
     start(node, "transactions", 250, |node| async move { node.transactions.maintain() });
     start(node, "retention", 1_000, run_retention);
-    start(node, "liveness", 100, |node| async move {
+    let exits = Arc::new(Notify::new());
+    node.context.peers.watch_exits(exits.clone());
+    start_woken(node, "liveness", 100, exits, |node| async move {
         node.replicas.liveness_round();
         Ok(())
     });

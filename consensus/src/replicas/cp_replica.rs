@@ -22,7 +22,7 @@ use crate::{
     config::ShardConfig,
     context::NodeContext,
     cp::{
-        CrossShardBatcher, Group, GroupContext,
+        CrossShardBatcher, Group, GroupContext, SharedRounds,
         group::{OpenOptions, open_shard},
         hibernate::last_leader,
         leadership::{self, campaign_until_elected},
@@ -40,7 +40,7 @@ use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -140,6 +140,8 @@ pub(crate) struct RaftInstances {
     pub(super) hibernate_permits: Semaphore,
     wake_permits: Semaphore,
     batcher: Arc<CrossShardBatcher>,
+    /// Started with the first instance.
+    shared_rounds: OnceLock<Arc<SharedRounds>>,
 }
 
 impl RaftInstances {
@@ -150,6 +152,7 @@ impl RaftInstances {
             hibernate_permits: Semaphore::new(HIBERNATIONS_MAX),
             wake_permits: Semaphore::new(WAKES_MAX),
             batcher: CrossShardBatcher::new(context.env.idle_probe.clone(), &context.timing),
+            shared_rounds: OnceLock::new(),
         })
     }
 }
@@ -517,6 +520,7 @@ impl CpReplica {
             node: context.clone(),
             config: self.assignment().config.clone(),
             batcher: self.instances.batcher.clone(),
+            shared_rounds: self.instances.shared_rounds.get_or_init(|| SharedRounds::start(context)).clone(),
         };
         let group = Group::open_on(group_context, self.shard.clone(), options).await?;
         tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
@@ -529,8 +533,7 @@ impl CpReplica {
         }
         if mode == WakeMode::Campaign {
             let candidate = group.clone();
-            let time_limit = 2 * context.timing.election_max;
-            context.tasks.spawn(async move { campaign_until_elected(&candidate, time_limit).await });
+            context.tasks.spawn(async move { campaign_until_elected(&candidate, candidate.core.known_leader()).await });
         }
         Ok(group)
     }

@@ -18,7 +18,9 @@ use crate::{
         peers::{MessageKind, Outgoing},
         transport::Lane,
     },
-    replicator::{ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult},
+    replicator::{
+        MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult, get_each,
+    },
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -204,6 +206,21 @@ impl Replicator for CpReplica {
                 None => self.get_hibernated(key, level, &context).await,
             }
         })
+    }
+
+    fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
+        Box::pin(async move {
+            let start = Instant::now();
+            match self.group_for_read(level, &context).await {
+                Ok(Some(active)) => active.group.get_many(keys, level, with_remaining_timeout(context, start)).await,
+                Ok(None) => get_each(self, keys, level, context).await,
+                Err(error) => MultiGetResult::PerKey(vec![Err(error); keys.len()]),
+            }
+        })
+    }
+
+    fn has_locks(&self) -> bool {
+        self.shard.has_locks()
     }
 
     fn scan(

@@ -16,10 +16,7 @@ use super::{
     hibernate::policy::{HibernatedState, WakeMode, Waker, wakes_for_expiry},
 };
 use crate::{
-    cp::{
-        Group,
-        leadership::{self, campaign_until_elected},
-    },
+    cp::{Group, failover, leadership},
     metadata::ShardStage,
     net::liveness::{LivenessChanges, NodeLiveness},
     worker::StepResult,
@@ -38,9 +35,6 @@ const HIBERNATIONS_PER_ROUND_MAX: usize = 128;
 /// Maximum groups woken per round.
 const WAKES_PER_ROUND_MAX: usize = 64;
 
-/// The delay between the campaigns of a lost leader's followers, by replica order.
-const STAGGER: Duration = Duration::from_millis(50);
-
 /// A node must have been alive this long before leaders move to it.
 const UPTIME_MIN: Duration = Duration::from_secs(5);
 
@@ -52,10 +46,12 @@ impl ReplicaRegistry {
 
     /// Reacts to nodes that were lost or came back.
     pub(crate) fn liveness_round(&self) {
-        let LivenessChanges { lost, returned } = self.context.liveness.observe(&self.context.peers.peer_states());
+        let peers = self.context.peers.peer_states();
+        let LivenessChanges { lost, returned } = self.context.liveness.observe(&peers);
         for node in &lost {
-            tracing::warn!(%node, "lost a node");
-            self.campaign_for_lost_leader(*node);
+            let has_exited = peers[node].has_exited;
+            tracing::warn!(%node, has_exited, "lost a node");
+            self.campaign_for_lost_leader(*node, has_exited);
         }
         for node in &returned {
             tracing::info!(%node, "a node is responding");
@@ -68,8 +64,8 @@ impl ReplicaRegistry {
         }
     }
 
-    /// Makes the followers of active groups led by a lost node campaign, staggered, as its lease ends.
-    fn campaign_for_lost_leader(&self, lost: NodeId) {
+    /// Makes the followers of active groups led by a lost node campaign, one after the other.
+    fn campaign_for_lost_leader(&self, lost: NodeId, has_exited: bool) {
         for replica in self.active() {
             let Some(group) = replica.group() else { continue };
             let led_there = group.core.known_leader().1.and_then(|leader| replica.node_of(leader)) == Some(lost);
@@ -77,12 +73,9 @@ impl ReplicaRegistry {
                 continue;
             }
             let assignment = replica.assignment();
-            let rank = assignment.config.replicas.iter().position(|row| row.replica == replica.id()).unwrap_or(0);
-            let time_limit = 2 * self.context.timing.election_max;
-            self.context.tasks.spawn(async move {
-                tokio::time::sleep(STAGGER * rank as u32).await;
-                campaign_until_elected(&group, time_limit).await;
-            });
+            let mut survivors = assignment.config.replicas.iter().filter(|row| row.node != lost);
+            let rank = survivors.position(|row| row.replica == replica.id()).unwrap_or(0);
+            self.context.tasks.spawn(async move { failover::replace_leader(&group, rank as u32, has_exited).await });
         }
     }
 

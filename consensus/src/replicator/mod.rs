@@ -201,8 +201,12 @@ pub trait Replicator: Send + Sync {
 
     /// Reads several keys, each as an independent read. Returns the results in the same order.
     fn get_many(&self, keys: Vec<Bytes>, level: ReadLevel, context: RequestContext) -> BoxFuture<'_, MultiGetResult> {
-        let each = join_all(keys.into_iter().map(move |key| self.get(key, level, context.clone())));
-        Box::pin(async { MultiGetResult::PerKey(each.await) })
+        get_each(self, keys, level, context)
+    }
+
+    /// Whether a read may have to wait for a transaction now. In a multi-get it would hold up the other keys.
+    fn has_locks(&self) -> bool {
+        false
     }
 
     /// Reads a range at a level.
@@ -235,6 +239,17 @@ pub trait Replicator: Send + Sync {
     }
 
     fn status(&self) -> ReplicaStatus;
+}
+
+/// A multi-get as concurrent single gets.
+pub(crate) fn get_each<R: Replicator + ?Sized>(
+    replicator: &R,
+    keys: Vec<Bytes>,
+    level: ReadLevel,
+    context: RequestContext,
+) -> BoxFuture<'_, MultiGetResult> {
+    let each = join_all(keys.into_iter().map(move |key| replicator.get(key, level, context.clone())));
+    Box::pin(async { MultiGetResult::PerKey(each.await) })
 }
 
 /// Only a node's registered replicas have a feed: a bare Raft group does not outlive its hibernation.

@@ -284,9 +284,12 @@ impl GroupCluster {
         peers.admit();
         let addresses = (1..=3).map(|node| (NodeId(node), format!("node{node}:7100"))).collect();
         let limits = SizeLimits { move_bytes_per_second: 0, ..self.budget };
+        let batcher = kvorum_consensus::cp::CrossShardBatcher::new(env.idle_probe.clone(), &timing);
+        let node_context = NodeContext::new(env, peers.clone(), addresses, timing, limits);
         let context = GroupContext {
-            batcher: kvorum_consensus::cp::CrossShardBatcher::new(env.idle_probe.clone(), &timing),
-            node: NodeContext::new(env, peers.clone(), addresses, timing, limits),
+            batcher,
+            shared_rounds: kvorum_consensus::cp::SharedRounds::start(&node_context),
+            node: node_context,
             config: shard_config(SPEC.shard, &INITIAL_MEMBERS, self.settings.clone()),
         };
         let group = Group::open(context).await?;

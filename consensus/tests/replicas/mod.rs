@@ -1,10 +1,12 @@
 //! Tests of nodes that hold many Raft groups, most of them hibernated.
 
 mod cross_shard_batch;
+mod failover;
 mod gc;
 mod hibernate;
 mod moving;
 mod node_failure;
+mod shared_rounds;
 mod wake;
 
 use kvorum_consensus::{RequestContext, WriteResult};

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use kvorum_api::NodeId;
 use kvorum_consensus::{
     Lane, Node, Transport, TransportError,
-    net::{envelope::Envelope, peers::MessageKind},
+    net::{envelope::Envelope, peers::MessageKind, transport::RefusalListener},
 };
 use parking_lot::Mutex;
 use std::{
@@ -66,6 +66,7 @@ pub struct TestNetwork {
     /// Blocked (from, to) pairs.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     slow: Mutex<BTreeMap<(NodeId, NodeId), Duration>>,
+    refusal_listeners: Mutex<BTreeMap<NodeId, RefusalListener>>,
     lost_requests: MessageFilter,
     lost_replies: MessageFilter,
     sent: Mutex<BTreeMap<(NodeId, NodeId), u64>>,
@@ -87,6 +88,11 @@ impl TestNetwork {
 
     pub fn disconnect(&self, id: NodeId) {
         self.receivers.lock().remove(&id);
+    }
+
+    /// Reports to each of `observers` that `node` refused a connection.
+    pub fn refuse_connections(&self, node: u64, observers: &[u64]) {
+        observers.iter().for_each(|observer| self.refusal_listeners.lock()[&NodeId(*observer)](NodeId(node)));
     }
 
     /// Isolates each of these nodes, replacing all earlier partitions.
@@ -222,5 +228,9 @@ impl Transport for Port {
 
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
         self.network.addresses.lock().insert(self.from, peers.clone());
+    }
+
+    fn on_refused_connection(&self, listener: RefusalListener) {
+        self.network.refusal_listeners.lock().insert(self.from, listener);
     }
 }

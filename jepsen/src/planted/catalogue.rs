@@ -68,6 +68,13 @@ pub const CATALOGUE: &[Bug] = &[
     Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
     Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
     Bug { name: "lease-ends-early", what: "a client's lease ends before its time to live" },
+    Bug { name: "read-vote-ignored", what: "a follower confirms a term although it has voted in a later one" },
+    Bug {
+        name: "read-before-first-commit",
+        what: "a new leader serves reads before it has applied an entry of its term",
+    },
+    Bug { name: "read-ignores-old-voters", what: "a read in joint consensus counts only the new voters" },
+    Bug { name: "failover-ignores-lease", what: "a refused connection ends a promise that a lease relies on" },
 ];
 
 /// The bugs that are compiled in, in catalogue order.

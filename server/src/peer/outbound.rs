@@ -3,6 +3,9 @@
 //! **Invariant.** A broken connection fails all its calls immediately. An unreachable peer is dialled only while there
 //! are calls, with a short [`BACKOFF`], so a peer that is back is reached within its longest delay.
 //!
+//! When a connection that worked breaks, the peer is dialled again at once. A refusal then shows that its process has
+//! ended, and is reported to the failure detector.
+//!
 //! Calls are never resent here, because a failed call may have been received.
 
 use super::{
@@ -23,16 +26,35 @@ use kvorum_api::{
     backoff::Backoff,
     proto::{LaneFrame, peer_client::PeerClient},
 };
-use std::{collections::BTreeMap, io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use kvorum_consensus::{Lane, net::transport::RefusalListener};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::SocketAddr,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::{
     net::TcpStream,
     task::JoinSet,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic::{Status, Streaming};
 
 /// The delays between attempts to connect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(100));
+
+/// Attempts to connect without a call after a connection broke. The listener of an exiting process may still accept one.
+const REDIALS_MAX: u32 = 3;
+const REDIAL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// What the connections of a node share.
+pub(super) struct Dialler {
+    pub(super) addresses: AddressBook,
+    pub(super) tls: PeerTls,
+    pub(super) on_refused: OnceLock<RefusalListener>,
+}
 
 /// An outbound connection to one peer on one lane.
 pub(super) struct PeerConnection {
@@ -43,16 +65,10 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     /// Connects on the first call, so that nodes may start in any order.
-    pub(super) fn new(
-        node: NodeId,
-        address: String,
-        addresses: Arc<AddressBook>,
-        tls: PeerTls,
-        is_batching: bool,
-    ) -> Self {
-        let calls = Arc::new(CallQueue::new(is_batching));
+    pub(super) fn new(node: NodeId, address: String, dialler: Arc<Dialler>, lane: Lane) -> Self {
+        let calls = Arc::new(CallQueue::new(lane != Lane::Control));
         let mut task = JoinSet::new();
-        task.spawn(run(Arc::clone(&calls), node, address, addresses, tls));
+        task.spawn(run(Arc::clone(&calls), (node, address), dialler, lane));
         PeerConnection { calls, _task: task }
     }
 
@@ -104,6 +120,12 @@ enum LinkError {
     Status(#[from] Status),
 }
 
+impl LinkError {
+    fn is_refused(&self) -> bool {
+        matches!(self, LinkError::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
+    }
+}
+
 /// Why a connection has ended.
 enum CloseReason {
     Broken(LinkError),
@@ -111,19 +133,45 @@ enum CloseReason {
     Misdialled(LaneFrame),
 }
 
-async fn run(calls: Arc<CallQueue>, node: NodeId, mapped: String, addresses: Arc<AddressBook>, tls: PeerTls) {
+async fn run(calls: Arc<CallQueue>, (node, mapped): (NodeId, String), dialler: Arc<Dialler>, lane: Lane) {
+    let Dialler { addresses, tls, on_refused } = &*dialler;
     let (mut backoff, mut resolvers, mut failures) = (BACKOFF, BTreeMap::<String, Resolver>::new(), 0);
+    // Where the peer last responded, until that address refuses a connection.
+    let (mut responded_at, mut redials) = (None, 0);
     loop {
-        calls.wait_for_calls().await;
+        if redials == 0 {
+            calls.wait_for_calls().await;
+        }
+        redials = u32::saturating_sub(redials, 1);
         let mut candidates = addresses.fallbacks(node, &mapped);
         candidates.insert(0, mapped.clone());
         let address = &candidates[failures % candidates.len()];
-        let why = match connect(&calls, &tls, address, resolvers.entry(address.clone()).or_default()).await {
+        let why = match connect(&calls, tls, address, resolvers.entry(address.clone()).or_default()).await {
+            Err(why) if why.is_refused() => {
+                redials = 0;
+                if responded_at.take_if(|at| at == address).is_some() {
+                    on_refused.get().iter().for_each(|report| report(node));
+                }
+                why
+            }
+            Err(why) if redials > 0 => {
+                calls.fail(&why.to_string(), None);
+                sleep(REDIAL_INTERVAL).await;
+                continue;
+            }
             Err(why) => why,
             Ok(link) => {
-                let is_misdialled = |response: &Bytes| addresses.is_misdialled(node, address, response);
+                let mut has_responded = false;
+                let is_misdialled = |response: &Bytes| {
+                    has_responded = true;
+                    addresses.is_misdialled(node, address, response)
+                };
                 match exchange(&calls, link, is_misdialled).await {
                     CloseReason::Broken(why) => {
+                        // Handshakes keep the control lane connected, so it is enough to watch that.
+                        if has_responded && lane == Lane::Control {
+                            (responded_at, redials) = (Some(address.clone()), REDIALS_MAX);
+                        }
                         backoff = BACKOFF;
                         calls.fail(&why.to_string(), None);
                         continue;

@@ -10,14 +10,22 @@
 //!
 //! There are no retries here; only the layers above know what is safe to repeat.
 
-use super::{addresses::AddressBook, outbound::PeerConnection};
+use super::{
+    addresses::AddressBook,
+    outbound::{Dialler, PeerConnection},
+};
 use crate::tls::PeerTls;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{ClusterId, NodeId};
-use kvorum_consensus::{Lane, Transport, TransportError};
+use kvorum_consensus::{Lane, Transport, TransportError, net::transport::RefusalListener};
 use parking_lot::RwLock;
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
@@ -33,9 +41,8 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Lanes to every other node.
 pub struct TcpTransport {
-    tls: PeerTls,
+    dialler: Arc<Dialler>,
     peers: RwLock<BTreeMap<NodeId, Peer>>,
-    addresses: Arc<AddressBook>,
 }
 
 struct Peer {
@@ -47,7 +54,8 @@ impl TcpTransport {
     /// `listed` and `seeds` are dialled when a peer does not answer at its address in the cluster map.
     #[must_use]
     pub fn new(cluster: ClusterId, listed: BTreeMap<NodeId, String>, seeds: Vec<String>, tls: PeerTls) -> Self {
-        TcpTransport { tls, peers: RwLock::default(), addresses: Arc::new(AddressBook::new(cluster, listed, seeds)) }
+        let dialler = Dialler { addresses: AddressBook::new(cluster, listed, seeds), tls, on_refused: OnceLock::new() };
+        TcpTransport { dialler: Arc::new(dialler), peers: RwLock::default() }
     }
 }
 
@@ -91,16 +99,17 @@ impl Transport for TcpTransport {
     fn set_peers(&self, peers: &BTreeMap<NodeId, String>) {
         let mut known = self.peers.write();
         known.retain(|node, peer| peers.get(node) == Some(&peer.address));
-        self.addresses.set_mapped(peers);
+        self.dialler.addresses.set_mapped(peers);
         for (node, address) in peers {
             known.entry(*node).or_insert_with(|| {
-                let open = |lane| {
-                    let (addresses, tls) = (self.addresses.clone(), self.tls.clone());
-                    (lane, PeerConnection::new(*node, address.clone(), addresses, tls, lane != Lane::Control))
-                };
+                let open = |lane| (lane, PeerConnection::new(*node, address.clone(), self.dialler.clone(), lane));
                 Peer { address: address.clone(), lanes: [Lane::Control, Lane::Data, Lane::Bulk].map(open).into() }
             });
         }
+    }
+
+    fn on_refused_connection(&self, listener: RefusalListener) {
+        assert!(self.dialler.on_refused.set(listener).is_ok(), "a transport serves one node");
     }
 }
 

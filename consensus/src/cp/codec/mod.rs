@@ -18,6 +18,7 @@ pub mod message;
 pub mod raft;
 pub mod read_index;
 pub mod snapshot;
+pub mod term_check;
 
 #[cfg(test)]
 mod tests;

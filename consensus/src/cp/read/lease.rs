@@ -10,7 +10,7 @@
 //! *rates* of two monotonic clocks matter, never their values: they would have to differ by a factor of two before a
 //! second leader could be elected during the lease.
 //!
-//! Five cases could break the promise:
+//! These cases could break the promise:
 //! - A restart or a new Raft instance forgets it. If the group may use leases (they are enabled in the applied, logged
 //!   or desired settings), a replica that has ever participated neither votes nor campaigns until `election_max` after
 //!   its last possible promise: the process start, or the previous instance's last contact with a leader. The leader
@@ -24,6 +24,8 @@
 //!   A non-voter therefore holds no lease.
 //! - Hibernation stops the Raft instances. The leader suspends its lease first, and after resuming counts only appends
 //!   sent since.
+//! - A follower ends its promise when the leader's process seems to have ended. It does so only if nothing that it has
+//!   logged or applied since its Raft instance started enables leases, and no append is in progress.
 //!
 //! **Assumption, and the reason leases are off by default.** The monotonic clock keeps running while the process or
 //! machine is paused. Do not enable leases on a machine whose clock stops when it is suspended.
@@ -59,6 +61,27 @@ use tokio::time::Instant;
 /// Bytes of log scanned per read.
 const SCAN_BYTES: usize = 1 << 20;
 
+/// A follower further behind does not search its log for the lease setting, and keeps its promise.
+const UNAPPLIED_ENTRIES_MAX: u64 = 256;
+
+/// A follower's promise not to vote.
+#[derive(Default)]
+struct Promise {
+    /// The time of the last message from a leader; `None` if there was none or the promise was ended.
+    made_at: Option<Instant>,
+    /// Appends that made the promise and are not answered yet. They may enable leases.
+    open_appends: usize,
+}
+
+/// Keeps the promise from being ended while an append is handled.
+pub(crate) struct OpenAppend<'a>(&'a Lease);
+
+impl Drop for OpenAppend<'_> {
+    fn drop(&mut self) {
+        self.0.promise.lock().open_appends -= 1;
+    }
+}
+
 /// The leader and follower sides of one replica's lease.
 pub(crate) struct Lease {
     /// How long the lease lasts, from the send time of an acknowledged append.
@@ -67,8 +90,7 @@ pub(crate) struct Lease {
     promise_duration: Duration,
     /// A promise made by an earlier process run or Raft instance may be in force until then.
     guarded_until: Option<Instant>,
-    /// The time of the last message from a leader.
-    promised_at: Mutex<Option<Instant>>,
+    promise: Mutex<Promise>,
     leader_state: Mutex<LeaderState>,
     /// Serializes updates of openraft's `elect` switch.
     campaign_lock: Mutex<()>,
@@ -97,7 +119,7 @@ impl Lease {
             },
             promise_duration: timing.election_max,
             guarded_until: promised_before.map(|before| before + timing.election_max),
-            promised_at: Mutex::default(),
+            promise: Mutex::default(),
             leader_state: Mutex::default(),
             campaign_lock: Mutex::default(),
         }
@@ -109,7 +131,7 @@ impl Lease {
         let state = store.journal.group(store.group);
         let has_participated =
             state.vote.is_some() || state.entries.is_some() || store.shard.state().settings.is_some();
-        has_participated && (desired.has_leases || store.leases_enabled_at_open)
+        has_participated && (desired.has_leases || store.has_had_leases.load(Ordering::SeqCst))
     }
 
     /// The end of the startup guard, during which the replica neither votes nor campaigns; `None` if it is over.
@@ -118,13 +140,28 @@ impl Lease {
     }
 
     /// Records a message from a leader, which renews the promise not to vote.
-    pub(crate) fn promise(&self) {
-        *self.promised_at.lock() = Some(Instant::now());
+    pub(crate) fn promise(&self) -> OpenAppend<'_> {
+        let mut promise = self.promise.lock();
+        promise.made_at = Some(Instant::now());
+        promise.open_appends += 1;
+        OpenAppend(self)
     }
 
     /// The time of this Raft instance's last promise.
     pub(crate) fn promised_at(&self) -> Option<Instant> {
-        *self.promised_at.lock()
+        self.promise.lock().made_at
+    }
+
+    /// Ends the promise unless a lease may rely on it. Returns whether there is none now.
+    pub(crate) fn release_promise(&self, core: &GroupState) -> bool {
+        let mut promise = self.promise.lock();
+        if promise.made_at.is_some()
+            && promise.open_appends == 0
+            && (!may_support_lease(&core.store) || planted!("bug-failover-ignores-lease"))
+        {
+            promise.made_at = None;
+        }
+        promise.made_at.is_none()
     }
 
     /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
@@ -193,6 +230,19 @@ impl GroupState {
             self.lease.suspend(term);
         }
     }
+}
+
+/// Whether a leader may count this follower towards a lease. A leader may still use leases that are already switched off
+/// here, so any that this Raft instance has known count.
+fn may_support_lease(store: &ReplicaStore) -> bool {
+    let state = store.shard.state();
+    let applied = state.applied.position.map(|position| position.index);
+    let last = store.with_bounds(|bounds| bounds.last.map_or(0, |last| last.index));
+    state.is_installing
+        || state.settings.is_some_and(|settings| settings.has_leases)
+        || store.has_had_leases.load(Ordering::SeqCst)
+        || last > applied.unwrap_or(0) + UNAPPLIED_ENTRIES_MAX
+        || log_enables_leases(&*store.journal, store.group, applied).unwrap_or(true)
 }
 
 /// Enables campaigning when the startup guard ends.
@@ -302,7 +352,7 @@ mod tests {
     async fn promise_rejects_votes_except_for_leader_transfer() {
         let lease = Lease::new(&timing(), None);
         assert_eq!(lease.check_vote_allowed(false), Ok(()));
-        lease.promise();
+        drop(lease.promise());
         tokio::time::advance(timing().election_max - Duration::from_millis(1)).await;
         assert!(lease.check_vote_allowed(false).is_err());
         assert_eq!(lease.check_vote_allowed(true), Ok(()));

@@ -16,6 +16,7 @@
 
 pub(crate) mod lease;
 pub(crate) mod read_index;
+pub(crate) mod shared_round;
 pub(crate) mod staleness;
 
 use super::{

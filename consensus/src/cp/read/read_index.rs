@@ -5,8 +5,8 @@
 //!   rounds          ├── a b ──┤├── c d e ──┤├── f ──┤
 //! ```
 //!
-//! There are two kinds of round, each with its own batcher. A leader confirms its leadership with a majority. A
-//! follower requests the read index from its leader, which confirms with a majority or uses its lease.
+//! A group has two kinds of round, each with its own batcher. A leader confirms its leadership through openraft, if the
+//! node's shared round has not. A follower requests the read index from its leader.
 //!
 //! **Invariant.** A read joins a round that starts after it arrived, never one in progress. Only then does the round
 //! cover every write acknowledged before the read.
@@ -39,7 +39,7 @@ use tokio::{
 };
 
 /// Maximum reads waiting for the next round of one kind.
-const WAITING_MAX: usize = 16_384;
+pub(super) const WAITING_MAX: usize = 16_384;
 
 /// The result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,8 +95,11 @@ fn new_batcher() -> (ReadIndexBatcher, RoundQueue) {
 
 impl ReadIndex {
     /// On a leader: the index to apply before a read arriving now is linearizable.
-    pub(crate) async fn confirm(&self, core: &GroupState) -> Result<ReadIndexResult, ReadError> {
-        self.majority.join(core).await
+    pub(crate) async fn confirm(&self, core: &Arc<GroupState>) -> Result<ReadIndexResult, ReadError> {
+        match core.shared_rounds.confirm(core).await {
+            Some(confirmed) => Ok(confirmed),
+            None => self.majority.join(core).await,
+        }
     }
 
     /// On a follower: the index to apply to be as fresh as the leader is now.

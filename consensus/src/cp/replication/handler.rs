@@ -16,6 +16,7 @@ use crate::{
         consistency_check::handle_hash_check,
         error::RpcError,
         group::Group,
+        read::lease::OpenAppend,
         state::RaftRole,
     },
     net::peers::{Incoming, MessageKind},
@@ -83,6 +84,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::GcFence
         | MessageKind::Heartbeats
         | MessageKind::Transaction
+        | MessageKind::TermCheck
         | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.
@@ -103,7 +105,7 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
     {
         return Err(full);
     }
-    withhold_votes(group, request.vote.leader_id.term);
+    let _open_append = withhold_votes(group, request.vote.leader_id.term);
     let commit = request.leader_commit.map(|log_id| log_id.index);
     let reply = group.call_raft(|raft| async move { raft.append_entries(request).await }).await.map_err(fatal)?;
     match &reply {
@@ -119,11 +121,9 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
 
 /// Starts the period in which this replica rejects votes, on which the leader's lease relies. Called before
 /// openraft processes the append, so that no vote slips in between. Skipped for a leader with a stale term.
-fn withhold_votes(group: &Group, term: u64) {
+fn withhold_votes(group: &Group, term: u64) -> Option<OpenAppend<'_>> {
     let is_stale_term = group.core.with_metrics(|metrics| metrics.current_term > term) == Some(true);
-    if !is_stale_term {
-        group.core.lease.promise();
-    }
+    (!is_stale_term).then(|| group.core.lease.promise())
 }
 
 async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Result<Bytes, RpcError> {

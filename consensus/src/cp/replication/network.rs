@@ -37,7 +37,11 @@ use openraft::{
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Creates links to the other replicas.
@@ -151,6 +155,7 @@ impl Route {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        self.core.commit_sent.fetch_max(request.leader_commit.map_or(0, |commit| commit.index), Ordering::SeqCst);
         let payload = encode_append(&request, &self.extras(&request));
         let timeout = self.append_timeout(&request, &option);
         let message = self.message(self.append_lane, MessageKind::Append, payload, timeout);

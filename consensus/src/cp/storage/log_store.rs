@@ -192,6 +192,7 @@ impl RaftLogStorage<Types> for LogStore {
         if !planted!("bug-vote-not-kept") {
             self.store.mark_durably(MetaRecord::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
         }
+        // Term checks rely on this being set before openraft grants the vote.
         self.store.with_bounds(|bounds| bounds.vote = Some(*vote));
         Ok(())
     }

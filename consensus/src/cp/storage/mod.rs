@@ -66,8 +66,9 @@ pub struct ReplicaStore {
     pub(crate) is_starting: AtomicBool,
     pub(crate) traces: TraceContexts,
     pub(crate) hash_history: HashHistory,
-    /// Whether the applied state or the log enabled leases when the store was opened.
-    pub(crate) leases_enabled_at_open: bool,
+    /// Whether the applied state or the log enabled leases when the store was opened, or an entry applied since found
+    /// or left them enabled.
+    pub(crate) has_had_leases: AtomicBool,
     /// Set when the Raft instance is stopping; ends all waits.
     is_stopping: AtomicBool,
     bounds: Mutex<LogBounds>,
@@ -123,7 +124,7 @@ impl ReplicaStore {
         };
         let shard_state = shard.state();
         let applied = shard_state.applied.position.map(|position| position.index);
-        let leases_enabled_at_open = shard_state.settings.is_some_and(|settings| settings.has_leases)
+        let has_leases = shard_state.settings.is_some_and(|settings| settings.has_leases)
             || log_enables_leases(&*journal, group, applied)?;
         let (flushed, applied_hash) = (shard.flushed()?.position, shard.applied_hash());
         let stage_first = Self::own_stages(group, &engine.stages()?).max().map_or(0, |stage| stage + 1);
@@ -138,7 +139,7 @@ impl ReplicaStore {
             is_starting: AtomicBool::new(true),
             traces: TraceContexts::default(),
             hash_history: HashHistory::new(applied_hash),
-            leases_enabled_at_open,
+            has_had_leases: AtomicBool::new(has_leases),
             is_stopping: AtomicBool::new(false),
             bounds: Mutex::new(bounds),
             end_moves: watch::Sender::new(0),

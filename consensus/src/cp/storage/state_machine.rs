@@ -20,6 +20,7 @@ use crate::cp::{
 use futures::{FutureExt, Stream, StreamExt};
 use kvorum_storage::{
     Outcome, StorageError,
+    command::Command,
     cp_shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
     journal::BatchNumber,
     planted,
@@ -138,10 +139,11 @@ impl StateMachine {
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let read =
             move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
-        let (shard, token) = (self.store.shard.clone(), self.token.clone());
-        let apply = move |entries: &[LoggedEntry]| match token.enter() {
-            Some(_guard) => shard.apply_awaited_from(entries, first_awaited),
-            None => Err(StorageError::Stopped),
+        let (store, token) = (self.store.clone(), self.token.clone());
+        let apply = move |entries: &[LoggedEntry]| {
+            let _guard = token.enter().ok_or(StorageError::Stopped)?;
+            note_leases(&store, entries);
+            store.shard.apply_awaited_from(entries, first_awaited)
         };
         if !is_small {
             return self.store.blocking.run(move || apply(&read()?)).await;
@@ -173,6 +175,20 @@ impl StateMachine {
             receiver.finish()
         });
         staged.await
+    }
+}
+
+/// Records whether leases are enabled before or by a change of the settings among `entries`.
+fn note_leases(store: &ReplicaStore, entries: &[LoggedEntry]) {
+    for entry in entries {
+        let LogPayload::Commands(proposal) = &entry.payload else { continue };
+        for command in &proposal.commands {
+            if let Command::Configure(settings) = command
+                && (settings.has_leases || store.shard.state().settings.is_some_and(|before| before.has_leases))
+            {
+                store.has_had_leases.store(true, Ordering::SeqCst);
+            }
+        }
     }
 }
 

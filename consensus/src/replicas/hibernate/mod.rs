@@ -157,6 +157,7 @@ impl CpReplica {
             | MessageKind::EnterJoint
             | MessageKind::GcFence
             | MessageKind::Transaction
+            | MessageKind::TermCheck
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

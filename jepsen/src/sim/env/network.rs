@@ -6,6 +6,9 @@
 //! Messages on one lane arrive in order, as on a connection, except for late ones, which are overtaken as if by a new
 //! connection. Connections are not modelled otherwise: faults hit each message independently, which is harsher.
 //!
+//! Half of the crashes and a quarter of the cuts are reported to the other side as a refused connection, as after a killed
+//! process or behind a firewall that rejects.
+//!
 //! **Invariant.** The outcome of every message is drawn from the seed, in send order. A transaction message is never
 //! duplicated: the real transport delivers a request at most once, and coordinators rely on that.
 
@@ -23,6 +26,7 @@ use kvorum_consensus::{
     net::{
         envelope::{Envelope, EnvelopeForm},
         peers::MessageKind,
+        transport::RefusalListener,
     },
 };
 use kvorum_storage::journal::BatchNumber;
@@ -89,6 +93,8 @@ pub struct Network {
 
 struct State {
     rng: SimRng,
+    refusal_rng: SimRng,
+    refusal_listeners: BTreeMap<NodeId, RefusalListener>,
     link_faults: LinkFaults,
     filter: Filter,
     /// Share of transaction messages that arrive seconds late or lose their reply.
@@ -144,6 +150,8 @@ impl Network {
             trace,
             state: Mutex::new(State {
                 rng: SimRng::new(seed, "network"),
+                refusal_rng: SimRng::new(seed, "refusals"),
+                refusal_listeners: BTreeMap::new(),
                 link_faults: LinkFaults::NONE,
                 filter: Filter::default(),
                 stalled_per_mille: 0,
@@ -173,7 +181,21 @@ impl Network {
 
     /// Cuts these directed links until they are healed.
     pub fn cut(&self, cut: CutId, links: Links) {
+        self.refuse_connections(250, |from, to| links.contains(&(from, to)));
         self.state.lock().cuts.insert(cut, links);
+    }
+
+    /// With this probability, reports a refused connection on each of the selected links.
+    fn refuse_connections(&self, per_mille: u32, is_selected: impl Fn(NodeId, NodeId) -> bool) {
+        let mut state = self.state.lock();
+        if !state.refusal_rng.hits(per_mille) {
+            return;
+        }
+        let listeners = state.refusal_listeners.clone();
+        drop(state);
+        for (from, report) in &listeners {
+            listeners.keys().filter(|to| *to != from && is_selected(*from, **to)).for_each(|to| report(*to));
+        }
     }
 
     /// Removes one cut. A link stays down if another cut contains it.
@@ -210,6 +232,7 @@ impl Network {
     /// Disconnects a node whose boot has ended.
     pub fn disconnect(&self, id: NodeId) {
         self.state.lock().nodes.remove(&id);
+        self.refuse_connections(500, |_, to| to == id);
     }
 
     /// The node and its current boot, if it is connected.
@@ -376,4 +399,10 @@ impl Transport for Link {
     }
 
     fn set_peers(&self, _peers: &BTreeMap<NodeId, String>) {}
+
+    fn on_refused_connection(&self, listener: RefusalListener) {
+        if self.boot.is_running() {
+            self.network.state.lock().refusal_listeners.insert(self.from, listener);
+        }
+    }
 }

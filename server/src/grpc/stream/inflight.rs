@@ -1,5 +1,5 @@
-//! The calls in flight on a stream. CP gets run individually; the writes of a frame, and its AP gets, are batched per
-//! shard.
+//! The calls in flight on a stream. The writes and the gets of a frame are batched per shard, except for gets that may
+//! have to wait for a transaction.
 //!
 //! **Invariant.** Every call gets one response: it is rejected immediately, completes, or times out. Its admission
 //! permit is released at that point.
@@ -22,7 +22,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{
-    MergeRule, Mode, ReadError, ReadLevel, ShardId, Stamp, WriteAck, WriteError,
+    MergeRule, ReadError, ReadLevel, ShardId, Stamp, WriteAck, WriteError,
     frame::{Body, Call, Failure, Operation, Outcome, Request, RequestIdSuffix, Response, WireReceipt},
 };
 use kvorum_consensus::{Replicator, RequestContext, replicator::MultiGetResult, span::Span};
@@ -220,8 +220,8 @@ fn op_of(body: &Body) -> Op {
 }
 
 impl Frame<'_> {
-    /// Admits and routes a call. Returns work for a CP get or a full batch of AP gets; otherwise adds the call to its
-    /// shard's batch.
+    /// Admits and routes a call. Returns work for a get that runs alone or a full batch of gets; otherwise adds the
+    /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
         if !self.stamps_valid {
             self.frontend.observe(first_sent(&call)).map_err(|refused| error::refusal(&refused))?;
@@ -238,7 +238,7 @@ impl Frame<'_> {
             Body::Get { key, level } => {
                 let routed = self.frontend.prepare_get(&self.resolved, &key, level, call.epoch);
                 let routed = routed.map_err(|error| error::read_failure(&error, table))?;
-                if keyspace.mode == Mode::Ap {
+                if !routed.replicator.has_locks() {
                     let batch_key = (routed.route.row.shard, call.epoch, routed.level);
                     let gets = batches.gets.entry(batch_key).or_insert_with(|| {
                         ShardBatch::new(routed.replicator.clone(), routed.route.clone(), self.calls.min(GETS_MAX))

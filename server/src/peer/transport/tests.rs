@@ -246,6 +246,20 @@ async fn absent_or_unknown_peer_is_unreachable() {
 }
 
 #[tokio::test]
+async fn killed_peer_is_reported_without_a_call() {
+    let mut remote = RemotePeer::echo().await;
+    let transport = transport_to(remote.address);
+    let (report, mut reported) = watch::channel(None);
+    transport.on_refused_connection(Arc::new(move |node| {
+        report.send_replace(Some(node));
+    }));
+    transport.call(NodeId(2), Lane::Control, Bytes::new(), WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(*reported.borrow(), None);
+    remote.kill();
+    assert_eq!(*timeout(WAIT_TIMEOUT, reported.wait_for(Option::is_some)).await.unwrap().unwrap(), Some(NodeId(2)));
+}
+
+#[tokio::test]
 async fn killed_peer_fails_calls_immediately_and_reconnects_after_restart() {
     let (arrived, mut arrivals) = watch::channel(0);
     let mut remote = RemotePeer::with(move |_| {

@@ -1,0 +1,88 @@
+//! Tests of elections after a refused connection.
+
+use crate::support::{SHARD, Setup, TestCluster, wait_until};
+use kvorum_api::ReadLevel;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A cluster with one active group, its leader and its followers.
+async fn active_group(has_leases: bool) -> (TestCluster, u64, [u64; 2]) {
+    let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
+    set_leases(&cluster, has_leases).await;
+    cluster.put_anywhere(SHARD, "k", "before").await;
+    let leader = cluster.wait_for_leader(SHARD).await;
+    (cluster, leader, [1 + leader % 3, 1 + (leader + 1) % 3])
+}
+
+async fn set_leases(cluster: &TestCluster, has_leases: bool) {
+    cluster.change(|map| map.keyspaces.values_mut().for_each(|row| row.has_leases = has_leases)).await;
+    let is_applied = |id| cluster.status(id, SHARD).state.settings.is_some_and(|it| it.has_leases == has_leases);
+    wait_until("the setting is applied", || (1..=3).all(is_applied)).await;
+}
+
+async fn time_until_write(cluster: &TestCluster, followers: [u64; 2]) -> Duration {
+    let start = Instant::now();
+    for follower in followers.into_iter().cycle().take(500) {
+        if cluster.put(follower, SHARD, "k", "after").await.is_ok() {
+            return start.elapsed();
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    panic!("no follower was elected");
+}
+
+#[tokio::test(start_paused = true)]
+async fn exited_leader_is_replaced_without_an_election_timeout() {
+    for is_hibernated in [false, true] {
+        let (mut cluster, mut leader, _) = active_group(false).await;
+        if is_hibernated {
+            leader = cluster.wait_hibernated(SHARD).await;
+        }
+        let followers = [1 + leader % 3, 1 + (leader + 1) % 3];
+        cluster.crash(leader).await;
+        cluster.network.refuse_connections(leader, &followers);
+        let took = time_until_write(&cluster, followers).await;
+        assert!(took < Duration::from_millis(200), "hibernated: {is_hibernated}, {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_leader_is_replaced_only_after_an_election_timeout() {
+    let (cluster, leader, followers) = active_group(false).await;
+    cluster.network.cut(&[leader]);
+    assert!(time_until_write(&cluster, followers).await >= cluster.timing.election_min);
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_seen_by_a_minority_causes_no_election() {
+    let (cluster, leader, followers) = active_group(false).await;
+    let term = cluster.status(leader, SHARD).term;
+    cluster.network.cut_pair(leader, followers[0]);
+    cluster.network.refuse_connections(leader, &followers[..1]);
+    for _ in 0..30 {
+        cluster.put(leader, SHARD, "k", "v").await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert!((1..=3).all(|id| cluster.status(id, SHARD).term == term));
+}
+
+/// The leader is alive behind a firewall that rejects, and serves reads from its lease.
+#[tokio::test(start_paused = true)]
+async fn refusal_does_not_end_a_promise_that_a_lease_relies_on() {
+    let (cluster, leader, followers) = active_group(true).await;
+    cluster.network.cut(&[leader]);
+    cluster.network.refuse_connections(leader, &followers);
+    assert!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.is_ok(), "the lease is in force");
+    assert!(time_until_write(&cluster, followers).await >= cluster.timing.election_min);
+}
+
+/// A follower cannot tell whether its leader has applied the change yet.
+#[tokio::test(start_paused = true)]
+async fn promise_is_kept_after_leases_are_switched_off() {
+    let (cluster, leader, followers) = active_group(true).await;
+    set_leases(&cluster, false).await;
+    cluster.put(leader, SHARD, "k", "v").await.unwrap();
+    cluster.network.cut(&[leader]);
+    cluster.network.refuse_connections(leader, &followers);
+    assert!(time_until_write(&cluster, followers).await >= cluster.timing.election_min);
+}
