@@ -3,10 +3,10 @@
 pub use crate::transport::channel::Channel;
 
 use crate::{
-    ClientError, Options, Security,
+    ClientError, Connector, Options, Security,
     retry::inflight::InflightWrites,
     transport::batcher::{Batcher, QueuedCall},
-    transport::channel::ChannelFactory,
+    transport::{channel::ChannelFactory, tls},
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -45,6 +45,11 @@ pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
             Request { keyspace: batch.keyspace.to_string(), calls: batch.calls, ..Request::default() }.encode()
         })
         .collect()
+}
+
+/// The library's TLS, for drivers of other protocols; `None` if `security` has no CA.
+pub fn tls_connector(security: &Security) -> Result<Option<Connector>, ClientError> {
+    security.ca.as_ref().map(|ca| tls::connector(ca, security.identity.as_ref())).transpose()
 }
 
 /// A gRPC channel to `address` with the library's TLS and credentials, for drivers that do their own routing.

@@ -194,8 +194,8 @@ impl Call for ForwardedWrite<'_> {
         self.write.bytes()
     }
 
-    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
-        self.write.shard_route(inner)
+    fn assign(&self, inner: &Inner, known: Option<ShardRoute>) -> Option<ShardRoute> {
+        self.write.assign(inner, known)
     }
 
     async fn admit(&self, inner: &Inner, node: &str, deadline: Instant) -> Result<(), Failure> {

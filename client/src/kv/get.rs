@@ -10,7 +10,11 @@ use crate::{
     client::Inner,
     error::ClientError,
     failure::Failure,
-    retry::{Attempt, Call, RetryPolicy, hedge::run_get},
+    retry::{
+        Attempt, Call, RetryPolicy,
+        direct::DirectSender,
+        hedge::{GetResponse, StartedGet},
+    },
     routing::{
         selector::Route,
         shard_map::{Address, Target},
@@ -137,6 +141,23 @@ impl Get {
         Get { avoided: self.first_node.get().cloned(), ..Get::new(self.context.clone(), self.key.clone()) }
     }
 
+    /// Validates the read and begins it.
+    pub(crate) fn start(&self, sender: &mut DirectSender<'_>) -> Result<StartedGet, ClientError> {
+        check_key(&self.key)?;
+        self.context.check()?;
+        Ok(StartedGet::new(self, sender))
+    }
+
+    /// Updates the client's state from the end of the read, and converts it for the caller.
+    pub(crate) fn finish(&self, response: GetResponse) -> Result<GetReply, ClientError> {
+        let response = response.inspect_err(|error| self.context.on_failure(&error.failure));
+        let response = response.map_err(|error| Failure { effect: Effect::None, ..error.failure })?;
+        let served_at = (!response.may_be_forwarded).then_some(&*response.node);
+        let (mut delivered, entry, context) = response.reply;
+        self.context.on_response(&self.target, &mut delivered, served_at);
+        Ok(GetReply { entry, receipt: delivered.receipt, context })
+    }
+
     /// Sets the read level: how fresh the result must be.
     pub fn level(mut self, level: ReadLevel) -> Self {
         self.context.level = Some(level);
@@ -219,14 +240,8 @@ impl IntoFuture for Get {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            check_key(&self.key)?;
-            self.context.check()?;
-            let response = run_get(&self).await.inspect_err(|error| self.context.on_failure(&error.failure));
-            let response = response.map_err(|error| Failure { effect: Effect::None, ..error.failure })?;
-            let served_at = response.served_at();
-            let (mut delivered, entry, context) = response.reply;
-            self.context.on_response(&self.target, &mut delivered, served_at.as_deref());
-            Ok(GetReply { entry, receipt: delivered.receipt, context })
+            let started = self.start(&mut DirectSender::new(&self.context.inner))?;
+            self.finish(started.response(&self).await)
         })
     }
 }

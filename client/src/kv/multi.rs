@@ -11,14 +11,17 @@ use super::{
     reply::{GetReply, Written},
     write::{Body, start},
 };
-use crate::error::ClientError;
-use futures::{StreamExt as _, stream};
+use crate::{error::ClientError, retry::direct::DirectSender};
+use futures::{StreamExt as _, future::join_all, stream};
 use kvorum_api::{Refused, proto};
 use proto::operation::Kind;
-use std::future::IntoFuture as _;
+use std::{future::IntoFuture as _, time::Duration};
 
 /// Concurrent requests of one call. Below the default per-node in-flight limit, so one call alone cannot reach it.
 const CONCURRENCY_MAX: usize = 512;
+
+/// How long a multi-get waits for responses in order. Meanwhile a later read that failed is not retried.
+const IN_ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
 
 impl<M> Keyspace<M> {
     /// Reads many keys independently, at the handle's read level. Returns one result per key, in order.
@@ -36,7 +39,11 @@ impl<M> Keyspace<M> {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<GetReply, ClientError>> {
         let gets: Vec<Get> = keys.into_iter().map(|key| self.get(key)).collect();
-        stream::iter(gets).map(|get| get.into_future()).buffered(CONCURRENCY_MAX).collect().await
+        let mut replies = Vec::with_capacity(gets.len());
+        for gets in gets.chunks(CONCURRENCY_MAX) {
+            get_together(gets, &mut replies).await;
+        }
+        replies
     }
 
     /// Stores many values, not atomically. Returns one result per pair, in order.
@@ -71,6 +78,31 @@ impl Keyspace<Cp> {
             async move { start(context, body?).await }
         };
         stream::iter(bodies).map(send).buffered(CONCURRENCY_MAX).collect().await
+    }
+}
+
+/// Sends all reads at once and collects their responses in order, which needs no future or timer for each. From the
+/// first that is late or fails, the rest run concurrently.
+async fn get_together(gets: &[Get], replies: &mut Vec<Result<GetReply, ClientError>>) {
+    let mut sender = DirectSender::new(&gets[0].context.inner);
+    let mut started = gets.iter().map(|get| (get, get.start(&mut sender))).collect::<Vec<_>>().into_iter();
+    while let Some((get, first)) = started.next() {
+        let response = match first {
+            Ok(first) => first.first_response(get, Some(IN_ORDER_WAIT_MAX.min(get.context.timeout / 8))).await,
+            Err(error) => {
+                replies.push(Err(error));
+                continue;
+            }
+        };
+        match response {
+            Ok(response) => replies.push(get.finish(Ok(response))),
+            Err(retry) => {
+                let rest = started.by_ref().map(|(get, first)| async move { get.finish(first?.response(get).await) });
+                let (retried, rest) = futures::join!(retry, join_all(rest));
+                replies.push(get.finish(retried));
+                replies.extend(rest);
+            }
+        }
     }
 }
 

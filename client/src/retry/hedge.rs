@@ -6,19 +6,25 @@
 //!
 //! **Invariant.** At most one read in twenty is hedged, so an overloaded cluster gets little extra work.
 
-use super::state::CallFailure;
+use super::{
+    FailedAttempt,
+    direct::{DirectCall, DirectSender},
+    resume, run_rounds,
+    state::CallFailure,
+};
 use crate::{
+    failure::Failure,
     kv::get::Get,
     retry::{Call, CallResponse, run},
 };
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 use kvorum_api::Mode;
 use std::{
-    pin::pin,
+    pin::{Pin, pin},
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 /// Reads needed to earn one hedge.
 const READS_PER_HEDGE: u32 = 20;
@@ -49,17 +55,85 @@ impl HedgeBudget {
     }
 }
 
-/// Sends a read, and hedges it if it is slow.
-pub(crate) async fn run_get(get: &Get) -> Result<CallResponse<<Get as Call>::Reply>, CallFailure> {
-    let (inner, time_limit) = (&get.context.inner, get.context.timeout);
-    let (pool, started) = (&inner.pool, Instant::now());
-    let mut first = pin!(run(inner, get, time_limit));
-    if pool.cache.mode(&get.context.keyspace) != Some(Mode::Ap) {
-        return first.await;
+pub(crate) type GetResponse = Result<CallResponse<<Get as Call>::Reply>, CallFailure>;
+
+/// A read that has begun.
+pub(crate) struct StartedGet {
+    direct: Option<DirectCall>,
+    started: Instant,
+    /// When it is hedged, if its keyspace is AP and there is a latency to go by.
+    hedge_at: Option<Instant>,
+}
+
+impl StartedGet {
+    /// Sends the first attempt, if that needs no waiting.
+    pub(crate) fn new(get: &Get, sender: &mut DirectSender<'_>) -> Self {
+        let (inner, keyspace) = (&get.context.inner, &get.context.keyspace);
+        let direct = sender.send(get, get.context.timeout);
+        let mut latency = None;
+        if inner.pool.cache.mode(keyspace) == Some(Mode::Ap) {
+            inner.hedge_budget.earn();
+            latency =
+                direct.as_ref().map_or_else(|| inner.pool.best_latency(keyspace, &get.target), |it| it.best_latency);
+        }
+        let hedge_at = latency.map(|latency| sender.now + (latency * HEDGE_DELAY_FACTOR).max(HEDGE_DELAY_MIN));
+        StartedGet { direct, started: sender.now, hedge_at }
     }
-    inner.hedge_budget.earn();
-    let Some(latency) = pool.best_latency(&get.context.keyspace, &get.target) else { return first.await };
-    if let Ok(response) = timeout((latency * HEDGE_DELAY_FACTOR).max(HEDGE_DELAY_MIN), &mut first).await {
+
+    /// Waits for the response to a direct first attempt, until it is time to hedge and at most `wait_max` from the
+    /// start. Otherwise returns the future that retries and hedges the read.
+    pub(crate) async fn first_response(
+        mut self,
+        get: &Get,
+        wait_max: Option<Duration>,
+    ) -> Result<CallResponse<<Get as Call>::Reply>, BoxFuture<'_, GetResponse>> {
+        let until = self.hedge_at.into_iter().chain(wait_max.map(|wait_max| self.started + wait_max)).min();
+        let response = match (&mut self.direct, until) {
+            (None, _) => None,
+            (Some(direct), Some(at)) if !direct.framed.is_answered() => timeout_at(at, direct.response(get)).await.ok(),
+            (Some(direct), _) => Some(direct.response(get).await),
+        };
+        match response {
+            Some(Ok(response)) => Ok(response),
+            failed => Err(Box::pin(self.retry(get, failed.and_then(Result::err)))),
+        }
+    }
+
+    /// Waits for the response of any attempt.
+    pub(crate) async fn response(self, get: &Get) -> GetResponse {
+        match self.first_response(get, None).await {
+            Ok(response) => Ok(response),
+            Err(retry) => retry.await,
+        }
+    }
+
+    async fn retry(self, get: &Get, failure: Option<Failure>) -> GetResponse {
+        let (inner, time) = (&get.context.inner, (self.started, get.context.timeout));
+        let first = pin!(async {
+            match (self.direct, failure) {
+                (Some(direct), Some(failure)) => {
+                    run_rounds(inner, get, Some(FailedAttempt::of(direct, failure)), time).await
+                }
+                (direct, _) => resume(inner, get, direct, time).await,
+            }
+        });
+        match self.hedge_at {
+            Some(at) => hedge(get, first, self.started, at).await,
+            None => first.await,
+        }
+    }
+}
+
+/// Sends the read to another replica too, unless `first` completes before `at`.
+async fn hedge(
+    get: &Get,
+    mut first: Pin<&mut impl Future<Output = GetResponse>>,
+    started: Instant,
+    at: Instant,
+) -> GetResponse {
+    let (inner, time_limit) = (&get.context.inner, get.context.timeout);
+    let pool = &inner.pool;
+    if let Ok(response) = timeout_at(at, &mut first).await {
         return response;
     }
     let hedge = get.hedge();

@@ -7,6 +7,8 @@
 //! **Invariant.** A request with an unknown effect is resent only if that is harmless: a read, or a write with the same
 //! request id. The deadline covers all attempts.
 
+pub(crate) mod direct;
+mod framed;
 pub(crate) mod hedge;
 pub(crate) mod inflight;
 pub(crate) mod request_id;
@@ -25,19 +27,18 @@ use crate::{
         selector::{Health, Route},
         shard_map::{Address, Target},
     },
-    transport::{batcher::QueuedCall, connection::Connection},
+    transport::connection::Connection,
 };
 use bytes::Bytes;
+use direct::{DirectCall, DirectSender};
+use framed::FramedCall;
 use kvorum_api::{
     Effect, Mode, ReadLevel, Retry, WriteAck,
     frame::{Body, Outcome},
 };
 use state::{CallFailure, RetryState};
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 /// When a request with an unknown outcome may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +69,11 @@ impl Attempt {
     pub(crate) fn epoch(&self) -> u64 {
         self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
     }
+
+    fn succeed<T>(&self, reply: T, sent_at: Instant) -> CallResponse<T> {
+        self.node.record_success(sent_at);
+        CallResponse { reply, node: self.node.address.clone(), may_be_forwarded: self.epoch() == 0 }
+    }
 }
 
 /// A request that the retry loop can send to one node after another.
@@ -87,9 +93,10 @@ pub(crate) trait Call: Sync {
         1
     }
 
-    /// Resolves the current route. A write also assigns its ticket to the shard.
-    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
-        inner.pool.cache.route(self.keyspace(), self.target())
+    /// The route of an attempt: `known`, or else the cached one. A write with a ticket always uses the cached one,
+    /// and assigns the ticket to the shard.
+    fn assign(&self, inner: &Inner, known: Option<ShardRoute>) -> Option<ShardRoute> {
+        known.or_else(|| inner.pool.cache.route(self.keyspace(), self.target()))
     }
 
     /// Waits until the call may be sent to its shard.
@@ -199,8 +206,61 @@ pub(crate) async fn run<C: Call>(
     call: &C,
     time_limit: Duration,
 ) -> Result<CallResponse<C::Reply>, CallFailure> {
-    let deadline = Instant::now() + time_limit;
-    let mut state = RetryState::new(&inner.options, time_limit);
+    let mut sender = DirectSender::new(inner);
+    let (direct, started_at) = (sender.send(call, time_limit), sender.now);
+    drop(sender);
+    resume(inner, call, direct, (started_at, time_limit)).await
+}
+
+/// As [`run`], for a call whose first attempt may be in flight.
+async fn resume<C: Call>(
+    inner: &Inner,
+    call: &C,
+    direct: Option<DirectCall>,
+    time: (Instant, Duration),
+) -> Result<CallResponse<C::Reply>, CallFailure> {
+    let failed = match direct {
+        Some(mut direct) => match direct.response(call).await {
+            Ok(response) => return Ok(response),
+            Err(failure) => Some(FailedAttempt::of(direct, failure)),
+        },
+        None => None,
+    };
+    // Boxed, so that the future of every request stays small.
+    Box::pin(run_rounds(inner, call, failed, time)).await
+}
+
+/// A direct first attempt that failed.
+struct FailedAttempt {
+    address: Address,
+    credential_changes: usize,
+    failure: Failure,
+}
+
+impl FailedAttempt {
+    fn of(direct: DirectCall, failure: Failure) -> Self {
+        FailedAttempt {
+            address: direct.attempt.node.address.clone(),
+            credential_changes: direct.credential_changes,
+            failure,
+        }
+    }
+}
+
+async fn run_rounds<C: Call>(
+    inner: &Inner,
+    call: &C,
+    mut failed: Option<FailedAttempt>,
+    (started_at, time_limit): (Instant, Duration),
+) -> Result<CallResponse<C::Reply>, CallFailure> {
+    let deadline = started_at + time_limit;
+    let mut state = RetryState::new(&inner.options, started_at, time_limit);
+    if let Some(failed) = &failed {
+        state.begin_round(round(inner, call), !inner.pool.cache.can_route(call.keyspace()));
+        state.try_next(failed.address.clone());
+        (state.first_sent, state.credential_changes) = (Some(started_at), failed.credential_changes);
+        state.record_send(started_at);
+    }
     loop {
         let address = match state.round.pop_front() {
             Some(address) => address,
@@ -211,14 +271,17 @@ pub(crate) async fn run<C: Call>(
             }
             None => return Err(state.into_failure(time_limit, true)),
         };
-        let started_at = Instant::now();
-        let failure = match try_node(inner, call, &address, deadline, &mut state).await {
-            Ok(Some(response)) => return Ok(response),
-            Ok(None) => {
-                state.reroute(round(inner, call));
-                continue;
-            }
-            Err(failure) => failure,
+        let started_at = if failed.is_some() { started_at } else { Instant::now() };
+        let failure = match failed.take() {
+            Some(failed) => failed.failure,
+            None => match try_node(inner, call, &address, deadline, &mut state).await {
+                Ok(Some(response)) => return Ok(response),
+                Ok(None) => {
+                    state.reroute(round(inner, call));
+                    continue;
+                }
+                Err(failure) => failure,
+            },
         };
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
         state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
@@ -294,58 +357,31 @@ async fn try_node<C: Call>(
     let may_forward = needs_forwarding(inner, call);
     let is_framed = call.supports_frames() && !may_forward && !crate::trace::is_call_sampled();
     let stream = if is_framed { inner.pool.stream(&node, left()).await? } else { None };
-    let bytes = call.bytes();
-    let attempt_timeout = inner.options.attempt_timeout.saturating_mul(call.attempt_scale());
-    let budget = left().min(attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(bytes)));
+    let budget = attempt_budget(inner, call, left());
     if budget.is_zero() {
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
-    let _permit = node.limiter.acquire(bytes, address).await?;
+    let _permit = node.limiter.acquire(call.bytes(), address).await?;
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
     state.record_send(now);
     call.on_send(address);
-    let attempt = Attempt { shard_route: call.shard_route(inner), elapsed, budget, node, may_forward };
+    let attempt = Attempt { shard_route: call.assign(inner, None), elapsed, budget, node, may_forward };
     let reply = match stream {
-        Some(stream) => send_framed(call, &attempt, &stream).await,
+        Some(stream) => FramedCall::send(call, &attempt, stream, now)?.response(call, &attempt).await,
         None => match timeout(budget, call.send(inner, &attempt)).await {
             Ok(response) => response,
             Err(_elapsed) => Err(Failure::no_answer(address, budget)),
         },
     }?;
-    attempt.node.record_success(now.elapsed());
-    Ok(Some(CallResponse { reply, node: address.clone(), may_be_forwarded: attempt.epoch() == 0 }))
+    Ok(Some(attempt.succeed(reply, now)))
 }
 
-async fn send_framed<C: Call>(
-    call: &C,
-    attempt: &Attempt,
-    stream: &crate::transport::stream::Stream,
-) -> Result<C::Reply, Failure> {
-    let address = &*attempt.node.address;
-    let (reply, response) = oneshot::channel();
-    let started_at = Instant::now();
-    let Some(body) = call.to_frame(attempt) else { return Err(unexpected_response(address)) };
-    let queued = QueuedCall {
-        keyspace: call.keyspace().clone(),
-        shard: attempt.shard_route.as_ref().map(|shard_route| shard_route.shard),
-        epoch: attempt.epoch(),
-        session_token: call.session_token(attempt),
-        ack: call.ack(),
-        body,
-        deadline: started_at + attempt.budget,
-        reply,
-    };
-    if !stream.send(queued) {
-        return Err(Failure::not_sent("UNAVAILABLE", "the stream had ended".to_owned(), Some(address)));
-    }
-    match timeout(attempt.budget, response).await {
-        Ok(Ok(outcome)) => call.decode_outcome(outcome?, address),
-        Ok(Err(_gone)) => Err(Failure::broken(address, "the client is closing")),
-        Err(_elapsed) if stream.last_response() > started_at => Err(Failure::call_timed_out(address, attempt.budget)),
-        Err(_elapsed) => Err(Failure::no_answer(address, attempt.budget)),
-    }
+/// The timeout of the next attempt, with `left` until the call's deadline.
+fn attempt_budget<C: Call>(inner: &Inner, call: &C, left: Duration) -> Duration {
+    let attempt_timeout = inner.options.attempt_timeout.saturating_mul(call.attempt_scale());
+    left.min(attempt_timeout.saturating_add(kvorum_api::limits::transfer_time(call.bytes())))
 }
 
 /// Updates the clock and routing cache from a failure. Returns `true` if that determined the next step.

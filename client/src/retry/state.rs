@@ -70,9 +70,9 @@ pub(crate) struct RetryState {
 impl RetryState {
     /// Starts a call with a total `timeout`. Half of it always counts as enough for a node to respond, or a caller with
     /// a short timeout would never learn to skip a hung node.
-    pub(crate) fn new(options: &Options, timeout: Duration) -> Self {
+    pub(crate) fn new(options: &Options, started_at: Instant, timeout: Duration) -> Self {
         let attempt_min = options.attempt_timeout.min(options.connect_timeout).min(timeout / 2);
-        RetryState { full_attempt_until: Some(Instant::now() + (timeout - attempt_min)), ..RetryState::default() }
+        RetryState { full_attempt_until: Some(started_at + (timeout - attempt_min)), ..RetryState::default() }
     }
 
     pub(crate) fn begin_round(&mut self, round: VecDeque<Address>, is_unrouted: bool) {

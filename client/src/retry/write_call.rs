@@ -75,8 +75,8 @@ impl WriteCall {
     fn check_session(&self, inner: &Inner, node: &str) -> Result<(), Failure> {
         let (maps, name) = (&inner.pool.cache, &self.context.keyspace);
         let seen = self.context.session.as_ref().and_then(|session| session.keyspace());
-        let own = maps.route(name, &self.target).map(|route| route.keyspace);
-        let Some((seen, own)) = seen.zip(own).filter(|(seen, own)| seen != own) else { return Ok(()) };
+        let with_own = |seen| Some((seen, maps.route(name, &self.target)?.keyspace));
+        let Some((seen, own)) = seen.and_then(with_own).filter(|(seen, own)| seen != own) else { return Ok(()) };
         Err(Failure::foreign_session(
             format!(
                 "session_token is of the keyspace with number {seen}, this request is for {name} (number {own}): \
@@ -208,10 +208,10 @@ impl Call for WriteCall {
         self.body.bytes()
     }
 
-    fn shard_route(&self, inner: &Inner) -> Option<ShardRoute> {
+    fn assign(&self, inner: &Inner, known: Option<ShardRoute>) -> Option<ShardRoute> {
         match self.ticket.get() {
             Some(ticket) => inner.pool.cache.route_write(&self.context.keyspace, &self.target, ticket),
-            None => inner.pool.cache.route(&self.context.keyspace, &self.target),
+            None => known.or_else(|| inner.pool.cache.route(&self.context.keyspace, &self.target)),
         }
     }
 

@@ -116,6 +116,32 @@ pub(crate) fn order(
     if round.is_empty() { unresponsive } else { round }
 }
 
+/// The first node of [`order`] and the replicas' lowest latency, if all replicas are healthy. Spares most calls the
+/// ordering of the other nodes.
+pub(crate) fn first_of_healthy<'a>(
+    route: Route,
+    inputs: &SelectionInputs<'a>,
+    stats: impl Fn(&str) -> NodeStats,
+) -> Option<(&'a Address, Option<Duration>)> {
+    let mut best_latency = None;
+    for replica in inputs.replicas {
+        let NodeStats { health: Health::Good, latency } = stats(replica) else { return None };
+        best_latency = best_latency.into_iter().chain(latency).min();
+    }
+    if route == Route::Leader {
+        return Some((inputs.replicas.iter().find(|replica| Some(*replica) == inputs.leader)?, best_latency));
+    }
+    let mut candidates: Vec<_> = inputs.replicas.iter().filter(|replica| inputs.endpoints.contains(replica)).collect();
+    if candidates.is_empty() {
+        candidates.extend(inputs.replicas);
+    }
+    let ordered = match route {
+        Route::Nearest => fastest_first(candidates, inputs.rotation, stats),
+        Route::Any | Route::Leader => near_first(candidates, inputs.rotation, stats),
+    };
+    Some((ordered.first()?, best_latency))
+}
+
 /// Near replicas in rotation, then the rest by latency. Unmeasured ones count as near, so that they get measured.
 fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
     let latency = |address: &Address| stats(address).latency.unwrap_or_default();
@@ -133,7 +159,7 @@ fn near_first(replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> 
 fn fastest_first(mut replicas: Vec<&Address>, rotation: usize, stats: impl Fn(&str) -> NodeStats) -> Vec<&Address> {
     let start = rotation % replicas.len().max(1);
     replicas.rotate_left(start);
-    replicas.sort_by_key(|address| stats(address).latency.unwrap_or_default());
+    replicas.sort_by_cached_key(|address| stats(address).latency.unwrap_or_default());
     replicas
 }
 
@@ -231,6 +257,29 @@ mod tests {
         }
         for level in [None, Some(ReadLevel::Linearizable), Some(ReadLevel::Quorum), Some(ReadLevel::All)] {
             assert_eq!(Route::of(level), Route::Leader);
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn first_of_healthy_is_the_first_of_the_round(
+            route in proptest::sample::select(&[Route::Leader, Route::Any, Route::Nearest]),
+            nodes: [(bool, bool, Option<u16>); 4],
+            leader in 0..4_usize,
+            rotation in 0..9_usize,
+        ) {
+            let all: Vec<Address> = (0..4).map(|number| number.to_string().into()).collect();
+            let endpoints: Vec<_> = all.iter().zip(nodes).filter(|(_, it)| it.0).map(|it| it.0.clone()).collect();
+            let stats = |address: &str| {
+                let (_, is_slow, micros) = nodes[address.parse::<usize>().unwrap()];
+                let health = if is_slow && address == "0" { Health::Slow } else { Health::Good };
+                NodeStats { health, latency: micros.map(|micros| Duration::from_micros(micros.into())) }
+            };
+            let inputs = SelectionInputs { leader: all.get(leader), replicas: &all[..3], endpoints: &endpoints, rotation };
+            match first_of_healthy(route, &inputs, stats) {
+                Some((first, _)) => assert_eq!(Some(first), order(route, &inputs, stats).front()),
+                None => assert!(nodes[0].1 || route == Route::Leader && leader == 3),
+            }
         }
     }
 }

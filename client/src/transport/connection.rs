@@ -114,8 +114,9 @@ impl Connection {
         self.handshake_done.store(false, Ordering::Release);
     }
 
-    pub(crate) fn record_success(&self, latency: Duration) {
-        self.breaker.lock().record_success(latency, Instant::now());
+    pub(crate) fn record_success(&self, sent_at: Instant) {
+        let now = Instant::now();
+        self.breaker.lock().record_success(now - sent_at, now);
     }
 
     /// Another node responded first, while this one had been waiting for `latency`.
@@ -137,9 +138,8 @@ impl Connection {
         self.breaker.lock().is_unreachable(Instant::now())
     }
 
-    pub(crate) fn stats(&self) -> NodeStats {
+    pub(crate) fn stats(&self, now: Instant) -> NodeStats {
         let breaker = self.breaker.lock();
-        let now = Instant::now();
         NodeStats { health: breaker.health(now), latency: breaker.latency(now) }
     }
 
@@ -198,7 +198,7 @@ impl Connection {
     }
 
     /// `None` if the stream must be opened; `Some(None)` if unary calls are used.
-    fn ready_stream(&self) -> Option<Option<Arc<Stream>>> {
+    pub(crate) fn ready_stream(&self) -> Option<Option<Arc<Stream>>> {
         if self.is_unary.load(Ordering::Acquire) {
             return Some(None);
         }

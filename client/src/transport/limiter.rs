@@ -46,7 +46,7 @@ impl InflightLimiter {
         admitted
     }
 
-    fn try_acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, bytes: usize, node: &str) -> Result<Permit, Failure> {
         let mut load = self.load.lock();
         if load.operations >= self.operations_max {
             return Err(Failure::overloaded("in_flight_operations_max", self.operations_max, node));

@@ -5,7 +5,7 @@ pub(crate) mod breaker;
 pub(crate) mod channel;
 pub(crate) mod connection;
 pub(crate) mod convert;
-mod limiter;
+pub(crate) mod limiter;
 pub(crate) mod pool;
 pub(crate) mod stream;
 pub(crate) mod tls;

@@ -24,8 +24,8 @@ use crate::{
     options::{Options, Routing},
     retry::inflight::InflightWrites,
     routing::{
-        cache::RoutingCache,
-        selector::{Health, NodeStats, Route, SelectionInputs, order},
+        cache::{RoutingCache, ShardRoute},
+        selector::{Health, NodeStats, Route, SelectionInputs, first_of_healthy, order},
         shard_map::{Address, Target},
     },
     watch::connection::WatchConnection,
@@ -65,6 +65,15 @@ struct PoolState {
     /// The cluster's members and their advertised addresses.
     members: BTreeMap<NodeId, Address>,
     routing: Routing,
+}
+
+/// The open stream to the node that a call tries first.
+#[derive(Clone)]
+pub(crate) struct OpenStream {
+    pub(crate) node: Arc<Connection>,
+    pub(crate) stream: Arc<Stream>,
+    /// As [`ConnectionPool::best_latency`].
+    pub(crate) best_latency: Option<Duration>,
 }
 
 /// Connections to all known nodes of one cluster.
@@ -465,6 +474,21 @@ impl ConnectionPool {
         round
     }
 
+    /// The first node of [`ConnectionPool::round`], if all replicas are healthy and its stream is open.
+    pub(crate) fn open_stream(&self, shard_route: &ShardRoute, route: Route, now: Instant) -> Option<OpenStream> {
+        let known = self.known.lock();
+        let stats = |address: &str| known.nodes.get(address).map(|node| node.stats(now)).unwrap_or_default();
+        if known.routing == Routing::Endpoints {
+            return None;
+        }
+        let rotation = if route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
+        let (leader, replicas) = (shard_route.leader.as_ref(), &*shard_route.replicas);
+        let inputs = SelectionInputs { leader, replicas, endpoints: &self.endpoints, rotation };
+        let (address, best_latency) = first_of_healthy(route, &inputs, stats)?;
+        let node = known.nodes.get(address).filter(|node| node.has_handshake())?;
+        Some(OpenStream { stream: node.ready_stream()??, node: node.clone(), best_latency })
+    }
+
     /// The lowest recent mean latency among the shard's replicas, or `None` without a sample.
     pub(crate) fn best_latency(&self, keyspace: &str, target: &Target) -> Option<Duration> {
         let shard_route = self.cache.route(keyspace, target)?;
@@ -561,7 +585,7 @@ impl ConnectionPool {
 }
 
 fn node_stats(known: &PoolState, address: &str) -> NodeStats {
-    known.nodes.get(address).map(|node| node.stats()).unwrap_or_default()
+    known.nodes.get(address).map(|node| node.stats(Instant::now())).unwrap_or_default()
 }
 
 /// `host:port`, with or without `http://`.

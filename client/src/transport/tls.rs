@@ -25,7 +25,7 @@ const VERDICT_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct TlsError(pub(crate) String);
 
 /// A connector that verifies nodes against `ca` and presents `identity`, all in PEM.
-pub(super) fn connector(ca: &[u8], identity: Option<&(Vec<u8>, Vec<u8>)>) -> Result<Connector, ClientError> {
+pub(crate) fn connector(ca: &[u8], identity: Option<&(Vec<u8>, Vec<u8>)>) -> Result<Connector, ClientError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates("CA certificate", ca)? {
         roots.add(certificate).map_err(|error| unusable("CA certificate", &error))?;

@@ -92,7 +92,8 @@ impl Follower {
         let shared = self.shared.clone();
         let (inner, name, target) =
             (&shared.inner, &shared.request.keyspace, Target::Placement(self.shard.start.clone()));
-        let (deadline, mut retry) = (Instant::now() + shared.timeout, RetryState::new(&inner.options, shared.timeout));
+        let (deadline, mut retry) =
+            (Instant::now() + shared.timeout, RetryState::new(&inner.options, Instant::now(), shared.timeout));
         let (mut oldest, mut reason) = (BTreeMap::new(), None::<Failure>);
         loop {
             let mut round = inner.pool.round(name, &target, Route::Leader);

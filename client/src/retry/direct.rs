@@ -1,0 +1,78 @@
+//! The first attempt of a call whose shard is known and healthy: queued on an open stream at once, without the state of
+//! the retry loop.
+//!
+//! **Invariant.** It goes to the node that the retry loop would try first. If it fails, the loop continues as if it had
+//! made the attempt itself.
+
+use super::{Attempt, Call, CallResponse, FramedCall, attempt_budget, route};
+use crate::{
+    client::Inner,
+    failure::Failure,
+    routing::cache::ShardRoute,
+    transport::{limiter::Permit, pool::OpenStream},
+};
+use futures::FutureExt as _;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A first attempt in flight.
+pub(crate) struct DirectCall {
+    pub(super) attempt: Attempt,
+    pub(super) framed: FramedCall,
+    /// The pool's count of replaced credentials before the connection was chosen.
+    pub(super) credential_changes: usize,
+    /// The lowest mean latency among the shard's replicas.
+    pub(super) best_latency: Option<Duration>,
+    _permit: Permit,
+}
+
+/// Sends calls of one keyspace and level that start together, and chooses a node once per shard.
+pub(crate) struct DirectSender<'a> {
+    inner: &'a Inner,
+    pub(crate) now: Instant,
+    credential_changes: usize,
+    chosen: Vec<(ShardRoute, Option<OpenStream>)>,
+}
+
+impl<'a> DirectSender<'a> {
+    pub(crate) fn new(inner: &'a Inner) -> Self {
+        let credential_changes = inner.pool.credential_changes();
+        DirectSender { inner, now: Instant::now(), credential_changes, chosen: Vec::new() }
+    }
+
+    /// Sends the call, unless it needs the retry loop for its first attempt.
+    pub(crate) fn send<C: Call>(&mut self, call: &C, time_limit: Duration) -> Option<DirectCall> {
+        let (inner, now) = (self.inner, self.now);
+        let has_preference = call.preferred_node().or(call.avoided_node()).is_some();
+        if !call.supports_frames() || has_preference || time_limit.is_zero() || crate::trace::is_call_sampled() {
+            return None;
+        }
+        let shard_route = inner.pool.cache.route(call.keyspace(), call.target())?;
+        let known = self.chosen.iter().position(|(known, _)| known.shard == shard_route.shard);
+        let known = known.unwrap_or_else(|| {
+            self.chosen.push((shard_route.clone(), inner.pool.open_stream(&shard_route, route(inner, call), now)));
+            self.chosen.len() - 1
+        });
+        let OpenStream { node, stream, best_latency } = self.chosen[known].1.clone()?;
+        let permit = node.limiter.try_acquire(call.bytes(), &node.address).ok()?;
+        call.admit(inner, &node.address, now + time_limit).now_or_never()?.ok()?;
+        let attempt = Attempt {
+            shard_route: call.assign(inner, Some(shard_route)),
+            elapsed: Duration::ZERO,
+            budget: attempt_budget(inner, call, time_limit),
+            node,
+            may_forward: false,
+        };
+        let framed = FramedCall::send(call, &attempt, stream, now).ok()?;
+        call.on_send(&attempt.node.address);
+        Some(DirectCall { attempt, framed, credential_changes: self.credential_changes, best_latency, _permit: permit })
+    }
+}
+
+impl DirectCall {
+    /// Waits for the response until the attempt's timeout. Cancel-safe.
+    pub(super) async fn response<C: Call>(&mut self, call: &C) -> Result<CallResponse<C::Reply>, Failure> {
+        let reply = self.framed.response(call, &self.attempt).await?;
+        Ok(self.attempt.succeed(reply, self.framed.sent_at))
+    }
+}
