@@ -9,7 +9,7 @@ package() {
   if [[ $# -eq 0 ]]; then
     [[ -z "${ROCKSDB_LIB_DIR:-}" ]] || die "ROCKSDB_LIB_DIR is set, but a package contains its own RocksDB: unset it"
     prepare bundled
-    build_tuned >&2
+    build_tuned kvd kvctl >&2
     programs=bin
   elif [[ $# -eq 2 && "$1" == --programs ]]; then
     target_directory

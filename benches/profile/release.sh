@@ -6,9 +6,9 @@
 
 readonly PROFILE=benches/profile
 # The same for recording and building: features are part of symbol names.
-readonly TUNED=(-p kvorum-server -p kvctl -p kvorum-benches --bin kvd --bin kvctl --bin kvload)
+readonly TUNED=(-p kvorum-server -p kvctl -p kvorum-benches)
 
-# Builds kvd, kvctl and kvload, and links them in ./bin.
+# PROGRAM...: builds some of kvd, kvctl and kvload, and links them in ./bin.
 build_tuned() {
   local host programs="$CARGO_TARGET_DIR/release" optimised=()
   host=$(host_triple)
@@ -28,9 +28,9 @@ build_tuned() {
     optimised=(--target "$host" --config "$(flags_of "$host" "-Cprofile-use=$counts" -Cllvm-args=-no-pgo-warn-mismatch)")
     programs="$CARGO_TARGET_DIR/$host/release"
   fi
-  say "building kvd, kvctl and kvload into $programs"
-  cargo build --locked --release ${optimised[@]+"${optimised[@]}"} "${TUNED[@]}"
-  link_programs "$programs" kvd kvctl kvload
+  say "building $* into $programs"
+  cargo build --locked --release ${optimised[@]+"${optimised[@]}"} "${TUNED[@]}" "${@/#/--bin=}"
+  link_programs "$programs" "$@"
 }
 
 host_triple() { rustc -vV | sed -n 's/^host: //p'; }
@@ -58,7 +58,7 @@ record() {
   check_ports
   say "building instrumented programs"
   CARGO_TARGET_DIR="$target" cargo build --locked --release --target "$host" \
-    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" "${TUNED[@]}"
+    --config "$(flags_of "$host" "-Cprofile-generate=$target/counts")" "${TUNED[@]}" --bin kvd --bin kvctl --bin kvload
   rm -rf "$local_dir" "$target/counts"
   mkdir -p "$local_dir"
   trap 'end_work' EXIT
@@ -106,6 +106,7 @@ work() {
     load many "$driver" put 64
     load many "$driver" put 16 --value-bytes 4096
     for level in linearizable bounded local; do load one "$driver" get 64 --level "$level"; done
+    load many "$driver" get 64
     load one "$driver" scan 8
     load many "$driver" ycsb-a 32
     load carts "ap-$driver" put 64 --level quorum

@@ -165,3 +165,36 @@ fn suite_writes_json_lines_report_and_document_section() {
     let left = fs::read_dir(home.path()).unwrap().flatten().map(|entry| entry.file_name().into_string().unwrap());
     assert!(left.into_iter().all(|name| !name.starts_with("kvload-")), "data of servers was left behind");
 }
+
+#[test]
+fn cell_with_tls_and_its_own_configuration_is_compared() {
+    if !has_kvd() {
+        return;
+    }
+    let suite = |config: &str| {
+        format!(
+            "[peers.kvorum]\n[[cells]]\nname = \"a\"\nworkload = \"get\"\nkeys = 100\nclients = 2\nbatch = 4\n\
+             drivers = [\"stream\", \"unary\"]\nagainst = \"unary\"\ntls = true\nidle_keyspaces = 2\nconfig = '{config}'\n"
+        )
+    };
+    let output = kvload(tempfile::tempdir().unwrap().path(), &suite(""), &[]);
+    let out = text(&output.stdout);
+    assert!(out.contains("client CPU µs") && out.contains("stream / unary"), "{out}\n{}", text(&output.stderr));
+    let output = kvload(tempfile::tempdir().unwrap().path(), &suite("[no_such_section]"), &[]);
+    assert!(text(&output.stderr).contains("no_such_section"), "{}", text(&output.stderr));
+}
+
+#[test]
+fn failover_and_large_report_their_figures() {
+    if !has_kvd() {
+        return;
+    }
+    let run = |arguments: &str| {
+        let output = Command::new(env!("CARGO_BIN_EXE_kvload")).args(arguments.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        text(&output.stdout)
+    };
+    assert!(run("failover --kills 1 --without-etcd").lines().nth(1).unwrap().starts_with("Kvorum "));
+    let large = run("large --keys 2000 --seconds 1 --drivers stream");
+    assert!(["fill to 2000 keys", "ycsb-e", "peak resident", "kill -9"].iter().all(|it| large.contains(it)), "{large}");
+}

@@ -167,6 +167,9 @@ fn case(arguments: &CompareArguments, operation: Operation, clients: u64, batch:
         value_bytes: Some(OneOrMany::One(arguments.value_bytes)),
         batch: Some(batch),
         nodes: None,
+        tls: false,
+        config: String::new(),
+        idle_keyspaces: 0,
         shards: Some(OneOrMany::One(u64::from(arguments.shards))),
     }
 }

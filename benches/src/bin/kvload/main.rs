@@ -14,8 +14,10 @@ mod calibrate;
 mod case;
 mod compare;
 mod drivers;
+mod failover;
 mod groups;
 mod grow;
+mod large;
 mod load;
 mod open_loop;
 mod process_stats;
@@ -63,6 +65,10 @@ enum Command {
     Cache(cache::CacheArguments),
     /// Measure rebalancing under load when a node joins and when one fails.
     Grow(grow::GrowArguments),
+    /// Kill the leader, and measure the time until the next acknowledged write, for Kvorum and etcd.
+    Failover(failover::FailoverArguments),
+    /// Fill Kvorum with more data than its memory holds, restart a node, and run YCSB beside etcd.
+    Large(large::LargeArguments),
 }
 
 #[derive(Args)]
@@ -167,6 +173,8 @@ async fn run(command: Command) -> Result<()> {
         Command::Slow(slow) => slow::run(slow).await,
         Command::Groups(groups) => groups::run(groups).await,
         Command::Grow(grow) => grow::run(grow).await,
+        Command::Failover(failover) => failover::run(failover).await,
+        Command::Large(large) => large::run(large).await,
     }
 }
 

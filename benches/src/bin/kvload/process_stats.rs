@@ -59,18 +59,26 @@ impl Usage {
             let Ok(line) = fs::read_to_string(task?.path().join("schedstat")) else { continue };
             cpu_ns += line.split(' ').next().context("schedstat is empty")?.parse::<u64>()?;
         }
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-        let resident_kib: u64 = resident.trim().trim_end_matches("kB").trim().parse()?;
         // Readable only for the user's own processes; otherwise counted as zero.
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         let written = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
         Ok(Usage {
             cpu: Duration::from_nanos(cpu_ns),
-            resident_bytes: resident_kib << 10,
+            resident_bytes: status_bytes(pid, "VmRSS:")?,
             written_bytes: written.and_then(|text| text.parse().ok()).unwrap_or(0),
         })
     }
+}
+
+/// The most memory that a process has had resident.
+pub fn peak_resident_bytes(pid: u32) -> Result<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> Result<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let size = status.lines().find_map(|line| line.strip_prefix(field)).with_context(|| format!("no {field}"))?;
+    Ok(size.trim().trim_end_matches("kB").trim().parse::<u64>()? << 10)
 }
 
 /// CPU time of the running and exited children of a process. Redis rewrites its log in a child.

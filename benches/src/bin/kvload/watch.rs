@@ -5,10 +5,7 @@
 //! puts too.
 
 use crate::{
-    drivers::{
-        CONNECTIONS_MAX, Driver, channel,
-        etcd::{interface as etcd, leader},
-    },
+    drivers::{CONNECTIONS_MAX, Driver, channel, etcd::interface as etcd},
     pin_generator,
     process_stats::Usage,
     suite::stats::Spread,
@@ -125,19 +122,20 @@ async fn measure_kvorum(cluster: &Cluster, arguments: &WatchArguments) -> Result
 }
 
 async fn measure_etcd(cluster: &Cluster, arguments: &WatchArguments) -> Result<f64> {
-    let (leader, mut deliveries) = (leader(&cluster.endpoints).await?, Vec::<Deliveries>::new());
+    let target = cluster.target(crate::drivers::Driver::Etcd);
+    let (leader, mut deliveries) = (target.leader().await?, Vec::<Deliveries>::new());
     for connection in 0..CONNECTIONS_MAX {
         let watchers = (connection..arguments.watchers as usize).step_by(CONNECTIONS_MAX).count();
         let create = etcd::WatchCreateRequest { key: PREFIX.into(), range_end: PREFIX.replace('/', "0").into() };
         let requests = stream::repeat(etcd::WatchRequest { create_request: Some(create) }).take(watchers);
-        let mut client = etcd::watch_client::WatchClient::new(channel(&leader).await?);
+        let mut client = etcd::watch_client::WatchClient::new(channel(&leader, &target.security)?);
         let mut replies = client.watch(requests.chain(stream::pending())).await?.into_inner();
         for _ in 0..watchers {
             ensure!(replies.message().await?.is_some_and(|reply| reply.created), "etcd did not create a watch");
         }
         deliveries.push((replies.map(|reply| Ok(reply?.events.len())).boxed(), watchers));
     }
-    let kv = etcd::kv_client::KvClient::new(channel(&leader).await?);
+    let kv = etcd::kv_client::KvClient::new(channel(&leader, &target.security)?);
     let put = async |key, value| Ok(kv.clone().put(etcd::PutRequest { key, value }).await.map(drop)?);
     measure(cluster, arguments, deliveries, put).await
 }

@@ -3,11 +3,11 @@
 //! **Invariant.** A single-key request is a `Put` or a `Range` and a multi-key request is one `Txn`, as with etcd's own
 //! clients.
 
-use super::{CONNECTIONS_MAX, REQUEST_TIMEOUT, Values, channel, key};
-use anyhow::{Result, bail};
+use super::{CONNECTIONS_MAX, REQUEST_TIMEOUT, Target, Values, channel, key};
+use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
+use kvorum_client::bench::Channel;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
 /// Generated.
 #[allow(missing_docs, clippy::all, clippy::pedantic, reason = "generated code")]
@@ -32,11 +32,11 @@ pub struct Etcd {
 }
 
 /// One caller per client, over a few connections.
-pub async fn callers(endpoints: &[String], values: Values, is_local: bool, clients: usize) -> Result<Vec<Etcd>> {
-    let leader = leader(endpoints).await?;
+pub async fn callers(target: &Target, values: Values, is_local: bool, clients: usize) -> Result<Vec<Etcd>> {
+    let leader = leader(target).await?;
     let mut channels = Vec::new();
     for _ in 0..clients.min(CONNECTIONS_MAX) {
-        channels.push(channel(&leader).await?);
+        channels.push(channel(&leader, &target.security)?);
     }
     let caller = |number: usize| {
         let kv = KvClient::new(channels[number % channels.len()].clone()).max_decoding_message_size(64 << 20);
@@ -46,20 +46,22 @@ pub async fn callers(endpoints: &[String], values: Values, is_local: bool, clien
 }
 
 /// The leader's address.
-pub async fn leader(endpoints: &[String]) -> Result<String> {
-    for address in endpoints {
-        let mut maintenance = MaintenanceClient::new(channel(address).await?);
-        let status = maintenance.status(StatusRequest {}).await?.into_inner();
+pub async fn leader(target: &Target) -> Result<String> {
+    for address in &target.endpoints {
+        let mut maintenance = MaintenanceClient::new(channel(address, &target.security)?);
+        let status = maintenance.status(StatusRequest {}).await;
+        let status =
+            status.map_err(|status| anyhow!("cannot connect to {address}: {}", status.message()))?.into_inner();
         if status.header.is_some_and(|header| header.member_id == status.leader) {
             return Ok(address.clone());
         }
     }
-    bail!("none of {} is the leader: are all members listed?", endpoints.join(", "))
+    bail!("none of {} is the leader: are all members listed?", target.endpoints.join(", "))
 }
 
 /// Succeeds if there is a leader that accepts a write.
-pub async fn is_ready(endpoints: &[String]) -> Result<()> {
-    let mut callers = callers(endpoints, Values::of(8), false, 1).await?;
+pub async fn is_ready(target: &Target) -> Result<()> {
+    let mut callers = callers(target, Values::of(8), false, 1).await?;
     for caller in &mut callers {
         caller.put(&[0]).await.map_err(anyhow::Error::msg)?;
     }

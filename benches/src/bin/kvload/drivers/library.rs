@@ -125,17 +125,16 @@ impl Library {
         if swapped.map_err(reason)?.value { Ok(()) } else { Err("not found".to_owned()) }
     }
 
-    /// Reads the keys concurrently and returns whether all exist.
+    /// Reads one key with a get, or several with a multi-get, and returns whether all exist.
     pub async fn get(&self, keys: &[u64]) -> Result<bool, String> {
-        let found = keys.iter().map(|number| {
-            let get = match &self.keyspace {
-                Mode::Cp(keyspace) => keyspace.get(key(*number)),
-                Mode::Ap(keyspace, _) => keyspace.get(key(*number)),
-            };
-            async move { get.await.map(|found| found.entry.is_some()) }
-        });
-        let found = futures::future::try_join_all(found).await.map_err(reason)?;
-        Ok(found.into_iter().all(|exists| exists))
+        let all = keys.iter().copied().map(key);
+        let found = match (&self.keyspace, keys) {
+            (Mode::Cp(keyspace), [one]) => vec![keyspace.get(key(*one)).await],
+            (Mode::Ap(keyspace, _), [one]) => vec![keyspace.get(key(*one)).await],
+            (Mode::Cp(keyspace), _) => keyspace.get_many(all).await,
+            (Mode::Ap(keyspace, _), _) => keyspace.get_many(all).await,
+        };
+        found.into_iter().try_fold(true, |all_exist, found| Ok(found.map_err(reason)?.entry.is_some() && all_exist))
     }
 
     /// Reads up to `limit` entries starting at key `from`.

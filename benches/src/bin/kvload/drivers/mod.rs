@@ -32,10 +32,10 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use clap::ValueEnum;
 use futures::future::try_join_all;
-use kvorum_client::Security;
+use kvorum_client::{Security, bench::Channel};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 /// The most connections that a case's clients share, for protocols that multiplex requests.
 pub const CONNECTIONS_MAX: usize = 8;
@@ -157,7 +157,7 @@ pub struct Target {
     pub adapters: BTreeMap<String, (String, String)>,
     /// Keyspace, for Kvorum.
     pub keyspace: String,
-    /// TLS and credentials, for Kvorum.
+    /// TLS, and for Kvorum credentials.
     pub security: Security,
     /// The server processes whose CPU time is measured.
     pub server_pids: Vec<u32>,
@@ -191,7 +191,7 @@ impl Target {
             }
             Driver::Etcd => {
                 let is_local = workload.level == Some(Level::Local);
-                etcd::callers(&self.endpoints, values, is_local, clients).await?.into_iter().map(Caller::Etcd).collect()
+                etcd::callers(self, values, is_local, clients).await?.into_iter().map(Caller::Etcd).collect()
             }
             Driver::Redis => {
                 let primary = self.endpoints.first().context("no endpoint was given")?;
@@ -199,7 +199,8 @@ impl Target {
                 let replicas = u8::from(self.endpoints.len() > 1);
                 let mut callers = Vec::new();
                 for _ in 0..clients {
-                    callers.push(Caller::Redis(redis::Redis::connect(primary, values, replicas).await?));
+                    callers
+                        .push(Caller::Redis(redis::Redis::connect(primary, &self.security, values, replicas).await?));
                 }
                 callers
             }
@@ -223,9 +224,19 @@ impl Target {
         if self.driver == Driver::Http {
             return Ok(Caller::Http(http::Http::connect(http, &self.keyspace, values).await?));
         }
-        let mut caller = redis::Redis::connect(redis, values, 0).await?;
+        let mut caller = redis::Redis::connect(redis, &self.security, values, 0).await?;
         caller.select(u8::from(self.driver == Driver::ApResp)).await?;
         Ok(Caller::Redis(caller))
+    }
+
+    /// The client address of the leader: for Kvorum, of the first shard's.
+    pub async fn leader(&self) -> Result<String> {
+        match self.driver.system() {
+            System::Kvorum => unary::first_leader(self).await,
+            System::Etcd => etcd::leader(self).await,
+            System::Redis => self.endpoints.first().cloned().context("no endpoint was given"),
+            System::Zookeeper => zookeeper::leader(&self.endpoints).await,
+        }
     }
 
     /// Succeeds if the cluster accepts writes and all members are up.
@@ -233,8 +244,8 @@ impl Target {
         match self.driver {
             Driver::Unary | Driver::Stream | Driver::ApUnary | Driver::ApStream => unary::is_ready(self).await,
             Driver::Http | Driver::Resp | Driver::ApResp => unary::is_ready(self).await,
-            Driver::Etcd => etcd::is_ready(&self.endpoints).await,
-            Driver::Redis => redis::is_ready(&self.endpoints).await,
+            Driver::Etcd => etcd::is_ready(self).await,
+            Driver::Redis => redis::is_ready(self).await,
             Driver::Zookeeper => zookeeper::is_ready(&self.endpoints).await,
         }
     }
@@ -304,7 +315,12 @@ impl Caller {
 
 /// The 16-byte key with this number.
 pub fn key(number: u64) -> Bytes {
-    Bytes::from(format!("key-{number:012}"))
+    // Cheaper than formatting, which would show in the client CPU of every driver.
+    let (mut key, mut rest) = (*b"key-000000000000", number);
+    for digit in key[4..].iter_mut().rev() {
+        (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
+    }
+    Bytes::copy_from_slice(&key)
 }
 
 /// Shortens an error message to its first words, so that errors can be counted by reason.
@@ -312,8 +328,9 @@ pub fn error_reason(sentence: &str) -> String {
     sentence.split([':', ',']).next().unwrap_or(sentence).chars().take(60).collect()
 }
 
-pub async fn channel(address: &str) -> Result<Channel> {
-    endpoint(address)?.connect().await.with_context(|| format!("cannot connect to {address}"))
+/// A gRPC channel that connects on first use.
+pub fn channel(address: &str, security: &Security) -> Result<Channel> {
+    Ok(kvorum_client::bench::channel(address, endpoint(address)?, security)?)
 }
 
 fn endpoint(address: &str) -> Result<Endpoint> {

@@ -2,8 +2,9 @@
 //!
 //! It uses no client library, whose overhead would be measured along with the server.
 
-use super::{Values, key};
+use super::{Target, Values, key};
 use anyhow::{Context as _, Result, bail};
+use kvorum_client::{Io, Security, bench::tls_connector};
 use std::io::Write as _;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
@@ -15,7 +16,7 @@ const WAIT_MS: &[u8] = b"10000";
 
 /// One client.
 pub struct Redis {
-    connection: BufReader<TcpStream>,
+    connection: BufReader<Box<dyn Io>>,
     request: Vec<u8>,
     reply: Vec<u8>,
     values: Values,
@@ -24,17 +25,23 @@ pub struct Redis {
 }
 
 /// Succeeds if the primary and all its replicas accept a write.
-pub async fn is_ready(endpoints: &[String]) -> Result<()> {
+pub async fn is_ready(Target { endpoints, security, .. }: &Target) -> Result<()> {
     let primary = endpoints.first().context("no endpoint was given")?;
     let replicas = endpoints.len() as u8 - 1;
-    Redis::connect(primary, Values::of(8), replicas).await?.put(&[0]).await
+    Redis::connect(primary, security, Values::of(8), replicas).await?.put(&[0]).await
 }
 
 impl Redis {
     /// Connects to the primary.
-    pub async fn connect(address: &str, values: Values, replicas: u8) -> Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
-        stream.set_nodelay(true)?;
+    pub async fn connect(address: &str, security: &Security, values: Values, replicas: u8) -> Result<Self> {
+        let stream = match tls_connector(security)? {
+            Some(tls) => tls.connect(address.to_owned()).await,
+            None => TcpStream::connect(address).await.and_then(|stream| {
+                stream.set_nodelay(true)?;
+                Ok(Box::new(stream) as Box<dyn Io>)
+            }),
+        };
+        let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
         Ok(Redis { connection: BufReader::new(stream), request: Vec::new(), reply: Vec::new(), values, replicas })
     }
 
@@ -93,6 +100,7 @@ impl Redis {
 
     async fn send(&mut self) -> Result<()> {
         self.connection.get_mut().write_all(&self.request).await?;
+        self.connection.get_mut().flush().await?;
         self.request.clear();
         Ok(())
     }
@@ -139,7 +147,7 @@ mod tests {
             stream.read_to_string(&mut sent).await.unwrap();
             sent
         });
-        let mut redis = Redis::connect(&address, Values::always(b'v'), 1).await.unwrap();
+        let mut redis = Redis::connect(&address, &Security::default(), Values::always(b'v'), 1).await.unwrap();
         let outcome = run(&mut redis).await;
         drop(redis);
         (outcome, server.join_next().await.unwrap().unwrap())

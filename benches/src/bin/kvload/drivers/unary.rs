@@ -3,7 +3,7 @@
 //! **Invariant.** Every CP write carries a request id, as the library's do, so the benchmark measures writes that are
 //! safe to retry.
 
-use super::{CONNECTIONS_MAX, Target, Values, endpoint, error_reason, key};
+use super::{CONNECTIONS_MAX, Target, Values, channel, error_reason, key};
 use crate::{
     drivers::Driver,
     workload::{Level, Workload},
@@ -11,7 +11,7 @@ use crate::{
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use kvorum_api::{PlacementRange, Sharding, proto};
-use kvorum_client::bench::{Channel, channel};
+use kvorum_client::bench::Channel;
 use proto::{kv_client::KvClient, txn_client::TxnClient};
 use std::{
     collections::BTreeMap,
@@ -87,7 +87,7 @@ async fn map(target: &Target) -> Result<RoutingTable> {
 }
 
 async fn connect(target: &Target, address: &str) -> Result<(Channel, proto::HandshakeReply)> {
-    let channel = channel(address, endpoint(address)?, &target.security)?;
+    let channel = channel(address, &target.security)?;
     let mut kv = KvClient::new(channel.clone());
     let request = proto::HandshakeRequest { stamp: 0, keyspaces: vec![target.keyspace.clone()] };
     let reply =

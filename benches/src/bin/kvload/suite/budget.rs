@@ -17,6 +17,8 @@ use serde::Deserialize;
 pub enum Metric {
     /// Operations per CPU second of the servers: more is better.
     PerCpu,
+    /// Operations per second of the one client process: more is better.
+    Throughput,
     /// Median latency: less is better.
     P50,
     /// 99th percentile: less is better.
@@ -30,6 +32,7 @@ impl Metric {
     pub fn name(self) -> &'static str {
         match self {
             Metric::PerCpu => "ops per server CPU s",
+            Metric::Throughput => "ops/s",
             Metric::P50 => "p50 µs",
             Metric::P99 => "p99 µs",
             Metric::SyncsPerWrite => "syncs per write and node",
@@ -40,6 +43,7 @@ impl Metric {
     pub fn of(self, cell: &CaseResult) -> Option<f64> {
         match self {
             Metric::PerCpu => cell.operations_per_server_cpu_second,
+            Metric::Throughput => Some(cell.operations_per_second),
             Metric::P50 => Some(cell.p50_us as f64),
             Metric::P99 => Some(cell.p99_us as f64),
             Metric::SyncsPerWrite => cell.syncs_per_write,
@@ -47,7 +51,7 @@ impl Metric {
     }
 
     fn is_more_better(self) -> bool {
-        self == Metric::PerCpu
+        matches!(self, Metric::PerCpu | Metric::Throughput)
     }
 }
 

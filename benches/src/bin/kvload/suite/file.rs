@@ -72,6 +72,15 @@ pub struct CaseConfig {
     pub batch: Option<u64>,
     pub nodes: Option<OneOrMany>,
     pub shards: Option<OneOrMany>,
+    /// Whether clients and members connect with TLS.
+    #[serde(default)]
+    pub tls: bool,
+    /// TOML that is appended to the configuration of Kvorum's nodes.
+    #[serde(default)]
+    pub config: String,
+    /// How many CP keyspaces of one shard Kvorum holds beside the one under load.
+    #[serde(default)]
+    pub idle_keyspaces: u16,
 }
 
 /// Requests per second.
@@ -131,6 +140,9 @@ pub struct Stage {
     pub nodes: usize,
     /// Shards of Kvorum's keyspaces; ignored by the other systems.
     pub shards: u32,
+    pub has_tls: bool,
+    /// Appended to the configuration of Kvorum's nodes.
+    pub config: String,
 }
 
 /// One driver in one cell.
@@ -275,8 +287,11 @@ impl CaseConfig {
         };
         load.check()?;
         let sweep_point = point.map_or_else(String::new, |(parameter, point)| format!("{parameter} {point}"));
-        let stage =
-            Stage { sweep_point, nodes: number(&self.nodes, 3) as usize, shards: number(&self.shards, 1) as u32 };
+        let (nodes, shards) = (number(&self.nodes, 3) as usize, number(&self.shards, 1) as u32);
+        let idle = (0..self.idle_keyspaces)
+            .map(|number| format!("\n[[keyspaces]]\nname = \"idle-{number}\"\nmode = \"cp\"\n"));
+        let config = self.config.clone() + &idle.collect::<String>();
+        let stage = Stage { sweep_point, nodes, shards, has_tls: self.tls, config };
         check_shape(driver_label.driver, &workload, &stage)?;
         let first_other = || {
             let is_other = |driver_label: &&String| {
@@ -299,6 +314,9 @@ fn check_shape(driver: Driver, workload: &Workload, stage: &Stage) -> Result<()>
     }
     if !(1..=kvorum_api::placement::SHARDS_MAX).contains(&stage.shards) {
         bail!("{} shards: 1 to {}", stage.shards, kvorum_api::placement::SHARDS_MAX);
+    }
+    if stage.has_tls && matches!(driver, Driver::Http | Driver::Zookeeper) {
+        bail!("{} has no TLS: leave it out of this cell", driver.name());
     }
     if stage.shards > 1 && driver == Driver::Unary && workload.batch > 1 && workload.kind.includes(Operation::Put) {
         bail!("a batch of {} is atomic within a shard, and there are {}: use stream", workload.batch, stage.shards);

@@ -148,7 +148,8 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     // Overwrite the report of any earlier run, so that it cannot be mistaken for this one's.
     save_report(&[])?;
     let records = measure(&suite, &plans, &data, Some(&output.join("cells.jsonl")), save_report).await?;
-    println!("{}\n\n{}", report::budgets(&suite, &plans, &records), report::cells(&plans, &records));
+    println!("{}\n\n{}\n", report::cells(&plans, &records), report::budgets(&suite, &plans, &records));
+    report::comparison(&plans, &records).iter().for_each(|table| println!("{table}\n"));
     println!("written to {}", output.display());
     if let Some(path) = &arguments.document {
         let part = page(&records, Path::new("benches/plots"), "../benches/plots/")?;
@@ -293,8 +294,8 @@ async fn start(
     let mut clusters = BTreeMap::new();
     for system in plans.iter().map(|(_, plan)| plan.driver.system()).collect::<BTreeSet<_>>() {
         let LaunchSpec { program, first_port } = suite.peers.get(&system).cloned().unwrap_or_default();
-        let options =
-            ClusterOptions { program, core: suite.servers_core, root: data.to_owned(), nodes: stage.nodes, first_port };
+        let (core, nodes, has_tls) = (suite.servers_core, stage.nodes, stage.has_tls);
+        let options = ClusterOptions { program, core, root: data.to_owned(), nodes, first_port, has_tls };
         let cluster = if system == System::Kvorum {
             let does = |is_it: fn(&Plan) -> bool| plans.iter().any(|(_, plan)| is_it(plan));
             let mut extra_config = String::new();
@@ -307,7 +308,7 @@ async fn start(
             if does(|plan| matches!(plan.driver, Driver::Http | Driver::Resp | Driver::ApResp)) {
                 extra_config += ADAPTERS_CONFIG;
             }
-            Cluster::kvorum(&options, stage.shards, &extra_config).await?
+            Cluster::kvorum(&options, stage.shards, &(extra_config + &stage.config)).await?
         } else {
             Cluster::of_system(system, &options).await?
         };

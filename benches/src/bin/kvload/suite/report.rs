@@ -1,4 +1,4 @@
-//! Renders a suite's records as a Markdown report: budgets, all cells, and plots.
+//! Renders a suite's records as a Markdown report: the comparison with peers, budgets, all cells, and plots.
 //!
 //! **Invariant.** Ratios come from [`Spread::ratio_text`], so there is none where ranges overlap. Omitted runs are
 //! always listed.
@@ -9,7 +9,7 @@ use super::{
     file::{Plan, Suite},
     stats::{Spread, format_value},
 };
-use crate::case::CaseResult;
+use crate::{case::CaseResult, targets::System};
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use kvorum_plot::{self as plot, Sweep};
 use std::{collections::BTreeMap, fmt::Write as _};
@@ -27,6 +27,13 @@ impl Row<'_> {
         let values: Vec<f64> = self.cells.iter().filter_map(|cell| metric(cell)).collect();
         (!values.is_empty()).then(|| Spread::of(values))
     }
+}
+
+/// The row of the driver that `row` is compared with.
+fn peer_of<'a>(rows: &'a [Row<'a>], row: &Row<'_>) -> Option<&'a Row<'a>> {
+    let is_it =
+        |other: &&Row<'_>| Some(&other.plan.driver_label) == row.plan.against.as_ref() && other.name == row.name;
+    rows.iter().find(is_it).filter(|other| other.plan.driver_label != row.plan.driver_label)
 }
 
 /// The rows, in plan order.
@@ -84,6 +91,29 @@ fn round_bound(bound: f64) -> String {
     format!("{}", (bound * 1e3).round() / 1e3)
 }
 
+/// The short table: each closed loop of Kvorum beside its peer. `None` if no cell has one.
+pub fn comparison(plans: &[Plan], records: &[Record]) -> Option<String> {
+    let rows = rows(plans, records);
+    let mut table = table(&["cell", "driver / peer", "ops/s", "server CPU µs", "times", "client CPU µs"]);
+    let is_compared = |row: &&Row<'_>| row.plan.driver.system() == System::Kvorum && row.cells[0].rate.is_none();
+    for (row, peer) in rows.iter().filter(is_compared).filter_map(|row| Some((row, peer_of(&rows, row)?))) {
+        let both = |metric: fn(&CaseResult) -> Option<f64>| {
+            let median = |row: &Row<'_>| row.spread(metric).map_or_else(String::new, |it| format_value(it.median));
+            format!("{} / {}", median(row), median(peer))
+        };
+        let per_cpu = |row: &Row<'_>| row.spread(|cell| Metric::PerCpu.of(cell));
+        table.add_row([
+            row.name.to_owned(),
+            format!("{} / {}", row.plan.driver_label, peer.plan.driver_label),
+            both(|cell| Metric::Throughput.of(cell)),
+            both(|cell| Some(1e6 / Metric::PerCpu.of(cell)?)),
+            per_cpu(row).zip(per_cpu(peer)).map_or_else(String::new, |(mine, theirs)| mine.ratio_text(&theirs)),
+            both(|cell| Some(1e6 * cell.generator_busy / cell.operations_per_second)),
+        ]);
+    }
+    (!table.is_empty()).then(|| table.to_string())
+}
+
 /// The table of all cells, one line per driver, with ratios to the driver that it is compared with.
 pub fn cells(plans: &[Plan], records: &[Record]) -> String {
     let rows = rows(plans, records);
@@ -103,9 +133,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
         "generator busy",
     ]);
     for row in &rows {
-        let is_it =
-            |other: &&Row<'_>| Some(&other.plan.driver_label) == row.plan.against.as_ref() && other.name == row.name;
-        let other = rows.iter().find(is_it).filter(|other| other.plan.driver_label != row.plan.driver_label);
+        let other = peer_of(&rows, row);
         let text = |spread: Option<Spread>| spread.map_or_else(String::new, |spread| spread.text());
         let times = |metric: Metric| {
             let of = |row: &Row<'_>| row.spread(|cell| metric.of(cell));
@@ -197,6 +225,9 @@ pub fn page(
     let runs = plans.len() * suite.repetitions;
     if records.len() < runs {
         let _ = writeln!(page, "\n**Unfinished**: {} of {runs} runs are reported.", records.len());
+    }
+    if let Some(table) = comparison(plans, records) {
+        let _ = writeln!(page, "\n{table}");
     }
     if !suite.budgets.is_empty() {
         let _ = writeln!(page, "\n{}", budgets(suite, plans, records));

@@ -42,7 +42,7 @@ impl Cluster {
         extra_config: &str,
         proxies: OptionalProxies<'_>,
     ) -> Result<Self> {
-        let (nodes, mut cluster) = (setting.nodes, Cluster::new(System::Kvorum, &setting.root)?);
+        let (nodes, mut cluster) = (setting.nodes, Cluster::new(System::Kvorum, setting)?);
         let ports = setting.ports(3 * nodes)?;
         let address = |kind: usize, member: usize| local(ports[kind * nodes + member]);
         let key_file = cluster.directory.path().join("cluster.key");
@@ -50,6 +50,9 @@ impl Cluster {
         let mut key = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&key_file)?;
         key.write_all(format!("{}\n", "5a".repeat(32)).as_bytes())?;
         let mut all = format!("[cluster]\nid = \"{}\"\nkey_file = \"{}\"\n\n", "c0".repeat(16), key_file.display());
+        if let Some(tls) = &cluster.tls {
+            writeln!(all, "[tls]\ncert_file = \"{}\"\nkey_file = \"{}\"\n", tls.certificate, tls.key)?;
+        }
         let mut proxy_address = None;
         for member in 0..nodes {
             let (mut client, mut peer) = (address(0, member), address(1, member));

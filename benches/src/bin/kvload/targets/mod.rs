@@ -7,6 +7,7 @@
 
 mod kvorum;
 mod others;
+mod tls;
 
 pub use kvorum::{ADAPTERS_CONFIG, ap_keyspace_config, range_keyspace_config};
 
@@ -26,6 +27,7 @@ use std::{
     time::Duration,
 };
 use tempfile::TempDir;
+use tls::TlsFiles;
 use tokio::time::{Instant, sleep};
 
 /// How long a cluster may take to elect its leaders.
@@ -33,6 +35,9 @@ const READY_MAX: Duration = Duration::from_secs(90);
 
 /// The path of Debian's ZooKeeper jar.
 const ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
+
+/// Preferred to `redis-server` if it is installed.
+const VALKEY: &str = "valkey-server";
 
 /// A system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -70,6 +75,7 @@ impl System {
         match self {
             System::Kvorum => find_program("kvd"),
             System::Etcd => PathBuf::from("etcd"),
+            System::Redis if self.version(Some(Path::new(VALKEY))).is_some() => PathBuf::from(VALKEY),
             System::Redis => PathBuf::from("redis-server"),
             System::Zookeeper => PathBuf::from("java"),
         }
@@ -87,14 +93,14 @@ impl System {
         // Take the first word that starts with a digit.
         let version =
             first_line.split([' ', '=', ',']).find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-        output.status.success().then(|| format!("{} {}", self.name(), version.unwrap_or(&first_line)))
+        let name = if first_line.starts_with("Valkey") { "Valkey" } else { self.name() };
+        output.status.success().then(|| format!("{name} {}", version.unwrap_or(&first_line)))
     }
 
     /// The number of ports that `nodes` members need.
     pub fn ports(self, nodes: usize) -> usize {
         match self {
-            System::Kvorum | System::Zookeeper => 3 * nodes,
-            System::Etcd => 2 * nodes,
+            System::Kvorum | System::Etcd | System::Zookeeper => 3 * nodes,
             System::Redis => nodes,
         }
     }
@@ -137,12 +143,14 @@ pub struct ClusterOptions {
     pub nodes: usize,
     /// The first of their ports; `None` picks free ones.
     pub first_port: Option<u16>,
+    /// Whether clients and members connect with TLS. Kvorum's nodes always do among themselves.
+    pub has_tls: bool,
 }
 
 impl ClusterOptions {
     /// Three members on free ports.
     pub fn three(program: Option<PathBuf>, core: Option<usize>, root: &Path) -> Self {
-        ClusterOptions { program, core, root: root.to_owned(), nodes: 3, first_port: None }
+        ClusterOptions { program, core, root: root.to_owned(), nodes: 3, first_port: None, has_tls: false }
     }
 
     fn ports(&self, count: usize) -> Result<Vec<u16>> {
@@ -157,6 +165,9 @@ impl ClusterOptions {
 pub struct Cluster {
     system: System,
     members: Vec<Child>,
+    /// What started each member.
+    commands: Vec<Command>,
+    tls: Option<TlsFiles>,
     /// Client addresses.
     pub endpoints: Vec<String>,
     /// As in [`Target`].
@@ -168,13 +179,16 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(system: System, root: &Path) -> Result<Self> {
+    fn new(system: System, options: &ClusterOptions) -> Result<Self> {
+        let root = &options.root;
         let prefix = format!("kvload-{}-", system.name().to_lowercase());
         let directory = TempDir::with_prefix_in(prefix, root)
             .with_context(|| format!("no data can be written to {}", root.display()))?;
         Ok(Cluster {
             system,
             members: Vec::new(),
+            commands: Vec::new(),
+            tls: options.has_tls.then(|| TlsFiles::create(directory.path())).transpose()?,
             endpoints: Vec::new(),
             adapters: BTreeMap::new(),
             metrics: Vec::new(),
@@ -187,7 +201,7 @@ impl Cluster {
         let keyspace =
             if matches!(driver, Driver::ApUnary | Driver::ApStream | Driver::ApResp) { "load-ap" } else { "load" };
         Target {
-            security: kvorum_client::Security::default(),
+            security: self.tls.as_ref().map(TlsFiles::security).unwrap_or_default(),
             driver,
             endpoints: self.endpoints.clone(),
             adapters: self.adapters.clone(),
@@ -200,11 +214,20 @@ impl Cluster {
     /// Kills a member and removes it from the lists, which shifts the later indices.
     pub fn kill(&mut self, member: usize) -> Result<()> {
         let mut child = self.members.remove(member);
+        self.commands.remove(member);
         self.endpoints.remove(member);
         self.metrics.remove(member);
         let killed = child.kill();
         child.wait()?;
         killed.context("the member ended before it was killed")
+    }
+
+    /// Kills a member and starts it again. Does not wait for it.
+    pub fn restart(&mut self, member: usize) -> Result<()> {
+        self.members[member].kill()?;
+        self.members[member].wait()?;
+        self.members[member] = self.commands[member].spawn()?;
+        Ok(())
     }
 
     /// Waits until the cluster accepts writes.
@@ -252,6 +275,7 @@ impl Cluster {
             format!("{} cannot be started; to install it: {}", program.display(), self.system.install_command())
         })?;
         self.members.push(member);
+        self.commands.push(command);
         Ok(())
     }
 }

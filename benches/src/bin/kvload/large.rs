@@ -1,0 +1,141 @@
+//! `kvload large`: data larger than memory. Fills a cluster, runs YCSB on it, and restarts a node.
+//!
+//! Kvorum has its default memory and eight range shards, and gets the keys in scattered order, which is the hard case
+//! for an LSM tree. etcd gets them in key order, the easy case for its B-tree. The systems run one after the other,
+//! each with all members on one core.
+
+use crate::{
+    case::{CaseResult, CaseSpec},
+    drivers::{Driver, Target, key},
+    load::Load,
+    pin_generator,
+    process_stats::{peak_resident_bytes, wait_until_idle},
+    suite::stats::format_value,
+    targets::{Cluster, ClusterOptions, System},
+    workload::Workload,
+};
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
+use kvorum_api::ReadLevel;
+use kvorum_client::{Client, Options, Routing};
+use std::{path::PathBuf, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+const SHARDS: u64 = 8;
+const KEYSPACE: &str = "load-range";
+
+/// Concurrent writers of the fill, and the keys of each request.
+const WRITERS: usize = 16;
+const BATCH: u64 = 64;
+
+/// The fill's rate is reported for this many equal parts.
+const PARTS: u64 = 10;
+
+/// A prime above any key count: multiplying by it permutes the keys.
+const SCATTER: u128 = 2_654_435_761;
+
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Arguments of `large`.
+#[derive(Args)]
+pub struct LargeArguments {
+    /// Number of keys, with values of 256 bytes. Three members need up to 2 KB of disk for each.
+    #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(1_000..=1_000_000_000))]
+    keys: u64,
+    /// Measured seconds per workload.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    seconds: u64,
+    /// The systems to measure: `stream` for Kvorum, and `etcd`.
+    #[arg(long, value_delimiter = ',', default_value = "stream,etcd", value_parser = ["stream", "etcd"])]
+    drivers: Vec<String>,
+    /// Path of `kvd` (default: next to this program).
+    #[arg(long)]
+    kvd: Option<PathBuf>,
+    /// Data directory (default: the temporary directory).
+    #[arg(long)]
+    directory: Option<PathBuf>,
+}
+
+pub async fn run(arguments: LargeArguments) -> Result<()> {
+    let (root, core) = (arguments.directory.clone().unwrap_or_else(std::env::temp_dir), Some(pin_generator()?));
+    for driver in &arguments.drivers {
+        if driver == "etcd" {
+            let cluster = Cluster::of_system(System::Etcd, &ClusterOptions::three(None, core, &root)).await?;
+            measure(&cluster.target(Driver::Etcd), &arguments).await?;
+            continue;
+        }
+        let splits =
+            (1..SHARDS).map(|shard| format!("{:?}", String::from_utf8_lossy(&key(shard * arguments.keys / SHARDS))));
+        let splits = splits.collect::<Vec<_>>().join(", ");
+        let config = format!("[[keyspaces]]\nname = \"{KEYSPACE}\"\nmode = \"cp\"\nsplit_at = [{splits}]\n");
+        let mut cluster =
+            Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &config).await?;
+        measure(&Target { keyspace: KEYSPACE.to_owned(), ..cluster.target(Driver::Stream) }, &arguments).await?;
+        let took = timeout(SETTLE_TIMEOUT, restart(&mut cluster, arguments.keys)).await;
+        let took = took.context("the restarted node did not catch up")??;
+        println!("Kvorum: kill -9, until the node serves current data of every shard: {:.1} s", took.as_secs_f64());
+    }
+    Ok(())
+}
+
+async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
+    let (name, keys) = (target.driver.system().name(), arguments.keys);
+    for part in 0..PARTS {
+        let (started, range) = (Instant::now(), part * keys / PARTS..(part + 1) * keys / PARTS);
+        let longest_ms = fill(target, range.clone(), keys).await?.as_millis();
+        let rate = format_value((range.end - range.start) as f64 / started.elapsed().as_secs_f64());
+        println!("{name}: fill to {} keys: {rate} a second, longest write {longest_ms} ms", range.end);
+    }
+    wait_until_idle(&target.server_pids, SETTLE_TIMEOUT).await?;
+    for mix in ["ycsb-c", "ycsb-b", "ycsb-e", "ycsb-a"] {
+        let (workload, measured) = (Workload { keys, ..Workload::plain(mix)? }, Duration::from_secs(arguments.seconds));
+        let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
+        let result = CaseResult::measure(target, &spec).await?;
+        result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is void: {reason}")))?;
+        let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
+        let rate = format_value(result.operations_per_second);
+        println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, p99 {} µs", result.p99_us);
+    }
+    let peaks = target.server_pids.iter().map(|pid| peak_resident_bytes(*pid)).collect::<Result<Vec<_>>>()?;
+    println!("{name}: peak resident memory of a member: {} MiB", peaks.into_iter().max().unwrap_or(0) >> 20);
+    Ok(())
+}
+
+/// Writes one part of `keys` keys. Returns the longest time that a request took.
+async fn fill(target: &Target, range: std::ops::Range<u64>, keys: u64) -> Result<Duration> {
+    let factor = if target.driver == Driver::Etcd { 1 } else { SCATTER };
+    let workload = Workload { batch: BATCH as usize, ..Workload::plain("put")? };
+    let writers = target.callers(&workload, WRITERS).await?.into_iter().enumerate().map(|(number, mut caller)| {
+        let range = range.clone();
+        async move {
+            let mut longest = Duration::ZERO;
+            for first in (range.start + number as u64 * BATCH..range.end).step_by(WRITERS * BATCH as usize) {
+                let scatter = |number| (u128::from(number) * factor % u128::from(keys)) as u64;
+                let batch: Vec<u64> = (first..range.end.min(first + BATCH)).map(scatter).collect();
+                let started = Instant::now();
+                // A failed attempt counts as a stall.
+                while let Err(reason) = caller.put(&batch).await {
+                    anyhow::ensure!(started.elapsed() < SETTLE_TIMEOUT, "the fill made no progress: {reason}");
+                    sleep(Duration::from_millis(50)).await;
+                }
+                longest = longest.max(started.elapsed());
+            }
+            Ok(longest)
+        }
+    });
+    Ok(futures::future::try_join_all(writers).await?.into_iter().max().unwrap_or_default())
+}
+
+/// Kills and starts the first node. Returns the time until it has itself served a fresh read of every shard.
+async fn restart(cluster: &mut Cluster, keys: u64) -> Result<Duration> {
+    let started = Instant::now();
+    cluster.restart(0)?;
+    let client = Client::new([&cluster.endpoints[0]], Options::default())?.with_routing(Routing::Endpoints);
+    let keyspace = client.keyspace(KEYSPACE).with_level(ReadLevel::Bounded(Duration::from_millis(500)));
+    for shard in 0..SHARDS {
+        while !keyspace.get(key(shard * keys / SHARDS)).await.is_ok_and(|found| found.receipt.node.0 == 1) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+    Ok(started.elapsed())
+}
