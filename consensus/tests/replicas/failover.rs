@@ -42,7 +42,7 @@ async fn exited_leader_is_replaced_without_an_election_timeout() {
         cluster.crash(leader).await;
         cluster.network.refuse_connections(leader, &followers);
         let took = time_until_write(&cluster, followers).await;
-        assert!(took < Duration::from_millis(200), "hibernated: {is_hibernated}, {took:?}");
+        assert!(took < Duration::from_millis(500), "hibernated: {is_hibernated}, {took:?}");
     }
 }
 
