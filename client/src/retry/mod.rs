@@ -70,7 +70,8 @@ impl Attempt {
         self.shard_route.as_ref().filter(|_| !self.may_forward).map_or(0, |shard_route| shard_route.epoch)
     }
 
-    fn succeed<T>(&self, reply: T, sent_at: Instant) -> CallResponse<T> {
+    /// `sent_at` is `None` if the time since then is not the node's latency.
+    fn succeed<T>(&self, reply: T, sent_at: Option<Instant>) -> CallResponse<T> {
         self.node.record_success(sent_at);
         CallResponse { reply, node: self.node.address.clone(), may_be_forwarded: self.epoch() == 0 }
     }
@@ -375,7 +376,7 @@ async fn try_node<C: Call>(
             Err(_elapsed) => Err(Failure::no_answer(address, budget)),
         },
     }?;
-    Ok(Some(attempt.succeed(reply, now)))
+    Ok(Some(attempt.succeed(reply, Some(now))))
 }
 
 /// The timeout of the next attempt, with `left` until the call's deadline.

@@ -116,8 +116,8 @@ pub(crate) fn order(
     if round.is_empty() { unresponsive } else { round }
 }
 
-/// The first node of [`order`] and the replicas' lowest latency, if all replicas are healthy. Spares most calls the
-/// ordering of the other nodes.
+/// The first node of [`order`] and the replicas' lowest latency, if all replicas are healthy. Avoids ordering the
+/// other nodes.
 pub(crate) fn first_of_healthy<'a>(
     route: Route,
     inputs: &SelectionInputs<'a>,
@@ -275,7 +275,8 @@ mod tests {
                 let health = if is_slow && address == "0" { Health::Slow } else { Health::Good };
                 NodeStats { health, latency: micros.map(|micros| Duration::from_micros(micros.into())) }
             };
-            let inputs = SelectionInputs { leader: all.get(leader), replicas: &all[..3], endpoints: &endpoints, rotation };
+            let (replicas, endpoints) = (&all[..3], &endpoints);
+            let inputs = SelectionInputs { leader: all.get(leader), replicas, endpoints, rotation };
             match first_of_healthy(route, &inputs, stats) {
                 Some((first, _)) => assert_eq!(Some(first), order(route, &inputs, stats).front()),
                 None => assert!(nodes[0].1 || route == Route::Leader && leader == 3),

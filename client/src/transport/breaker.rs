@@ -138,9 +138,14 @@ impl Breaker {
 
     /// Records a response to an operation, which also resets the cooldown.
     pub(crate) fn record_success(&mut self, latency: Duration, now: Instant) {
+        self.record_untimed_success(now);
+        self.record_latency(latency, now);
+    }
+
+    /// Like [`Self::record_success`], for a response whose latency is unknown.
+    pub(crate) fn record_untimed_success(&mut self, now: Instant) {
         self.record_handshake(now);
         self.openings = 0;
-        self.record_latency(latency, now);
     }
 
     /// Records a latency sample without changing the breaker's state.

@@ -114,9 +114,12 @@ impl Connection {
         self.handshake_done.store(false, Ordering::Release);
     }
 
-    pub(crate) fn record_success(&self, sent_at: Instant) {
-        let now = Instant::now();
-        self.breaker.lock().record_success(now - sent_at, now);
+    pub(crate) fn record_success(&self, sent_at: Option<Instant>) {
+        let (now, mut breaker) = (Instant::now(), self.breaker.lock());
+        match sent_at {
+            Some(sent_at) => breaker.record_success(now - sent_at, now),
+            None => breaker.record_untimed_success(now),
+        }
     }
 
     /// Another node responded first, while this one had been waiting for `latency`.

@@ -481,12 +481,15 @@ impl ConnectionPool {
         if known.routing == Routing::Endpoints {
             return None;
         }
-        let rotation = if route == Route::Leader { 0 } else { self.rotation.fetch_add(1, Ordering::Relaxed) };
+        let rotation = self.rotation.load(Ordering::Relaxed);
         let (leader, replicas) = (shard_route.leader.as_ref(), &*shard_route.replicas);
         let inputs = SelectionInputs { leader, replicas, endpoints: &self.endpoints, rotation };
         let (address, best_latency) = first_of_healthy(route, &inputs, stats)?;
         let node = known.nodes.get(address).filter(|node| node.has_handshake())?;
-        Some(OpenStream { stream: node.ready_stream()??, node: node.clone(), best_latency })
+        let stream = node.ready_stream()??;
+        // Only now, or `round` would skip a node without a stream, and so never open one to it.
+        self.rotation.fetch_add(usize::from(route != Route::Leader), Ordering::Relaxed);
+        Some(OpenStream { stream, node: node.clone(), best_latency })
     }
 
     /// The lowest recent mean latency among the shard's replicas, or `None` without a sample.

@@ -82,7 +82,7 @@ async fn handle_heartbeats(node: &Node, request: &VerifiedRequest) -> Bytes {
     }
 }
 
-/// Answers from the replicas' saved votes, without waking their tasks. Needs no wipe check: a wiped replica has no vote.
+/// Answers from the replicas' saved votes, without waking their tasks. A wiped replica has no vote to confirm.
 fn check_terms(node: &Node, payload: Bytes) -> Result<Bytes, DecodeError> {
     let confirms = |check: &TermCheck| {
         let group = node.replicas.get(check.group).and_then(|replica| replica.group());

@@ -45,7 +45,7 @@ use tonic::{Status, Streaming};
 /// The delays between attempts to connect.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(100));
 
-/// Attempts to connect without a call after a connection broke. The listener of an exiting process may still accept one.
+/// Attempts to connect without a call after a connection broke. An exiting process may still accept one.
 const REDIALS_MAX: u32 = 3;
 const REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -58,6 +58,14 @@ pub struct LargeArguments {
 
 pub async fn run(arguments: LargeArguments) -> Result<()> {
     let (root, core) = (arguments.directory.clone().unwrap_or_else(std::env::temp_dir), Some(pin_generator()?));
+    let has_kvorum = arguments.drivers.iter().any(|driver| driver == "stream");
+    anyhow::ensure!(has_kvorum || arguments.kvd.is_none(), "--kvd has no effect without `stream` in --drivers");
+    for driver in &arguments.drivers {
+        let (system, program) =
+            if driver == "etcd" { (System::Etcd, None) } else { (System::Kvorum, arguments.kvd.as_deref()) };
+        let missing = || format!("{} cannot be started: {}", system.name(), system.install_command());
+        println!("{}", system.version(program).with_context(missing)?);
+    }
     for driver in &arguments.drivers {
         if driver == "etcd" {
             let cluster = Cluster::of_system(System::Etcd, &ClusterOptions::three(None, core, &root)).await?;
@@ -91,13 +99,14 @@ async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
         let (workload, measured) = (Workload { keys, ..Workload::plain(mix)? }, Duration::from_secs(arguments.seconds));
         let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
         let result = CaseResult::measure(target, &spec).await?;
-        result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is void: {reason}")))?;
+        result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;
         let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
         let rate = format_value(result.operations_per_second);
         println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, p99 {} µs", result.p99_us);
     }
     let peaks = target.server_pids.iter().map(|pid| peak_resident_bytes(*pid)).collect::<Result<Vec<_>>>()?;
-    println!("{name}: peak resident memory of a member: {} MiB", peaks.into_iter().max().unwrap_or(0) >> 20);
+    let caveat = if target.driver == Driver::Etcd { ", including its mapped database file" } else { "" };
+    println!("{name}: peak resident memory of a member: {} MiB{caveat}", peaks.into_iter().max().unwrap_or(0) >> 20);
     Ok(())
 }
 

@@ -152,16 +152,15 @@ impl Lease {
         self.promise.lock().made_at
     }
 
-    /// Ends the promise unless a lease may rely on it. Returns whether there is none now.
+    /// Ends the promise unless a lease may rely on it. Returns whether it did.
     pub(crate) fn release_promise(&self, core: &GroupState) -> bool {
         let mut promise = self.promise.lock();
-        if promise.made_at.is_some()
-            && promise.open_appends == 0
-            && (!may_support_lease(&core.store) || planted!("bug-failover-ignores-lease"))
-        {
+        let may_end =
+            promise.open_appends == 0 && (!may_support_lease(&core.store) || planted!("bug-failover-ignores-lease"));
+        if may_end {
             promise.made_at = None;
         }
-        promise.made_at.is_none()
+        may_end
     }
 
     /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
@@ -232,8 +231,8 @@ impl GroupState {
     }
 }
 
-/// Whether a leader may count this follower towards a lease. A leader may still use leases that are already switched off
-/// here, so any that this Raft instance has known count.
+/// Whether a leader may count this follower towards a lease. A leader may still use leases that are already switched
+/// off here, so any that this Raft instance has known count.
 fn may_support_lease(store: &ReplicaStore) -> bool {
     let state = store.shard.state();
     let applied = state.applied.position.map(|position| position.index);

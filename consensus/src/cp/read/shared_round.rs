@@ -49,7 +49,7 @@ const FEATURE_VERSION_MIN: u32 = 4;
 /// does not hold up other groups.
 const OVERLAP_AFTER: Duration = Duration::from_millis(5);
 
-/// A peer gets this multiple of its last latency to respond, at least [`TIMEOUT_MIN`] and at most a heartbeat interval.
+/// A peer gets this multiple of its last latency to respond, and at least [`TIMEOUT_MIN`].
 const TIMEOUT_FACTOR: u32 = 4;
 const TIMEOUT_MIN: Duration = Duration::from_millis(20);
 
@@ -70,7 +70,11 @@ impl SharedRounds {
         let (waiters, queue) = mpsc::channel(WAITING_MAX);
         let worker = Worker {
             peers: context.peers.clone(),
-            latencies: Latencies { samples: BTreeMap::new(), interval: context.timing.heartbeat },
+            latencies: Latencies {
+                samples: BTreeMap::new(),
+                interval: context.timing.heartbeat,
+                timeout_max: context.timing.election_min / 2,
+            },
             rounds: BTreeMap::new(),
             calls: FuturesUnordered::new(),
             last_round: 0,
@@ -129,13 +133,15 @@ impl Quorum {
 /// The last latency of each peer, and when it was last asked.
 struct Latencies {
     samples: BTreeMap<NodeId, (Duration, Instant)>,
-    /// How often a peer that is not needed is asked anyway. Also the latency of one that is unknown or failed.
+    /// How often a peer that is not needed is asked anyway.
     interval: Duration,
+    /// Above any round trip at which elections work. Also the latency of a peer that is unknown or failed.
+    timeout_max: Duration,
 }
 
 impl Latencies {
     fn of(&self, node: NodeId) -> Duration {
-        self.samples.get(&node).map_or(self.interval, |(latency, _)| *latency)
+        self.samples.get(&node).map_or(self.timeout_max, |(latency, _)| *latency)
     }
 
     fn is_due(&self, node: NodeId, now: Instant) -> bool {
@@ -146,11 +152,11 @@ impl Latencies {
     fn begin_call(&mut self, node: NodeId, now: Instant) -> Duration {
         let latency = self.of(node);
         self.samples.insert(node, (latency, now));
-        (TIMEOUT_FACTOR * latency).max(TIMEOUT_MIN).min(self.interval)
+        (TIMEOUT_FACTOR * latency).max(TIMEOUT_MIN).min(self.timeout_max)
     }
 
     fn record(&mut self, node: NodeId, latency: Option<Duration>) {
-        self.samples.entry(node).and_modify(|sample| sample.0 = latency.unwrap_or(self.interval));
+        self.samples.entry(node).and_modify(|sample| sample.0 = latency.unwrap_or(self.timeout_max));
     }
 }
 
@@ -355,18 +361,18 @@ mod tests {
     #[test]
     fn fastest_peers_are_asked_and_the_others_once_an_interval() {
         let (quorum, now) = (quorum(&[&[1, 2, 3, 4, 5]]), Instant::now());
-        let mut latencies = Latencies { samples: BTreeMap::new(), interval: INTERVAL };
+        let mut latencies = Latencies { samples: BTreeMap::new(), interval: INTERVAL, timeout_max: 2 * INTERVAL };
         let asked = |latencies: &Latencies, at| -> Vec<u64> {
             quorum.choose(latencies, at).into_iter().map(|(_, node)| node.0).collect()
         };
         assert_eq!(asked(&latencies, now), [2, 3, 4, 5]);
-        for (node, latency_ms) in [(2, None), (3, Some(30)), (4, Some(9)), (5, Some(1))] {
+        for (node, latency_ms) in [(2, None), (3, Some(300)), (4, Some(9)), (5, Some(1))] {
             latencies.begin_call(NodeId(node), now);
             latencies.record(NodeId(node), latency_ms.map(Duration::from_millis));
         }
         assert_eq!(asked(&latencies, now), [5, 4]);
         assert_eq!(asked(&latencies, now + INTERVAL), [5, 4, 3, 2]);
-        let timeouts = [5, 3, 2].map(|node| latencies.begin_call(NodeId(node), now));
-        assert_eq!(timeouts, [TIMEOUT_MIN, Duration::from_millis(120), INTERVAL]);
+        let timeouts = [5, 4, 3, 2].map(|node| latencies.begin_call(NodeId(node), now));
+        assert_eq!(timeouts, [TIMEOUT_MIN, Duration::from_millis(36), 2 * INTERVAL, 2 * INTERVAL]);
     }
 }

@@ -6,8 +6,8 @@
 //! Messages on one lane arrive in order, as on a connection, except for late ones, which are overtaken as if by a new
 //! connection. Connections are not modelled otherwise: faults hit each message independently, which is harsher.
 //!
-//! Half of the crashes and a quarter of the cuts are reported to the other side as a refused connection, as after a killed
-//! process or behind a firewall that rejects.
+//! Half of the crashes and a quarter of the cuts are reported to the other side as a refused connection, as after a
+//! killed process or behind a firewall that rejects.
 //!
 //! **Invariant.** The outcome of every message is drawn from the seed, in send order. A transaction message is never
 //! duplicated: the real transport delivers a request at most once, and coordinators rely on that.

@@ -1,7 +1,7 @@
 //! The event loop of one `KvStream` stream.
 //!
 //! **Invariant.** Calls and bytes in flight are bounded. At the bound no frame is read, so the client's flow-control
-//! window fills. The bound is exceeded by at most one frame.
+//! window fills. The bound is exceeded by at most one frame of requests and one batch of responses.
 
 use super::inflight::{Completion, StartResult, Work};
 use crate::{

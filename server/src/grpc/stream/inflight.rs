@@ -31,7 +31,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum gets per batch, which bounds the values held in memory at once.
-const GETS_MAX: usize = 32;
+pub(super) const GETS_MAX: usize = 32;
 
 /// A call that holds an admission permit.
 pub struct AdmittedCall {

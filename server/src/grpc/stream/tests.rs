@@ -306,8 +306,8 @@ async fn slow_reader_is_bounded_in_bytes_and_time() {
         tokio::task::yield_now().await;
     }
     let waiting = fixture.frontend.admission.in_flight().requests;
-    // The buffered responses, one frame already queued, and the last response.
-    let answered_max = ((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) as u64 + 1;
+    // The buffered responses, one frame already queued, and the last batch of gets.
+    let answered_max = (((UNSENT_BYTES_MAX + BYTES_MAX) >> 20) + super::super::inflight::GETS_MAX) as u64;
     assert!(100 - waiting <= answered_max, "{} answers of 1 MiB wait for a client that takes none", 100 - waiting);
     let started = tokio::time::Instant::now();
     client.server.await.unwrap();

@@ -17,6 +17,9 @@ use rocksdb::{
 
 const MIB: usize = 1024 * 1024;
 
+/// RocksDB's default, which only zlib uses.
+const DEFAULT_WINDOW_BITS: i32 = -14;
+
 /// The most bytes of a file in flight to the disk. The journal's next fsync queues behind them, so this is kept small
 /// (see `benches/syncs.py`).
 pub(super) const SYNC_CHUNK_BYTES: u64 = 128 << 10;
@@ -132,6 +135,8 @@ impl Tuning {
         if is_compressed && column != ColumnFamily::Changes {
             // The changelog is trimmed too soon for stronger compression to help.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
+            // At Zstd's default level of 3, compression takes a sixth of the CPU of a large load.
+            options.set_bottommost_compression_options(DEFAULT_WINDOW_BITS, 1, 0, 0, true);
         }
         options.set_paranoid_checks(true);
         let is_read_by_key = is_read_by_key(column);
