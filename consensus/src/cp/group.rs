@@ -15,7 +15,12 @@ use super::{
     leadership,
     lock_wait::LockQueue,
     maintenance, metrics,
-    read::{ReadPath, lease::campaign_after_guard, read_index::read_index, shared_round::SharedRounds},
+    read::{
+        ReadPath,
+        lease::campaign_after_guard,
+        read_index::read_index,
+        shared_round::{self, SharedRounds},
+    },
     replication::{handler, network::Network, ticker::run_ticker},
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
     state::{GroupState, MetricsReceiver, RaftRole},
@@ -39,7 +44,7 @@ use openraft::{
 };
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -252,8 +257,22 @@ impl Group {
     }
 
     /// Answers a term check: whether this replica is in `term`, and so has voted in no later one.
-    pub(crate) fn confirms_term(&self, term: u64) -> bool {
+    #[must_use]
+    pub fn confirms_term(&self, term: u64) -> bool {
         self.core.saved_term() == Some(term) || planted!("bug-read-vote-ignored")
+    }
+
+    /// Whether a shared round would serve a read if these replicas confirmed the term. For invariant checks.
+    #[must_use]
+    pub fn is_read_confirmed_by(&self, replicas: &[ReplicaId]) -> bool {
+        shared_round::is_confirmed_by(&self.core, replicas)
+    }
+
+    /// One voter set, or two in joint consensus. For invariant checks.
+    #[must_use]
+    pub fn voter_sets(&self) -> Vec<BTreeSet<ReplicaId>> {
+        let sets = self.core.with_metrics(|metrics| metrics.membership_config.membership().get_joint_config().clone());
+        sets.into_iter().flatten().map(|voters| voters.into_iter().map(ReplicaId).collect()).collect()
     }
 
     /// When this replica last promised a leader not to vote for another candidate.

@@ -204,6 +204,14 @@ impl Leadership {
     }
 }
 
+/// Whether a round that starts now would release its reads once `replicas` have confirmed.
+pub(crate) fn is_confirmed_by(core: &GroupState, replicas: &[ReplicaId]) -> bool {
+    Leadership::of(core, Instant::now()).is_some_and(|Leadership { mut quorum, .. }| {
+        quorum.confirmed.extend(replicas);
+        quorum.is_reached()
+    })
+}
+
 struct Round {
     groups: Vec<Leadership>,
     open_calls: usize,

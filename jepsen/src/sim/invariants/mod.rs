@@ -15,6 +15,7 @@ pub mod leadership;
 pub mod leaked_data;
 pub mod log_matching;
 mod quiescence;
+mod read_quorum;
 pub mod staleness;
 mod transactions;
 
@@ -30,6 +31,7 @@ use kvorum_consensus::{
 use kvorum_storage::Journal;
 use leadership::{LeadershipChecker, ReplicaSample};
 use log_matching::LogMatchingChecker;
+use read_quorum::RunningGroup;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::AtomicUsize},
@@ -105,8 +107,20 @@ impl Observer {
     /// Checks all running nodes at one instant and returns the violations.
     pub fn check<'a>(&mut self, nodes: impl Iterator<Item = ObservedNode<'a>>) -> Vec<String> {
         let (mut found, mut seen, mut durable) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut groups = Vec::new();
         for observed in nodes {
+            let first = seen.len();
             found.extend(self.check_node(&observed, &mut seen));
+            groups.extend(seen[first..].iter().filter(|_| !observed.has_lost_data).filter_map(|sample| {
+                let ReplicaStatus { shard, role, term, .. } = sample.status;
+                let group = observed.node.replica(shard)?.group()?;
+                Some(RunningGroup {
+                    node: observed.id,
+                    shard,
+                    leader_term: (role == Role::Leader).then_some(term),
+                    group,
+                })
+            }));
             found.extend(self.logs.check(observed.id, observed.journal));
             let has_interval = |replica: &ApReplica| !replica.config().ap.interval.is_zero();
             for replica in observed.node.replicas().ap_replicas() {
@@ -126,6 +140,8 @@ impl Observer {
         found.extend(self.handoff.check(&durable));
         seen.retain(|seen: &ReplicaSample| !self.is_dropped(seen.status.shard));
         found.extend(self.leadership.check(&seen));
+        groups.retain(|group| !self.is_dropped(group.shard));
+        found.extend(read_quorum::check(&groups));
         found
     }
 
