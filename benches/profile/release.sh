@@ -13,9 +13,9 @@ build_tuned() {
   local host programs="$CARGO_TARGET_DIR/release" optimised=()
   host=$(host_triple)
   if [[ -n "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]]; then
-    warn "RUSTFLAGS replaces the flags of this checkout, $PROFILE among them: a node may need half as much CPU again"
+    warn "RUSTFLAGS replaces the flags of this checkout, $PROFILE among them: a node may need more CPU"
   elif [[ "$(rustc --version) for $host" != "$(cat "$PROFILE/compiler")" ]]; then
-    warn "$PROFILE is not for $(rustc --version) for $host: a node may need half as much CPU again"
+    warn "$PROFILE is not for $(rustc --version) for $host: a node may need more CPU"
   else
     local counts
     # The name depends on the content, so that exactly a new profile causes a rebuild.
