@@ -42,7 +42,8 @@ use overlay::BatchOverlay;
 /// - 3: the changelog has multi-change pages.
 /// - 4: applies like 3; every node supports keyspace options, AP changelogs, writes with a principal
 ///   and transactions.
-pub const FEATURE_VERSION: u32 = 4;
+/// - 5: applies like 4; every node supports the formats that `docs/internals/storage-format.md` lists for version 5.
+pub const FEATURE_VERSION: u32 = 5;
 
 /// The most entries that one `Expire` removes.
 pub const EXPIRED_PER_COMMAND_MAX: u32 = 1_024;
