@@ -21,7 +21,8 @@ package() {
   version=$("$programs/kvctl" version | cut -d' ' -f2)
   name="kvorum-$version-linux-$(uname -m)" output="$CARGO_TARGET_DIR/package"
   local tree="$CARGO_TARGET_DIR/package-tree"
-  rm -rf "$output" "$tree"
+  # `cargo package` uses the same directory.
+  rm -rf "$output"/kvorum{_*.deb,-*.tar.gz} "$output/SHA256SUMS" "$tree"
   umask 022
   mkdir -p "$output"
   say "packaging Kvorum $version from $programs"
@@ -36,7 +37,7 @@ package() {
     warn "the Debian package is skipped: install dpkg-dev"
   fi
   rm -rf "$tree"
-  (cd "$output" && sha256sum kvorum* >SHA256SUMS && du -h kvorum* >&2)
+  (cd "$output" && shopt -s nullglob && sha256sum kvorum{_*.deb,-*.tar.gz} >SHA256SUMS && du -h kvorum{_*.deb,-*.tar.gz} >&2)
   echo "$output"
 }
 

@@ -4,7 +4,7 @@
 //! `history*.jsonl`, `result.json` and `report.html`.
 //!
 //! **Invariant.** Process ids are reused, so a process is killed only if both its id and its start time match the
-//! record.
+//! record. A run overwrites and removes only what it made: it refuses a directory that has one of its names.
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
@@ -78,8 +78,12 @@ impl RunDirectory {
             let how = if running.harness.is_alive() { "is used by a run" } else { "was left by a killed run" };
             bail!("{} {how}: choose another --out, or clean up with `jepsen clean`", path.display());
         }
-        if path.join("n1").exists() || path.join("result.json").exists() {
-            bail!("{} holds an earlier run: choose another --out, or remove it", path.display());
+        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if is_run_file(&name) {
+                let path = path.display();
+                bail!("{path} holds an earlier run, or another {name}: choose another --out, or remove it");
+            }
         }
         fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
         let path = path.canonicalize().with_context(|| path.display().to_string())?;
@@ -130,6 +134,21 @@ impl Drop for RunDirectory {
     }
 }
 
+/// Whether a run may create a file or directory of this name.
+fn is_run_file(name: &str) -> bool {
+    const NAMES: [&str; 8] =
+        [RUNNING, "result.json", "report.html", "cluster.key", "storage.key", "ca.pem", "node.pem", "node.key"];
+    let name = name.strip_suffix(".new").unwrap_or(name);
+    NAMES.contains(&name)
+        || is_node_directory(name)
+        || name.starts_with("history") && name.ends_with(".jsonl")
+        || name.starts_with("timeline-") && name.ends_with(".html")
+}
+
+fn is_node_directory(name: &str) -> bool {
+    matches!(name.as_bytes(), [b'n', b'1'..=b'9'])
+}
+
 fn running(path: &Path) -> Option<Running> {
     serde_json::from_str(&fs::read_to_string(path.join(RUNNING)).ok()?).ok()
 }
@@ -160,6 +179,9 @@ pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
 /// Removes the nodes' data but keeps their configurations and logs.
 pub fn remove_data(run: &Path) -> Result<()> {
     for node in fs::read_dir(run).with_context(|| run.display().to_string())?.flatten() {
+        if !node.file_name().to_str().is_some_and(is_node_directory) {
+            continue;
+        }
         for stored in [node.path().join("data"), node.path().join(super::node::SHIM)] {
             if stored.is_dir() {
                 fs::remove_dir_all(&stored).with_context(|| format!("{} cannot be removed", stored.display()))?;
@@ -213,5 +235,23 @@ mod tests {
         let path = first.path().to_owned();
         drop(first);
         assert!(!path.join(RUNNING).exists());
+    }
+
+    #[test]
+    fn files_of_others_are_neither_removed_nor_overwritten() {
+        let home = tempfile::tempdir().unwrap();
+        let foreign = ["survey/data", "tool/shim"].map(|name| home.path().join(name));
+        foreign.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        let run = RunDirectory::claim(home.path()).unwrap();
+        fs::create_dir_all(run.path().join("n1/data")).unwrap();
+        remove_data(run.path()).unwrap();
+        assert!(foreign.iter().all(|path| path.exists()) && !run.path().join("n1/data").exists());
+
+        for name in ["n2", "report.html", "history.jsonl", "cluster.key", "running"] {
+            let home = tempfile::tempdir().unwrap();
+            fs::write(home.path().join(name), "mine").unwrap();
+            let refused = RunDirectory::claim(home.path()).err().unwrap().to_string();
+            assert!(refused.contains(name), "{refused}");
+        }
     }
 }
