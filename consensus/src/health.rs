@@ -12,11 +12,16 @@ use tokio::sync::watch;
 pub struct Health {
     causes: watch::Sender<HealthState>,
     is_clear: AtomicBool,
+    is_clock_confirmed: AtomicBool,
 }
 
 impl Default for Health {
     fn default() -> Self {
-        Health { causes: watch::Sender::new(HealthState::default()), is_clear: AtomicBool::new(true) }
+        Health {
+            causes: watch::Sender::new(HealthState::default()),
+            is_clear: AtomicBool::new(true),
+            is_clock_confirmed: AtomicBool::new(false),
+        }
     }
 }
 
@@ -80,6 +85,18 @@ impl Health {
     /// Sets or clears the clock-skew condition.
     pub fn set_clock_suspect(&self, why: Option<String>) {
         self.change(|causes| causes.clock_suspect = why);
+    }
+
+    /// Whether a majority of the nodes agrees with this clock now. Whatever removes data by its age must check this: a
+    /// clock that is not suspect may simply not have been compared yet.
+    #[must_use]
+    pub fn is_clock_confirmed(&self) -> bool {
+        self.is_clock_confirmed.load(Ordering::Acquire)
+    }
+
+    /// Sets the result of [`Health::is_clock_confirmed`].
+    pub fn set_clock_confirmed(&self, is_confirmed: bool) {
+        self.is_clock_confirmed.store(is_confirmed, Ordering::Release);
     }
 
     /// Sets or clears the disk-full condition.

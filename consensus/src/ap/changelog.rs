@@ -44,7 +44,12 @@ impl Changelog {
     pub(super) async fn maintain(&self) -> Result<(), StorageError> {
         self.configure().await?;
         let (node, until) = (&self.core.node, Instant::now() + TRIM_TIME_MAX);
-        let keep_from_ms = node.hlc.physical_ms().saturating_sub(node.size_limits.change_age_max.as_millis() as u64);
+        let keep_from_ms = if node.health.is_clock_confirmed() {
+            node.hlc.physical_ms().saturating_sub(node.size_limits.change_age_max.as_millis() as u64)
+        } else {
+            // Only the limit in bytes applies.
+            0
+        };
         while self.core.config().ap.changes.is_some() && Instant::now() < until {
             let (shard, bytes_max) =
                 (self.core.shard.clone(), node.health.changelog_bytes_max(node.size_limits.change_bytes_max));

@@ -53,6 +53,10 @@ pub(crate) enum ApError {
     PeerBehindFence(ReplicaId, NodeId),
     #[error("this replica has not caught up yet")]
     BehindFence,
+    #[error("no majority of the nodes confirms this node's clock")]
+    ClockUnconfirmed,
+    #[error("the GC fence is {ahead_ms} ms ahead of this node's clock")]
+    FenceAhead { ahead_ms: u64 },
     #[error("the replica set changed")]
     ReplicasChanged,
     #[error("replica {0} has more than its vector covers, {1}: it has too many gaps")]

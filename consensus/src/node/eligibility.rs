@@ -4,7 +4,7 @@ use super::handshakes::HANDSHAKE_INTERVAL;
 use crate::{
     clock::{
         jump_guard::GuardedClock,
-        skew::{self, SkewCheck},
+        skew::{self, ClockVerdict, SkewCheck},
     },
     context::NodeContext,
     net::peers::PeerState,
@@ -25,6 +25,7 @@ pub(super) struct Eligibility {
     /// The value last applied to the replicas.
     pub(super) is_electable: bool,
     pub(super) clock: SkewCheck,
+    clock_verdict: ClockVerdict,
     pub(super) sync_overdue: Option<String>,
     /// When the disk became full.
     full_since: Option<Instant>,
@@ -43,6 +44,7 @@ impl EligibilityMonitor {
             is_eligible: true,
             is_electable: true,
             clock: SkewCheck::TooFewSamples,
+            clock_verdict: ClockVerdict::Unknown,
             sync_overdue: None,
             full_since: None,
         };
@@ -63,21 +65,7 @@ impl EligibilityMonitor {
             self.context.health.poison(format!("engine: {error}"));
         }
         let timing = self.context.timing;
-        let offset_max_ms = timing.clock_offset_max.as_millis() as u64;
-        let check_skew = |after| {
-            skew::check_skew(self.context.peers.quorum_nodes().len() + 1, &self.clock_offsets_ms(after), offset_max_ms)
-        };
-        let clock = check_skew(None);
-        // Adopt a clock jump only if peer samples taken after it confirm the new time.
-        if let Some(jumped_at) = self.guarded_clock.jumped_at()
-            && matches!(check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
-        {
-            self.guarded_clock.accept_jump();
-        }
-        self.context.health.set_clock_suspect(match clock {
-            SkewCheck::Suspect(ahead_ms) => Some(skew::skew_message(ahead_ms, offset_max_ms)),
-            SkewCheck::TooFewSamples | SkewCheck::Trusted(_) => None,
-        });
+        self.check_clock();
         // A node whose sync takes longer than a lease must not lead.
         let pending = Duration::from_micros(journal.sync_pending_us);
         let sync_overdue =
@@ -106,9 +94,31 @@ impl EligibilityMonitor {
             && sync_overdue.is_none()
             && full_since.is_none_or(|since| !self.has_peer_with_space(since));
         let mut eligibility = self.state.lock();
-        eligibility.clock = clock;
         eligibility.sync_overdue = sync_overdue;
         eligibility.is_eligible = is_eligible;
+    }
+
+    /// Compares the clock with the peers' latest samples, and publishes the result in the node's health.
+    pub(super) fn check_clock(&self) {
+        let offset_max_ms = self.context.timing.clock_offset_max.as_millis() as u64;
+        let nodes = self.context.peers.quorum_nodes().len() + 1;
+        let check_skew = |after| skew::check_skew(nodes, &self.clock_offsets_ms(after), offset_max_ms);
+        // Held throughout, so that an older result cannot replace a newer one.
+        let mut eligibility = self.state.lock();
+        // Adopt a clock jump only if peer samples taken after it confirm the new time.
+        if let Some(jumped_at) = self.guarded_clock.jumped_at()
+            && matches!(check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
+        {
+            self.guarded_clock.accept_jump();
+        }
+        let check = check_skew(None);
+        let has_jumped = self.guarded_clock.jumped_at().is_some();
+        let verdict = eligibility.clock_verdict.after(check, has_jumped);
+        eligibility.clock = check;
+        eligibility.clock_verdict = verdict;
+        let is_confirmed = verdict == ClockVerdict::Confirmed && matches!(check, SkewCheck::Trusted(_));
+        self.context.health.set_clock_confirmed(is_confirmed);
+        self.context.health.set_clock_suspect(verdict.suspicion(check, has_jumped, offset_max_ms));
     }
 
     /// Applies the result of the eligibility check to the groups. A separate task, because leader transfers are slow

@@ -83,6 +83,8 @@ pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
             node.context.tasks.spawn(async move {
                 let result = this.context.peers.handshake(peer, &mine, HANDSHAKE_TIMEOUT).await;
                 this.handshakes.end(peer, result.err().map(|error| format!("node {peer}: {error}")));
+                // First, so that a node that boots with a wrong clock never acts on it.
+                this.eligibility.check_clock();
                 this.context.peers.admit_if_known();
             });
         }

@@ -339,6 +339,11 @@ impl Node {
         self.context.health.set_disk_full(why);
     }
 
+    /// See [`crate::health::Health::is_clock_confirmed`].
+    pub fn is_clock_confirmed(&self) -> bool {
+        self.context.health.is_clock_confirmed()
+    }
+
     pub fn status(&self) -> NodeStatus {
         let eligibility = self.eligibility.state.lock();
         let causes = self.context.health.causes();

@@ -5,7 +5,7 @@ use crate::support::{put, wait_until};
 use kvorum_api::{ReadLevel, WriteAck};
 use kvorum_consensus::{net::peers::MessageKind, node::Timing};
 use kvorum_storage::ap_shard::NEVER;
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
 const GC_GRACE: Duration = Duration::from_secs(30);
@@ -117,4 +117,17 @@ async fn old_actors_are_retired_from_version_vectors() {
         cluster.put(id, "k0", "v", WriteAck::All).await.unwrap();
     }
     cluster.wait_converged().await;
+}
+
+/// Node 1 has the lowest replica id, so it is the one that sets the watermark.
+#[tokio::test(start_paused = true)]
+async fn node_that_boots_hours_ahead_collects_nothing() {
+    let mut cluster = cluster_with_short_gc_grace().await;
+    cluster.write(2, put("k1", "v", Some(3_600_000)), WriteAck::All).await.unwrap();
+    cluster.crash(1).await;
+    cluster.machines[&1].ahead_ms.store(7_200_000, Ordering::SeqCst);
+    cluster.start(1).await;
+    sleep(4 * GC_GRACE).await;
+    assert_eq!([rows(&cluster, 1), rows(&cluster, 2), rows(&cluster, 3)], [1; 3]);
+    cluster.put(2, "k2", "no fence from the future is in its way", WriteAck::All).await.unwrap();
 }

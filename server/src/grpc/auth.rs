@@ -74,7 +74,9 @@ impl AuthService {
                 return Err(AdminError::Unavailable { why: why.to_owned(), effect: kvorum_api::Effect::None }.into());
             }
             let mut rules = policy.rules.clone();
-            rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
+            if node.is_clock_confirmed() {
+                rules.purge(access.now_ms().saturating_sub(PURGE_AFTER_MS));
+            }
             let detail = edit(&session, &mut rules)?;
             AccessChange::check_supported(&map)?;
             if !std::mem::replace(&mut is_recorded, true) {

@@ -6,6 +6,7 @@ mod ap_crdt;
 mod backup;
 mod cache;
 mod client_failover;
+mod clocks;
 mod cluster;
 mod compatibility;
 mod configuration;

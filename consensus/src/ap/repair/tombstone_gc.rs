@@ -8,7 +8,8 @@
 //! - Each replica then sweeps its rows.
 //!
 //! Rounds run only if there is something to collect, all replicas respond, and none is joining or leaving: an absent
-//! replica may still hold entries that were deleted since.
+//! replica may still hold entries that were deleted since. The watermark also removes expired entries, so a majority of
+//! the nodes must confirm the clock that sets it, and no replica accepts a fence that is ahead of its own clock.
 //!
 //! **Retiring actors.** Each boot of a node is a new actor with its own counter in the version vectors. Once all writes
 //! of a node's earlier boots are below the watermark and covered everywhere, those counters are dropped.
@@ -125,7 +126,7 @@ impl TombstoneGc {
         let has_stale_actors =
             || is_time(&self.next_retirement) && self.core.shard.vector().stale_actor_count() > stale_actors_max;
         let may_rise = || (due <= self.next_watermark() || has_stale_actors()) && is_first();
-        is_time(&self.next) && (due <= watermark || may_rise())
+        is_time(&self.next) && (due <= watermark || self.core.node.health.is_clock_confirmed() && may_rise())
     }
 
     /// The highest watermark allowed now: far enough back that every node's clock has passed it.
@@ -135,6 +136,9 @@ impl TombstoneGc {
     }
 
     async fn raise_watermark(&self) -> Result<(), ApError> {
+        if !self.core.node.health.is_clock_confirmed() {
+            return Err(ApError::ClockUnconfirmed);
+        }
         let config = self.core.config();
         if let Some(row) = config.replicas.iter().find(|row| row.state != ReplicaState::Member) {
             return Err(ApError::Reconfiguring(row.replica));
@@ -215,6 +219,10 @@ impl TombstoneGc {
         let ReplyHeader { epoch: known, .. } = self.core.reply_header(epoch).await;
         if known != epoch || self.core.replica_state() != ReplicaState::Member || !self.core.is_quorum_eligible() {
             return Err(ApError::EpochMismatch { replica: self.core.id, known, requested: epoch });
+        }
+        let ahead_ms = stamp.ms().saturating_sub(self.core.node.hlc.physical_ms());
+        if ahead_ms > self.core.node.timing.clock_offset_max.as_millis() as u64 {
+            return Err(ApError::FenceAhead { ahead_ms });
         }
         Ok(self.set_gc_fence(stamp).await?.encode())
     }

@@ -47,6 +47,15 @@ pub async fn locked<T>(
     result
 }
 
+/// An object store's own time, from the last renewal of the lock. `None` for a directory, or if the lock is not held.
+pub async fn store_time_ms(destination: &Destination) -> Option<u64> {
+    if destination.directory.is_some() {
+        return None;
+    }
+    let lock = destination.store.head(&Path::from(OBJECT)).await.ok()?;
+    lock.last_modified.timestamp_millis().try_into().ok()
+}
+
 fn in_use(destination: &Destination) -> anyhow::Error {
     let fix = "wait for it to end, or use another destination; a running backup prunes with --keep";
     Conflict(format!("another backup or prune is writing to {}: {fix}", destination.name)).into()

@@ -5,7 +5,7 @@
 use super::{
     destination::Destination,
     inventory::{Inventory, State, time_of_id},
-    lock::locked,
+    lock::{locked, store_time_ms},
     manifest::{finished_path, unfinished_path},
 };
 use crate::{
@@ -20,8 +20,11 @@ use std::{
     time::Duration,
 };
 
+/// Another clock's reading may be this old, and coarse, without holding back a deletion.
+const CLOCK_LAG_MS_MAX: u64 = 60_000;
+
 pub async fn command(destination: &Destination, output: &Output, args: &PruneBackups) -> anyhow::Result<ExitCode> {
-    let work = Box::pin(prune(destination, args.keep, args.dry_run));
+    let work = Box::pin(prune(destination, args.keep, None, args.dry_run));
     let ids = if args.dry_run { work.await? } else { locked(destination, output, work).await? };
     match output.format {
         OutputFormat::Json => output.json(&json!({ "deleted": ids, "dry_run": args.dry_run }))?,
@@ -34,10 +37,19 @@ pub async fn command(destination: &Destination, output: &Output, args: &PruneBac
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the ids of what it deletes. The caller holds the lock.
-pub async fn prune(destination: &Destination, keep: Duration, is_dry_run: bool) -> anyhow::Result<Vec<String>> {
+/// Returns the ids of what it deletes. The caller holds the lock. A backup must be old by every clock at hand: this
+/// machine's, the cluster's if the caller has read it, and an object store's.
+pub async fn prune(
+    destination: &Destination,
+    keep: Duration,
+    cluster_ms: Option<u64>,
+    is_dry_run: bool,
+) -> anyhow::Result<Vec<String>> {
     let inventory = Inventory::read(destination).await?;
-    let now_ms = chrono::Utc::now().timestamp_millis().unsigned_abs();
+    let mut now_ms = chrono::Utc::now().timestamp_millis().unsigned_abs();
+    for other_ms in [cluster_ms, store_time_ms(destination).await].into_iter().flatten() {
+        now_ms = now_ms.min(other_ms.saturating_add(CLOCK_LAG_MS_MAX));
+    }
     let ids = unneeded(&inventory, now_ms.saturating_sub(keep.as_millis() as u64));
     for id in ids.iter().filter(|_| !is_dry_run) {
         let (marker, manifest) = (Path::from(unfinished_path(id)), Path::from(finished_path(id)));

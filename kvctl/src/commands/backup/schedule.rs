@@ -44,6 +44,8 @@ struct Schedule<'a> {
     interrupted: futures::future::Shared<BoxFuture<'static, ()>>,
     /// Before the first backup a failure is likely a wrong argument, and ends the command.
     has_succeeded: bool,
+    /// The cluster's time at the last good backup, and when that was.
+    cluster_clock: Option<(u64, Instant)>,
 }
 
 pub async fn create(
@@ -55,7 +57,9 @@ pub async fn create(
     let (cluster, destination) = (Arc::new(cluster), Arc::new(destination));
     let work = async {
         let (destination, interrupted) = (destination.clone(), interruption()?.boxed().shared());
-        Schedule { cluster, destination, output, args, only, interrupted, has_succeeded: false }.run().await
+        Schedule { cluster, destination, output, args, only, interrupted, has_succeeded: false, cluster_clock: None }
+            .run()
+            .await
     };
     locked(&destination, output, Box::pin(work)).await
 }
@@ -215,6 +219,7 @@ impl Schedule<'_> {
 
     async fn report(&mut self, run: &Run) -> anyhow::Result<()> {
         self.has_succeeded = true;
+        self.cluster_clock = Some((run.cluster_ms, Instant::now()));
         let manifest = &run.manifest;
         if self.output.format == OutputFormat::Json {
             self.output.json(&inspect::backup_json(manifest))?;
@@ -231,7 +236,8 @@ impl Schedule<'_> {
 
     async fn prune(&self) -> anyhow::Result<()> {
         if let Some(keep) = self.args.keep {
-            let deleted = prune::prune(&self.destination, keep, false).await?;
+            let cluster_ms = self.cluster_clock.map(|(read_ms, at)| read_ms + at.elapsed().as_millis() as u64);
+            let deleted = prune::prune(&self.destination, keep, cluster_ms, false).await?;
             deleted.iter().for_each(|id| note(self.output, &format!("deleted backup {id}")));
         }
         Ok(())

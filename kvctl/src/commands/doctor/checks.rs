@@ -143,7 +143,14 @@ impl Findings {
         let (offset, max) = (status.clock_offset_ms.unwrap_or(0), setting(node, "raft.clock_offset_max"));
         let max_ms = units::duration(max).map_or(u64::MAX, |max| max.as_millis() as u64);
         if offset.unsigned_abs() > max_ms / 2 && !is_reported("clock_suspect") {
-            let message = format!("the clock of node {id} is off by {offset:+} ms; beyond {max} it refuses writes");
+            let message = if offset.unsigned_abs() > max_ms {
+                format!(
+                    "the clock of node {id} differs by {offset:+} ms from another node's, and too few nodes respond to \
+                     decide; a majority confirmed it earlier, so it still takes writes"
+                )
+            } else {
+                format!("the clock of node {id} is off by {offset:+} ms; beyond {max} it refuses writes")
+            };
             self.warn("clock_skew", message, CLOCK_FIX);
         }
         let Some(resources) = &node.resources else {
