@@ -4,8 +4,8 @@
 //! CPU time, written bytes and syncs are sampled before and after.
 //!
 //! **Invariant.** A closed loop counts the requests that complete during the measurement; an open loop counts those
-//! scheduled during it, whenever they complete. A failed operation counts only as an error. Server work after the last
-//! response is charged to this case.
+//! scheduled during it, whenever they complete. Failed requests count in the latency, as do those that a closed loop
+//! still awaits at the end. Server work after the last response is charged to this case.
 
 use crate::{
     drivers::{Caller, REQUEST_TIMEOUT, Target},
@@ -139,11 +139,12 @@ impl Counters {
     }
 
     fn record(&mut self, request: &Request, outcome: Result<(), String>, took: Duration) {
+        // Failures count too, or a stall that ends in timeouts would not show.
+        record_latency(&mut self.latency, took);
         match outcome {
             Ok(()) => {
                 self.operations += request.operations();
                 self.writes += request.writes();
-                record_latency(&mut self.latency, took);
             }
             Err(reason) => self.fail(&reason, 1),
         }
@@ -246,6 +247,16 @@ impl CaseResult {
         })
     }
 
+    /// The latency and any errors, for a line of progress. In a closed loop a stall holds up only one request per
+    /// client, too few to move a percentile, so the longest request is given too.
+    pub fn describe_latency(&self) -> String {
+        let mut text = format!("p99 {} µs, longest {} ms", self.p99_us, self.max_us / 1_000);
+        for (reason, count) in &self.errors {
+            text.push_str(&format!(", {count} failed with {reason}"));
+        }
+        text
+    }
+
     /// Why the result is invalid, if it is.
     pub fn invalid_reason(&self) -> Option<String> {
         let errors: u64 = self.errors.values().sum();
@@ -313,8 +324,16 @@ async fn client(mut caller: Caller, mut chooser: RequestGenerator, phase: Arc<At
         let took = started.elapsed();
         // Count by completion time. Otherwise each client would lose one request, which matters for a slow system in a
         // short case.
-        if phase.load(Ordering::Acquire) == MEASURING {
-            tally.record(&request, outcome, took);
+        match phase.load(Ordering::Acquire) {
+            MEASURING => tally.record(&request, outcome, took),
+            // It adds no throughput, but a stall that outlasts the measurement must show.
+            FINISHED => {
+                record_latency(&mut tally.latency, took);
+                if let Err(reason) = outcome {
+                    tally.fail(&reason, 1);
+                }
+            }
+            _ => {}
         }
     }
 }
@@ -456,5 +475,15 @@ mod tests {
         let late = CaseResult { rate: Some(10.0), p99_us: 49_000, ..late };
         assert!(late.invalid_reason().unwrap().contains("late by 5ms"));
         assert_eq!(CaseResult { p99_us: 50_000, ..late }.invalid_reason(), None, "a tenth of what was measured");
+    }
+
+    #[test]
+    fn timeout_counts_in_latency_and_is_printed() {
+        let request = RequestGenerator::new(Workload::plain("put").unwrap(), 1).of_client(0).next();
+        let mut tally = Counters::new();
+        tally.record(&request, Err("X".to_owned()), Duration::from_secs(5));
+        assert!(tally.operations == 0 && tally.latency.max() >= 5_000_000);
+        let result = CaseResult { max_us: 5_000_000, ..cell(1_000, 2) };
+        assert_eq!(result.describe_latency(), "p99 0 µs, longest 5000 ms, 2 failed with X");
     }
 }

@@ -102,7 +102,7 @@ async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
         result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;
         let per_cpu = format_value(result.operations_per_server_cpu_second.unwrap_or_default());
         let rate = format_value(result.operations_per_second);
-        println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, p99 {} µs", result.p99_us);
+        println!("{name}: {mix}: {rate} a second, {per_cpu} per server CPU second, {}", result.describe_latency());
     }
     let peaks = target.server_pids.iter().map(|pid| peak_resident_bytes(*pid)).collect::<Result<Vec<_>>>()?;
     let caveat = if target.driver == Driver::Etcd { ", including its mapped database file" } else { "" };

@@ -279,7 +279,7 @@ fn progress_line(suite: &Suite, record: &Record) -> String {
     let Record { name, repetition, cell, void, .. } = record;
     let summary = match void {
         Some(reason) => format!("void: {reason}"),
-        None => format!("{} ops/s, p99 {} µs", format_value(cell.operations_per_second), cell.p99_us),
+        None => format!("{} ops/s, {}", format_value(cell.operations_per_second), cell.describe_latency()),
     };
     format!("{repetition}/{} {name}, {}: {summary}", suite.repetitions, cell.driver)
 }

@@ -131,6 +131,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
         "disk bytes per op",
         "resident MiB",
         "generator busy",
+        "errors",
     ]);
     for row in &rows {
         let other = peer_of(&rows, row);
@@ -155,6 +156,7 @@ pub fn cells(plans: &[Plan], records: &[Record]) -> String {
             median(row.spread(|cell| Some(cell.server_written_bytes? as f64 / cell.operations.max(1) as f64))),
             median(row.spread(|cell| cell.server_resident_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20)))),
             median(row.spread(|cell| Some(cell.generator_busy))),
+            text(row.spread(|cell| Some(cell.errors.values().sum::<u64>() as f64))),
         ]);
     }
     table.to_string()
