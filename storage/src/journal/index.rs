@@ -77,6 +77,11 @@ impl Index {
         self.live.get(&epoch).copied().unwrap_or_default()
     }
 
+    /// The bytes of the live entries of all segments.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        self.live.values().map(|live| live.entry_bytes).sum()
+    }
+
     /// Drops the counters of a segment that has left the log.
     pub(super) fn remove_segment(&mut self, epoch: Epoch) {
         self.live.remove(&epoch);

@@ -245,7 +245,7 @@ impl State {
         self.index.assert_follows(group, indexes);
     }
 
-    /// Whether there is space to re-queue all live entries of a segment.
+    /// Whether there is space to re-queue these live entries.
     pub(super) fn has_space_to_copy(&self, live: LiveCounts) -> bool {
         let bytes = live.entry_bytes + live.entries * OVERHEAD_BYTES;
         let reservation =

@@ -48,6 +48,7 @@ pub const CASES: &[Case] = &[
         purged_segments_are_recycled_and_meta_copied_forward,
     ),
     ("few live entries are copied forward over the byte limit", few_live_entries_are_copied_forward),
+    ("an idle group that fills the oldest segment does not pin it", full_idle_segment_is_copied_forward),
     ("the holder of the oldest segment is named", the_holder_of_the_oldest_segment_is_named),
     ("a record larger than a segment is refused by its limit", a_record_larger_than_a_segment_is_refused),
     ("a large append fits even if several segments are needed", a_large_append_fits),
@@ -344,6 +345,20 @@ fn few_live_entries_are_copied_forward(fixture: &dyn Fixture) {
     assert_eq!(all(&*journal, quiet), records(1..=4), "a copy never brings a truncated entry back");
     append(&*journal, quiet, records(5..=5));
     assert_eq!(all(&*restart(fixture, journal), quiet), records(1..=5));
+}
+
+/// A hibernated group purges nothing, and segments are recycled oldest first.
+fn full_idle_segment_is_copied_forward(fixture: &dyn Fixture) {
+    let journal = open(fixture);
+    let idle = GroupId(2);
+    append(&*journal, idle, records(1..=40));
+    for index in (10..=1_000).step_by(10) {
+        append(&*journal, GROUP, records(index - 9..=index));
+        purge(&*journal, GROUP, index);
+    }
+    let status = journal.status();
+    assert!(status.bytes <= 2 * tiny().bytes_max, "{status:?}");
+    assert_eq!(all(&*restart(fixture, journal), idle), records(1..=40));
 }
 
 fn the_holder_of_the_oldest_segment_is_named(fixture: &dyn Fixture) {

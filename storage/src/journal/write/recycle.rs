@@ -17,19 +17,23 @@
 use super::{Writer, prealloc::Spare};
 use crate::{
     error::StorageError,
-    journal::format::segment::{Epoch, Role, Segment},
+    journal::{
+        format::segment::{Epoch, Role, Segment},
+        index::LiveCounts,
+    },
     planted,
 };
 use std::sync::Arc;
 
-/// Entries are copied forward only if at most 1/N of the segment is live, so that copying frees more than it writes.
+/// Entries are copied forward only if at most 1/N of the segment is live, or of the whole journal, so that copying frees
+/// more than it writes. The second case is a segment full of an idle group's log, with purged segments behind it.
 const LIVE_FRACTION_DIVISOR: u64 = 2;
 
 /// What to do about the oldest segment.
 enum Plan {
     Nothing,
     Recycle(Segment),
-    CopyEntries(Epoch),
+    CopyEntries { epoch: Epoch, bytes_max: u64 },
 }
 
 impl Writer {
@@ -38,7 +42,7 @@ impl Writer {
         loop {
             match self.plan() {
                 Plan::Nothing => return Ok(()),
-                Plan::CopyEntries(epoch) => return self.copy_entries(epoch),
+                Plan::CopyEntries { epoch, bytes_max } => return self.copy_entries(epoch, bytes_max),
                 Plan::Recycle(segment) => {
                     tracing::debug!(epoch = segment.epoch.0, "a journal segment is recycled");
                     if let Some(spare) = Spare::retire(segment, Role::Segment, &*self.fs, &self.options)? {
@@ -75,22 +79,33 @@ impl Writer {
             return state.segments.remove(&epoch).map_or(Plan::Nothing, Plan::Recycle);
         }
         let bytes: u64 = state.segments.values().map(|segment| segment.length).sum();
-        let is_worth_it = bytes > state.bytes_max && live.entry_bytes <= length / LIVE_FRACTION_DIVISOR;
-        if is_worth_it && !self.is_copying_blocked && state.has_space_to_copy(live) {
-            Plan::CopyEntries(epoch)
+        if bytes <= state.bytes_max || self.is_copying_blocked {
+            return Plan::Nothing;
+        }
+        let bytes_max = length / LIVE_FRACTION_DIVISOR;
+        let is_worth_it = live.entry_bytes <= bytes_max || state.index.entry_bytes() <= bytes / LIVE_FRACTION_DIVISOR;
+        let copied = LiveCounts { entry_bytes: live.entry_bytes.min(bytes_max), ..live };
+        if is_worth_it && state.has_space_to_copy(copied) {
+            Plan::CopyEntries { epoch, bytes_max }
         } else {
             Plan::Nothing
         }
     }
 
-    /// Re-queues the live entries of segment `epoch`. Reads them without holding the state lock.
-    fn copy_entries(&mut self, epoch: Epoch) -> Result<(), StorageError> {
+    /// Re-queues live entries of segment `epoch`: up to `bytes_max`, but at least one. Reads them without holding the
+    /// state lock.
+    fn copy_entries(&mut self, epoch: Epoch, bytes_max: u64) -> Result<(), StorageError> {
         let (entries, segment) = {
             let state = self.shared.state.lock();
             let Some(segment) = state.segments.get(&epoch).cloned() else { return Ok(()) };
             (state.index.entries_in(epoch), segment)
         };
+        let mut copied_bytes = 0;
         for (group, index, location) in entries {
+            if copied_bytes > 0 && copied_bytes + u64::from(location.bytes) > bytes_max {
+                break;
+            }
+            copied_bytes += u64::from(location.bytes);
             match self.shared.read_one(group, index, location, &segment) {
                 Ok(record) => self.shared.state.lock().queue_copy(group, record, location),
                 Err(error) => {
