@@ -49,12 +49,13 @@ pub(super) async fn compact_log(group: &Group) -> Result<(), StorageError> {
         None if is_over_limit => flushed.index,
         None => return Ok(()),
     };
+    let upto = upto.min(purge_limit(group));
     let (purged, purgeable) = store.with_bounds(|bounds| {
         let purged = bounds.purged.map(|log_id| log_id.index);
         (purged, bounds.bytes.after(purged).saturating_sub(bounds.bytes.after(Some(upto))))
     });
     let is_worth_it = purgeable > PURGE_BYTES || (is_over_limit && purgeable > 0);
-    if is_worth_it && purged.is_none_or(|purged| purged < upto) {
+    if is_worth_it && upto > 0 && purged.is_none_or(|purged| purged < upto) {
         purge(group, upto).await;
     }
     Ok(())
@@ -94,10 +95,18 @@ pub(crate) async fn purge_log_for_new_replica(
     }
     // Any purged prefix is enough: a replica that lacks the first entry gets a snapshot.
     let upto = flushed.map_or(0, |flushed| flushed.index).min(keep_from(&group.core).saturating_sub(1));
+    let upto = upto.min(purge_limit(group));
     if upto > 0 {
         purge(group, upto).await;
     }
     Ok(())
+}
+
+/// The last index that may be purged. The last entry stays: a leader that wakes in its old term appends nothing, and
+/// openraft sends every follower a snapshot if it has no entry to probe them with.
+fn purge_limit(group: &Group) -> u64 {
+    let last = group.core.store.with_bounds(|bounds| bounds.last);
+    last.map_or(0, |last| last.index.saturating_sub(1))
 }
 
 /// Purges the log up to `upto`, which must be flushed.

@@ -8,7 +8,7 @@ use kvorum_api::{
     Effect, ReadError, ReadLevel, ShardId, WriteError,
     token::{SessionToken, ShardPosition},
 };
-use kvorum_consensus::{Replicator as _, RequestContext, replicator::Role};
+use kvorum_consensus::{Replicator as _, RequestContext, net::peers::MessageKind, replicator::Role};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -27,6 +27,22 @@ async fn first_write_wakes_group_without_an_election() {
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("v"));
     assert!(start.elapsed() <= Duration::from_millis(10), "{:?} in simulated time", start.elapsed());
     assert_eq!(cluster.status(leader, SHARD).term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn woken_leader_with_a_purged_log_sends_no_snapshot() {
+    let cluster = TestCluster::bootstrapped_with(Setup::Shards(1), |it| it.limits.journal_bytes_max = 0).await;
+    for number in 0..20 {
+        cluster.put_anywhere(SHARD, &format!("k{number}"), "v").await;
+    }
+    for round in 0..3 {
+        let leader = cluster.wait_hibernated(SHARD).await;
+        cluster.get(leader, SHARD, "k0", ReadLevel::Linearizable).await.unwrap();
+        let leader = cluster.wait_hibernated(SHARD).await;
+        assert!(cluster.status(leader, SHARD).purged_index >= 20);
+        cluster.put(leader, SHARD, "after", &round.to_string()).await.unwrap();
+    }
+    assert_eq!(cluster.network.departed(MessageKind::SnapshotBegin), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,6 +17,7 @@ mod encryption;
 mod forwarding;
 mod full_disk;
 mod grpc_api;
+mod hibernation;
 mod http;
 mod image;
 mod joining;
