@@ -28,11 +28,11 @@ test_engines() {
   local isolated=(unshare --user --map-root-user --net sh -c 'ip link set lo up && exec "$@"' sh)
   "${isolated[@]}" true || die "this needs a network namespace: Linux, unshare, ip, and unprivileged user namespaces"
   prepare
-  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked --workspace)
+  local engines="$CARGO_TARGET_DIR/python-engines" tests=(cargo test --locked "${TEST_BUILD[@]}")
   say "installing Ray and Spark"
   python_environment "$engines" -r python/tests/requirements-engines.txt
   "${tests[@]}" --no-run
   KVORUM_TEST_PYTHON="$engines/bin/python" KVORUM_TEST_PYTEST=tests/test_engines.py KVORUM_TEST_ENGINES=1 \
     RAY_USAGE_STATS_ENABLED=0 SPARK_LOCAL_IP=127.0.0.1 PYSPARK_PYTHON="$engines/bin/python" \
-    "${isolated[@]}" "${tests[@]}" --offline --test integration python:: -- --nocapture
+    "${isolated[@]}" "${tests[@]}" --offline --test integration python:: -- --ignored --nocapture
 }

@@ -1,29 +1,38 @@
-# `./dev compat`: the checks of the two compatibility promises that need the last release built. Sourced by ./dev.
+# `./dev compat`: the checks of the two compatibility promises that need the releases built. Sourced by ./dev.
 
-readonly RELEASED_COMMIT=6dbf6f1 SEMVER_CHECKS_VERSION=0.51.0
+# Oldest first.
+readonly RELEASES=(6dbf6f1 b1764067) SEMVER_CHECKS_VERSION=0.51.0
 
 compat() {
-  local parts=("$@") part
+  local parts=("$@") part release
   [[ $# -gt 0 ]] || parts=(api kvctl upgrade)
   for part in "${parts[@]}"; do
     [[ "$part" =~ ^(api|kvctl|upgrade)$ ]] || die "compat has no part $part: api, kvctl or upgrade"
   done
   prepare
-  released="$CARGO_TARGET_DIR/released-$RELEASED_COMMIT"
-  if [[ ! -e "$released/Cargo.toml" ]]; then
-    git cat-file -e "$RELEASED_COMMIT" || die "this clone lacks commit $RELEASED_COMMIT: run git fetch --unshallow"
-    mkdir -p "$released" && git archive "$RELEASED_COMMIT" | tar -x -C "$released"
-  fi
-  for part in "${parts[@]}"; do "compat_$part"; done
-  say "compatible with release $RELEASED_COMMIT: ${parts[*]}"
+  for release in "${RELEASES[@]}"; do
+    released="$CARGO_TARGET_DIR/released-$release"
+    if [[ ! -e "$released/Cargo.toml" ]]; then
+      git cat-file -e "$release" || die "this clone lacks commit $release: run git fetch --unshallow"
+      mkdir -p "$released" && git archive "$release" | tar -x -m -C "$released"
+    fi
+    for part in "${parts[@]}"; do "compat_$part"; done
+    say "compatible with release $release: ${parts[*]}"
+  done
 }
 
-# The released programs are not optimized, which keeps their build short.
+# The released programs are not optimized, and share their dependencies, which keeps their builds short.
 compat_build() {
-  say "building release $RELEASED_COMMIT and this checkout"
-  (cd "$released" && CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-    cargo build --locked -q --bin kvd --bin kvctl)
-  cargo build --locked -q --workspace --tests
+  if [[ ! -x "$released/bin/kvctl" ]]; then
+    say "building release $release"
+    local target="$CARGO_TARGET_DIR/released-target"
+    # Cargo tells sources apart by their times, and would take another release's crates for these.
+    find "$released" -type f -exec touch {} +
+    (cd "$released" && CARGO_TARGET_DIR=$target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+      CARGO_INCREMENTAL=0 cargo build --locked -q --bin kvd --bin kvctl)
+    mkdir -p "$released/bin" && cp "$target/debug/kvd" "$target/debug/kvctl" "$released/bin"
+  fi
+  cargo build --locked -q "${TEST_BUILD[@]}" --bins --test integration
 }
 
 compat_api() {
@@ -38,13 +47,16 @@ compat_api() {
 compat_kvctl() {
   compat_build
   say "the released kvctl against this server"
-  KVORUM_TEST_KVCTL="$released/target/debug/kvctl" run_tests --workspace --test integration -- compatibility::released_command
+  KVORUM_TEST_KVCTL="$released/bin/kvctl" run_tests "${TEST_BUILD[@]}" --test integration -- compatibility::released_command
 }
 
 compat_upgrade() {
   compat_build
   say "a rolling upgrade from the released kvd under load, with a rollback"
-  "$CARGO_TARGET_DIR/debug/jepsen" run rolling-upgrade --kvd "$released/target/debug/kvd"
-  say "the change from plaintext to TLS between nodes"
-  KVORUM_TEST_RELEASED_KVD="$released/target/debug/kvd" run_tests --workspace --test integration -- released_cluster
+  "$CARGO_TARGET_DIR/debug/jepsen" run rolling-upgrade --kvd "$released/bin/kvd"
+  if [[ "$release" == 6dbf6f1 ]]; then
+    say "the change from plaintext to TLS between nodes"
+    KVORUM_TEST_RELEASED_KVD="$released/bin/kvd" \
+      run_tests "${TEST_BUILD[@]}" --test integration -- --ignored released_cluster
+  fi
 }

@@ -21,7 +21,7 @@ const LEFTOVERS: [&str; 8] = [
     concat!("FIX", "ME"),
     concat!("XX", "X"),
     concat!("HA", "CK"),
-    concat!("#[ig", "nore"),
+    concat!("#[ig", "nore]"),
     concat!("not yet impl", "emented"),
 ];
 
@@ -52,7 +52,7 @@ pub fn check_shape(source: &Source) -> Vec<String> {
     violations
 }
 
-/// Finds marks of unfinished work, and ignored tests.
+/// Finds marks of unfinished work, and tests that are ignored without a reason.
 pub fn check_leftovers(source: &Source) -> Vec<String> {
     let found = source.text.lines().enumerate().filter_map(|(index, line)| {
         let left = LEFTOVERS.iter().find(|left| has_mark(line, left))?;
@@ -146,7 +146,7 @@ fn leftovers_are_found() {
         concat!("// TO", "DO: write this"),
         concat!("/// FIX", "ME"),
         concat!("// XX", "X why"),
-        concat!("#[ig", "nore = \"slow\"]"),
+        concat!("#[ig", "nore]"),
     ];
     for line in unfinished {
         assert_eq!(check_leftovers(&file("api/src/ids.rs", line)).len(), 1, "{line}");

@@ -14,6 +14,7 @@ mod discovery;
 mod doctor;
 mod durability;
 mod encryption;
+mod flight;
 mod forwarding;
 mod full_disk;
 mod grpc_api;

@@ -33,10 +33,9 @@ fn install(directory: &Path) {
 
 /// `KVORUM_TEST_PYTEST` replaces the files to run, and may add pytest's options.
 #[tokio::test]
+#[ignore = "needs Python with the data frame libraries: ./dev test installs them"]
 async fn python_package_and_flight_clients_pass_their_tests() {
-    let Some(python) = env::var_os("KVORUM_TEST_PYTHON") else {
-        return println!("skipped: KVORUM_TEST_PYTHON is not set: run ./dev clients");
-    };
+    let python = crate::cluster::prerequisite("KVORUM_TEST_PYTHON");
     let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
     let tls = ca.tls_config(files.path());
     write_identity(files.path(), "root", &ca.issue("root", &[]));

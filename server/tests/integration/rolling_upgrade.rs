@@ -209,10 +209,9 @@ async fn accepts_plaintext_lane(port: u16) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs the kvd of release 6dbf6f1: ./dev compat upgrade"]
 async fn released_cluster_is_upgraded_to_tls_and_refuses_plaintext_once_finalized() {
-    let Some(released) = std::env::var_os("KVORUM_TEST_RELEASED_KVD").map(PathBuf::from) else {
-        return println!("skipped: it needs the released kvd, with which `./dev compat upgrade` runs it");
-    };
+    let released = crate::cluster::prerequisite("KVORUM_TEST_RELEASED_KVD");
     let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);
     let text = cluster.configuration("");
     for node in &mut cluster.nodes {

@@ -67,10 +67,9 @@ async fn events(cluster: &mut Cluster, began: Instant, length: Duration) -> Dura
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes half an hour: ./dev soak"]
 async fn service_goes_on_through_a_kill_a_rolling_restart_and_a_backup() {
-    let Ok(minutes) = std::env::var("KVORUM_TEST_SOAK_MINUTES") else {
-        return println!("SKIPPED: KVORUM_TEST_SOAK_MINUTES is not set: run ./dev soak");
-    };
+    let minutes = std::env::var("KVORUM_TEST_SOAK_MINUTES").expect("./dev soak sets it");
     let length = Duration::from_secs(60 * minutes.parse::<u64>().unwrap());
     let mut cluster = Cluster::start(3).await;
     let client = Client::new(cluster.endpoints(), Options { timeout: SLOW, ..Options::default() }).unwrap();

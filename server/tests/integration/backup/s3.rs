@@ -27,10 +27,9 @@ async fn unreachable_or_silent_destination_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs MinIO: ./dev s3"]
 async fn backups_work_with_a_real_server() {
-    let Some(minio) = std::env::var_os("KVORUM_TEST_MINIO") else {
-        return println!("SKIPPED: KVORUM_TEST_MINIO is not set: run ./dev s3");
-    };
+    let minio = crate::cluster::prerequisite("KVORUM_TEST_MINIO");
     let ((cluster, client), ports) = (start(1).await, Ports::free());
     let data = cluster.root().join("minio");
     fs::create_dir_all(data.join("bucket")).unwrap();

@@ -419,6 +419,13 @@ pub fn kvd() -> Command {
     command
 }
 
+/// The path of a program that an ignored test needs, from the variable that `./dev` sets.
+#[track_caller]
+pub fn prerequisite(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable);
+    path.unwrap_or_else(|| panic!("{variable} is not set: run the `./dev` command that the test names")).into()
+}
+
 /// Polls until the probe returns `Some`; panics after `WAIT_TIMEOUT`.
 pub async fn wait_until<T, F: Future<Output = Option<T>>>(what: &str, mut probe: impl FnMut() -> F) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;

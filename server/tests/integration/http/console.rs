@@ -47,10 +47,9 @@ async fn files_are_served_to_any_caller_under_a_strict_policy() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium: ./dev console"]
 async fn pages_work_in_a_browser() {
-    if env::var_os("KVORUM_TEST_CHROMIUM").is_none() {
-        return println!("skipped: `./dev console` runs the test in Chromium");
-    }
+    crate::cluster::prerequisite("KVORUM_TEST_CHROMIUM");
     let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
     let tls = ca.tls_config(files.path());
     write_identity(files.path(), "root", &ca.issue("root", &[]));

@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::cluster::Cluster;
-use std::{env, fs};
+use std::fs;
 
 /// Points the data routes at a keyspace that exists and is not dropped, and ends each watch.
 const CONFIGURATION: &str = r#"
@@ -22,10 +22,9 @@ parameters = { "query.timeout" = "5ms" }
 "#;
 
 #[tokio::test]
+#[ignore = "needs schemathesis: ./dev clients"]
 async fn server_conforms_to_its_openapi_document() {
-    let Some(python) = env::var_os("KVORUM_TEST_PYTHON") else {
-        return println!("skipped: KVORUM_TEST_PYTHON names no Python with schemathesis: run ./dev clients");
-    };
+    let python = crate::cluster::prerequisite("KVORUM_TEST_PYTHON");
     let mut cluster = Cluster::start(1).await;
     let curl = Curl::of(&cluster.nodes[0]);
     curl.json("POST", "/v1/keyspaces", r#"{"name": "spare"}"#).is(200);

@@ -1,7 +1,7 @@
 //! Real Redis clients: `valkey-cli`, `valkey-benchmark`, redis-py and Django.
 
-use super::{Redis, start, third_party};
-use crate::cluster::Kvd;
+use super::{Redis, start};
+use crate::cluster::{Kvd, prerequisite};
 use std::{
     io::{BufRead as _, BufReader, Write as _},
     path::Path,
@@ -43,14 +43,11 @@ fn valkey_tools_work(programs: &Path, node: &Kvd) {
 }
 
 #[tokio::test]
+#[ignore = "needs Valkey's tools, redis-py and Django: ./dev clients"]
 async fn real_clients_work_and_django_survives_a_killed_node() {
-    let (valkey, python) = (third_party("KVORUM_TEST_VALKEY"), third_party("KVORUM_TEST_PYTHON"));
-    if valkey.is_none() && python.is_none() {
-        return;
-    }
+    let python = prerequisite("KVORUM_TEST_PYTHON");
     let mut cluster = start(3).await;
-    valkey.inspect(|programs| valkey_tools_work(programs, &cluster.nodes[0]));
-    let Some(python) = python else { return };
+    valkey_tools_work(&prerequisite("KVORUM_TEST_VALKEY"), &cluster.nodes[0]);
     let addresses: Vec<String> = cluster.nodes.iter().map(Kvd::redis_address).collect();
     run(script(&python, "redis_py.py").args(&addresses), "");
 

@@ -2,8 +2,8 @@
 //!
 //! `KVORUM_TEST_SEED` chooses another sequence, and `KVORUM_TEST_ROUNDS` a longer one.
 
-use super::{Redis, start, strings, third_party};
-use crate::cluster::wait_until;
+use super::{Redis, start, strings};
+use crate::cluster::{prerequisite, wait_until};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use std::{
     collections::BTreeSet,
@@ -141,8 +141,9 @@ fn setting(variable: &str, default: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs Valkey: ./dev test installs it with micromamba"]
 async fn random_commands_get_the_replies_of_valkey() {
-    let Some(programs) = third_party("KVORUM_TEST_VALKEY") else { return };
+    let programs = prerequisite("KVORUM_TEST_VALKEY");
     let cluster = start(3).await;
     let socket = cluster.root().join("valkey.sock");
     let mut command = Command::new(programs.join("valkey-server"));

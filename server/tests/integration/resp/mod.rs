@@ -11,7 +11,6 @@ use crate::cluster::{Cluster, Kvd, WAIT_TIMEOUT};
 use std::{
     io::{BufRead as _, BufReader, Read, Write},
     net::TcpStream,
-    path::PathBuf,
     time::Duration,
 };
 
@@ -43,15 +42,6 @@ replicas = 1
 async fn start(nodes: u64) -> Cluster {
     // A busy machine must not turn into an error reply.
     Cluster::start_with(nodes, |_| format!("[limits]\nrequest_timeout_default = \"30s\"\n{DATABASES}")).await
-}
-
-/// The path in an environment variable that `./dev clients` sets.
-fn third_party(variable: &str) -> Option<PathBuf> {
-    let path = std::env::var_os(variable).map(PathBuf::from);
-    if path.is_none() {
-        println!("skipped: {variable} is not set; `./dev clients` installs what it names");
-    }
-    path
 }
 
 trait Socket: Read + Write + Send {}

@@ -56,12 +56,11 @@ impl Drop for Prometheus {
 }
 
 #[tokio::test]
+#[ignore = "needs Prometheus: ./dev monitoring"]
 async fn dashboard_has_data_and_a_killed_node_fires_its_alert() {
-    let Some(programs) = std::env::var_os("KVORUM_TEST_PROMETHEUS") else {
-        return println!("skipped: this needs Prometheus; ./dev monitoring runs it");
-    };
+    let programs = crate::cluster::prerequisite("KVORUM_TEST_PROMETHEUS");
     let mut cluster = start("").await;
-    let (prometheus, client) = (Prometheus::start(Path::new(&programs), &cluster), connect(&cluster).await);
+    let (prometheus, client) = (Prometheus::start(&programs, &cluster), connect(&cluster).await);
     load(&client, "first").await;
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
     let loading = async {

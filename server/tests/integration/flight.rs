@@ -1,0 +1,125 @@
+//! Arrow Flight end to end: loads rows with `DoPut`, and reads them back from every endpoint of `GetFlightInfo`.
+
+use crate::cluster::{Cluster, program::kvctl};
+use arrow_array::{ArrayRef, Int64Array, RecordBatch, StringArray, cast::AsArray as _, types::Int64Type};
+use arrow_ipc::{reader::StreamReader, root_as_message, writer::StreamWriter};
+use futures::{TryStreamExt as _, stream};
+use prost::Message;
+use std::{collections::BTreeMap, sync::Arc};
+use tonic::{Request, client::Grpc, transport::Channel};
+use tonic_prost::ProstCodec;
+
+const ROWS: i64 = 500;
+const CONTINUATION: [u8; 4] = [0xff; 4];
+const COMMAND: i32 = 2;
+
+#[derive(Clone, Message)]
+struct Descriptor {
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(string, tag = "2")]
+    command: String,
+}
+
+#[derive(Clone, Message)]
+struct Data {
+    #[prost(message, optional, tag = "1")]
+    descriptor: Option<Descriptor>,
+    #[prost(bytes = "vec", tag = "2")]
+    header: Vec<u8>,
+    #[prost(bytes = "vec", tag = "1000")]
+    body: Vec<u8>,
+}
+
+/// A `Ticket` or a `PutResult`.
+#[derive(Clone, Message)]
+struct Text {
+    #[prost(string, tag = "1")]
+    text: String,
+}
+
+#[derive(Clone, Message)]
+struct Endpoint {
+    #[prost(message, optional, tag = "1")]
+    ticket: Option<Text>,
+}
+
+#[derive(Clone, Message)]
+struct Info {
+    #[prost(message, repeated, tag = "3")]
+    endpoints: Vec<Endpoint>,
+}
+
+/// Every kind of gRPC call is a stream each way on the wire.
+async fn call<In: Message + 'static, Out: Message + Default + 'static>(
+    channel: Channel,
+    method: &str,
+    messages: Vec<In>,
+) -> Vec<Out> {
+    let mut client = Grpc::new(channel);
+    client.ready().await.unwrap();
+    let path = format!("/arrow.flight.protocol.FlightService/{method}").parse().unwrap();
+    let replies = client.streaming(Request::new(stream::iter(messages)), path, ProstCodec::default()).await.unwrap();
+    replies.into_inner().try_collect().await.unwrap()
+}
+
+/// Cuts an IPC stream into Flight's messages.
+fn encode(batch: &RecordBatch) -> Vec<Data> {
+    let mut writer = StreamWriter::try_new(Vec::new(), &batch.schema()).unwrap();
+    writer.write(batch).unwrap();
+    let stream = writer.into_inner().unwrap();
+    let mut rest = &stream[..];
+    let mut messages = Vec::new();
+    loop {
+        let header_bytes = u32::from_le_bytes(rest[4..8].try_into().unwrap()) as usize;
+        if header_bytes == 0 {
+            return messages;
+        }
+        let (header, tail) = rest[8..].split_at(header_bytes);
+        let (body, tail) = tail.split_at(root_as_message(header).unwrap().bodyLength() as usize);
+        messages.push(Data { descriptor: None, header: header.to_vec(), body: body.to_vec() });
+        rest = tail;
+    }
+}
+
+fn decode(messages: Vec<Data>) -> Vec<RecordBatch> {
+    let mut stream = Vec::new();
+    for Data { mut header, body, .. } in messages {
+        header.resize(header.len().next_multiple_of(8), 0);
+        stream.extend(CONTINUATION);
+        stream.extend((header.len() as u32).to_le_bytes());
+        stream.extend(header);
+        stream.extend(body);
+    }
+    StreamReader::try_new(&stream[..], None).unwrap().map(Result::unwrap).collect()
+}
+
+#[tokio::test]
+async fn loaded_rows_come_back_filtered_from_every_shard() {
+    let cluster = Cluster::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "orders", "--shard-by", "hash:3"]).await.ok();
+    let names: ArrayRef = Arc::new(StringArray::from_iter_values((0..ROWS).map(|row| format!("order-{row}"))));
+    let totals: ArrayRef = Arc::new(Int64Array::from_iter_values(0..ROWS));
+    let mut upload = encode(&RecordBatch::try_from_iter([("name", names), ("total", totals)]).unwrap());
+    let command = r#"{"keyspace": "orders", "key": "name"}"#.to_owned();
+    upload[0].descriptor = Some(Descriptor { kind: COMMAND, command });
+    let stored: Vec<Text> = call(cluster.nodes[0].channel(), "DoPut", upload).await;
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored[0].text).unwrap()["rows"], ROWS);
+
+    let command = r#"{"keyspace": "orders", "columns": ["_key", "total"], "filter": "total >= 100"}"#.to_owned();
+    let descriptor = Descriptor { kind: COMMAND, command };
+    let mut info: Vec<Info> = call(cluster.nodes[1].channel(), "GetFlightInfo", vec![descriptor]).await;
+    let endpoints = info.remove(0).endpoints;
+    assert_eq!(endpoints.len(), 3);
+    let mut read = BTreeMap::new();
+    for endpoint in endpoints {
+        for batch in decode(call(cluster.nodes[2].channel(), "DoGet", vec![endpoint.ticket.unwrap()]).await) {
+            let keys = batch.column(0).as_string::<i32>();
+            let totals = batch.column(1).as_primitive::<Int64Type>();
+            for row in 0..batch.num_rows() {
+                assert_eq!(read.insert(keys.value(row).to_owned(), totals.value(row)), None);
+            }
+        }
+    }
+    assert_eq!(read, (100..ROWS).map(|row| (format!("order-{row}"), row)).collect());
+}

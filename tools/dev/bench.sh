@@ -1,0 +1,51 @@
+# `./dev bench`, and the systems that it compares with. Sourced by ./dev.
+
+# Puts Valkey and etcd 3.5 first on PATH, without changing the system. One that cannot be installed is left to PATH.
+install_peers() {
+  local valkey="$CARGO_TARGET_DIR/valkey-$VALKEY_VERSION" etcd="$CARGO_TARGET_DIR/etcd-3.5"
+  if install_from_conda_forge "$valkey" "valkey-server=$VALKEY_VERSION"; then PATH="$valkey/bin:$PATH"; fi
+  if [[ ! -x "$etcd/usr/bin/etcd" ]] && have apt-get; then
+    say "unpacking etcd from Debian 13 into $etcd"
+    (unpack_etcd "$etcd") >/dev/null 2>&1 || warn "that failed: put etcd 3.5 on PATH to compare with it"
+  fi
+  PATH="$etcd/usr/bin:$PATH"
+}
+
+# DIRECTORY. Debian 12 and conda-forge have only 3.4; the program of Debian 13 also runs on 12.
+unpack_etcd() {
+  mkdir -p "$1/lists/partial" "$1/none" && cd "$1" || return
+  # shellcheck disable=SC2016 # a field of apt
+  echo "deb $(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1) trixie main" >sources.list
+  local apt=(apt-get -o "Dir::Etc::SourceList=$1/sources.list" -o "Dir::Etc::SourceParts=$1/none"
+    -o "Dir::State::Lists=$1/lists" -o "Dir::Cache=$1")
+  "${apt[@]}" update && "${apt[@]}" download etcd-server && dpkg -x etcd-server_*.deb .
+}
+
+# Measures clusters with kvload, or parts of a node with criterion.
+bench() {
+  local suite=quick document=()
+  while [[ "${1:-}" == --* ]]; do
+    case "$1" in
+      --full) suite=full ;;
+      --document) document=(--document benches/results.md) ;;
+      --only | --repetitions | --seconds | --directory) break ;;
+      *) die "bench has no $1: --full, --document, --only CELLS, --repetitions N, --seconds N, --directory D" ;;
+    esac && shift
+  done
+  if [[ "${1:-}" =~ ^(large|parts)$ && "$suite${document[*]-}" != quick ]]; then
+    die "bench $1 takes neither --full nor --document"
+  fi
+  prepare bundled
+  if [[ "${1:-}" == parts ]]; then
+    cargo bench --locked -p kvorum-benches --features rocks -- "${@:2}"
+  else
+    install_peers
+    build_tuned kvd kvload
+    if [[ "${1:-}" == large ]]; then
+      bin/kvload "$@"
+      return
+    fi
+    bin/kvload suite "benches/suites/$suite.toml" --output "$local_dir/bench-$suite" "${document[@]}" "$@"
+    if [[ $# -eq 0 ]]; then bin/kvload failover; fi
+  fi
+}

@@ -1,0 +1,153 @@
+# Tests, linters and fault campaigns. Sourced by ./dev.
+
+readonly RUFF_VERSION=0.12.0 MYPY_VERSION=1.16.1 CARGO_DENY_VERSION=0.19.0 VALKEY_VERSION=9.1.0
+
+# Every test of the workspace is built with these, so that the commands share their work.
+readonly TEST_BUILD=(--workspace --features kvorum-server/rego)
+
+# FILE ARGUMENT...: runs `cargo test`, and appends its output to the file. What passing tests print goes only there.
+log_tests() {
+  local arguments=("${@:2}")
+  [[ " ${arguments[*]} " == *" -- "* ]] || arguments+=(--)
+  cargo test --locked --no-fail-fast "${arguments[@]}" --show-output 2>&1 | tee -a "$1" |
+    awk '/^successes:$/ { is_hidden = 1 } /^(failures:$|test result: )/ { is_hidden = 0 } !is_hidden { print; fflush() }'
+}
+
+# FILE STATUS: prints the summary of a log, and returns the status.
+summarize_tests() {
+  awk -v status="$2" -f tools/dev/test-summary.awk "$1"
+  return "$2"
+}
+
+# Runs `cargo test` with these arguments and prints a summary whatever happens.
+run_tests() {
+  local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0
+  : >"$log"
+  log_tests "$log" "$@" || status=$?
+  summarize_tests "$log" "$status"
+}
+
+# Installs the third-party programs that tests run, and names them in KVORUM_TEST_VALKEY and KVORUM_TEST_PYTHON. Fails if
+# one is missing.
+install_clients() {
+  local valkey="$CARGO_TARGET_DIR/valkey-$VALKEY_VERSION" python="$CARGO_TARGET_DIR/python-tests" status=0
+  if install_from_conda_forge "$valkey" "valkey-server=$VALKEY_VERSION"; then export KVORUM_TEST_VALKEY="$valkey/bin"; fi
+  if [[ -z "${KVORUM_TEST_VALKEY:-}" ]]; then
+    warn "Valkey is missing: install micromamba, or set KVORUM_TEST_VALKEY to the folder of Valkey 9"
+    status=1
+  fi
+  say "installing the Python clients"
+  if (python_environment "$python" --no-compile -r python/tests/requirements.txt); then
+    export KVORUM_TEST_PYTHON="$python/bin/python" KVORUM_PYTHON="${KVORUM_PYTHON:-$python/bin/python}"
+  else
+    status=1
+  fi
+  return "$status"
+}
+
+# Runs the ordinary tests, then the ignored ones that this machine can run. CI sets KVORUM_TEST_CLIENTS=required, so that
+# a failed installation is no reason to skip any.
+test_all() {
+  prepare
+  if ! install_clients; then
+    [[ "${KVORUM_TEST_CLIENTS:-}" != required ]] || die "the third-party clients are required: see above"
+    warn "the tests that need them are skipped"
+  fi
+  local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
+  if [[ -n "${KVORUM_TEST_PYTHON:-}" ]]; then runnable+=(python::); fi
+  if [[ -n "${KVORUM_TEST_VALKEY:-}" ]]; then runnable+=(resp::differential); fi
+  if [[ $EUID -eq 0 ]]; then runnable+=(as_root); fi
+  # This builds the programs that tests start, too. A separate `cargo build` would compile them with other features.
+  say "building every program and test"
+  : >"$log"
+  log_tests "$log" "${TEST_BUILD[@]}" || status=$?
+  if [[ ${#runnable[@]} -gt 0 ]]; then
+    say "tests that need more than Rust: ${runnable[*]}"
+    log_tests "$log" "${TEST_BUILD[@]}" --test integration -- --ignored "${runnable[@]}" || status=$?
+  fi
+  summarize_tests "$log" "$status"
+}
+
+# FILTER...: runs some of the tests with real nodes, ignored ones too, and shows what they print.
+test_integration() {
+  cargo test --locked "${TEST_BUILD[@]}" --no-run
+  cargo test --locked "${TEST_BUILD[@]}" --test integration -- --include-ignored --nocapture "$@"
+}
+
+test_clients() {
+  prepare
+  install_clients || die "the third-party clients could not be installed: see above"
+  test_integration python:: http::openapi resp::clients resp::differential
+}
+
+test_s3() {
+  prepare
+  install_from_conda_forge "$CARGO_TARGET_DIR/minio" minio-server || die "cannot install MinIO: install micromamba"
+  KVORUM_TEST_MINIO="$CARGO_TARGET_DIR/minio/bin/minio" test_integration backup::s3
+}
+
+soak() {
+  prepare
+  KVORUM_TEST_SOAK_MINUTES=$1 test_integration soak::
+}
+
+lint() {
+  prepare
+  say "format" && cargo fmt --all -- --check
+  say "clippy" && cargo clippy --locked --workspace --all-targets --features kvorum-benches/rocks -- -D warnings
+  say "ruff and mypy" && lint_python
+  deny
+}
+
+deny() {
+  local prefix="$CARGO_TARGET_DIR/cargo-deny-$CARGO_DENY_VERSION" program=cargo-deny
+  if install_from_conda_forge "$prefix" "cargo-deny=$CARGO_DENY_VERSION"; then program="$prefix/bin/cargo-deny"; fi
+  if ! have "$program"; then
+    warn "cargo deny is skipped: install micromamba, or run  cargo install --locked cargo-deny@$CARGO_DENY_VERSION"
+    return
+  fi
+  say "cargo deny: bans, licenses, sources"
+  # It also reads the manifests of the crates for other platforms, which no build has fetched.
+  cargo fetch -q --locked
+  "$program" --frozen --log-level error check bans licenses sources
+  if [[ "${1:-}" == advisories ]]; then
+    say "cargo deny: advisories" && "$program" --locked --log-level error check advisories
+  else
+    say "advisories are skipped, because their database is on github.com: ./dev deny advisories"
+  fi
+}
+
+lint_python() {
+  local tools="$CARGO_TARGET_DIR/python-lint"
+  if [[ ! -x "$tools/bin/ruff" ]]; then
+    python3 -m pip install -q --target "$tools" "ruff==$RUFF_VERSION" "mypy==$MYPY_VERSION" ||
+      die "pip could not install ruff and mypy: see above"
+  fi
+  local sources=(benches/queries.py analytics/tests/flights/ask_statements.py deploy/tests python/kvorum)
+  "$tools/bin/ruff" check --no-cache --line-length 120 "${sources[@]}" python/tests server/tests/integration
+  PYTHONPATH="$tools" python3 -m mypy --strict --ignore-missing-imports --cache-dir "$tools/cache" "${sources[@]}"
+}
+
+verify() {
+  prepare
+  local rest=(--workspace --exclude kvorum-server)
+  say "format" && cargo fmt --all -- --check
+  say "clippy" && cargo clippy --locked "${rest[@]}" --all-targets -- -D warnings
+  say "tests without RocksDB, tidy among them" && run_tests "${rest[@]}"
+  # Private items and suites are included so that every link resolves. RUSTDOCFLAGS overrides .cargo/config.toml.
+  say "documentation" && RUSTDOCFLAGS="--cfg tokio_unstable -D warnings" cargo doc --locked --no-deps --document-private-items "${rest[@]}" \
+    --features kvorum-storage/suite,kvorum-consensus/suite,kvorum-analytics/suite
+  say "simulation" && simulate 5
+  say "verified"
+}
+
+simulate() {
+  cargo run --locked -q -p kvorum-jepsen --bin jepsen -- sim --seeds "$1"
+}
+
+# Further flags are passed to jepsen.
+chaos() {
+  prepare
+  build_programs kvd kvctl jepsen
+  bin/jepsen campaign --seeds "${1:-200}" --runs "${2:-0}" --ledger jepsen/results/campaigns.jsonl "${@:3}"
+}
