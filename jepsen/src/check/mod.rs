@@ -6,6 +6,7 @@
 //!   checker take one pass each.
 //! - `watch`, `cache` and `aggregate` compare results with the history's writes.
 //! - `txn` looks for cycles among transactions; `bank` and `mutex` check the invariants of transfers and locks.
+//! - `progress` checks that operations succeed within their time limits.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
 //! The verdicts are **ok** (every result is explained), **violation** (proven), **unknown** (a limit was reached first)
@@ -26,6 +27,7 @@ mod hashes;
 mod linearizable;
 mod monotonic;
 mod mutex;
+mod progress;
 mod receipts;
 mod registry;
 mod report;

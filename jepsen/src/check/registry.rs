@@ -3,7 +3,7 @@
 use super::{
     aggregate, bank, cache, changelog, counter, hashes,
     linearizable::{Method, linearizable, register},
-    monotonic, mutex, receipts,
+    monotonic, mutex, progress, receipts,
     report::{InvalidHistory, Options, Report},
     sessions, set, txn, unique_ids, versions, watch,
 };
@@ -63,6 +63,11 @@ pub const REGISTRY: &[Check] = &[
         name: "changelog",
         about: "changelog (read-changes): no gaps, versions increase, readers agree",
         run: changelog::check,
+    },
+    Check {
+        name: "progress",
+        about: "every operation succeeds within its value, in milliseconds",
+        run: progress::check,
     },
     Check { name: "hashes", about: "hash: replicas at the same position have the same hash", run: hashes::check },
     Check { name: "versions", about: "versions in receipts name writes and grow with time", run: versions::check },

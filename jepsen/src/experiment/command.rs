@@ -82,6 +82,7 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
         progress::line(&format!("{refused:#}"));
     }
     let seed = args.seed.unwrap_or_else(|| u64::from(SmallRng::from_os_rng().random::<u32>()));
+    experiment.draw_workloads(seed);
     let directory = match &args.out {
         Some(out) => RunDirectory::claim(out)?,
         None => RunDirectory::claim_new(Path::new(HOME), &format!("{}-{seed}", experiment.name))?,

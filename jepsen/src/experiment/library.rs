@@ -42,6 +42,7 @@ pub const LIBRARY: &[(&str, &str)] = &[
     ("transactions-power", include_str!("../../experiments/transactions-power.yaml")),
     ("transactions", include_str!("../../experiments/transactions.yaml")),
     ("unreachable", include_str!("../../experiments/unreachable.yaml")),
+    ("whole-product", include_str!("../../experiments/whole-product.yaml")),
 ];
 
 #[cfg(test)]

@@ -169,7 +169,7 @@ impl RunLog {
 /// A failure of the harness or the machine, which is not a verdict.
 pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> {
     let Request { experiment, seed, .. } = request;
-    let events = schedule::draw(*seed, &experiment.faults, experiment.length, experiment.may_overlap);
+    let events = events(experiment, *seed);
     let CreatedNetwork { network: test_network, fallback_reason } =
         network::create(request.network, experiment.nodes + experiment.joiners, *seed).await?;
     let network =
@@ -186,7 +186,7 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     }
     clients.prepare().await?;
     let begun_ns = clients.log.now_ns();
-    clients.start();
+    clients.start(&cluster.is_idle);
     clients.log.progress(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
     sleep(experiment.warm_up).await;
 
@@ -240,9 +240,21 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     })
 }
 
+fn events(experiment: &Experiment, seed: u64) -> Vec<Event> {
+    match experiment.draw {
+        Some(_) => schedule::shuffle(seed, &experiment.faults, experiment.length),
+        None => schedule::draw(seed, &experiment.faults, experiment.length, experiment.may_overlap),
+    }
+}
+
 fn features(Request { experiment, is_secure, .. }: &Request) -> Features {
-    let has_adapters = experiment.loads.iter().any(|load| load.kind.uses_adapter());
-    Features { has_leases: experiment.has_leases, is_secure: *is_secure, has_adapters }
+    Features {
+        has_leases: experiment.has_leases,
+        is_secure: *is_secure,
+        has_adapters: experiment.loads.iter().any(|load| load.kind.uses_adapter()),
+        has_fake_free_space: experiment.faults.iter().any(|fault| fault.plan.kind.name == "low-disk"),
+        hibernate_after: experiment.hibernate_after,
+    }
 }
 
 /// The shim configuration that the experiment's faults need.
@@ -384,12 +396,12 @@ impl Clients {
         Ok(())
     }
 
-    fn start(&mut self) {
+    fn start(&mut self, is_idle: &watch::Sender<bool>) {
         for group in &mut self.groups {
             let interval = Duration::from_secs_f64(group.load.clients as f64 / group.load.rate);
             for caller in group.others.drain(..) {
                 let (workload, is_over) = (group.workload.clone(), self.is_over.subscribe());
-                self.tasks.spawn(client_loop(workload, caller, interval, is_over));
+                self.tasks.spawn(client_loop(workload, caller, interval, is_over, is_idle.subscribe()));
             }
         }
         if self.log.prints_progress {
@@ -448,10 +460,14 @@ async fn client_loop(
     mut caller: Caller,
     interval: Duration,
     is_over: watch::Receiver<bool>,
+    mut is_idle: watch::Receiver<bool>,
 ) {
     let mut next = Instant::now() + interval.mul_f64(caller.rng.random());
     while !*is_over.borrow() {
         sleep_until(next).await;
+        if is_idle.wait_for(|is_idle| !is_idle).await.is_err() {
+            return;
+        }
         workload.step(&mut caller).await;
         // A delayed client does not catch up in a burst.
         next = (next + interval.mul_f64(caller.rng.random_range(0.5..1.5))).max(Instant::now());

@@ -15,6 +15,7 @@ use crate::{
 };
 use anyhow::{Context, Result, bail};
 use kvorum_client::Routing;
+use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -22,8 +23,20 @@ use std::time::Duration;
 const NODES: std::ops::RangeInclusive<u64> = 3..=5;
 
 /// Faults that do not stop a leader.
-const LEADER_SAFE_FAULTS: [&str; 7] =
-    ["degrade-links", "slow-sync", "clock-offset", "clock-strobe", "join", "move", "drain"];
+const LEADER_SAFE_FAULTS: [&str; 12] = [
+    "degrade-links",
+    "slow-sync",
+    "clock-offset",
+    "clock-strobe",
+    "join",
+    "move",
+    "drain",
+    "idle",
+    "bulk-load",
+    "drop-keyspace",
+    "backup-restore",
+    "export-import",
+];
 
 /// Default operations per second of a workload.
 const RATE: f64 = 100.0;
@@ -50,6 +63,8 @@ struct File {
     leases: bool,
     #[serde(default)]
     forward: bool,
+    hibernate_after: Option<String>,
+    draw: Option<usize>,
     workloads: Vec<WorkloadSpec>,
     #[serde(default)]
     faults: Vec<NemesisSpec>,
@@ -65,6 +80,8 @@ struct WorkloadSpec {
     workload: String,
     clients: Option<u64>,
     rate: Option<f64>,
+    #[serde(default)]
+    always: bool,
 }
 
 fn three() -> u64 {
@@ -88,6 +105,8 @@ pub struct Load {
     pub clients: u64,
     /// Operations per second of all its clients together.
     pub rate: f64,
+    /// Whether it runs besides those that are drawn.
+    pub is_always: bool,
 }
 
 /// A validated experiment.
@@ -114,6 +133,10 @@ pub struct Experiment {
     pub has_leases: bool,
     /// Whether clients route requests themselves or have their node forward them.
     pub routing: Routing,
+    /// Idle time before a shard hibernates; zero = never.
+    pub hibernate_after: Duration,
+    /// How many workloads a seed draws. The faults of such an experiment are drawn too, and come one at a time.
+    pub draw: Option<usize>,
     pub loads: Vec<Load>,
     pub faults: Vec<RecurringFault>,
     /// Claims that must hold before and after the faults.
@@ -149,6 +172,9 @@ impl Experiment {
             may_overlap: file.overlap,
             has_leases: file.leases,
             routing: if file.forward { Routing::Endpoints } else { Routing::Auto },
+            hibernate_after: units::duration(file.hibernate_after.as_deref().unwrap_or("0s"))
+                .context("hibernate_after")?,
+            draw: file.draw,
             loads: file.workloads.iter().map(load).collect::<Result<_>>()?,
             faults: file.faults.iter().map(recurring).collect::<Result<_>>()?,
             steady_state: file.steady_state.iter().map(Claim::of).collect::<Result<_>>().context("steady_state")?,
@@ -189,7 +215,31 @@ impl Experiment {
         self.check()
     }
 
+    /// Keeps the workloads that this seed draws.
+    pub fn draw_workloads(&mut self, seed: u64) {
+        let Some(count) = self.draw else { return };
+        let (always, mut others): (Vec<Load>, Vec<Load>) = self.loads.drain(..).partition(|load| load.is_always);
+        others.shuffle(&mut SmallRng::seed_from_u64(!seed));
+        others.truncate(count);
+        self.loads = [always, others].concat();
+    }
+
+    fn check_draw(&self) -> Result<()> {
+        let candidates = self.loads.iter().filter(|load| !load.is_always).count();
+        match self.draw {
+            None if candidates < self.loads.len() => bail!("workloads: always has no effect without draw"),
+            Some(count) if !(1..=candidates).contains(&count) => {
+                bail!("draw: {count}: write 1 to {candidates}, the number of workloads without always")
+            }
+            Some(_) if self.may_overlap => {
+                bail!("overlap: with draw, faults come one at a time: remove one of the two")
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn check(&self) -> Result<()> {
+        self.check_draw()?;
         let mut names: Vec<&str> = self.loads.iter().map(|load| load.kind.name).collect();
         names.sort_unstable();
         if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -205,6 +255,9 @@ impl Experiment {
             let needs_joiners = ["join", "replace", "grow-and-drain"].contains(&fault.plan.kind.name);
             if needs_joiners && self.joiners == 0 {
                 bail!("faults: {} needs spare machines: write joiners: 1 or 2", fault.plan.name());
+            }
+            if fault.plan.kind.name == "idle" && self.hibernate_after.is_zero() {
+                bail!("faults: idle needs shards that hibernate: write hibernate_after: 2s");
             }
             if *fault.hold.start() > self.length {
                 bail!("faults: {} holds longer than the experiment: lengthen seconds", fault.plan.name());
@@ -233,7 +286,7 @@ fn load(spec: &WorkloadSpec) -> Result<Load> {
     if !(rate > 0.0 && rate <= 100_000.0) {
         bail!("workloads: {}: rate: {rate}: write operations a second above 0", kind.name);
     }
-    Ok(Load { kind, name: spec.workload.clone(), clients, rate })
+    Ok(Load { kind, name: spec.workload.clone(), clients, rate, is_always: spec.always })
 }
 
 fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {
@@ -296,5 +349,21 @@ mod tests {
         assert!(refused("hypothesis: [{probe: p98_ms, below: 1}]\n").contains("did you mean p99_ms"));
         assert!(refused("hypothesis: [{probe: p99_ms}]\n").contains("below or above"));
         assert!(refused("steady_state: [{probe: recovery_max_ms, below: 1}]\n").contains("needs faults"));
+    }
+
+    #[test]
+    fn seed_draws_the_workloads_besides_those_that_always_run() {
+        let text = "name: one\nabout: x\nseconds: 10\ndraw: 1\n\
+                    workloads: [{workload: set}, {workload: bank}, {workload: progress, always: true}]\n";
+        let drawn = |seed| {
+            let mut experiment = Experiment::parse(text).unwrap();
+            experiment.draw_workloads(seed);
+            experiment.loads.iter().map(|load| load.kind.name).collect::<Vec<_>>().join(" ")
+        };
+        let all: std::collections::BTreeSet<String> = (0..20).map(drawn).collect();
+        assert_eq!(all, ["progress bank".to_owned(), "progress set".to_owned()].into());
+        assert!(refused("draw: 2\n").contains("write 1 to 1"));
+        assert!(refused("draw: 1\noverlap: true\n").contains("one at a time"));
+        assert!(refused("faults: [{fault: idle, every: 5s, hold: 1s}]\n").contains("write hibernate_after"));
     }
 }

@@ -88,7 +88,11 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
     ];
     add_claim_verdicts(&claims, &mut reasons);
     let names: Vec<String> = experiment.faults.iter().map(|fault| fault.plan.name()).collect();
-    reasons.extend(ineffective_faults(&names, &data.attempts));
+    if experiment.draw.is_some() {
+        reasons.extend(ineffective_attempts(&names, &data.attempts));
+    } else {
+        reasons.extend(ineffective_faults(&names, &data.attempts));
+    }
     reasons.extend(unfinished_operators(&data.operators));
     reasons.extend(harmless_losses(&data.attempts, &data.samples));
     if let Some(rotations) = data.rotations.filter(|rotations| !rotations.has_every_kind()) {
@@ -113,6 +117,15 @@ fn ineffective_faults(names: &[String], attempts: &[FaultAttempt]) -> Vec<(Verdi
         _ => format!("the fault {name}, number {} of the experiment, never took effect", index + 1),
     };
     ineffective.map(|fault| (Verdict::Vacuous, describe(fault))).collect()
+}
+
+/// A run of drawn faults need not include all, but each one that it drew must take effect.
+fn ineffective_attempts(names: &[String], attempts: &[FaultAttempt]) -> Vec<(Verdict, String)> {
+    if attempts.is_empty() && !names.is_empty() {
+        return vec![(Verdict::Vacuous, "no fault fitted into the run: lengthen seconds".to_owned())];
+    }
+    let ineffective = attempts.iter().filter(|attempt| !attempt.is_installed());
+    ineffective.map(|attempt| (Verdict::Vacuous, format!("the fault {} did not take effect", attempt.name))).collect()
 }
 
 /// Kinds of requested operators of which none completed.

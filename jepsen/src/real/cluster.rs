@@ -26,7 +26,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 /// A timeout that only a broken node exceeds.
 pub const NODE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,6 +65,10 @@ pub struct Features {
     pub is_secure: bool,
     /// The HTTP and Redis listeners.
     pub has_adapters: bool,
+    /// Whether faults can set the free space that nodes see.
+    pub has_fake_free_space: bool,
+    /// Zero keeps every shard awake, so that each has a leader to target.
+    pub hibernate_after: Duration,
 }
 
 /// The nodes of one run and their network.
@@ -74,6 +81,8 @@ pub struct Cluster {
     pub pending_ops: PendingOps,
     /// `None` without `--secure`.
     pub secure: Option<Secure>,
+    /// While true, the workloads' clients start no operation.
+    pub is_idle: watch::Sender<bool>,
     kvd: PathBuf,
     directory: RunDirectory,
 }
@@ -86,7 +95,7 @@ impl Cluster {
         network: Arc<dyn Network>,
         program: (&Path, &Preload),
         (initial_members, joiners): (u64, u64),
-        Features { has_leases, is_secure, has_adapters }: Features,
+        features: Features,
     ) -> Result<Self> {
         let (kvd, preload) = program;
         let kvd = kvd.canonicalize().with_context(|| kvd.display().to_string())?;
@@ -101,12 +110,15 @@ impl Cluster {
             (1..=initial_members + joiners).map(|number| Node::new(number, place(number), network.addresses(number)));
         let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
         nodes.iter_mut().try_for_each(|node| node.preload(preload))?;
-        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, has_leases);
+        let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, features);
         let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
         nodes[initial_members as usize..].iter_mut().for_each(|node| node.join_via(seeds.clone()));
-        let secure = is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
+        let secure = features.is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
         for node in &mut nodes {
-            let mut config = if has_adapters { adapters_config(node) } else { String::new() };
+            if features.has_fake_free_space {
+                node.fake_free_space(false)?;
+            }
+            let mut config = if features.has_adapters { adapters_config(node) } else { String::new() };
             if let Some(secure) = &secure {
                 let channel = secure.channel(node.addresses.watch)?;
                 node.use_tls(channel);
@@ -116,8 +128,9 @@ impl Cluster {
             node.configure(&config)?;
         }
         let observer = Observer::start(nodes.iter().map(Node::admin_client).collect());
+        let is_idle = watch::Sender::new(false);
         let mut cluster =
-            Cluster { nodes, network, observer, pending_ops: PendingOps::default(), secure, kvd, directory };
+            Cluster { nodes, network, observer, pending_ops: PendingOps::default(), secure, is_idle, kvd, directory };
         for number in 1..=initial_members {
             cluster.launch(number)?;
         }
@@ -243,6 +256,12 @@ impl Cluster {
         self.observer.leaders().get(&1).copied()
     }
 
+    /// The program that the cluster was started with.
+    #[must_use]
+    pub fn kvd(&self) -> &Path {
+        &self.kvd
+    }
+
     /// The run directory.
     #[must_use]
     pub fn path(&self) -> &Path {
@@ -343,14 +362,17 @@ impl Cluster {
     }
 }
 
-/// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, disables
-/// hibernation so that every shard has a leader to target, and replaces a lost node within the experiment.
-fn configurations(nodes: &[Node], key: &Path, has_leases: bool) -> (String, String) {
+/// The configuration without `[node]`, for initial members and for joining nodes. It uses small files, and
+/// replaces a lost node within the experiment.
+fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, String) {
+    let has_leases = features.has_leases;
+    let hibernate_after_ms = features.hibernate_after.as_millis();
     // Unique among concurrent runs.
     let cluster = u128::from(std::process::id()) << 64 | u128::from(nodes[0].addresses.peer.port());
     let mut text = format!(
         "[storage]\njournal_segment = \"34MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"\n\n[raft]\n\
-         idle_close_after = \"0s\"\n\n[balance]\nreplace_after = \"20s\"\n\n[log]\nformat = \"text\"\n\n[cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
+         idle_close_after = \"{hibernate_after_ms}ms\"\n\n[balance]\nreplace_after = \"20s\"\n\n\
+         [log]\nformat = \"text\"\n\n[cluster]\nid = \"{cluster:032x}\"\nkey_file = \"{}\"\n",
         key.display()
     );
     let join_config = text.clone();

@@ -6,6 +6,7 @@
 //! **Invariant.** Process ids are reused, so a process is killed only if both its id and its start time match the
 //! record. A run overwrites and removes only what it made: it refuses a directory that has one of its names.
 
+use super::administrator::COPIES;
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -136,10 +137,11 @@ impl Drop for RunDirectory {
 
 /// Whether a run may create a file or directory of this name.
 fn is_run_file(name: &str) -> bool {
-    const NAMES: [&str; 8] =
-        [RUNNING, "result.json", "report.html", "cluster.key", "storage.key", "ca.pem", "node.pem", "node.key"];
+    const NAMES: [&str; 5] = [RUNNING, COPIES, "result.json", "report.html", "ca.pem"];
+    const KEY_FILES: [&str; 6] = ["cluster.key", "storage.key", "node.pem", "node.key", "admin.pem", "admin.key"];
     let name = name.strip_suffix(".new").unwrap_or(name);
     NAMES.contains(&name)
+        || KEY_FILES.contains(&name)
         || is_node_directory(name)
         || name.starts_with("history") && name.ends_with(".jsonl")
         || name.starts_with("timeline-") && name.ends_with(".html")

@@ -6,6 +6,7 @@
 //! - Nemesis and schedule: the faults, and when a seed injects them. Fault locks keep conflicting faults apart.
 //! - Observer: tracks shard leaders.
 //! - Admin client and pending operations: membership changes and their outcomes.
+//! - Administrator: a client and `kvctl` for events that are commands, such as a backup.
 //! - Secure: TLS, access control and encryption at rest, with rotating certificates and keys.
 //! - Directory: the files of a run, and cleanup after a killed one.
 //!
@@ -14,6 +15,7 @@
 //! Clients are in [`crate::workload`] and checkers in [`crate::check`].
 
 pub mod admin_client;
+pub mod administrator;
 pub mod cluster;
 pub mod directory;
 pub mod fault_error;

@@ -32,6 +32,9 @@ use tonic::transport::{Channel, Endpoint};
 /// Directory of the shim's files, next to the node's data.
 pub const SHIM: &str = "shim";
 
+/// The file from which a node reads its free space, if that is faked.
+const FREE_SPACE: &str = "free";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Logged by a node when its journal becomes poisoned.
@@ -236,6 +239,13 @@ impl Node {
         Ok(fs::write(self.directory.join("node.toml"), text)?)
     }
 
+    /// Sets the free space that the node sees: none, or plenty. The first call must precede its start.
+    pub fn fake_free_space(&self, is_full: bool) -> Result<()> {
+        let fresh = self.directory.join("free.new");
+        fs::write(&fresh, if is_full { "0" } else { "1000000000000" })?;
+        Ok(fs::rename(fresh, self.directory.join(FREE_SPACE))?)
+    }
+
     /// Starts the process and returns its identity. `None` if it exited at once, which is recorded.
     pub fn start(&mut self, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         assert!(self.child.is_none(), "a node has one process");
@@ -244,6 +254,9 @@ impl Node {
         let mut command = network.command(self.number, kvd);
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KV__")) {
             command.env_remove(name);
+        }
+        if self.directory.join(FREE_SPACE).exists() {
+            command.env("KV__FAULT__DISK_FREE_FROM", self.directory.join(FREE_SPACE));
         }
         command.arg("--config").arg(self.directory.join("node.toml"));
         command.args(self.seeds.iter().flat_map(|seeds| ["--join".to_owned(), seeds.to_string()]));
@@ -405,6 +418,12 @@ impl Node {
             }
             Readiness::NotReady(_) | Readiness::Ready | Readiness::Exited(_) => false,
         }
+    }
+
+    /// A counter without labels from the node's metrics; `None` if it has none or does not respond.
+    pub async fn counter(&self, name: &str) -> Option<u64> {
+        let (_, page) = http_get(self.addresses.listen_admin, "/metrics").await?;
+        page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
     }
 
     /// An admin client that does not borrow the node.

@@ -24,6 +24,15 @@ pub struct PendingOps {
     pub outcomes: BTreeMap<String, OperatorOutcomes>,
 }
 
+impl PendingOps {
+    /// Makes the error of an event a violation of the run.
+    pub fn record_failure(&mut self, event: &str, result: anyhow::Result<()>) {
+        if let Err(error) = result {
+            self.failures.push(format!("{event}: {error:#}"));
+        }
+    }
+}
+
 /// A permanent node loss.
 #[derive(Clone, Debug)]
 pub struct Loss {

@@ -7,7 +7,7 @@
 //! chosen from the cluster's state when a fault starts.
 
 use super::nemesis::FaultPlan;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 use std::{ops::RangeInclusive, time::Duration};
 
 /// Minimum gap between faults that must not overlap.
@@ -61,6 +61,28 @@ pub fn draw(seed: u64, faults: &[RecurringFault], length: Duration, may_overlap:
     events
 }
 
+/// Generates a schedule of one fault at a time, in shuffled rounds, each followed by a pause of its `every`. It ends at
+/// the first fault that does not fit within `length`, so some may get no event.
+#[must_use]
+pub fn shuffle(seed: u64, faults: &[RecurringFault], length: Duration) -> Vec<Event> {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut order: Vec<usize> = (0..faults.len()).collect();
+    let mut events = Vec::new();
+    let mut begin = Duration::ZERO;
+    while !order.is_empty() {
+        order.shuffle(&mut rng);
+        for fault in order.iter().copied() {
+            let hold = within(&mut rng, &faults[fault].hold);
+            if begin + hold > length {
+                return events;
+            }
+            events.push(Event { fault, begin, hold, seed: rng.random() });
+            begin += hold + faults[fault].every;
+        }
+    }
+    events
+}
+
 /// An exponential sample with mean 1, capped at 3.
 fn exponential(rng: &mut SmallRng) -> f64 {
     (-(1.0 - rng.random::<f64>()).ln()).min(3.0)
@@ -101,5 +123,15 @@ mod tests {
             draw(seed, &faults(), length, true).windows(2).any(|pair| pair[0].begin + pair[0].hold > pair[1].begin)
         };
         assert!((0..50).any(overlaps));
+    }
+
+    #[test]
+    fn shuffled_faults_come_one_at_a_time_and_each_in_turn() {
+        for seed in 0..20 {
+            let events = shuffle(seed, &faults(), Duration::from_secs(60));
+            assert!(events.len() >= 7 && events.windows(2).all(|pair| pair[0].begin + pair[0].hold < pair[1].begin));
+            assert!(events.chunks_exact(2).all(|round| round[0].fault != round[1].fault));
+        }
+        assert!(shuffle(1, &[], Duration::from_secs(60)).is_empty());
     }
 }

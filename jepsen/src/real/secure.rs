@@ -13,6 +13,7 @@ use super::{
 };
 use crate::workload::{
     feed::{AP_FEED, FEED},
+    progress::{AP_PROGRESS, PROGRESS},
     txn::{TXN_HASH, TXN_RANGE},
 };
 use anyhow::{Context, Result, ensure};
@@ -97,6 +98,8 @@ impl Secure {
         let workload = Security::default().ca_pem(authority.pem());
         let admin = workload.clone().identity_pem(certificate.pem(), key.serialize_pem());
 
+        let admin_key = key.serialize_pem();
+
         let mut roots = RootCertStore::empty();
         roots.add(authority.der().clone())?;
         #[allow(deprecated, reason = "as in the client library")]
@@ -118,6 +121,8 @@ impl Secure {
             nodes: BTreeMap::new(),
         };
         rotation.replace("ca.pem", &rotation.authority.pem())?;
+        rotation.replace("admin.pem", &certificate.pem())?;
+        rotation.replace("admin.key", &admin_key)?;
         rotation.renew_certificate()?;
         rotation.prepend_storage_key()?;
         // With a limit on staleness, a node that restarts in a partition would refuse AP clients and status polls.
@@ -167,7 +172,8 @@ impl Secure {
         let options = Options { timeout: NODE_TIMEOUT, ..Options::default() };
         let client = Client::new_secure(endpoints, options, self.admin.clone())?;
         let auth = client.auth().with_timeout(NODE_TIMEOUT);
-        let keyspaces = [ORDERED, SPREAD, CARTS, TAGS, LIKES, FEED, AP_FEED, TXN_RANGE, TXN_HASH];
+        let keyspaces =
+            [ORDERED, SPREAD, CARTS, TAGS, LIKES, FEED, AP_FEED, TXN_RANGE, TXN_HASH, PROGRESS, AP_PROGRESS];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;
         auth.add_role(USER).await?;

@@ -146,6 +146,16 @@ impl Caller {
         self.administrator.as_ref().unwrap_or(&self.clients[self.number as usize % self.clients.len()])
     }
 
+    /// A new client as an application would make it: it knows every node, and has the default options but for `timeout`.
+    #[must_use]
+    pub fn application_client(&self, timeout: Duration) -> Client {
+        let mut endpoints = self.config.endpoints.clone();
+        endpoints.rotate_left(self.number as usize % self.clients.len());
+        let options = Options { timeout, ..Options::default() };
+        let client = Client::new_secure(endpoints, options, self.config.security.clone());
+        client.expect("the other clients have the same settings").with_routing(self.config.routing)
+    }
+
     /// One client per node.
     #[must_use]
     pub fn clients(&self) -> &[Client] {

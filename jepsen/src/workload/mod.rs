@@ -15,6 +15,7 @@ mod conditional_put;
 pub mod feed;
 mod increment;
 mod keys;
+pub mod progress;
 mod recorder;
 mod register;
 mod retry;
@@ -238,6 +239,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["mutex"],
         clients: 4,
         make: || Box::new(LibraryLocks(Mutexes(txn::ClusterStore))),
+    },
+    WorkloadKind {
+        name: "progress",
+        about: "requests, watches and lock waiters that must each get on in time; needs a healthy majority",
+        checks: &["progress"],
+        clients: 4,
+        make: || Box::new(progress::Progress::default()),
     },
     WorkloadKind {
         name: "http-register",

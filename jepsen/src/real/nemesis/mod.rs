@@ -10,8 +10,11 @@ mod clock;
 mod corrupt_engine;
 mod corrupt_journal;
 mod disk;
+mod idle;
 mod kill;
+mod ledger;
 mod lifecycle;
+mod low_disk;
 mod members;
 mod netem;
 mod partition;
@@ -27,6 +30,7 @@ use crate::{
 };
 use anyhow::{Result, bail};
 use futures::future::BoxFuture;
+use ledger::{LedgerCommand, LedgerEvent};
 use members::{Action, MembershipChange};
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use serde::Deserialize;
@@ -313,6 +317,54 @@ pub const KINDS: &[FaultKind] = &[
         fields: &["offset", "period"],
         needs: Requirement::Shim,
         build: |spec, target, rng| Ok(Box::new(clock::ClockSkew::new(true, spec, target, rng)?)),
+    },
+    FaultKind {
+        name: "low-disk",
+        about: "free space falls below the low-water mark, so that the node refuses new data",
+        targets: &["one", "leader", "minority", "all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, rng| Ok(Box::new(low_disk::LowDisk::new(target, rng))),
+    },
+    FaultKind {
+        name: "idle",
+        about: "stops all clients until a shard hibernates: its next write must be quick and send no snapshot",
+        targets: &["all", "after-load"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, target, _| Ok(Box::new(idle::Idle::new(target))),
+    },
+    FaultKind {
+        name: "bulk-load",
+        about: "writes 40 MiB to one shard",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, _| Ok(Box::new(idle::BulkLoad)),
+    },
+    FaultKind {
+        name: "drop-keyspace",
+        about: "drops a keyspace under transfers to it, and undoes that: no transfer may be torn",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(LedgerEvent::new(LedgerCommand::Drop, rng))),
+    },
+    FaultKind {
+        name: "backup-restore",
+        about: "backs up a keyspace under transfers and restores it: the total must hold",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(LedgerEvent::new(LedgerCommand::Backup, rng))),
+    },
+    FaultKind {
+        name: "export-import",
+        about: "exports a keyspace of accounts and imports it: the total must hold",
+        targets: &["all"],
+        fields: &[],
+        needs: Requirement::Nothing,
+        build: |_, _, rng| Ok(Box::new(LedgerEvent::new(LedgerCommand::Export, rng))),
     },
 ];
 

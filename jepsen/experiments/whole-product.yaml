@@ -1,0 +1,48 @@
+name: whole-product
+about: >
+  Features and events, both drawn at random, meet one at a time. A majority stays healthy, so every request, watch and
+  lock waiter must get on in time, and no replica that is up to date may be sent a snapshot.
+nodes: 4
+seconds: 60
+warm_up: 3s
+quiet: 3s
+hibernate_after: 2s
+draw: 5
+workloads:
+  - {workload: progress, rate: 30, always: true}
+  - {workload: register, clients: 3, rate: 20, always: true}
+  - {workload: retry, clients: 3, rate: 15}
+  - {workload: scan, clients: 2, rate: 10}
+  - {workload: sessions, clients: 3, rate: 15}
+  - {workload: ap-register, clients: 3, rate: 20}
+  - {workload: ap-set, clients: 3, rate: 15}
+  - {workload: ap-counter, clients: 3, rate: 15}
+  - {workload: watch, clients: 3, rate: 20}
+  - {workload: ap-watch, clients: 3, rate: 20}
+  - {workload: cache, rate: 40}
+  - {workload: ap-cache, rate: 40}
+  - {workload: aggregate, clients: 3, rate: 15}
+  - {workload: list-append, clients: 3, rate: 15}
+  - {workload: bank, clients: 3, rate: 15}
+  - {workload: mutex, clients: 3, rate: 10}
+  - {workload: http-register, clients: 4, rate: 15}
+  - {workload: redis-increment, clients: 4, rate: 15}
+faults:
+  - {fault: idle, target: all, every: 1s, hold: 1s..4s}
+  - {fault: idle, target: after-load, every: 1s, hold: 1s}
+  - {fault: bulk-load, every: 1s, hold: 1s}
+  - {fault: kill, target: one, every: 3s, hold: 1s..6s}
+  - {fault: kill, target: leader, every: 3s, hold: 1s..6s}
+  - {fault: pause, target: one, every: 2s, hold: 7s..9s}
+  - {fault: partition, target: one, every: 2s, hold: 5s..9s}
+  - {fault: low-disk, target: one, every: 2s, hold: 6s..9s}
+  - {fault: move, target: replica, every: 1s, hold: 2s}
+  - {fault: move, target: lead, every: 1s, hold: 1s}
+  - {fault: drain, every: 1s, hold: 4s..8s}
+  - {fault: drop-keyspace, every: 1s, hold: 1s..3s}
+  - {fault: backup-restore, every: 1s, hold: 1s}
+  - {fault: export-import, every: 1s, hold: 1s}
+steady_state:
+  - {probe: p99_ms, below: 3000}
+hypothesis:
+  - {probe: error_percent, below: 20}

@@ -1,0 +1,66 @@
+//! The administrator of a test cluster: a library client and `kvctl`, for events that are commands and not faults.
+
+use super::cluster::{Cluster, NODE_TIMEOUT};
+use anyhow::{Context, Result, ensure};
+use kvorum_client::{Client, Options, admin::KeyspaceSpec};
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+/// The directory of a run that holds backups and exports.
+pub const COPIES: &str = "copies";
+
+/// Runs commands against one cluster, with every right.
+pub struct Administrator {
+    pub client: Client,
+    kvctl: PathBuf,
+    directory: PathBuf,
+    environment: Vec<(&'static str, String)>,
+}
+
+impl Administrator {
+    pub fn of(cluster: &Cluster) -> Result<Self> {
+        let directory = cluster.path().join(COPIES);
+        fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
+        let file = |name: &str| cluster.path().join(name).display().to_string();
+        let mut environment = vec![("KVCTL_ENDPOINTS", cluster.endpoints().join(","))];
+        let mut security = kvorum_client::Security::default();
+        if let Some(secure) = &cluster.secure {
+            security = secure.admin.clone();
+            environment.push(("KVCTL_CACERT", file("ca.pem")));
+            environment.push(("KVCTL_CERT", file("admin.pem")));
+            environment.push(("KVCTL_KEY_FILE", file("admin.key")));
+        }
+        let options = Options { timeout: NODE_TIMEOUT, ..Options::default() };
+        let client = Client::new_secure(cluster.endpoints(), options, security)?;
+        Ok(Administrator { client, kvctl: cluster.kvd().with_file_name("kvctl"), directory, environment })
+    }
+
+    /// Why `kvctl` cannot be run, if it cannot.
+    #[must_use]
+    pub fn missing_kvctl(&self) -> Option<String> {
+        (!self.kvctl.is_file()).then(|| format!("there is no kvctl at {}", self.kvctl.display()))
+    }
+
+    /// Runs `kvctl` with the words of `line`, in [`COPIES`]. Any exit code but 0 is an error.
+    pub async fn kvctl(&self, line: &str) -> Result<()> {
+        let mut command = Command::new(&self.kvctl);
+        command.env_clear().envs(self.environment.clone()).current_dir(&self.directory).stdin(Stdio::null());
+        command.args(["--timeout", "20s"]).args(line.split(' '));
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        ensure!(output.status.success(), "kvctl {line}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
+    }
+
+    /// Creates a CP keyspace of this many hash shards, unless it exists.
+    pub async fn ensure_keyspace(&self, name: &str, shards: u32) -> Result<()> {
+        let admin = self.client.admin().with_timeout(NODE_TIMEOUT);
+        if !admin.keyspace_options().await?.contains_key(name) {
+            let spec = KeyspaceSpec { shard_by: "hash".to_owned(), shards, ..KeyspaceSpec::default() };
+            admin.create_keyspace(name, spec).await?;
+        }
+        Ok(())
+    }
+}
