@@ -146,7 +146,7 @@ impl Caller {
         self.administrator.as_ref().unwrap_or(&self.clients[self.number as usize % self.clients.len()])
     }
 
-    /// A new client as an application would make it: it knows every node, and has the default options but for `timeout`.
+    /// A new client like an application's: it knows every node, and has the default options but for `timeout`.
     #[must_use]
     pub fn application_client(&self, timeout: Duration) -> Client {
         let mut endpoints = self.config.endpoints.clone();

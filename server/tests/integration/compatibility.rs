@@ -1,4 +1,4 @@
-//! The two compatibility promises, against what release 6dbf6f1 left in `tests/released`.
+//! The two compatibility promises, against what the releases left in `tests/released`.
 
 #[rustfmt::skip]
 #[path = "../released/6dbf6f1.rs"]
@@ -7,13 +7,14 @@ mod released_program;
 
 use crate::cluster::{
     CLUSTER, Cluster, Kvd, http, kvd,
-    program::{self, kvctl},
+    program::{self, Run, kvctl},
     wait_until,
 };
 use kvorum_api::proto;
 use kvorum_client::{FailureKind, Options, Transport};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
+use serde_json::{Value, json};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -21,15 +22,24 @@ use std::{
     time::Duration,
 };
 
-fn released(extension: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/6dbf6f1.{extension}"))
+const FIRST: &str = "6dbf6f1";
+const SECOND: &str = "b1764067";
+
+fn released(release: &str, extension: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{release}.{extension}"))
 }
 
-fn released_text(extension: &str) -> String {
-    fs::read_to_string(released(extension)).unwrap()
+fn released_text(release: &str, extension: &str) -> String {
+    fs::read_to_string(released(release, extension)).unwrap()
 }
 
-/// The file sets every key that the release has.
+#[test]
+fn released_configuration_keys_are_known() {
+    let output = kvd().arg("--config").arg(released(SECOND, "toml")).arg("--print-config").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// The file sets every key that the first release has.
 #[tokio::test]
 async fn released_configuration_starts_a_node_with_the_released_metrics() {
     let root = tempfile::tempdir().unwrap();
@@ -37,9 +47,9 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
     fs::write(root.path().join("free"), (1_u64 << 40).to_string()).unwrap();
     crate::cluster::key_file(root.path());
     let ports = [("7101", node.ports.client), ("7201", node.ports.peer), ("7301", node.ports.admin)];
-    let text = ports
-        .iter()
-        .fold(released_text("toml"), |text, (from, to)| text.replace(&format!(":{from}\""), &format!(":{to}\"")));
+    let text = ports.iter().fold(released_text(FIRST, "toml"), |text, (from, to)| {
+        text.replace(&format!(":{from}\""), &format!(":{to}\""))
+    });
     fs::write(root.path().join("node.toml"), text.replace("\"./", &format!("\"{}/", root.path().display()))).unwrap();
     node.start();
     node.ready().await;
@@ -47,7 +57,7 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
         program::kvctl_at(&[node.address()], &["-k", keyspace, "put", "boat", "blue"]).await.ok();
         program::kvctl_at(&[node.address()], &["-k", keyspace, "scan"]).await.ok();
     }
-    let names = released_text("metrics");
+    let names = released_text(FIRST, "metrics") + &released_text(SECOND, "metrics");
     let missing = || {
         let (_, page) = http(node.ports.admin, "/metrics").unwrap();
         names.lines().filter(|name| !page.contains(&format!("# TYPE {name}"))).collect::<Vec<_>>()
@@ -59,7 +69,8 @@ async fn released_configuration_starts_a_node_with_the_released_metrics() {
 /// Each line of the file is a program with a command, a colon, and its flags.
 #[test]
 fn released_flags_are_known() {
-    for line in released_text("flags").lines() {
+    let lines = released_text(FIRST, "flags") + &released_text(SECOND, "flags");
+    for line in lines.lines() {
         let (command, flags) = line.split_once(':').unwrap();
         let (name, command) = command.split_once(' ').unwrap_or((command, ""));
         for flag in flags.split_whitespace() {
@@ -78,7 +89,7 @@ fn released_flags_are_known() {
 #[tokio::test]
 async fn released_command_lines_work() {
     let cluster = Cluster::start(3).await;
-    for line in released_text("commands").lines() {
+    for line in released_text(FIRST, "commands").lines() {
         let (command, expected) = line.split_once(" => ").unwrap_or((line, ""));
         let words: Vec<&str> = command.split(' ').collect();
         let run = kvctl(&cluster, &words[1..]).await;
@@ -89,10 +100,12 @@ async fn released_command_lines_work() {
 /// Generated Rust types are public and exhaustive, so a released message cannot even gain a field.
 #[test]
 fn released_protobuf_messages_and_methods_are_unchanged() {
-    let old = FileDescriptorSet::decode(&fs::read(released("descriptors")).unwrap()[..]).unwrap();
+    let old_files = [FIRST, SECOND].map(|release| {
+        FileDescriptorSet::decode(&fs::read(released(release, "descriptors")).unwrap()[..]).unwrap().file
+    });
     let new = FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
-    assert_eq!(old.file.len(), 3);
-    for old in &old.file {
+    assert!(old_files[0].len() == 3 && old_files[1].len() > 3);
+    for old in old_files.iter().flatten() {
         let new = new.file.iter().find(|new| (&new.name, &new.package) == (&old.name, &old.package)).unwrap();
         assert!(old.enum_type.iter().all(|old| new.enum_type.contains(old)));
         for message in &old.message_type {
@@ -125,39 +138,106 @@ async fn released_program_compiles_and_runs() {
     released_program::tour(Cluster::start(1).await.endpoints()).await.unwrap();
 }
 
-/// The archive has the directories of three nodes of release 6dbf6f1, two of which were killed. The expected text is
-/// what that release printed.
-#[tokio::test]
-async fn released_data_directories_open_whole() {
+/// Starts a cluster on a release's archive: the directories of three nodes, two of which were killed.
+fn start_on_released_data(release: &str) -> Cluster {
     let root = tempfile::tempdir().unwrap();
     let mut tar = Command::new("tar");
-    assert!(tar.arg("-xzf").arg(released("tar.gz")).current_dir(root.path()).status().unwrap().success());
+    assert!(tar.arg("-xzf").arg(released(release, "tar.gz")).current_dir(root.path()).status().unwrap().success());
     let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
     let mut cluster = Cluster::prepare(root, 3);
-    let configuration = cluster.configuration("").replace(CLUSTER, id.trim());
+    let storage_key = cluster.root().join("storage.key");
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
-        node.configure(&configuration);
+        let is_encrypted = node.id == 2 && storage_key.exists();
+        let extra = if is_encrypted { format!("[encryption]\nkey_file = {storage_key:?}\n") } else { String::new() };
+        node.configure(&cluster.configuration(&extra).replace(CLUSTER, id.trim()));
     }
     cluster.nodes.iter_mut().for_each(Kvd::start);
-    let read = async |command: &str| {
-        let arguments: Vec<&str> = command.split(' ').collect();
-        wait_until(command, || async { Some(kvctl(&cluster, &arguments).await).filter(|run| run.code == 0) }).await
-    };
-    let sorted = |run: program::Run| {
-        let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();
-        lines.sort_unstable();
-        lines.concat()
-    };
+    cluster
+}
+
+/// Repeats a command until it succeeds, with the archive's administrator token if it has one.
+async fn read_with(cluster: &Cluster, arguments: &[&str]) -> Run {
+    let token = cluster.root().join("admin.token");
+    let mut arguments = arguments.to_vec();
+    if token.exists() {
+        arguments.extend(["--token-file", token.to_str().unwrap()]);
+    }
+    let succeeded = || async { Some(kvctl(cluster, &arguments).await).filter(|run| run.code == 0) };
+    wait_until(&arguments.join(" "), succeeded).await
+}
+
+async fn read(cluster: &Cluster, command: &str) -> Run {
+    read_with(cluster, &command.split(' ').collect::<Vec<_>>()).await
+}
+
+fn sorted(run: Run) -> String {
+    let mut lines: Vec<&str> = run.out.split_inclusive('\n').collect();
+    lines.sort_unstable();
+    lines.concat()
+}
+
+/// Prints the keyspaces that both archives have.
+async fn print_plain_keyspaces(cluster: &Cluster) -> String {
     let printed = [
-        read("-k ranged export").await.out,
-        read("-k hashed export").await.out,
-        format!("{{\"version\":{}}}\n", read("-k ranged get greeting -o json").await.json()["version"]),
-        read("-k carts export --level all").await.out,
-        read("-k fast export --level all").await.out,
-        read("-k likes get article -o raw --level all").await.out + "\n",
-        sorted(read("-k tags set list article -o raw --level all").await),
-        sorted(read("-k drafts get page -o raw --level all").await),
+        read(cluster, "-k ranged export").await.out,
+        read(cluster, "-k hashed export").await.out,
+        format!("{{\"version\":{}}}\n", read(cluster, "-k ranged get greeting -o json").await.json()["version"]),
+        read(cluster, "-k carts export --level all").await.out,
+        read(cluster, "-k fast export --level all").await.out,
+        read(cluster, "-k likes get article -o raw --level all").await.out + "\n",
+        sorted(read(cluster, "-k tags set list article -o raw --level all").await),
+        sorted(read(cluster, "-k drafts get page -o raw --level all").await),
     ];
-    assert!(printed.concat() == released_text("expected"), "{printed:#?}");
+    printed.concat()
+}
+
+/// The expected text is what that release printed.
+#[tokio::test]
+async fn released_data_directories_open_whole() {
+    let printed = print_plain_keyspaces(&start_on_released_data(FIRST)).await;
+    assert!(printed == released_text(FIRST, "expected"), "{printed}");
+}
+
+/// Adds transactions, a mirror, an AP changelog, access control, quotas, a node encrypted at rest, and a backup.
+#[tokio::test]
+async fn released_data_of_feature_version_4_and_its_backup_open_whole() {
+    let cluster = start_on_released_data(SECOND);
+    let expected = released_text(SECOND, "expected");
+    let (before_roles, rest) = expected.split_once("[{\"name\":\"admin\"").unwrap();
+    let (roles, after_roles) = rest.split_once('\n').unwrap();
+
+    let mut printed = print_plain_keyspaces(&cluster).await;
+    printed += &sorted(read(&cluster, "-k bank export").await);
+    let query = "SELECT region, count(*), sum(total) FROM orders GROUP BY 1 ORDER BY 1";
+    printed += &read_with(&cluster, &["query", query, "--as", "csv"]).await.out;
+    printed += &read(&cluster, "-k feed export --level all").await.out;
+    assert!(printed == before_roles, "{printed}");
+
+    let roles: Vec<Value> = serde_json::from_str(&format!("[{{\"name\":\"admin\"{roles}")).unwrap();
+    let listed = read(&cluster, "auth role list -o json").await.json();
+    let summary = |role: &Value| {
+        let grants = role["grants"].as_array().unwrap().iter();
+        let grants: Vec<Value> = grants.map(|it| json!([it["action"], it["keyspace"], it["prefix"]])).collect();
+        json!([role["name"], grants])
+    };
+    assert!(listed["roles"].as_array().unwrap().iter().map(summary).eq(roles.iter().map(summary)), "{listed}");
+
+    assert!(read(&cluster, "quota list -o json").await.out.contains("1073741824"));
+    let file = |name: &str| cluster.root().join(name).display().to_string();
+    let get = async |credentials: &[&str], key: &str| {
+        kvctl(&cluster, &[credentials, &["-k", "bank", "get", key, "-o", "raw"]].concat()).await
+    };
+    let token = file("shop.token");
+    let by_token = get(&["--token-file", &token], "shop/note").await.ok().out;
+    let outside = get(&["--token-file", &token], "alice").await.code;
+    let by_password = get(&["--user", "shop", "--password-file", &file("shop.password")], "shop/note").await.ok().out;
+    let key = file("backup.key");
+    let restore = ["backup", "restore", &file("backup"), "--backup-key-file", &key, "-k", "bank", "--as", "restored"];
+    read_with(&cluster, &restore).await;
+    let restored = sorted(read(&cluster, "-k restored export").await);
+    assert_eq!(
+        format!("1073741824\n{by_token}\noutside its prefix: {outside}\n{by_password}\n{restored}"),
+        after_roles
+    );
 }

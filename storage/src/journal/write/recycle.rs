@@ -25,8 +25,8 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// Entries are copied forward only if at most 1/N of the segment is live, or of the whole journal, so that copying frees
-/// more than it writes. The second case is a segment full of an idle group's log, with purged segments behind it.
+/// Entries are copied forward only if at most 1/N of the segment is live, or of the whole journal, so that copying
+/// frees more than it writes. The second case is a segment full of an idle group's log, with purged segments behind it.
 const LIVE_FRACTION_DIVISOR: u64 = 2;
 
 /// What to do about the oldest segment.
