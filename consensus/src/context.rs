@@ -3,6 +3,7 @@
 use crate::{
     clock::hlc::Hlc,
     config::{SizeLimits, Timing},
+    disk_reserve::DiskReserve,
     dot_allocator::DotAllocators,
     env::Env,
     health::Health,
@@ -39,6 +40,7 @@ pub struct NodeContext {
     pub(crate) ring_budget: Arc<RingBudget>,
     pub(crate) hlc: Arc<Hlc>,
     pub(crate) health: Arc<Health>,
+    pub(crate) disk_reserve: DiskReserve,
     pub(crate) peers: Arc<Peers>,
     pub(crate) rate_limiter: RateLimiter,
     pub(crate) liveness: Arc<Liveness>,
@@ -67,6 +69,7 @@ impl NodeContext {
             ring_budget: RingBudget::new(size_limits.change_ring_bytes_max),
             hlc: Arc::clone(&peers.hlc),
             health: Arc::clone(&peers.health),
+            disk_reserve: DiskReserve::default(),
             rate_limiter: RateLimiter::new(size_limits.move_bytes_per_second),
             liveness: Arc::new(Liveness::new(peers.me.node)),
             peers,

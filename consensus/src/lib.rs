@@ -25,6 +25,7 @@ pub mod codec;
 pub mod config;
 pub mod context;
 pub mod cp;
+mod disk_reserve;
 mod dot_allocator;
 mod durability;
 pub mod env;

@@ -11,7 +11,9 @@ use super::{
         lease::{Lease, joint_majority_time},
         staleness::Staleness,
     },
-    replication::{ack_times::AckTimes, lazy_follower::LazyFollowers, ticker::HeartbeatSwitch},
+    replication::{
+        ack_times::AckTimes, full_follower::PendingDeletes, lazy_follower::LazyFollowers, ticker::HeartbeatSwitch,
+    },
     storage::ReplicaStore,
     types::{Metrics, Types},
 };
@@ -66,6 +68,7 @@ pub(crate) struct GroupState {
     /// Per replica: the last index of the snapshot it is receiving or has installed.
     snapshots: Mutex<BTreeMap<u64, u64>>,
     followers: Mutex<BTreeMap<u64, ReplyExtras>>,
+    pub(crate) pending_deletes: PendingDeletes,
     pub(crate) ack_times: AckTimes,
     pub(crate) lazy_followers: Arc<LazyFollowers>,
 }
@@ -108,6 +111,7 @@ impl GroupState {
             metrics: OnceLock::new(),
             snapshots: Mutex::default(),
             followers: Mutex::default(),
+            pending_deletes: PendingDeletes::default(),
             ack_times: AckTimes::default(),
             lazy_followers: Arc::default(),
             context,
@@ -328,6 +332,7 @@ impl GroupState {
                 .map(|extras| extras.now)
                 .filter(|now| *now != LocalTime::default()),
             keep_from: self.keep_from.load(Ordering::Relaxed),
+            has_deletes_ahead: false,
         }
     }
 

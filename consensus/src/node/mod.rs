@@ -171,6 +171,8 @@ impl Node {
         self.hard_state.persist_if_due(&self.context.hlc, &self.context.peers).await?;
         self.reconciler.open(&self.static_shards).await?;
         self.context.peers.admit_if_known();
+        // Only now: a node that cannot start for lack of space must say so and exit.
+        self.context.env.engine.set_wait_for_space(true);
         tasks::start_all(self);
         Ok(())
     }
@@ -344,6 +346,11 @@ impl Node {
         self.context.health.is_clock_confirmed()
     }
 
+    /// Sets how many bytes followers may write to catch up with deletes while the disk counts as full.
+    pub fn set_disk_reserve(&self, bytes: u64) {
+        self.context.disk_reserve.set(bytes);
+    }
+
     pub fn status(&self) -> NodeStatus {
         let eligibility = self.eligibility.state.lock();
         let causes = self.context.health.causes();
@@ -405,6 +412,7 @@ impl Node {
     /// Stops all tasks and replicas, flushes the engine and stops the journal.
     pub async fn stop(&self) {
         self.context.health.set_draining();
+        self.context.env.engine.set_wait_for_space(false);
         self.workers.stop().await;
         self.replicas.stop().await;
         // Persist the exact HLC value, so that the next boot need not wait out the unused part of the bound.

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! The mark is `low_water` plus what the engine's next flush and compaction may need. Below it, the engine is flushed
-//! and compacted, so that deletes free their space.
+//! and compacted, so that deletes free their space, and followers may use the upper half of `low_water` to catch up
+//! with deletes. A flush that finds no space also counts as a full disk, until one succeeds.
 //!
 //! **Invariant.** Writes resume at the next check that finds enough space; no restart is needed.
 
@@ -22,7 +23,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::sleep,
+};
 
 const BALLAST: &str = "ballast";
 
@@ -50,6 +54,8 @@ pub struct DiskReport {
     pub free: u64,
     /// Why new data is rejected; `None` if there is enough space.
     pub full: Option<String>,
+    /// Bytes that followers may write to catch up with deletes.
+    pub reserve: u64,
 }
 
 /// What to do about the ballast.
@@ -101,15 +107,19 @@ impl DiskMonitor {
     /// full.
     pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
         let (disk, engine) = (self.clone(), env.engine.clone());
-        let report = env.blocking.run(move || disk.poll(engine.scratch_space_bytes())).await.unwrap_or_else(|error| {
+        // Not on the node's blocking pool, whose threads may all be waiting for space.
+        let polled = spawn_blocking(move || disk.poll_engine(&*engine)).await;
+        let report = polled.unwrap_or_else(|error| Err(io::Error::other(error))).unwrap_or_else(|error| {
             // Treat unknown free space as full.
             DiskReport {
                 free: 0,
+                reserve: 0,
                 full: Some(format!("free space of {} is unknown: {error}", self.directory.display())),
             }
         });
         let is_full = report.full.is_some();
         crate::observability::metrics::disk(report.free, is_full);
+        node.set_disk_reserve(report.reserve);
         node.set_disk_full(report.full);
         (report.free, is_full)
     }
@@ -129,6 +139,20 @@ impl DiskMonitor {
         }
     }
 
+    /// As [`DiskMonitor::poll`], except that an engine without space gets the ballast's, whatever is measured.
+    fn poll_engine(&self, engine: &dyn Engine) -> io::Result<DiskReport> {
+        if !engine.is_out_of_space() {
+            return self.poll(engine.scratch_space_bytes());
+        }
+        let ballast = self.directory.join(BALLAST);
+        if ballast.exists() {
+            fs::remove_file(ballast)?;
+        }
+        let free = self.free()?;
+        let why = format!("{} of {} free, and a flush is waiting for space", mib(free), self.directory.display());
+        Ok(DiskReport { free, full: Some(why), reserve: 0 })
+    }
+
     /// Measures free space and allocates or deletes the ballast as needed. `scratch_space_bytes` is the space the
     /// engine may need for flush and compaction. May block.
     ///
@@ -146,7 +170,8 @@ impl DiskMonitor {
             let (free, low_water, work) = (mib(free), mib(self.low_water), mib(work_bytes));
             format!("{free} of {} free, low_water is {low_water} and compaction needs {work}", self.directory.display())
         });
-        Ok(DiskReport { free, full })
+        let reserve = free.saturating_sub(work_bytes).saturating_sub(self.low_water / 2);
+        Ok(DiskReport { free, full, reserve })
     }
 
     fn allocate_ballast(&self, path: &Path) -> io::Result<()> {
@@ -180,8 +205,10 @@ impl DiskMonitor {
 
 /// Flushes the deletes if there is space for that, and compacts them with the rows that they remove.
 fn reclaim(engine: &dyn Engine, free: u64) {
+    // An engine that is out of space already needs a flush to find out that it has resumed.
+    let should_flush = engine.is_out_of_space() || free > engine.stats().memory_bytes + FLUSH_MARGIN_BYTES;
     // The engine records a flush failure, which poisons the node.
-    if free > engine.stats().memory_bytes + FLUSH_MARGIN_BYTES && engine.flush().is_ok() {
+    if should_flush && engine.flush().is_ok() {
         engine.reclaim();
     }
 }

@@ -192,3 +192,38 @@ async fn cluster_with_full_disks_accepts_deletes_and_drops() {
     cluster.node(other).kill();
     kvctl(&cluster, &["del", "late", "--timeout", "30s"]).await.ok();
 }
+
+#[tokio::test]
+#[ignore = "needs root: ./dev test runs it as root"]
+async fn flush_without_space_waits_and_does_not_poison_as_root() {
+    const WAITING: &str = "a flush ran out of disk space";
+    let disk = SmallDisk::mount(320).expect("root can mount a tmpfs");
+    let mut node = Kvd::new(1, disk.node_directory());
+    // A shard is flushed before it hibernates.
+    node.hibernate_after = "1s";
+    let storage = "journal_segment = \"34MiB\"\nengine_memory = \"64MiB\"\nballast = \"0B\"\nlow_water = \"1MiB\"";
+    node.configure(&format!("[storage]\n{storage}\n[log]\nformat = \"text\"\n"));
+    node.start();
+    node.ready().await;
+    for key in ["kept", "first", "second"] {
+        node.kv().put(calls::put(key, "v")).await.unwrap();
+    }
+    let filler = disk.fill();
+    node.kv().delete(calls::delete("first")).await.unwrap();
+    wait_until("a failed flush", || async { (node.log_count(WAITING) == 1).then_some(()) }).await;
+    assert_eq!(value(&node, "kept").await.as_deref(), Some(&b"v"[..]));
+    fs::remove_file(filler).unwrap();
+    wait_until("writes to resume", || async { node.kv().put(calls::put("more", "v")).await.ok() }).await;
+    assert_eq!(node.status().await.degraded, [""; 0]);
+
+    // A node that is waiting for space can be stopped, and loses nothing.
+    let filler = disk.fill();
+    node.kv().delete(calls::delete("second")).await.unwrap();
+    wait_until("another failed flush", || async { (node.log_count(WAITING) == 2).then_some(()) }).await;
+    assert!(node.stop().await.success());
+    fs::remove_file(filler).unwrap();
+    node.start();
+    node.ready().await;
+    assert_eq!(value(&node, "more").await.as_deref(), Some(&b"v"[..]));
+    assert_eq!(value(&node, "second").await, None);
+}

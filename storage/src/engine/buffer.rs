@@ -147,6 +147,10 @@ impl Shared {
     fn write_through(&self, edits: &[Edit]) -> Result<(), StorageError> {
         let _guard = self.writeback_lock.lock();
         self.write_back_locked()?;
+        if self.engine.is_out_of_space() {
+            // Wait for space here, because the lock below blocks every read.
+            self.engine.flush()?;
+        }
         let mut memtables = self.memtables.write();
         if !memtables.active.is_empty() {
             self.engine.write_rows(&memtables.active.sorted_rows())?;
@@ -335,6 +339,14 @@ impl Engine for Buffer {
 
     fn background_error(&self) -> Option<StorageError> {
         self.shared.engine.background_error()
+    }
+
+    fn set_wait_for_space(&self, is_enabled: bool) {
+        self.shared.engine.set_wait_for_space(is_enabled);
+    }
+
+    fn is_out_of_space(&self) -> bool {
+        self.shared.engine.is_out_of_space()
     }
 
     fn scratch_space_bytes(&self) -> u64 {

@@ -107,6 +107,14 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.background_error()
     }
 
+    fn set_wait_for_space(&self, is_enabled: bool) {
+        self.inner.set_wait_for_space(is_enabled);
+    }
+
+    fn is_out_of_space(&self) -> bool {
+        self.inner.is_out_of_space()
+    }
+
     fn scratch_space_bytes(&self) -> u64 {
         self.inner.scratch_space_bytes()
     }

@@ -258,6 +258,15 @@ pub trait Engine: Send + Sync + 'static {
     /// The first background failure (flush, compaction), if any: the node must poison itself.
     fn background_error(&self) -> Option<StorageError>;
 
+    /// Chooses what follows a flush that finds the disk full. If enabled, writes and flushes block until there is
+    /// space again. Otherwise, as at first, they fail for good; disabling also ends the waits under way.
+    fn set_wait_for_space(&self, _is_enabled: bool) {}
+
+    /// Whether a flush found the disk full, and no call of [`Engine::flush`] has succeeded since.
+    fn is_out_of_space(&self) -> bool {
+        false
+    }
+
     /// Disk space that the next flush and the next compaction may need, besides what is in use.
     fn scratch_space_bytes(&self) -> u64 {
         0

@@ -7,10 +7,10 @@
 //!
 //! **Invariant.** Only a flush makes data durable; closing does not flush. After the first failure of a write, flush or
 //! background job, every write and flush fails with that error until restart, because a successful retry could hide
-//! lost data. Only a compaction that ran out of space is retried.
+//! lost data. Only a flush or compaction that ran out of space is retried.
 //!
-//! RocksDB's automatic recovery from background errors, transactions and prefix extractors are not used. Shards are
-//! ranges rather than prefixes, so every seek is in total order.
+//! RocksDB's recovery from other background errors, transactions and prefix extractors are not used. Shards are ranges
+//! rather than prefixes, so every seek is in total order.
 
 mod error;
 mod ffi;
@@ -121,9 +121,9 @@ impl RocksEngine {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    fn write_batch(&self, batch: WriteBatch) -> Result<(), StorageError> {
-        let written = self.database.db().write_opt(batch, &self.write);
-        written.map_err(|error| self.health.fail(engine_error("write", &error)))
+    /// RocksDB consumes a batch, so `build` is called again for each attempt.
+    fn write_batch(&self, build: impl Fn() -> WriteBatch) -> Result<(), StorageError> {
+        self.health.run("write", || self.database.db().write_opt(build(), &self.write))
     }
 
     fn sum_over_columns(&self, property: &properties::PropName) -> u64 {
@@ -176,43 +176,45 @@ impl Engine for RocksEngine {
     }
 
     fn write_edits(&self, edits: &[Edit]) -> Result<(), StorageError> {
-        self.health.check()?;
         let bytes = edits.iter().map(|edit| edit.bytes() + ROW_OVERHEAD_BYTES).sum();
-        let mut rows = WriteBatch::with_capacity_bytes(bytes);
-        for edit in edits {
-            match edit {
-                Edit::Put(column, key, value) | Edit::PutNew(column, key, value) => {
-                    rows.put_cf(self.database.handle(*column), key, value);
-                }
-                Edit::Delete(column, key) => rows.delete_cf(self.database.handle(*column), key),
-                Edit::DeleteRange(column, start, end) => {
-                    rows.delete_range_cf(self.database.handle(*column), start, end);
+        self.write_batch(|| {
+            let mut rows = WriteBatch::with_capacity_bytes(bytes);
+            for edit in edits {
+                match edit {
+                    Edit::Put(column, key, value) | Edit::PutNew(column, key, value) => {
+                        rows.put_cf(self.database.handle(*column), key, value);
+                    }
+                    Edit::Delete(column, key) => rows.delete_cf(self.database.handle(*column), key),
+                    Edit::DeleteRange(column, start, end) => {
+                        rows.delete_range_cf(self.database.handle(*column), start, end);
+                    }
                 }
             }
-        }
-        self.write_batch(rows)
+            rows
+        })
     }
 
     fn write_rows(&self, rows: &[RowRef<'_>]) -> Result<(), StorageError> {
-        self.health.check()?;
         let bytes =
             rows.iter().map(|(_, key, value)| key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES).sum();
-        let mut batch = WriteBatch::with_capacity_bytes(bytes);
-        for (column, key, value) in rows {
-            let column = self.database.handle(*column);
-            match value {
-                Some(value) => batch.put_cf(column, key, value),
-                None => batch.delete_cf(column, key),
+        self.write_batch(|| {
+            let mut batch = WriteBatch::with_capacity_bytes(bytes);
+            for (column, key, value) in rows {
+                let column = self.database.handle(*column);
+                match value {
+                    Some(value) => batch.put_cf(column, key, value),
+                    None => batch.delete_cf(column, key),
+                }
             }
-        }
-        self.write_batch(batch)
+            batch
+        })
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.health.check()?;
         let handles: Vec<_> = ColumnFamily::ALL.map(|column| self.database.handle(column)).to_vec();
-        let flushed = self.database.db().flush_cfs_opt(&handles, &FlushOptions::default());
-        flushed.map_err(|error| self.health.fail(engine_error("flush", &error)))
+        self.health.run("flush", || self.database.db().flush_cfs_opt(&handles, &FlushOptions::default()))?;
+        self.health.record_flush();
+        Ok(())
     }
 
     fn stage(&self, id: u64) -> Result<Box<dyn IngestWriter>, StorageError> {
@@ -236,9 +238,9 @@ impl Engine for RocksEngine {
             if paths.is_empty() {
                 continue;
             }
-            let ingested =
-                self.database.db().ingest_external_file_cf_opts(self.database.handle(column), &options, paths);
-            ingested.map_err(|error| self.health.fail(engine_error("ingest", &error)))?;
+            let handle = self.database.handle(column);
+            self.health
+                .run("ingest", || self.database.db().ingest_external_file_cf_opts(handle, &options, paths.clone()))?;
         }
         Ok(())
     }
@@ -253,6 +255,14 @@ impl Engine for RocksEngine {
 
     fn background_error(&self) -> Option<StorageError> {
         self.health.check().err()
+    }
+
+    fn set_wait_for_space(&self, is_enabled: bool) {
+        self.health.set_wait_for_space(is_enabled);
+    }
+
+    fn is_out_of_space(&self) -> bool {
+        self.health.is_out_of_space()
     }
 
     fn scratch_space_bytes(&self) -> u64 {

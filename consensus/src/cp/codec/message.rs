@@ -5,7 +5,7 @@
 
 use super::raft::{decode_entry, encode_entry, put_log_id, put_vote, read_log_id, read_vote};
 use crate::{
-    codec::{DecodeError, Reader, begin, put_bytes, put_option},
+    codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option},
     cp::types::{LogId, Types, Vote},
 };
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,6 +14,9 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use std::time::Duration;
+
+/// The format of an append that announces deletes, from feature version 5. Its fields are those of format 1.
+const APPEND_WITH_DELETES_AHEAD: u8 = 2;
 
 /// A time on one replica's monotonic clock, meaningful only to that replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,6 +36,8 @@ pub struct AppendExtras {
     pub echo: Option<LocalTime>,
     /// First log index that some replica still needs; 0 = keep everything.
     pub keep_from: u64,
+    /// Whether the leader's log has deletes after the append's starting point. Set only after a disk was full.
+    pub has_deletes_ahead: bool,
 }
 
 /// Fields that a follower adds to its reply.
@@ -58,7 +63,9 @@ fn read_local_time(reader: &mut Reader) -> Result<LocalTime, DecodeError> {
 pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtras) -> Bytes {
     let records: Vec<LogRecord> = request.entries.iter().map(encode_entry).collect();
     let bytes: usize = records.iter().map(|record| 20 + record.payload.len()).sum();
-    let mut out = begin(128 + bytes);
+    let capacity = 128 + bytes;
+    let mut out =
+        if extras.has_deletes_ahead { begin_as(APPEND_WITH_DELETES_AHEAD, capacity) } else { begin(capacity) };
     put_vote(&mut out, &request.vote);
     put_option(&mut out, request.prev_log_id.as_ref(), put_log_id);
     put_option(&mut out, request.leader_commit.as_ref(), put_log_id);
@@ -79,7 +86,12 @@ pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtra
 /// # Errors
 /// Malformed input.
 pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, AppendExtras), DecodeError> {
-    let mut reader = Reader::open(bytes, "append")?;
+    let has_deletes_ahead = bytes.first() == Some(&APPEND_WITH_DELETES_AHEAD);
+    let mut reader = if has_deletes_ahead {
+        Reader::open_as(APPEND_WITH_DELETES_AHEAD, bytes, "append")?
+    } else {
+        Reader::open(bytes, "append")?
+    };
     let vote = read_vote(&mut reader)?;
     let prev_log_id = reader.option(read_log_id)?;
     let leader_commit = reader.option(read_log_id)?;
@@ -102,7 +114,7 @@ pub fn decode_append(bytes: Bytes) -> Result<(AppendEntriesRequest<Types>, Appen
     }
     reader.end()?;
     let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
-    Ok((request, AppendExtras { quorum_age, echo, keep_from }))
+    Ok((request, AppendExtras { quorum_age, echo, keep_from, has_deletes_ahead }))
 }
 
 const APPEND_SUCCESS: u8 = 1;

@@ -62,6 +62,7 @@ fn append_extras() -> AppendExtras {
         quorum_age: Some(Duration::from_micros(1_500)),
         echo: Some(LocalTime { run_id: 9, at_us: 8 }),
         keep_from: 4,
+        has_deletes_ahead: false,
     }
 }
 
@@ -86,6 +87,21 @@ fn metadata_records_format_1_golden_bytes() {
          000000000000000a0000000000000001\
          00000000000000140000000000000002\
          000000000000001e0000000000000003"
+    );
+}
+
+#[test]
+fn append_format_2_golden_bytes() {
+    let vote = Vote::new_committed(2, 20);
+    let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    let extras = AppendExtras { keep_from: 4, has_deletes_ahead: true, ..AppendExtras::default() };
+    assert_eq!(
+        hex(&encode_append(&request, &extras)),
+        "02\
+         0000000000000002000000000000001401\
+         00000000\
+         0000000000000004\
+         00000000"
     );
 }
 
@@ -286,11 +302,13 @@ proptest! {
         age in option::of(0..u64::MAX / 2),
         echo in option::of((any::<u64>(), any::<u64>())),
         keep_from: u64,
+        has_deletes_ahead: bool,
     ) {
         let extras = AppendExtras {
             quorum_age: age.map(Duration::from_micros),
             echo: echo.map(|(run_id, at_us)| LocalTime { run_id, at_us }),
             keep_from,
+            has_deletes_ahead,
         };
         prop_assert_eq!(decode_append(encode_append(&append(), &extras)).unwrap().1, extras);
     }

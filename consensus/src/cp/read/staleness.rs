@@ -32,6 +32,8 @@ struct Proofs {
     fresh_as_of: Option<Instant>,
     /// Pairs of (index, time): the time becomes valid once the index is applied.
     pending: VecDeque<(u64, Instant)>,
+    /// The newest time passed to [`Staleness::time_without_proof`].
+    newest_seen: Option<Instant>,
 }
 
 impl Staleness {
@@ -43,6 +45,14 @@ impl Staleness {
     /// This replica's clock, for its leader to echo.
     pub(crate) fn local_time(&self) -> LocalTime {
         LocalTime { run_id: self.run_id, at_us: self.started_at.elapsed().as_micros() as u64 }
+    }
+
+    /// How long the replica has gone without a proof, given its current one. Earlier proofs count too, because a change
+    /// of role loses them for a moment, and so does the start of this run. A hint, unlike a staleness.
+    pub(crate) fn time_without_proof(&self, fresh_as_of: Option<Instant>) -> Duration {
+        let mut proofs = self.proofs.lock();
+        proofs.newest_seen = proofs.newest_seen.max(fresh_as_of);
+        proofs.newest_seen.unwrap_or(self.started_at).max(self.started_at).elapsed()
     }
 
     /// Records the proof carried by an accepted append with commit index `commit`.
@@ -68,7 +78,7 @@ impl Staleness {
     /// result's staleness is the time elapsed since then.
     pub(crate) fn fresh_as_of(&self, applied: Option<u64>) -> Option<Instant> {
         let mut proofs = self.proofs.lock();
-        let Proofs { fresh_as_of, pending } = &mut *proofs;
+        let Proofs { fresh_as_of, pending, .. } = &mut *proofs;
         pending.retain(|(commit, instant)| {
             let is_proven = applied.is_some_and(|applied| applied >= *commit);
             if is_proven {
@@ -91,7 +101,7 @@ mod tests {
     }
 
     fn extras(age_ms: u64, echo: LocalTime) -> AppendExtras {
-        AppendExtras { quorum_age: Some(Duration::from_millis(age_ms)), echo: Some(echo), keep_from: 0 }
+        AppendExtras { quorum_age: Some(Duration::from_millis(age_ms)), echo: Some(echo), ..AppendExtras::default() }
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,8 +3,8 @@
 //! **Invariant.** A poisoned replica neither votes nor acknowledges. The vote in a message must belong to the replica
 //! that sent it.
 
+use super::full_follower::{admit_entries, admit_snapshot};
 use crate::{
-    config::METADATA_SHARD,
     cp::{
         codec::{
             message::{
@@ -55,12 +55,12 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         MessageKind::SnapshotBegin => {
             let begin = SnapshotBegin::decode(message.payload)?;
             check_sender(from, begin.vote.leader_id.voted_for)?;
-            refuse_if_full(group)?;
+            admit_snapshot(&group.core, 0)?;
             group.snapshot_receiver.begin(from, begin).await?.encode()
         }
         MessageKind::SnapshotChunk => {
             let chunk = SnapshotChunk::decode(message.payload)?;
-            refuse_if_full(group)?;
+            admit_snapshot(&group.core, chunk.bytes.len())?;
             group.snapshot_receiver.chunk(from, chunk).await?.encode()
         }
         MessageKind::SnapshotFinish => {
@@ -99,12 +99,7 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
         proposal.trace = Bytes::copy_from_slice(&span::current());
     }
     check_sender(from, request.vote.leader_id.voted_for)?;
-    if !request.entries.is_empty()
-        && let Err(full) = refuse_if_full(group)
-        && !must_accept_when_full(group)
-    {
-        return Err(full);
-    }
+    admit_entries(&group.core, &request.entries, notes.has_deletes_ahead)?;
     let _open_append = withhold_votes(group, request.vote.leader_id.term);
     let commit = request.leader_commit.map(|log_id| log_id.index);
     let reply = group.call_raft(|raft| async move { raft.append_entries(request).await }).await.map_err(fatal)?;
@@ -141,23 +136,6 @@ async fn handle_transfer_leader(group: &Group, from: u64, payload: Bytes) -> Res
 fn refuse_if_poisoned(group: &Group) -> Result<(), RpcError> {
     let health = &group.core.context.health;
     if health.is_poisoned() { Err(RpcError::Poisoned) } else { Ok(()) }
-}
-
-/// Whether a follower with a full disk accepts entries anyway, so that deletes and drops can commit. A leader
-/// proposes no new data unless a majority has free space, so this adds at most the log it has retained.
-fn must_accept_when_full(group: &Group) -> bool {
-    group.core.shard_id() == METADATA_SHARD || group.core.no_space_reason().is_some()
-}
-
-/// A full disk rejects data but does not poison the node.
-fn refuse_if_full(group: &Group) -> Result<(), RpcError> {
-    if group.core.context.health.is_clear() {
-        return Ok(());
-    }
-    match group.core.context.health.causes().disk_full {
-        Some(why) => Err(RpcError::DiskFull(why)),
-        None => Ok(()),
-    }
 }
 
 /// Called on a message from the leader: from now on this replica may campaign after an election timeout.

@@ -7,7 +7,7 @@
 //! **Invariant.** An attempt to reach an unreachable peer consumes one request from openraft's stream; otherwise
 //! openraft spins. An append's extra fields never claim more than the append itself carries.
 
-use super::pipeline::Pipeline;
+use super::{full_follower::should_announce_deletes, pipeline::Pipeline};
 use crate::{
     codec::DecodeError,
     cp::{
@@ -128,7 +128,11 @@ impl Route {
         // Read after the quorum time, so that every write acknowledged before that time is applied.
         let applied = self.core.store.shard.watch_applied().borrow().map(|position| position.index);
         let has_current_commit = carries_current_commit(request, applied);
-        AppendExtras { quorum_age: extras.quorum_age.filter(|_| has_current_commit), ..extras }
+        AppendExtras {
+            quorum_age: extras.quorum_age.filter(|_| has_current_commit),
+            has_deletes_ahead: should_announce_deletes(&self.core, request),
+            ..extras
+        }
     }
 
     fn map_call_error(&self, response: Result<Bytes, CallError>, what: RPCTypes) -> Result<Bytes, RPCError<Types>> {

@@ -23,6 +23,7 @@ use crate::{
     cp::{
         codec::raft::encode_proposal,
         metrics,
+        replication::full_follower::deletes_rows,
         state::{GroupState, RaftRole},
         storage::state_machine::StateMachine,
         types::{ApplyResult, EncodedProposal, LogId, Types, position},
@@ -221,6 +222,8 @@ impl Proposer {
         let proposal =
             Proposal { time_ms: hlc.physical_ms(), stamp: hlc.now(), actor: self.core.context.actor, commands };
         let encoded = EncodedProposal { trace, ..encode_proposal(&proposal) };
+        // Only a full follower needs to know, so a healthy cluster skips the search.
+        let has_deletes = !self.core.context.health.is_clear() && proposal.commands.iter().any(deletes_rows);
         drop(proposal);
         let (log_id, applied_result) = match self.attempt(encoded.clone()).await {
             Attempt::Applied(log_id, applied_result) => (log_id, applied_result),
@@ -237,6 +240,9 @@ impl Proposer {
         // The entry is applied, but a poisoned node acknowledges nothing.
         if let Some(why) = self.poisoned() {
             return Err(WriteError::Poisoned { why, effect: Effect::Unknown });
+        }
+        if has_deletes {
+            self.core.pending_deletes.record(log_id.index);
         }
         let position = position(&log_id);
         Ok(applied_result.outcomes.into_iter().map(|outcome| AppliedCommand { outcome, position }).collect())
@@ -310,7 +316,7 @@ impl Proposer {
 }
 
 /// Whether a command may use more disk space than it frees.
-fn needs_disk_space(command: &Command) -> bool {
+pub(crate) fn needs_disk_space(command: &Command) -> bool {
     match command {
         Command::Write(write) => {
             write.operations.iter().any(|operation| !matches!(operation, Operation::Delete { .. }))

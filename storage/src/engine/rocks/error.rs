@@ -1,15 +1,30 @@
 //! Maps RocksDB errors to `StorageError` and latches the first one.
 //!
-//! **Invariant.** The first failure is never replaced or cleared. No failure is treated as harmless: a node with a
-//! failed engine is poisoned until it restarts.
+//! **Invariant.** The first failure is never replaced or cleared. A node with a failed engine is poisoned until it
+//! restarts. A flush without disk space is no failure while the engine waits for space: RocksDB keeps the memtables,
+//! rejects writes whole, and resumes by itself.
 
 use crate::error::StorageError;
-use std::{path::Path, sync::OnceLock};
+use parking_lot::{Condvar, Mutex};
+use std::{
+    path::Path,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-/// The first failure of an engine.
+/// The pause between attempts while the disk is full. RocksDB's C API does not report that it has resumed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The first failure of an engine, and whether it waits for disk space.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     first: OnceLock<StorageError>,
+    is_out_of_space: AtomicBool,
+    may_wait: Mutex<bool>,
+    may_wait_changed: Condvar,
 }
 
 impl Health {
@@ -25,6 +40,47 @@ impl Health {
     /// The first failure, if any.
     pub(super) fn check(&self) -> Result<(), StorageError> {
         self.first.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn set_wait_for_space(&self, is_enabled: bool) {
+        *self.may_wait.lock() = is_enabled;
+        self.may_wait_changed.notify_all();
+    }
+
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_out_of_space(&self, why: &str) {
+        if !self.is_out_of_space.swap(true, Ordering::Relaxed) {
+            tracing::warn!(why, "a flush ran out of disk space; the engine takes no writes until there is space");
+        }
+    }
+
+    pub(super) fn record_flush(&self) {
+        if self.is_out_of_space.swap(false, Ordering::Relaxed) {
+            tracing::info!("the engine has disk space again");
+        }
+    }
+
+    /// Runs a write or flush, and repeats it while RocksDB rejects it for lack of space. Any other error is latched.
+    pub(super) fn run(
+        &self,
+        operation: &'static str,
+        mut attempt: impl FnMut() -> Result<(), rocksdb::Error>,
+    ) -> Result<(), StorageError> {
+        loop {
+            // The listener latches a full disk that RocksDB does not recover from, such as one in the manifest.
+            self.check()?;
+            let Err(error) = attempt() else { return Ok(()) };
+            let error = engine_error(operation, &error);
+            let mut may_wait = self.may_wait.lock();
+            match &error {
+                StorageError::DiskFull(why) if *may_wait => self.record_out_of_space(why),
+                _ => return Err(self.fail(error)),
+            }
+            self.may_wait_changed.wait_for(&mut may_wait, RETRY_INTERVAL);
+        }
     }
 }
 

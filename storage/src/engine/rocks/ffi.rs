@@ -41,8 +41,10 @@ struct ErrorListener {
     deleter: FileDeleter,
 }
 
-/// RocksDB's `BackgroundErrorReason::kCompaction`.
+/// RocksDB's `BackgroundErrorReason`: `kFlush`, `kCompaction` and `kFlushNoWAL`.
+const REASON_FLUSH: u32 = 0;
 const REASON_COMPACTION: u32 = 1;
+const REASON_FLUSH_NO_WAL: u32 = 5;
 
 /// Blocks of at least this size are returned to the OS when freed.
 #[cfg(target_env = "gnu")]
@@ -81,9 +83,9 @@ pub(super) fn write_back(file: &File, range: Range<u64>) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn write_back(_file: &File, _range: Range<u64>) {}
 
-/// Configures `options` so that the database reports background errors to `health`, never resumes after one by itself,
-/// never flushes on close (only an explicit flush makes data durable), and has at most one chunk of a file in flight to
-/// the disk.
+/// Configures `options` so that the database reports background errors to `health`, resumes by itself only after a
+/// full disk, never flushes on close (only an explicit flush makes data durable), and has at most one chunk of a file
+/// in flight to the disk.
 pub(super) fn configure(options: &Options, health: Arc<Health>) {
     let state = Box::into_raw(Box::new(ErrorListener { health, deleter: FileDeleter::start() })).cast::<c_void>();
     // SAFETY: the pointer is that of a live `Options`, used within this call only; the setters copy their argument. The
@@ -205,6 +207,10 @@ unsafe extern "C" fn on_background_error(state: *mut c_void, reason: u32, status
             tracing::debug!(why, "compaction ran out of disk space; it will be retried");
             // SAFETY: `status` is valid for this call. Resetting it makes RocksDB ignore the error.
             unsafe { ffi::rocksdb_reset_status(status) };
+        }
+        // The status stays set: resetting it would cancel RocksDB's recovery, which flushes again once there is space.
+        StorageError::DiskFull(why) if matches!(reason, REASON_FLUSH | REASON_FLUSH_NO_WAL) => {
+            health.record_out_of_space(&why);
         }
         error => drop(health.fail(error)),
     }

@@ -1,0 +1,126 @@
+//! Followers with a full disk: decides which entries and snapshots they still accept.
+//!
+//! The log is ordered, so a follower that refuses new data would never get the deletes behind it, which are what frees
+//! its disk. The leader therefore says in each append whether its log has deletes that the follower lacks. The follower
+//! then catches up, by log or by snapshot, as far as the node's disk reserve allows.
+//!
+//! **Invariant.** While a majority has space, a full follower takes new data only on the way to a delete, and only
+//! within the reserve.
+
+use crate::{
+    config::METADATA_SHARD,
+    cp::{
+        codec::raft::decode_proposal,
+        error::RpcError,
+        state::GroupState,
+        types::{Entry, Types},
+        write::proposer::needs_disk_space,
+    },
+};
+use kvorum_storage::{
+    Operation,
+    command::Command,
+    txn::{Step, Table},
+};
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+use parking_lot::Mutex;
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// The feature version from which an append can announce deletes.
+const FEATURE_VERSION_MIN: u32 = 5;
+
+/// An entry is written twice: to the journal, and as rows.
+const WRITES_PER_ENTRY: u64 = 2;
+
+/// How long snapshots are refused after one did not fit, since each attempt writes the whole reserve.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// What one replica knows about deletes that a full follower lacks.
+#[derive(Default)]
+pub(crate) struct PendingDeletes {
+    /// As a leader: the index of the last delete that it proposed while a disk was full.
+    last_index: AtomicU64,
+    /// As a follower: whether the leader's last append announced deletes.
+    is_announced: AtomicBool,
+    /// As a follower: when a snapshot last exceeded the reserve.
+    snapshot_refused_at: Mutex<Option<Instant>>,
+}
+
+impl PendingDeletes {
+    /// On the leader: the committed entry at `index` deletes rows.
+    pub(crate) fn record(&self, index: u64) {
+        self.last_index.fetch_max(index, Ordering::Relaxed);
+    }
+}
+
+/// On the leader: whether `request` should announce that deletes follow its starting point.
+pub(super) fn should_announce_deletes(core: &GroupState, request: &AppendEntriesRequest<Types>) -> bool {
+    let last_delete = core.pending_deletes.last_index.load(Ordering::Relaxed);
+    last_delete > request.prev_log_id.map_or(0, |previous| previous.index)
+        && core.store.shard.state().settings.is_some_and(|settings| settings.feature_version >= FEATURE_VERSION_MIN)
+}
+
+/// Refuses entries that a full disk must not take. `has_deletes_ahead` is the leader's announcement.
+pub(super) fn admit_entries(core: &GroupState, entries: &[Entry], has_deletes_ahead: bool) -> Result<(), RpcError> {
+    let Some(why) = disk_full(core) else { return Ok(()) };
+    core.pending_deletes.is_announced.store(has_deletes_ahead, Ordering::Relaxed);
+    // Without a majority that has space, deletes and drops could not commit. The leader then proposes no new data, so
+    // this adds at most the log that it has retained.
+    if entries.is_empty() || core.shard_id() == METADATA_SHARD || core.no_space_reason().is_some() {
+        return Ok(());
+    }
+    let mut data_bytes = 0;
+    let mut leads_to_delete = has_deletes_ahead;
+    for entry in entries {
+        let EntryPayload::Normal(encoded) = &entry.payload else { continue };
+        let Ok(proposal) = decode_proposal(encoded) else { return Err(RpcError::DiskFull(why)) };
+        if proposal.commands.iter().any(needs_disk_space) {
+            data_bytes += encoded.bytes.len() as u64;
+        }
+        leads_to_delete |= proposal.commands.iter().any(deletes_rows);
+    }
+    if data_bytes == 0 || leads_to_delete && core.context.disk_reserve.take(WRITES_PER_ENTRY * data_bytes) {
+        return Ok(());
+    }
+    Err(RpcError::DiskFull(why))
+}
+
+/// Refuses `bytes` of a snapshot that a full disk must not take. One that replaces older rows frees their space.
+pub(super) fn admit_snapshot(core: &GroupState, bytes: usize) -> Result<(), RpcError> {
+    let Some(why) = disk_full(core) else { return Ok(()) };
+    let pending = &core.pending_deletes;
+    let mut refused_at = pending.snapshot_refused_at.lock();
+    let is_paused = refused_at.is_some_and(|at| at.elapsed() < SNAPSHOT_RETRY_DELAY);
+    let is_new_replica = core.applied().index == 0;
+    if is_paused || is_new_replica || !pending.is_announced.load(Ordering::Relaxed) {
+        return Err(RpcError::DiskFull(why));
+    }
+    if !core.context.disk_reserve.take(bytes as u64) {
+        *refused_at = Some(Instant::now());
+        return Err(RpcError::DiskFull(why));
+    }
+    Ok(())
+}
+
+fn disk_full(core: &GroupState) -> Option<String> {
+    let health = &core.context.health;
+    if health.is_clear() { None } else { health.causes().disk_full }
+}
+
+/// Whether a command can free disk space.
+pub(crate) fn deletes_rows(command: &Command) -> bool {
+    match command {
+        Command::Write(write) => write.operations.iter().any(|operation| matches!(operation, Operation::Delete { .. })),
+        Command::Expire { .. } => true,
+        Command::Configure(_) => false,
+        Command::Txn(command) => command
+            .part()
+            .iter()
+            .flat_map(|part| &part.steps)
+            .any(|(_, step)| matches!(step, Step::Write(Table::Data, Operation::Delete { .. }))),
+    }
+}
