@@ -1,7 +1,8 @@
 //! The connection to one node: its channels, circuit breaker, in-flight limiter and request stream.
 //!
 //! Handshakes, unary calls and the stream share one channel. Scans use a second, opened on first use, so that slow
-//! readers do not block other requests.
+//! readers do not block other requests. Watches use a third, with frequent pings: only those tell a paused node from a
+//! quiet key.
 //!
 //! **Invariant.** After a failure, no write is sent until a handshake succeeds. A failure during the handshake
 //! therefore has no effect.
@@ -42,6 +43,13 @@ const SCANS_WINDOW_BYTES: u32 = 1 << 30;
 
 /// Maximum HTTP/2 frame size. The server makes one system call per frame, and the default is 16 KiB.
 const HTTP2_FRAME_BYTES: u32 = 256 << 10;
+
+/// How long the channel for watches may be silent before it is pinged.
+const WATCH_PING_INTERVAL: Duration = Duration::from_millis(400);
+
+/// The bounds of how long such a ping may take. Within them it gets half of [`Options::attempt_timeout`].
+const WATCH_PING_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const WATCH_PING_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The connection to one node, identified by its address.
 #[derive(Debug)]
@@ -93,11 +101,19 @@ impl Connection {
 
     /// The connection for streams whose readers may be slow.
     pub(crate) fn bulk_channel(&self) -> Channel {
-        let channel = self.scans.get_or_init(|| {
-            let endpoint = self.endpoint.clone().initial_stream_window_size(SCAN_WINDOW_BYTES);
-            self.channels.open(&self.address, endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES))
-        });
-        channel.clone()
+        self.scans.get_or_init(|| self.channels.open(&self.address, self.bulk_endpoint())).clone()
+    }
+
+    /// A new connection for the watch stream, which breaks soon after the node stops responding.
+    pub(crate) fn open_watch_channel(&self, options: &Options) -> Channel {
+        let ping_timeout = (options.attempt_timeout / 2).clamp(WATCH_PING_TIMEOUT_MIN, WATCH_PING_TIMEOUT_MAX);
+        let endpoint = self.bulk_endpoint().http2_keep_alive_interval(WATCH_PING_INTERVAL);
+        self.channels.open(&self.address, endpoint.keep_alive_timeout(ping_timeout))
+    }
+
+    fn bulk_endpoint(&self) -> Endpoint {
+        let endpoint = self.endpoint.clone().initial_stream_window_size(SCAN_WINDOW_BYTES);
+        endpoint.initial_connection_window_size(SCANS_WINDOW_BYTES)
     }
 
     pub(crate) fn has_handshake(&self) -> bool {

@@ -388,7 +388,8 @@ impl ConnectionPool {
         if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
             return Ok(connection.clone());
         }
-        let (connection, deliver) = WatchConnection::open(node.bulk_channel(), node.address.clone()).await?;
+        let (connection, deliver) =
+            WatchConnection::open(node.open_watch_channel(&self.options), node.address.clone()).await?;
         self.spawn(deliver);
         Ok(slot.insert(connection).clone())
     }

@@ -55,7 +55,12 @@ impl WatchConnection {
         let updates = client.follow(outgoing).await.map_err(|status| Failure::from_status(&status, &address))?;
         let connection =
             Arc::new(WatchConnection { address, requests, routes: Mutex::default(), closing: Notify::new() });
-        Ok((connection.clone(), connection.deliver(updates.into_inner())))
+        let deliver = connection.clone().deliver(updates.into_inner());
+        Ok((connection, async move {
+            // Without a handle the channel would count as idle, and send no pings.
+            let _channel = client;
+            deliver.await;
+        }))
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -7,7 +7,7 @@ use crate::{
     failure::{Failure, QUOTA_EXCEEDED, UNKNOWN_KEYSPACE},
     retry::state::RetryState,
     routing::{
-        selector::Route,
+        selector::{Health, Route},
         shard_map::{Address, Target},
     },
 };
@@ -17,6 +17,10 @@ use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
+
+/// How long a replica that has just failed gets to connect, while others may be ready. A background probe finds out
+/// whether it is only slow.
+const SUSPECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What all followers of one watch share.
 #[derive(Debug)]
@@ -48,8 +52,8 @@ pub(super) struct Follower {
     /// After the last update that was handed on; `None` before the first.
     pub(super) position: Option<proto::ShardPosition>,
     subscription: Option<Subscription>,
-    /// The node whose subscription failed last, which is tried after the others.
-    avoid: Option<Address>,
+    /// The nodes whose subscriptions ended, which are tried after the others; the latest is last.
+    avoid: Vec<Address>,
     marks: watch::Receiver<u64>,
 }
 
@@ -60,7 +64,7 @@ impl Follower {
         position: Option<proto::ShardPosition>,
         marks: watch::Receiver<u64>,
     ) -> Self {
-        Follower { shared, shard, position, subscription: None, avoid: None, marks }
+        Follower { shared, shard, position, subscription: None, avoid: Vec::new(), marks }
     }
 
     /// The next update, from whichever replica can give it.
@@ -80,7 +84,15 @@ impl Follower {
                     return Ok(update);
                 }
                 // Subscribing again finds out what it means.
-                Ok(_) | Err(_) => self.avoid = self.subscription.take().map(|ended| ended.address().clone()),
+                ended => {
+                    let address = subscription.address().clone();
+                    if let Err(failure) = ended {
+                        self.shared.inner.pool.record_failure(&address, &failure, Instant::now());
+                    }
+                    self.subscription = None;
+                    self.avoid.retain(|earlier| *earlier != address);
+                    self.avoid.push(address);
+                }
             }
         }
         Box::pin(self.subscribe(true)).await
@@ -108,7 +120,7 @@ impl Follower {
                         .collect::<Vec<_>>(),
                 );
             }
-            round.make_contiguous().sort_by_key(|address| Some(address) == self.avoid.as_ref());
+            round.make_contiguous().sort_by_key(|address| self.avoid.iter().position(|ended| ended == address));
             retry.begin_round(round, false);
             while let Some(address) = retry.round.pop_front() {
                 let request = Instant::now();
@@ -147,9 +159,12 @@ impl Follower {
     async fn try_node(&mut self, address: &Address) -> Result<proto::ShardUpdate, Interruption> {
         let Shared { inner, request, .. } = &*self.shared;
         let within = inner.options.attempt_timeout;
-        let node = inner.pool.connect_fast(address, &request.keyspace, within).await.map_err(classify)?;
-        self.check_map()?;
         let target = Target::Placement(self.shard.start.clone());
+        let is_suspect = inner.pool.health(address) >= Health::Failed
+            && inner.pool.cache.route(&request.keyspace, &target).is_some_and(|route| route.replicas.contains(address));
+        let connect_timeout = if is_suspect { within.min(SUSPECT_CONNECT_TIMEOUT) } else { within };
+        let node = inner.pool.connect_fast(address, &request.keyspace, connect_timeout).await.map_err(classify)?;
+        self.check_map()?;
         let subscribed = async {
             let request = proto::ShardSubscribe {
                 shard: self.shard.id.0,

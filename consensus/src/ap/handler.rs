@@ -24,6 +24,7 @@ use bytes::Bytes;
 use kvorum_api::{ReplicaId, Stamp};
 use kvorum_storage::{Entry, EntryDigest, StorageError, ap_shard::ApRecord};
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Limit on the rows listed in one scan digest response.
 const LISTED_ROWS_MAX: usize = 4_096;
@@ -39,8 +40,9 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
         MessageKind::Read => handle_read(core, payload).await,
         MessageKind::GetVector => {
-            decode_vector(payload)?;
-            Ok(encode_vector(&core.shard.vector()))
+            let own = core.shard.vector();
+            replica.lag.record(from, decode_vector(payload)?, &own, Instant::now());
+            Ok(encode_vector(&own))
         }
         MessageKind::Digest => {
             if core.replica_state() == ReplicaState::Joining {

@@ -7,7 +7,7 @@ use super::{
     handler,
     membership::bootstrap::Reconfiguration,
     read::{ReadCoordinator, barrier, multi_get, scan},
-    repair::{anti_entropy::Repairer, tombstone_gc::TombstoneGc},
+    repair::{anti_entropy::Repairer, lag::LagTracker, tombstone_gc::TombstoneGc},
     replica_core::{ReplicaCore, others},
     startup::recover,
     write::coordinator::WriteCoordinator,
@@ -31,6 +31,7 @@ use kvorum_storage::{
     cp_shard::{Applied, ScanRange, ShardState},
 };
 use std::{collections::BTreeSet, sync::Arc};
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 /// One replica of an AP (leaderless) shard on this node.
@@ -39,6 +40,7 @@ pub struct ApReplica {
     writes: Arc<WriteCoordinator>,
     reads: ReadCoordinator,
     pub(super) repairer: Arc<Repairer>,
+    pub(super) lag: LagTracker,
     pub(super) gc: Arc<TombstoneGc>,
     pub(super) reconfig: Reconfiguration,
     pub(super) restart: Arc<RestartRecovery>,
@@ -70,6 +72,7 @@ impl ApReplica {
             writes: Arc::new(WriteCoordinator::new(core.clone())),
             reads: ReadCoordinator::new(core.clone()),
             repairer: Arc::new(Repairer::new(core.clone())),
+            lag: LagTracker::default(),
             gc: Arc::new(TombstoneGc::new(core.clone())),
             reconfig: Reconfiguration::new(core.clone(), restart.clone()),
             changelog: Arc::new(Changelog::new(core.clone(), images)),
@@ -265,10 +268,22 @@ impl Replicator for ApReplica {
 
     fn check_feed(&self) -> Result<(), ReadError> {
         self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
-        if let Some(why) = self.core.node.health.causes().poisoned {
+        let causes = self.core.node.health.causes();
+        if let Some(why) = causes.poisoned {
+            return Err(ReadError::Stopped { shard: self.shard_id(), why });
+        }
+        if causes.disk_full.is_some() && !self.core.replicas_with_space(&causes).is_empty() {
+            let why = "its disk is full, so its replica misses new values: ask another node".to_owned();
             return Err(ReadError::Stopped { shard: self.shard_id(), why });
         }
         check_majority(&self.core.node, &self.core.config())
+    }
+
+    fn trailing_reason(&self) -> Option<String> {
+        if !self.lag.is_trailing(&self.core.shard.vector(), Instant::now()) {
+            return None;
+        }
+        Some(format!("the replica on node {} lacks writes that another replica has", self.core.node.me()))
     }
 
     /// An AP replica has no term or leader, and its log indexes are local.

@@ -15,6 +15,7 @@ use crate::{
     config::ShardConfig,
     context::NodeContext,
     dot_allocator::DotAllocator,
+    health::HealthState,
     metadata::ReplicaState,
     net::{
         message::{CallError, MessageKind, Outgoing},
@@ -30,6 +31,7 @@ use kvorum_storage::{
     ap_shard::{ApLookup, ApRecord, ApShard, DurableMarks},
 };
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -119,6 +121,18 @@ impl ReplicaCore {
     /// The shard's other replicas, including joining and leaving ones.
     pub(super) fn others(&self) -> Vec<Peer> {
         others(&self.config.load(), self.node.me()).collect()
+    }
+
+    /// The live members whose disks are not full, including this one.
+    pub(super) fn replicas_with_space(&self, causes: &HealthState) -> BTreeSet<ReplicaId> {
+        let has_space = |node: NodeId| {
+            if node == self.node.me() {
+                return causes.disk_full.is_none();
+            }
+            !causes.full_peers.contains(&node) && !self.node.liveness.is_lost(node)
+        };
+        let config = self.config.load();
+        config.replicas.iter().filter(|row| row.is_member() && has_space(row.node)).map(|row| row.replica).collect()
     }
 
     /// Waits until the applied map has at least this epoch. Returns false on timeout.

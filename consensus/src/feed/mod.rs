@@ -22,8 +22,11 @@ use kvorum_storage::{
     changelog::{ChangeSource, RingMiss, RingReader, RowSnapshot, SourceError},
     cp_shard::ScanRange,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use thiserror::Error;
+
+/// A replica that lacks acknowledged writes for longer than this is trailing, and its subscribers move to another.
+pub const TRAILING_MAX: Duration = Duration::from_secs(1);
 
 /// Why a subscriber gets no changes.
 #[derive(Clone, Debug, Error)]

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     cp::{Group, leadership},
-    feed::{Subscription, check_majority},
+    feed::{Subscription, TRAILING_MAX, check_majority},
     net::{
         peers::{MessageKind, Outgoing},
         transport::Lane,
@@ -31,6 +31,9 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Instant, timeout};
+
+/// An idle follower's proof of freshness is up to three heartbeats old.
+const TRAILING_HEARTBEATS: u32 = 5;
 
 /// The role a request needs from the local replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -271,6 +274,20 @@ impl Replicator for CpReplica {
             return Err(ReadError::NoQuorum { shard, why: format!("node {} reaches no leader", self.context.me()) });
         }
         check_majority(&self.context, &self.assignment().config)
+    }
+
+    /// A hibernated replica has every write, since the next one wakes it.
+    fn trailing_reason(&self) -> Option<String> {
+        let group = self.group()?;
+        let unproven = group.core.staleness.time_without_proof(group.core.fresh_as_of());
+        if unproven <= TRAILING_MAX.max(TRAILING_HEARTBEATS * self.context.timing.heartbeat) {
+            return None;
+        }
+        let me = self.context.me();
+        Some(match self.context.health.causes().disk_full {
+            Some(_) => format!("the replica on node {me} is behind its leader, because its disk is full"),
+            None => format!("the replica on node {me} has not been in step with a leader and a majority recently"),
+        })
     }
 
     fn status(&self) -> ReplicaStatus {

@@ -238,6 +238,12 @@ pub trait Replicator: Send + Sync {
         Ok(())
     }
 
+    /// Why this replica has lacked acknowledged writes for longer than replication takes, if it has. Its subscribers
+    /// should move to another replica.
+    fn trailing_reason(&self) -> Option<String> {
+        None
+    }
+
     fn status(&self) -> ReplicaStatus;
 }
 

@@ -154,7 +154,9 @@ async fn full_disk_accepts_only_deletes_and_catches_up_later() {
     let cluster = ApCluster::start_lww().await;
     cluster.put(1, "old", "v", WriteAck::All).await.unwrap();
     cluster.nodes[&3].set_disk_full(Some("1 MiB left".to_owned()));
-    assert!(matches!(cluster.put(3, "k", "v", WriteAck::One).await, Err(WriteError::DiskFull { .. })));
+    assert!(matches!(cluster.put(3, "k", "v", WriteAck::All).await, Err(WriteError::DiskFull { .. })));
+    let redirected = cluster.put(3, "k", "v", WriteAck::Quorum).await.unwrap_err();
+    assert_eq!(redirected.retry(), kvorum_api::Retry::Elsewhere, "{redirected}");
     cluster.put(1, "k", "v", WriteAck::Quorum).await.unwrap();
     cluster.write(1, delete("old"), WriteAck::All).await.unwrap();
     assert!(!cluster.entries(3).contains_key(&b"k"[..]));

@@ -1,7 +1,7 @@
 //! The dispatcher of a watched shard: reads each change once, and wakes only the subscriptions that it matches.
 //!
-//! So a write costs nothing for the idle watches of other keys. It also notices when its replica stops receiving
-//! changes, and ends the subscriptions so that their clients move to another one.
+//! So a write costs nothing for the idle watches of other keys. It also notices when its replica is cut off or
+//! trails the others, and ends the subscriptions so that their clients move to another one.
 //!
 //! **Invariant.** A subscription is moved ahead only over changes that were examined and did not match.
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvorum_api::{KeyFilter, ReadError, ShardId, Sharding};
 use kvorum_consensus::{
     Replicator,
-    feed::{Changes, FeedError, Point, ShardWatch, Subscription},
+    feed::{Changes, FeedError, Point, ShardWatch, Subscription, TRAILING_MAX},
 };
 use parking_lot::Mutex;
 use std::{
@@ -19,12 +19,16 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// How often the replica is checked, and idle subscriptions are moved ahead.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// Checks in a row that may find the replica cut off. An election takes fewer.
-const FAILED_CHECKS_MAX: u32 = 3;
+/// How often the replica is checked.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// How often idle subscriptions are moved ahead.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// How long the replica may seem cut off. A leader transfer takes less.
+const CUT_OFF_MAX: Duration = Duration::from_millis(700);
+/// The same for a replica that was cut off from the start: its subscribers came here because they found none better.
+const CUT_OFF_FROM_START_MAX: Duration = Duration::from_secs(3);
 /// Bytes of changes that are examined at once.
 const READ_BYTES: usize = 256 << 10;
 /// Changes after which idle subscriptions are moved ahead early, so that they do not hold the ring's memory.
@@ -60,6 +64,13 @@ struct Member {
     unmatched_from: u64,
     /// The run of changes without a match that came before the last match.
     gap: Option<Box<(u64, Point)>>,
+}
+
+/// Decides when the subscribers of a replica should move to another.
+struct FeedCheck {
+    started: Instant,
+    cut_off_since: Option<Instant>,
+    was_connected: bool,
 }
 
 /// A subscription's entry in its dispatcher, until dropped.
@@ -111,7 +122,10 @@ impl Dispatcher {
         shard: ShardId,
         all: Dispatchers,
     ) {
-        let (mut checks, mut failed_checks, mut reported_seq) = (interval(CHECK_EVERY), 0, subscription.next_seq());
+        let mut feed_check = FeedCheck { started: Instant::now(), cut_off_since: None, was_connected: false };
+        let mut reported_seq = subscription.next_seq();
+        let mut reported_at = Instant::now();
+        let mut checks = interval(CHECK_EVERY);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_check = tokio::select! {
@@ -119,19 +133,16 @@ impl Dispatcher {
                 _ = checks.tick() => true,
             };
             let mut failure = self.examine(&mut subscription).err();
-            if is_check {
-                let table = frontend.router.table();
-                let checked =
-                    self.replicator.check_feed().and(table.keyspace_of(shard).map_or(Ok(()), check_changelog));
-                failed_checks = if checked.is_ok() { 0 } else { failed_checks + 1 };
-                let is_final = |error: &ReadError| !matches!(error, ReadError::NoQuorum { .. });
-                failure =
-                    failure.or(checked.err().filter(|error| is_final(error) || failed_checks > FAILED_CHECKS_MAX));
+            if is_check && failure.is_none() {
+                let has_changelog = frontend.router.table().keyspace_of(shard).map_or(Ok(()), check_changelog);
+                failure = has_changelog.and(feed_check.run(&*self.replicator, shard)).err();
             }
             let unreported = subscription.next_seq() - reported_seq;
-            if failure.is_none() && !is_check && unreported < UNREPORTED_CHANGES_MAX {
+            let is_report_due = is_check && reported_at.elapsed() >= REPORT_EVERY;
+            if failure.is_none() && !is_report_due && unreported < UNREPORTED_CHANGES_MAX {
                 continue;
             }
+            reported_at = Instant::now();
             // In this order, as in `register`: a member must not join a dispatcher that is ending.
             let (mut dispatchers, mut state) = (all.0.lock(), self.state.lock());
             if failure.is_some() || unreported > 0 {
@@ -161,6 +172,31 @@ impl Dispatcher {
                 }
                 state.examined = head;
             }
+        }
+        Ok(())
+    }
+}
+
+impl FeedCheck {
+    fn run(&mut self, replicator: &dyn Replicator, shard: ShardId) -> Result<(), ReadError> {
+        match replicator.check_feed() {
+            Ok(()) => {
+                self.cut_off_since = None;
+                self.was_connected = true;
+            }
+            Err(error @ ReadError::NoQuorum { .. }) => {
+                let limit = if self.was_connected { CUT_OFF_MAX } else { CUT_OFF_FROM_START_MAX };
+                if self.cut_off_since.get_or_insert_with(Instant::now).elapsed() >= limit {
+                    return Err(error);
+                }
+            }
+            Err(error) => return Err(error),
+        }
+        // After a partition all AP replicas may trail each other, and each must serve for a while.
+        if self.started.elapsed() >= TRAILING_MAX
+            && let Some(why) = replicator.trailing_reason()
+        {
+            return Err(ReadError::NoQuorum { shard, why });
         }
         Ok(())
     }

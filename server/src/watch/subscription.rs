@@ -225,6 +225,10 @@ async fn open(
         return Err(ReadError::StaleEpoch { shard, epoch: 0, why }.into());
     };
     let replicator = frontend.open_for_scan(&resolved, route, ReadLevel::Local, 0)?;
+    if let Err(error) = check_usable(&*replicator, row.mode, shard) {
+        // A client that reaches only this node is served by a relay, as if there were no replica here.
+        return Err(if request.forward { ReadError::NotLeader { shard, leader: None } } else { error }.into());
+    }
     // Also when resuming: a replica that is cut off, or hibernated and behind, would stay silent.
     if row.mode == Mode::Cp {
         replicator.read_barrier(ReadLevel::Linearizable, barrier_context()).await?;
@@ -247,6 +251,19 @@ async fn open(
     });
     follower.send_position().await?;
     Ok(follower)
+}
+
+/// Refuses at once a replica that is known to miss changes, so that the client loses no time on it.
+fn check_usable(replicator: &dyn Replicator, mode: Mode, shard: ShardId) -> Result<(), ReadError> {
+    match replicator.check_feed() {
+        // In CP the read barrier may wake the group or find a leader. In AP one replica is enough.
+        Ok(()) | Err(ReadError::NoQuorum { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    match replicator.trailing_reason() {
+        Some(why) if mode == Mode::Cp => Err(ReadError::NoQuorum { shard, why }),
+        _ => Ok(()),
+    }
 }
 
 /// Passes on the updates of a replica on another node, and the client's progress marks to it.

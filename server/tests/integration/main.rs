@@ -25,6 +25,7 @@ mod joining;
 mod kvctl;
 mod leaderless;
 mod metadata;
+mod one_full_disk;
 mod operations;
 mod operators;
 mod peers;

@@ -43,7 +43,7 @@ async fn next_event(watch: &mut WatchStream) -> Result<Event, WatchError> {
     timeout(WAIT_TIMEOUT, watch.next()).await.expect("no event in time").expect("the stream ended")
 }
 
-async fn next_change(watch: &mut WatchStream) -> Change {
+pub async fn next_change(watch: &mut WatchStream) -> Change {
     loop {
         if let Event::Change(change) = next_event(watch).await.unwrap() {
             return change;

@@ -275,13 +275,19 @@ impl ReadCoordinator {
                 Err(error) => state.failures.push(error.to_string()),
             }
         }
-        drop(responses);
-        if let ReadRequirement::Replicas(needed) = requirement
+        while let ReadRequirement::Replicas(needed) = requirement
             && !planted!("bug-read-leaves-behind")
         {
             let are_enough = |held: &BTreeSet<ReplicaId>| state.quorum.is_quorum(held, needed, state.is_joint);
-            self.read_repair(key, level, &mut resolver, are_enough, deadline).await?;
+            let Err(error) = self.read_repair(key, level, &mut resolver, are_enough, deadline).await else { break };
+            // A stale replica with a full disk cannot be repaired, but one that responded later can take its place.
+            match timeout_at(deadline, responses.next()).await {
+                Ok(Some((replica, Ok(response)))) => state.count(&mut resolver, replica, response, requirement),
+                Ok(Some((_, Err(_)))) => {}
+                Ok(None) | Err(_) => return Err(error.into()),
+            }
         }
+        drop(responses);
         let result = self.result(resolver.entry, level, resolver.shows);
         // Every replica responded after this read began.
         let asks_all = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
@@ -341,7 +347,10 @@ impl ReadCoordinator {
         let mut why = "no answer in time".to_owned();
         while !is_held(resolver) {
             match timeout_at(deadline, repairs.next()).await {
-                Ok(Some(Ok(Some(replica)))) => resolver.holders.push(replica),
+                Ok(Some(Ok(Some(replica)))) => {
+                    resolver.stale.retain(|stale| *stale != replica);
+                    resolver.holders.push(replica);
+                }
                 Ok(Some(Ok(None))) => resolver.is_held_locally = true,
                 Ok(Some(Err(failed))) => why = failed.to_string(),
                 Ok(None) | Err(_) => {

@@ -2,4 +2,5 @@
 
 pub(crate) mod anti_entropy;
 pub(crate) mod hinted_handoff;
+pub(crate) mod lag;
 pub(crate) mod tombstone_gc;

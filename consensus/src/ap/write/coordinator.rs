@@ -16,6 +16,7 @@
 use super::{
     ack_tracker::{AckStatus, AckTracker},
     crdt::{CrdtPlanner, PendingEntries},
+    disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
     waiter::{PlannedWrite, Waiter, write_result},
 };
@@ -241,12 +242,13 @@ impl WriteCoordinator {
     /// Builds the record of an LWW round, and a waiter for each request.
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let (first, now_ms) = (next_dot(&self.core), self.core.node.hlc.physical_ms());
-        let (actor, is_full) = (first.actor, self.core.node.health.causes().disk_full);
+        let actor = first.actor;
         let (mut stamp, mut record) = (self.core.next_stamp(), ApRecord { first: Some(first), ..ApRecord::default() });
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
+            let no_space = disk_space::rejection(&self.core, request.ack);
             let planned = request.commands.into_iter().map(|mut command| {
                 let principal = command.principal.take();
-                let ApWrite { key, entry } = self.write_of(command, now_ms, is_full.as_ref())?;
+                let ApWrite { key, entry } = self.write_of(command, now_ms, no_space.as_ref())?;
                 let (write_index, version) = (record.writes.len() as u32, Version { stamp, actor });
                 stamp = stamp.next();
                 let number = first.number + u64::from(write_index);
@@ -262,7 +264,12 @@ impl WriteCoordinator {
 
     /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
     /// frontend also does.
-    fn write_of(&self, command: WriteCommand, now_ms: u64, full: Option<&String>) -> Result<ApWrite, WriteError> {
+    fn write_of(
+        &self,
+        command: WriteCommand,
+        now_ms: u64,
+        no_space: Option<&WriteError>,
+    ) -> Result<ApWrite, WriteError> {
         let refuse = |problem: &str| Refused::Malformed { field: "operations", problem: problem.to_owned() };
         let [operation] = <[Operation; 1]>::try_from(command.operations)
             .map_err(|_| refuse("an ap keyspace takes one operation at a time: send several writes"))?;
@@ -277,8 +284,10 @@ impl WriteCoordinator {
                 );
             }
         };
-        if let Some(why) = full.filter(|_| value.is_some()) {
-            return Err(WriteError::DiskFull { why: why.clone() });
+        if let Some(error) = no_space
+            && value.is_some()
+        {
+            return Err(error.clone());
         }
         check_key(&self.core, &key)?;
         let (version, rule) = (Version::default(), MergeRule::Lww);

@@ -78,8 +78,9 @@ impl<'a> CrdtPlanner<'a> {
             && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
         {
             let mut writes = Vec::with_capacity(request.commands.len());
+            let no_space = super::disk_space::rejection(self.core, request.ack);
             for command in request.commands {
-                writes.push(self.plan_one(command).await);
+                writes.push(self.plan_one(command, no_space.as_ref()).await);
             }
             waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
         }
@@ -87,7 +88,11 @@ impl<'a> CrdtPlanner<'a> {
         (self.into_record(), waiters)
     }
 
-    async fn plan_one(&mut self, mut command: WriteCommand) -> Result<PlannedWrite, WriteError> {
+    async fn plan_one(
+        &mut self,
+        mut command: WriteCommand,
+        no_space: Option<&WriteError>,
+    ) -> Result<PlannedWrite, WriteError> {
         let principal = command.principal.take();
         let (key, change) = change_of(self.rule, command)?;
         check_key(self.core, &key)?;
@@ -95,8 +100,8 @@ impl<'a> CrdtPlanner<'a> {
         let is_restored = matches!(change, CrdtOp::AddAll(_));
         let adds = is_restored
             || matches!(change, CrdtOp::Add(_) | CrdtOp::Increment(_) | CrdtOp::Replace { value: Some(_), .. });
-        if let Some(why) = self.core.node.health.causes().disk_full.filter(|_| adds) {
-            return Err(WriteError::DiskFull { why });
+        if adds && let Some(error) = no_space {
+            return Err(error.clone());
         }
         let known = self.positions.get(&key).copied();
         let position = known.unwrap_or(self.drafts.len());

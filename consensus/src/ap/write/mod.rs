@@ -3,6 +3,7 @@
 mod ack_tracker;
 pub(crate) mod coordinator;
 mod crdt;
+mod disk_space;
 pub(crate) mod lost_updates;
 pub(crate) mod queue;
 mod waiter;

@@ -1,7 +1,10 @@
 //! Invalidations for client-side caching, of writes made through another node.
 
 use super::{Redis, start, strings};
-use crate::cluster::Kvd;
+use crate::{
+    cluster::{Cluster, Kvd, wait_until},
+    one_full_disk::FreeSpace,
+};
 
 fn tracker(node: &Kvd, options: &str) -> Redis {
     let mut redis = Redis::connect(node, 1);
@@ -49,4 +52,18 @@ async fn changes_invalidate_what_was_read() {
     assert_eq!(reader.pipeline(&[&format!("CLIENT TRACKING ON REDIRECT {}", &id[1..]), "GET g"]), ["+OK", "$-1"]);
     write(&["g"]);
     assert_eq!(strings(&listener.read()), ["message", "__redis__:invalidate", "g"]);
+}
+
+#[tokio::test]
+async fn invalidations_go_on_when_the_followed_replica_has_a_full_disk() {
+    let space = FreeSpace::plenty();
+    let cluster = Cluster::start_with(3, |id| space.configuration(id)).await;
+    let full = &cluster.nodes[cluster.leader().await as usize - 1];
+    let mut reader = Redis::connect(full, 0);
+    reader.expect("HELLO 3", "%7");
+    reader.pipeline(&["CLIENT TRACKING ON", "GET a"]);
+    space.fill(full, 1_000).await;
+    wait_until("another leader", || async { (cluster.leader().await != full.id).then_some(()) }).await;
+    Redis::connect(full, 0).wait_for("SET a 1", "+OK");
+    assert_eq!(reader.read(), invalidation("a"));
 }

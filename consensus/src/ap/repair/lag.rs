@@ -1,0 +1,78 @@
+//! Lag detection: notices that an AP replica lacks writes which a peer has had for a while.
+//!
+//! A peer that has writes to pass on sends its version vector in every repair round, so this needs no message of its
+//! own.
+
+use crate::feed::TRAILING_MAX;
+use kvorum_api::{ReplicaId, VersionVector};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// A peer that has not sent its vector for this long is gone, and a subscriber could not move there.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// The peers that have writes which the local replica lacks.
+#[derive(Default)]
+pub(crate) struct LagTracker(Mutex<BTreeMap<ReplicaId, Lag>>);
+
+struct Lag {
+    /// The peer's vector at `since`.
+    vector: VersionVector,
+    since: Instant,
+    last_report: Instant,
+}
+
+impl LagTracker {
+    /// Records the vector that a peer has sent.
+    pub(crate) fn record(&self, peer: ReplicaId, theirs: VersionVector, own: &VersionVector, now: Instant) {
+        let mut lags = self.0.lock();
+        lags.retain(|_, lag| now.duration_since(lag.last_report) <= REPORT_AGE_MAX && !own.covers(&lag.vector));
+        match lags.get_mut(&peer) {
+            // A peer's vector shrinks if it lost unsynced writes in a crash.
+            Some(lag) if theirs.covers(&lag.vector) => lag.last_report = now,
+            _ => drop(lags.insert(peer, Lag { vector: theirs, since: now, last_report: now })),
+        }
+    }
+
+    /// Whether the local replica has lacked some peer's writes for longer than [`TRAILING_MAX`].
+    pub(crate) fn is_trailing(&self, own: &VersionVector, now: Instant) -> bool {
+        self.0.lock().values().any(|lag| {
+            let is_current = now.duration_since(lag.last_report) <= REPORT_AGE_MAX;
+            is_current && now.duration_since(lag.since) > TRAILING_MAX && !own.covers(&lag.vector)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::{Actor, Dot, NodeId, StartCount};
+
+    fn vector(writes: u64) -> VersionVector {
+        let actor = Actor { node: NodeId(1), start: StartCount(1) };
+        let mut vector = VersionVector::new();
+        for number in 1..=writes {
+            vector.add(Dot { actor, number });
+        }
+        vector
+    }
+
+    #[test]
+    fn only_writes_that_stay_missing_count() {
+        let tracker = LagTracker::default();
+        let start = Instant::now();
+        let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
+        // Always one write behind a busy peer.
+        for step in 1..=30 {
+            tracker.record(ReplicaId(1), vector(step), &vector(step - 1), at(step));
+            assert!(!tracker.is_trailing(&vector(step - 1), at(step)));
+        }
+        for step in 31..=45 {
+            tracker.record(ReplicaId(1), vector(step), &vector(29), at(step));
+        }
+        assert!(tracker.is_trailing(&vector(29), at(45)));
+        assert!(!tracker.is_trailing(&vector(30), at(45)), "the oldest missing write has arrived");
+        assert!(!tracker.is_trailing(&vector(29), at(70)), "the peer is gone");
+    }
+}
