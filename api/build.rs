@@ -8,6 +8,7 @@ const FILES: &[&str] = &[
     "admin.proto",
     "auth.proto",
     "backup.proto",
+    "gossip.proto",
     "keyspaces.proto",
     "monitor.proto",
     "peer.proto",

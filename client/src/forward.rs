@@ -11,7 +11,11 @@ use crate::{
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
-    routing::{cache::ShardRoute, selector::Route, shard_map::Target},
+    routing::{
+        cache::ShardRoute,
+        selector::{Health, Route},
+        shard_map::Target,
+    },
 };
 use bytes::Bytes;
 use kvorum_api::{
@@ -43,6 +47,16 @@ pub struct Header {
     pub session_token: Bytes,
     /// Who made the request, for the change records of a write.
     pub principal: Option<Arc<str>>,
+}
+
+/// What a node has heard about the others, by client address. It changes only the order in which they are tried.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeHints {
+    /// Tried after the others, except as the leader of a shard.
+    pub impaired: Vec<String>,
+    /// Tried last.
+    pub dead: Vec<String>,
 }
 
 /// A reply, in the form in which it arrived.
@@ -81,6 +95,14 @@ impl Header {
 }
 
 impl Client {
+    /// Replaces the hints about nodes.
+    #[doc(hidden)]
+    pub fn set_node_hints(&self, hints: &NodeHints) {
+        let impaired = hints.impaired.iter().map(|address| (address.as_str(), Health::Slow));
+        let dead = hints.dead.iter().map(|address| (address.as_str(), Health::Failed));
+        self.inner.pool.set_hints(&impaired.chain(dead).collect());
+    }
+
     /// Forwards a write.
     #[doc(hidden)]
     pub async fn forward_write(

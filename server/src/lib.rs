@@ -10,7 +10,7 @@
 //!                                                 ├─ frontend       admission, routing, dispatch
 //!                                                 ├─ watch · query  change streams, aggregates, mirrors
 //!                                                 ├─ observability  /metrics /healthz /readyz
-//!                                                 └─ gossip         advisory liveness
+//!                                                 └─ gossip · hints what nodes tell each other, and its use
 //! ```
 //!
 //! Start reading at `run`.
@@ -32,11 +32,13 @@ mod flight;
 pub mod frontend;
 pub mod gossip;
 pub mod grpc;
+mod hints;
 mod http;
 mod listen;
 pub mod observability;
 pub mod open_files;
 pub mod peer;
+mod process_cpu;
 pub mod query;
 pub mod reload;
 mod resp;

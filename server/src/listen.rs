@@ -9,7 +9,10 @@ use crate::{
     grpc::{
         REQUEST_BYTES_MAX,
         access_layer::{AccessLayer, AccessService},
-        admin::{AdminService, keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext},
+        admin::{
+            AdminService, gossip::GossipService, keyspace_options::KeyspacesService, monitor::MonitorService,
+            node_status::AdminContext,
+        },
         auth::AuthService,
         backup::BackupService,
         decode_error_layer::DecodeErrorLayer,
@@ -132,6 +135,7 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
         .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
+        .add_service(proto::gossip_server::GossipServer::new(GossipService(frontend.clone())))
         .add_service(AdminServer::new(AdminService::new(context.clone())))
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))
         .add_service(proto::shard_watch_server::ShardWatchServer::new(watch))

@@ -174,7 +174,8 @@ fn log_startup(config: &Config, identity: &Identity) {
     for (field, address) in config.non_loopback_addresses() {
         tracing::warn!(%address, field, "open to the network without encryption: node.insecure is set");
     }
-    if config.fault.clock_offset_ms != 0 || config.fault.disk_free_from.is_some() {
+    let fault = &config.fault;
+    if fault.clock_offset_ms != 0 || fault.disk_free_from.is_some() || fault.gossip_cut_by.is_some() {
         tracing::warn!("the section [fault] is set: this node is under test");
     }
 }

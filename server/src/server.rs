@@ -3,7 +3,7 @@
 //! ```text
 //!   engine, journal ─▶ Node ─┬─▶ routing table ──▶ listeners
 //!                            ├─▶ cached cluster map on disk
-//!                            ├─▶ gossip
+//!                            ├─▶ gossip ──▶ hints
 //!                            └─▶ join handler
 //! ```
 //!
@@ -19,8 +19,9 @@ use crate::{
         storage::Storage,
     },
     frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router},
-    gossip::{self, Gossip, GossipConfig, Summary},
+    gossip::{self, Gossip, GossipConfig, GossipState},
     grpc::admin::{monitor::SampleSources, node_status::AdminContext},
+    hints,
     observability::requests::Telemetry,
     peer::{
         join::{AddNodeFn, JoinHandler},
@@ -37,7 +38,7 @@ use kvorum_consensus::{
 };
 use kvorum_storage::{Blocking, cp_shard::FEATURE_VERSION};
 use metrics_exporter_prometheus::PrometheusHandle;
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
     net::UdpSocket,
     sync::watch,
@@ -82,8 +83,6 @@ impl Server {
         clock: Clock,
     ) -> Result<Server, Fatal> {
         let identity = &startup.identity;
-        let advertised =
-            gossip::resolve(&startup.peer, config.node.listen_peer).await.unwrap_or(config.node.listen_peer);
         if let Some(why) = startup.map.as_ref().and_then(too_old) {
             return Err(Fatal::of(why));
         }
@@ -112,6 +111,7 @@ impl Server {
             node,
             admission: admission(&config.limits),
             forwarder: Forwarder::new(identity.node, &config.limits).with_connector(peer_tls.connector()),
+            gossip: GossipState::default(),
             cluster: identity.cluster,
             id: identity.node,
             telemetry: Telemetry::new(&config),
@@ -120,8 +120,9 @@ impl Server {
             tasks: TaskTracker::new(),
             draining: watch::Sender::new(false),
         });
-        let gossip = gossip(&config, &startup, advertised, &frontend.node, gossip_port);
+        let gossip = gossip(&config, &startup, &frontend, gossip_port).await;
         let mut tasks = JoinSet::new();
+        hints::spawn_all(&frontend, &mut tasks);
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
         tasks.spawn(update_routing_table(frontend.clone()));
@@ -136,7 +137,6 @@ impl Server {
         let context = Arc::new(AdminContext {
             queries,
             join_handler: Arc::new(join_handler),
-            gossip: gossip.state(),
             sample_sources: SampleSources { config: config.clone(), recorder },
             watches: crate::watch::Watches::new(frontend.clone()),
             frontend,
@@ -192,6 +192,7 @@ impl Server {
         let deadline = Instant::now() + drain_timeout;
         tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
         self.context.frontend.drain();
+        self.context.frontend.gossip.announce();
         set_serving_status(health, false).await;
         // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.
         self.finish_requests(Instant::now() + drain_timeout / 4).await;
@@ -292,20 +293,22 @@ fn add_node_fn(node: Arc<Node>) -> AddNodeFn {
     })
 }
 
-fn gossip(config: &Config, startup: &StartupInfo, advertised: SocketAddr, node: &Arc<Node>, port: UdpSocket) -> Gossip {
+async fn gossip(config: &Config, startup: &StartupInfo, frontend: &Arc<Frontend>, port: UdpSocket) -> Gossip {
     let identity = &startup.identity;
-    let gossip =
-        GossipConfig { cluster: identity.cluster, node: identity.node, start: identity.start, advertised, round: None };
-    let maps = node.watch_map();
+    let listen_peer = config.node.listen_peer;
+    let gossip = GossipConfig {
+        cluster: identity.cluster,
+        node: identity.node,
+        start: identity.start,
+        advertised: gossip::resolve(&startup.peer, listen_peer).await.unwrap_or(listen_peer),
+        round: None,
+        cut_by: config.fault.gossip_cut_by.clone(),
+    };
+    let maps = frontend.node.watch_map();
     let nodes = move || {
         let map = maps.borrow();
         map.nodes.values().map(|row| (row.node, row.peer.clone())).collect()
     };
-    let (node, zone) = (Arc::downgrade(node), config.node.zone.clone());
-    let summary = move || {
-        let status = node.upgrade().map(|node| (node.map().revision, node.status().replicas.len() as u64));
-        let (map_revision, replicas) = status.unwrap_or_default();
-        Summary { map_revision, build: crate::BUILD.into(), replicas, zone: zone.clone() }
-    };
-    Gossip::start(gossip, startup.keys.clone(), port, Box::new(nodes), Box::new(summary))
+    let summary = hints::summary_fn(frontend.clone(), config.node.zone.clone());
+    Gossip::start(gossip, frontend.gossip.clone(), startup.keys.clone(), port, Box::new(nodes), summary)
 }

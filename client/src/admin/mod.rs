@@ -9,6 +9,7 @@
 //! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
 
 mod backup;
+pub mod gossip;
 pub(crate) mod keyspace_options;
 pub mod monitor;
 pub mod operators;

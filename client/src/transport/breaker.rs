@@ -72,6 +72,8 @@ pub(crate) struct Breaker {
     last_event: Option<Instant>,
     /// Mean latency, and the time of the last sample.
     latency: Option<(Duration, Instant)>,
+    /// The best health that the node can have, going by what others say of it.
+    hint: Health,
 }
 
 impl Breaker {
@@ -89,17 +91,23 @@ impl Breaker {
             was_reached: false,
             last_event: None,
             latency: None,
+            hint: Health::Good,
         }
     }
 
     pub(crate) fn health(&self, now: Instant) -> Health {
         let failed_recently = self.last_failure.is_some_and(|at| now.saturating_duration_since(at) < self.cooldown);
-        match self.state {
+        let observed = match self.state {
             State::Open { .. } | State::HalfOpen { .. } => Health::Unresponsive,
             State::Closed if failed_recently => Health::Failed,
             State::Closed if self.latency(now).is_some_and(|latency| latency >= self.slow_threshold) => Health::Slow,
             State::Closed => Health::Good,
-        }
+        };
+        observed.max(self.hint)
+    }
+
+    pub(crate) fn set_hint(&mut self, hint: Health) {
+        self.hint = hint;
     }
 
     pub(crate) fn was_reached(&self) -> bool {

@@ -16,7 +16,10 @@ use super::{
 use crate::{
     failure::Failure,
     options::{Options, Transport},
-    routing::{selector::NodeStats, shard_map::Address},
+    routing::{
+        selector::{Health, NodeStats},
+        shard_map::Address,
+    },
     watch::connection::WatchConnection,
 };
 use kvorum_api::proto;
@@ -147,6 +150,10 @@ impl Connection {
     pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
         self.reset_handshake();
         self.breaker.lock().record_failure(failure, sent_at, Instant::now());
+    }
+
+    pub(crate) fn set_hint(&self, hint: Health) {
+        self.breaker.lock().set_hint(hint);
     }
 
     pub(crate) fn was_reached(&self) -> bool {

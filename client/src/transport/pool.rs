@@ -432,6 +432,17 @@ impl ConnectionPool {
         node_stats(&self.known.lock(), address).health
     }
 
+    /// Makes the listed nodes count as no healthier than stated, and removes earlier hints.
+    pub(crate) fn set_hints(&self, hints: &BTreeMap<&str, Health>) {
+        for address in hints.keys() {
+            // A node that was never contacted needs an entry to hold its hint. One with a bad address is never tried.
+            let _ = self.node(address);
+        }
+        for (address, node) in &self.known.lock().nodes {
+            node.set_hint(hints.get(&**address).copied().unwrap_or_default());
+        }
+    }
+
     /// Requires a new handshake with this node, to refresh the map.
     pub(crate) fn reset_handshake(&self, address: &str) {
         let node = self.known.lock().nodes.get(address).cloned();

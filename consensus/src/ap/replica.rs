@@ -184,6 +184,14 @@ impl ApReplica {
         self.repairer.start_rounds();
     }
 
+    /// Starts anti-entropy with the replica on `node` early, after a hint that the two differ and have stopped
+    /// changing. A wrong hint costs one comparison of version vectors.
+    pub fn expedite_repair(&self, node: NodeId) {
+        if let Some(peer) = self.core.config().replica_on(node) {
+            self.repairer.expedite(peer);
+        }
+    }
+
     pub(crate) fn repair_errors(&self) -> Vec<String> {
         self.repairer.errors()
     }

@@ -346,6 +346,11 @@ impl Node {
         self.context.health.is_clock_confirmed()
     }
 
+    /// Whether new data is rejected for lack of space.
+    pub fn is_disk_full(&self) -> bool {
+        self.context.health.causes().disk_full.is_some()
+    }
+
     /// Sets how many bytes followers may write to catch up with deletes while the disk counts as full.
     pub fn set_disk_reserve(&self, bytes: u64) {
         self.context.disk_reserve.set(bytes);

@@ -294,6 +294,8 @@ pub const FIELDS: &[Field] = &[
         "for tests: added to this node's wall clock"),
     field("fault", "disk_free_from", Kind::Text, Some(""),
         "for tests: a file from which the number of free bytes is read instead of from the file system"),
+    field("fault", "gossip_cut_by", Kind::Text, Some(""),
+        "for tests: while this file exists, the node drops all gossip datagrams"),
 ];
 
 #[must_use]

@@ -229,6 +229,8 @@ pub struct Fault {
     pub clock_offset_ms: i64,
     /// A file from which free space is read instead of from the file system.
     pub disk_free_from: Option<PathBuf>,
+    /// A file whose existence makes the node drop all gossip.
+    pub gossip_cut_by: Option<PathBuf>,
 }
 
 impl Config {
@@ -307,6 +309,7 @@ impl Config {
             fault: Fault {
                 clock_offset_ms: units::signed_duration_ms(read.text("fault", "clock_offset")).expect("checked"),
                 disk_free_from: read.path("fault", "disk_free_from"),
+                gossip_cut_by: read.path("fault", "gossip_cut_by"),
             },
             effective,
         };

@@ -196,13 +196,13 @@ async fn first_fields(context: &Arc<AdminContext>, read: &Read) -> Result<Vec<St
     Ok(runner.pool().run(fields).await)
 }
 
-/// The replicas of a shard, live ones first. Clients take the first, so it differs from shard to shard.
+/// The replicas of a shard, best-ranked first. Clients take the first, so it differs from shard to shard.
 fn locations(frontend: &Frontend, route: &ShardRoute, index: usize, scheme: &str) -> Vec<Location> {
     let mut nodes: Vec<_> = route.row.replicas.iter().filter(|it| it.is_member()).map(|it| it.node).collect();
     nodes.sort_unstable();
     let turn = index % nodes.len().max(1);
     nodes.rotate_left(turn);
-    nodes.sort_by_key(|node| *node != frontend.id && !frontend.node.liveness().is_alive(*node));
+    nodes.sort_by_cached_key(|node| frontend.rank(*node));
     let table = frontend.router.table();
     let rows = nodes.iter().filter_map(|node| table.map.nodes.get(node)).filter(|row| !row.client.is_empty());
     rows.map(|row| Location { uri: format!("{scheme}://{}", row.client) }).collect()

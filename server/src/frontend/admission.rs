@@ -100,6 +100,13 @@ impl Admission {
         Ok(Permit { admission: self.clone(), bytes, is_scan })
     }
 
+    /// How much of the limit that is closest to being reached is in use.
+    #[must_use]
+    pub fn used_percent(&self) -> u32 {
+        let percent = |counter: &BoundedCounter| counter.used.load(Ordering::Relaxed) * 100 / counter.max.max(1);
+        percent(&self.bytes).max(percent(&self.requests)).max(percent(&self.scans)) as u32
+    }
+
     #[must_use]
     pub fn in_flight(&self) -> InFlight {
         InFlight {

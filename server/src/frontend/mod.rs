@@ -18,7 +18,13 @@ pub(crate) mod scan_plan;
 pub(crate) mod testing;
 pub mod txn;
 
-use crate::{access::Access, config::Limits, frontend::forward::Forwarder, observability::requests::Telemetry};
+use crate::{
+    access::Access,
+    config::Limits,
+    frontend::forward::Forwarder,
+    gossip::{GossipState, Rank},
+    observability::requests::Telemetry,
+};
 use admission::{Admission, Permit};
 use bytes::Bytes;
 use convert::from_proto;
@@ -43,6 +49,8 @@ pub struct Frontend {
     pub admission: Arc<Admission>,
     /// Reaches shards on other nodes.
     pub forwarder: Forwarder,
+    /// What other nodes say about themselves.
+    pub gossip: GossipState,
     pub telemetry: Telemetry,
     pub cluster: ClusterId,
     /// This node.
@@ -229,15 +237,23 @@ impl Frontend {
         self.draining.send_replace(true);
     }
 
-    /// Picks a node for a shard that has no local replica: the preferred leader, else another member, favouring live
-    /// nodes.
+    /// How early to try a node, by gossip and by this node's own handshakes, which also work without UDP.
+    #[must_use]
+    pub fn rank(&self, node: NodeId) -> Rank {
+        if self.node.liveness().is_alive(node) { self.gossip.view().rank(node) } else { Rank::Dead }
+    }
+
+    /// Picks a node for a shard that has no local replica: the best-ranked member, and of equals the preferred leader.
     #[must_use]
     pub fn redirect_hint(&self, table: &RoutingTable, row: &ShardRow) -> Option<LeaderHint> {
         let holders = row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
         let mut candidates: Vec<NodeId> = std::iter::once(row.preferred_leader).chain(holders).collect();
         candidates.retain(|node| ![self.id, NO_NODE].contains(node));
-        let liveness = self.node.liveness();
-        let best = candidates.iter().find(|node| liveness.is_alive(**node)).or(candidates.first())?;
+        let best = candidates.iter().min_by_key(|node| match self.rank(**node) {
+            // An idle follower would only redirect to the busy leader.
+            Rank::Busy if **node == row.preferred_leader => Rank::Good,
+            rank => rank,
+        })?;
         let address = table.map.nodes.get(best)?.client.clone();
         Some(LeaderHint { node: *best, address })
     }

@@ -189,6 +189,7 @@ impl Fixture {
                 limits.scans_max,
             ),
             forwarder: crate::frontend::forward::Forwarder::new(LOCAL_NODE, &limits),
+            gossip: crate::gossip::GossipState::default(),
             cluster: ClusterId::default(),
             id: LOCAL_NODE,
             telemetry: crate::observability::requests::Telemetry::new(&config),

@@ -4,41 +4,43 @@
 //!   summary of this node ─▶ chitchat ◀─ encrypted datagrams ─▶ the nodes of the map
 //!                              │
 //!                              ▼
-//!   view: node ─▶ alive? · start count · summary              for status output and routing hints
+//!   view: node ─▶ alive? · start count · summary              read by `crate::hints`, the frontend and status
 //! ```
 //!
-//! A supervisor task publishes this node's summary when it changes (at most once a second), contacts nodes of the map
-//! that are not seen alive, follows address changes, and restarts chitchat if it exits.
+//! A supervisor task publishes this node's summary every round, contacts nodes of the map that are not seen alive,
+//! follows address changes, and restarts chitchat if it exits.
 //!
 //! **Invariant.** Consensus and write acknowledgement never depend on gossip. Only a node's latest boot counts; state
 //! from earlier boots is ignored.
 //!
-//! Only summaries are gossiped; maps, log positions and digests use the peer connections.
+//! Only summaries are gossiped; maps and rows use the peer connections.
 
 pub mod crypto;
+pub mod digest;
 mod transport;
 mod view;
 
 pub use transport::EncryptedTransport;
-pub use view::{GossipPeer, GossipView, Summary};
+pub use view::{Condition, GossipPeer, GossipView, Rank, Summary};
 
 use crate::{cluster_key::ClusterKeys, listen::ListenError};
-use arc_swap::ArcSwap;
-use chitchat::{Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion};
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ProtocolVersion,
+};
 use kvorum_api::{ClusterId, NodeId, StartCount};
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{
     net::{UdpSocket, lookup_host},
+    sync::{Notify, watch},
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 /// Interval between gossip rounds.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND: Duration = Duration::from_millis(500);
 
-/// Minimum interval for publishing a changed summary (each change is sent to every node) and for contacting silent
-/// nodes.
-const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval for contacting silent nodes.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Phi accrual threshold: a node is dead after this many mean heartbeat intervals without one.
 const PHI_MAX: f64 = 8.0;
@@ -61,6 +63,8 @@ pub struct GossipConfig {
     pub advertised: SocketAddr,
     /// Interval between rounds; `None` uses the default.
     pub round: Option<Duration>,
+    /// For tests: all datagrams are dropped while this file exists.
+    pub cut_by: Option<PathBuf>,
 }
 
 /// Returns the peer address of each node in the cluster map. Called every round.
@@ -71,12 +75,26 @@ pub type SummaryFn = Box<dyn Fn() -> Summary + Send + Sync>;
 
 /// Shared handle to the latest gossip view. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct GossipState(Arc<ArcSwap<GossipView>>);
+pub struct GossipState {
+    view: watch::Sender<Arc<GossipView>>,
+    announcements: Arc<Notify>,
+}
 
 impl GossipState {
     #[must_use]
     pub fn view(&self) -> Arc<GossipView> {
-        self.0.load_full()
+        self.view.borrow().clone()
+    }
+
+    /// The view after each round.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<Arc<GossipView>> {
+        self.view.subscribe()
+    }
+
+    /// Sends this node's summary to every other node now, for a process that may end before the next round.
+    pub fn announce(&self) {
+        self.announcements.notify_one();
     }
 }
 
@@ -88,16 +106,18 @@ pub struct Gossip {
 }
 
 impl Gossip {
+    /// Starts gossiping, and publishes the view in `state`.
     #[must_use]
     pub fn start(
         config: GossipConfig,
+        state: GossipState,
         keys: ClusterKeys,
         socket: UdpSocket,
         nodes: PeerAddressesFn,
         summary: SummaryFn,
     ) -> Self {
-        let transport = EncryptedTransport::new(Arc::new(socket), crypto::GossipCipher::new(keys, config.cluster));
-        let state = GossipState::default();
+        let cipher = crypto::GossipCipher::new(keys, config.cluster);
+        let transport = EncryptedTransport::new(Arc::new(socket), cipher).cut_by(config.cut_by.clone());
         let supervisor = Supervisor { config, transport, nodes, summary, state: state.clone() };
         let mut task = JoinSet::new();
         task.spawn(supervisor.run());
@@ -174,44 +194,54 @@ impl Supervisor {
         let round = self.config.round.unwrap_or(ROUND);
         let mut rounds = interval(round);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut published: Option<(Summary, Instant)> = None;
+        let mut heard = BTreeMap::new();
         let (mut last_contact, mut contacts): (Option<Instant>, usize) = (None, 0);
         loop {
             // Check for termination first: a stopped chitchat has only stale state.
-            tokio::select! {
+            let is_announcement = tokio::select! {
                 biased;
                 end = &mut ended => return end.err().map_or_else(|| "it stopped".to_owned(), |error| error.to_string()),
-                _ = rounds.tick() => {}
-            }
+                () = self.state.announcements.notified() => true,
+                _ = rounds.tick() => false,
+            };
             let summary = (self.summary)();
-            let is_due = |at: Instant| at.elapsed() >= PUBLISH_INTERVAL.min(4 * round);
-            let should_publish = published.as_ref().is_none_or(|(before, at)| *before != summary && is_due(*at));
             let mut chitchat = running.0.chitchat().lock_owned().await;
-            if should_publish {
-                summary.write(|name, value| chitchat.self_node_state().set(name, value));
-                published = Some((summary, Instant::now()));
-            }
+            publish(&mut chitchat, &summary);
             let nodes = (self.nodes)();
-            let view = self.build_view(&chitchat, &nodes);
+            let view = Arc::new(self.build_view(&chitchat, &nodes, &mut heard));
             drop(chitchat);
-            if last_contact.is_none_or(is_due) {
+            self.state.view.send_replace(view.clone());
+            if is_announcement {
+                self.contact_nodes(&running.0, &nodes, |_| true).await;
+            } else if last_contact.is_none_or(|at| at.elapsed() >= CONTACT_INTERVAL.min(4 * round)) {
                 last_contact = Some(Instant::now());
-                self.contact_silent_nodes(&running.0, &nodes, &view).await;
+                // This makes first contact, and finds a node whose address has changed.
+                let is_silent = |node: NodeId| view.peers.get(&node).is_none_or(|peer| !peer.is_alive);
+                self.contact_nodes(&running.0, &nodes, is_silent).await;
                 contacts += 1;
                 self.contact_by_name(&running.0, &nodes, contacts).await;
             }
-            self.state.0.store(Arc::new(view));
         }
     }
 
-    fn build_view(&self, chitchat: &Chitchat, nodes: &BTreeMap<NodeId, String>) -> GossipView {
+    /// `heard` keeps each boot's last heartbeat and when it arrived, from one round to the next.
+    fn build_view(
+        &self,
+        chitchat: &Chitchat,
+        nodes: &BTreeMap<NodeId, String>,
+        heard: &mut BTreeMap<ChitchatId, (Heartbeat, Instant)>,
+    ) -> GossipView {
+        let now = Instant::now();
+        heard.retain(|id, (heartbeat, _)| chitchat.node_state(id).is_some_and(|state| state.heartbeat() == *heartbeat));
         let live: std::collections::BTreeSet<&ChitchatId> = chitchat.live_nodes().collect();
         let states = chitchat.node_states().iter().filter_map(|(id, state)| {
             let node = NodeId(id.node_id.parse().ok()?);
             let is_alive = live.contains(id);
             let start = StartCount(id.generation_id / RESTARTS_MAX);
-            let summary = Summary::read(|name| state.get(name).map(str::to_owned));
-            Some((node, id.generation_id, GossipPeer { is_alive, start, summary }))
+            let summary = Summary::read(self.config.node, |name| state.get(name).map(str::to_owned));
+            let (_, heard_at) = *heard.entry(id.clone()).or_insert((state.heartbeat(), now));
+            let silence = now.duration_since(heard_at);
+            Some((node, id.generation_id, GossipPeer { is_alive, silence, start, summary }))
         });
         GossipView::of(states, nodes.keys().copied())
     }
@@ -222,25 +252,44 @@ impl Supervisor {
         let others = nodes.iter().filter(|(node, _)| **node != self.config.node).map(|(_, address)| address);
         let named: Vec<&String> = others.filter(|address| address.parse::<SocketAddr>().is_err()).collect();
         if let Some(name) = named.get(turn % named.len().max(1))
-            && let Ok(Some(address)) = timeout(ROUND, resolve(name, self.config.advertised)).await
+            && let Ok(Some(address)) = timeout(CONTACT_INTERVAL, resolve(name, self.config.advertised)).await
         {
             // If chitchat has exited, the termination watcher reports it.
             let _ = handle.gossip(address);
         }
     }
 
-    /// Gossips to every node of the map that is not seen alive. This makes first contact, and finds a node whose
-    /// address has changed.
-    async fn contact_silent_nodes(&self, handle: &ChitchatHandle, nodes: &BTreeMap<NodeId, String>, view: &GossipView) {
-        let silent = |node: &NodeId| view.peers.get(node).is_none_or(|peer| !peer.is_alive);
-        for (_, address) in nodes.iter().filter(|(node, _)| **node != self.config.node && silent(node)) {
-            if let Some(address) = resolve(address, self.config.advertised).await
+    /// Gossips to the chosen nodes of the map.
+    async fn contact_nodes(
+        &self,
+        handle: &ChitchatHandle,
+        nodes: &BTreeMap<NodeId, String>,
+        is_chosen: impl Fn(NodeId) -> bool,
+    ) {
+        for (node, address) in nodes {
+            if *node != self.config.node
+                && is_chosen(*node)
+                && let Ok(Some(address)) = timeout(CONTACT_INTERVAL, resolve(address, self.config.advertised)).await
                 && handle.gossip(address).is_err()
             {
                 // Chitchat has exited; the termination watcher reports it.
                 return;
             }
         }
+    }
+}
+
+/// Replaces this node's state. Chitchat sends only the keys that changed.
+fn publish(chitchat: &mut Chitchat, summary: &Summary) {
+    let pairs = summary.to_pairs();
+    let state = chitchat.self_node_state();
+    let names = state.key_values().map(|(name, _)| name.to_owned());
+    let obsolete: Vec<String> = names.filter(|name| !pairs.contains_key(name)).collect();
+    for name in obsolete {
+        state.delete(&name);
+    }
+    for (name, value) in pairs {
+        state.set(name, value);
     }
 }
 

@@ -37,11 +37,13 @@ impl TestCluster {
             start: StartCount(start),
             advertised,
             round: Some(ROUND_IN_TESTS),
+            cut_by: None,
         };
         let addresses = self.addresses.clone();
         let nodes = Box::new(move || addresses.lock().clone());
         let summary = Box::new(move || Summary { zone: format!("zone-{node}"), ..Summary::default() });
-        self.nodes.insert(node, Gossip::start(config, key.clone().into(), socket, nodes, summary));
+        self.nodes
+            .insert(node, Gossip::start(config, GossipState::default(), key.clone().into(), socket, nodes, summary));
     }
 
     fn peer_state(&self, node: u64, other: u64) -> Option<GossipPeer> {
@@ -120,6 +122,7 @@ async fn node_without_encryption_is_isolated() {
         start: StartCount(1),
         advertised: port,
         round: Some(ROUND_IN_TESTS),
+        cut_by: None,
     };
     let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap());
     let transport = EncryptedTransport::new(socket, crypto::GossipCipher::new(key(1).into(), config.cluster));
@@ -162,6 +165,7 @@ async fn node_is_visible_again_after_chitchat_restart() {
         start: StartCount(1),
         advertised,
         round: Some(ROUND_IN_TESTS),
+        cut_by: None,
     };
     let addresses = cluster.addresses.clone();
     let supervisor = Supervisor {

@@ -12,8 +12,8 @@
 //! **Invariant.** Only datagrams from the plain socket are accepted on the codec socket; those of other local processes
 //! are dropped. Nothing leaves the process unencrypted.
 //!
-//! Messages are not fragmented: one that does not fit into a datagram is dropped and counted. A node's state is a few
-//! hundred bytes, so hundreds of nodes fit.
+//! Messages are not fragmented: one that does not fit into a datagram is dropped and counted. Chitchat spreads a
+//! large state over several rounds, but lists every node in each message, so hundreds of nodes fit.
 
 use super::crypto::{GossipCipher, OVERHEAD_BYTES};
 use crate::observability::metrics;
@@ -25,6 +25,7 @@ use chitchat::{
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -41,12 +42,19 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct EncryptedTransport {
     network: Arc<tokio::net::UdpSocket>,
     cipher: Arc<GossipCipher>,
+    cut_by: Option<PathBuf>,
 }
 
 impl EncryptedTransport {
     #[must_use]
     pub fn new(network: Arc<tokio::net::UdpSocket>, cipher: GossipCipher) -> Self {
-        EncryptedTransport { network, cipher: Arc::new(cipher) }
+        EncryptedTransport { network, cipher: Arc::new(cipher), cut_by: None }
+    }
+
+    /// For tests: drops all datagrams while this file exists, as a firewall would.
+    #[must_use]
+    pub fn cut_by(self, cut_by: Option<PathBuf>) -> Self {
+        EncryptedTransport { cut_by, ..self }
     }
 }
 
@@ -61,6 +69,7 @@ impl Transport for EncryptedTransport {
         Ok(Box::new(EncryptedSocket {
             network: self.network.clone(),
             cipher: self.cipher.clone(),
+            cut_by: self.cut_by.clone(),
             plain_address: plain.local_addr()?,
             plain,
             codec,
@@ -73,12 +82,19 @@ impl Transport for EncryptedTransport {
 struct EncryptedSocket {
     network: Arc<tokio::net::UdpSocket>,
     cipher: Arc<GossipCipher>,
+    cut_by: Option<PathBuf>,
     plain: tokio::net::UdpSocket,
     plain_address: SocketAddr,
     codec: UdpSocket,
     /// Sender and deadline of the message being decoded. Stored here to make `recv` cancel-safe.
     decoding: Option<(SocketAddr, Instant)>,
     buffer: Vec<u8>,
+}
+
+impl EncryptedSocket {
+    fn is_cut(&self) -> bool {
+        self.cut_by.as_deref().is_some_and(Path::exists)
+    }
 }
 
 #[tonic::async_trait]
@@ -88,6 +104,9 @@ impl Socket for EncryptedSocket {
     }
 
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+        if self.is_cut() {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        }
         let bytes = self.codec.send(self.plain_address, envelope).await?.num_bytes_sent;
         let received = timeout(LOOPBACK_TIMEOUT, self.plain.recv(&mut self.buffer)).await;
         let received = received.context("a message got lost on loopback")??;
@@ -123,6 +142,7 @@ impl Socket for EncryptedSocket {
                 continue;
             }
             let (length, from) = match self.network.recv_from(&mut self.buffer).await {
+                Ok(_) if self.is_cut() => continue,
                 Ok(received) => received,
                 Err(error) if is_transient(&error) => continue,
                 Err(error) => return Err(error).context("the gossip port cannot be read"),

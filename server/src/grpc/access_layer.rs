@@ -93,6 +93,7 @@ const METHODS: &[(&str, Gate)] = &[
     ("Admin/DropKeyspace", Gate::Handler),
     ("Admin/NodeStatus", Gate::Cluster(Action::Read)),
     ("Monitor/Sample", Gate::Cluster(Action::Read)),
+    ("Gossip/View", Gate::Cluster(Action::Read)),
     ("Admin/ListOperators", Gate::Cluster(Action::Read)),
     ("Admin/UpgradeStatus", Gate::Cluster(Action::Read)),
     ("Admin/ListRecoveries", Gate::Cluster(Action::Read)),

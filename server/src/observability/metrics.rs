@@ -182,6 +182,11 @@ pub fn scanned(rows: usize) {
     counter!("kv_server_scanned_rows_total").increment(rows as u64);
 }
 
+/// Counts something that a hint from gossip started: `map_fetch` or `repair`.
+pub fn gossip_action(action: &'static str) {
+    counter!("kv_server_gossip_actions_total", "action" => action).increment(1);
+}
+
 /// Counts a dropped gossip datagram; the reason is `unsealed`, `unreadable` or `too_large`.
 pub fn gossip_dropped(why: &'static str) {
     counter!("kv_server_gossip_dropped_total", "reason" => why).increment(1);

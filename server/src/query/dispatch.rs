@@ -3,7 +3,7 @@
 use super::{
     Queries, QueryFailure,
     coordinator::Shards,
-    distribution::Candidates,
+    distribution::{Candidates, best_ranked},
     mirror::MirrorState,
     shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule, mirror_view},
     wire,
@@ -15,6 +15,7 @@ use crate::{
         router::ShardRoute,
         scan_plan::{self, ScanSpec},
     },
+    gossip::Rank,
     grpc::admin::node_status::AdminContext,
 };
 use kvorum_analytics::{
@@ -180,9 +181,8 @@ impl Prepared {
         let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, ShardId(0))?;
         let candidates = |route: &ShardRoute| {
             let nodes = route.row.replicas.iter().filter(|replica| replica.is_member()).map(|replica| replica.node);
-            let mut nodes: Vec<NodeId> =
-                nodes.filter(|node| *node == frontend.id || frontend.node.liveness().is_alive(*node)).collect();
-            nodes.sort_unstable();
+            let ranked: Vec<(NodeId, Rank)> = nodes.map(|node| (node, frontend.rank(node))).collect();
+            let nodes = best_ranked(distribution, frontend.id, &ranked);
             let status = self.queries().mirrors.get(route.row.shard).map(|mirror| mirror.status());
             Candidates {
                 nodes,

@@ -1,5 +1,6 @@
 //! Replica choice: which node is tried first for each shard of a query.
 
+use crate::gossip::Rank;
 use kvorum_api::{NodeId, proto::QueryDistribution};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -10,10 +11,25 @@ const LOCAL_ROWS_MAX: u64 = 2_000_000;
 /// What the choice for one shard is based on.
 #[derive(Clone, Debug)]
 pub struct Candidates {
-    /// The nodes that hold a replica and seem alive, ascending.
+    /// The nodes to choose from, ascending: see [`best_ranked`].
     pub nodes: Vec<NodeId>,
     /// The rows of this node's mirror of the shard, if that is ready.
     pub local_mirror_rows: Option<u64>,
+}
+
+/// The live nodes that share the best rank, ascending. Being busy counts only where the distribution is about load, and
+/// never against the coordinator, whose own query may be the cause.
+pub fn best_ranked(distribution: QueryDistribution, here: NodeId, replicas: &[(NodeId, Rank)]) -> Vec<NodeId> {
+    let is_about_load = matches!(distribution, QueryDistribution::Dynamic | QueryDistribution::LoadBalanced);
+    let rank_of = |&(node, rank): &(NodeId, Rank)| match rank {
+        Rank::Busy if !is_about_load || node == here => Rank::Good,
+        rank => rank,
+    };
+    let best = replicas.iter().map(rank_of).min().filter(|best| *best != Rank::Dead);
+    let chosen = replicas.iter().filter(|replica| Some(rank_of(replica)) == best);
+    let mut nodes: Vec<NodeId> = chosen.map(|(node, _)| *node).collect();
+    nodes.sort_unstable();
+    nodes
 }
 
 /// Spreads the queries of one coordinator.
@@ -74,6 +90,16 @@ impl Balancer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn busy_nodes_are_left_out_only_when_balancing_load() {
+        let replicas = [(NodeId(4), Rank::Good), (NodeId(3), Rank::Impaired), (NodeId(2), Rank::Busy)];
+        assert_eq!(best_ranked(QueryDistribution::Dynamic, NodeId(1), &replicas), [NodeId(4)]);
+        assert_eq!(best_ranked(QueryDistribution::Dynamic, NodeId(2), &replicas), [NodeId(2), NodeId(4)]);
+        assert_eq!(best_ranked(QueryDistribution::Affinity, NodeId(1), &replicas), [NodeId(2), NodeId(4)]);
+        assert_eq!(best_ranked(QueryDistribution::Dynamic, NodeId(1), &replicas[1..2]), [NodeId(3)]);
+        assert_eq!(best_ranked(QueryDistribution::Dynamic, NodeId(1), &[(NodeId(2), Rank::Dead)]), []);
+    }
 
     fn assign(balancer: &Balancer, distribution: QueryDistribution, rows: Option<u64>) -> Vec<u64> {
         let shards = vec![Candidates { nodes: [1, 2, 3].map(NodeId).to_vec(), local_mirror_rows: rows }; 3];

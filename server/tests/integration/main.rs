@@ -17,6 +17,7 @@ mod encryption;
 mod flight;
 mod forwarding;
 mod full_disk;
+mod gossip;
 mod grpc_api;
 mod hibernation;
 mod http;

@@ -48,6 +48,9 @@ const REPLAY_BYTES_MAX: usize = 512 << 10;
 const FULL_REPAIR_AFTER: Duration = Duration::from_secs(10);
 const FULL_REPAIR_DOUBLINGS_MAX: u32 = 6;
 
+/// The same wait once the caller has seen that neither replica changes any more.
+const EXPEDITED_REPAIR_AFTER: Duration = Duration::from_secs(1);
+
 /// Backoff after a failed round; doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
@@ -65,6 +68,8 @@ struct PeerRepair {
     lagging_since: Option<(Instant, VersionVector)>,
     /// Full repairs since the peer was last in sync. Each one doubles the wait for the next.
     full_repairs: u32,
+    /// Whether the first full repair need not wait for other replicas to replay their hints.
+    is_expedited: bool,
     /// Whether a round with this peer is running.
     is_running: bool,
     /// Consecutive failed rounds, the last error, and the earliest retry.
@@ -101,11 +106,16 @@ impl PeerRepair {
     fn classify(&mut self, local: &ApShardState, theirs: &VersionVector, now: Instant) -> SyncState {
         if theirs.covers(&local.vector) {
             (self.in_sync_at, self.lagging_since, self.full_repairs) = (Some(local.merged), None, 0);
+            self.is_expedited = false;
             return SyncState::InSync;
         }
         match &self.lagging_since {
             Some((since, missing)) if !theirs.covers(missing) => {
-                let grace_period = FULL_REPAIR_AFTER * 2_u32.pow(self.full_repairs.min(FULL_REPAIR_DOUBLINGS_MAX));
+                let grace_period = if self.is_expedited {
+                    EXPEDITED_REPAIR_AFTER
+                } else {
+                    FULL_REPAIR_AFTER * 2_u32.pow(self.full_repairs.min(FULL_REPAIR_DOUBLINGS_MAX))
+                };
                 if now.duration_since(*since) >= grace_period { SyncState::Stuck } else { SyncState::Lagging }
             }
             // The peer caught up with the earlier vector, so restart the timer.
@@ -210,6 +220,18 @@ impl Repairer {
         Ok(())
     }
 
+    /// Compares vectors with the peer in the next round, even if it counted as in sync or is in backoff, and shortens
+    /// the wait for a full repair. Only for the first: one that did not help is repeated on the usual timer.
+    pub(crate) fn expedite(&self, replica: ReplicaId) {
+        let mut repairs = self.peers.lock();
+        let Some(repair) = repairs.get_mut(&replica) else { return };
+        repair.in_sync_at = None;
+        repair.is_expedited = repair.full_repairs == 0;
+        if let Some((_, _, next)) = &mut repair.failed {
+            *next = Instant::now();
+        }
+    }
+
     /// Starts a round with every live peer that may be out of sync. Each runs in its own task, so that a long full
     /// repair does not delay the others.
     pub(crate) fn start_rounds(self: &Arc<Self>) {
@@ -264,7 +286,9 @@ impl Repairer {
         let sync_state = self.peers.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
         if sync_state == SyncState::Stuck {
             let (shard, node) = (self.core.shard_id(), peer.1);
-            tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair");
+            let is_expedited = std::mem::take(&mut self.peers.lock().entry(replica).or_default().is_expedited);
+            let cause = if is_expedited { "gossiped digests stay different" } else { "the peer has long been behind" };
+            tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair: {cause}");
             self.full_repair(peer, boot).await?;
             let mut repairs = self.peers.lock();
             let repair = repairs.entry(replica).or_default();

@@ -141,6 +141,19 @@ impl MetadataService {
         self.fetch_map(node, &self.map(), LONG_POLL + NETWORK_ALLOWANCE).await
     }
 
+    /// Fetches the map of a node that is said to have a newer one. Returns false, and does nothing, while the local
+    /// metadata replica is in contact with its group and so will bring the change itself.
+    ///
+    /// # Errors
+    /// The node did not respond, or has no newer map.
+    pub async fn fetch_newer_map(&self, node: NodeId) -> Result<bool, MetadataError> {
+        if self.local_replica.load_full().is_some_and(|local| local.is_current()) {
+            return Ok(false);
+        }
+        self.sync_once_from(node).await?;
+        Ok(true)
+    }
+
     async fn sync_from_peer(&self) -> Result<(), MetadataError> {
         let map = self.map();
         let turn = self.sync_turn.load(Ordering::Relaxed);

@@ -1,5 +1,6 @@
 //! `kvctl cluster`: status, rolling restart and upgrade.
 
+mod gossip;
 mod health;
 pub(crate) mod rolling_restart;
 pub(crate) mod status;

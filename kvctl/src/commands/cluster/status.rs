@@ -1,5 +1,6 @@
 //! `kvctl cluster status`: one row per node, including unreachable ones. `--shards` adds a row per replica.
 
+use super::gossip;
 use crate::{
     TIMEOUT_DEFAULT,
     args::{ClusterStatus, Globals, OutputFormat},
@@ -31,13 +32,20 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
     let responded = reports.iter().filter(|report| report.status.is_ok()).count();
     // The default endpoints assume three nodes, so addresses that belong to no member are left out of the table.
     let non_members: Vec<NodeReport> = reports.extract_if(.., |report| responded > 0 && !report.is_member).collect();
+    let view = gossip::fetch_view(&client, &reports).await;
     match output.format {
         OutputFormat::Json => {
-            let nodes: Vec<Value> = reports.iter().map(node_json).collect();
+            let mut nodes: Vec<Value> = reports.iter().map(node_json).collect();
+            for (node, report) in nodes.iter_mut().zip(&reports) {
+                node["gossip"] = view.as_ref().map_or(Value::Null, |view| gossip::node_json(view, report));
+            }
             output.json(&json!({ "nodes": nodes }))?;
         }
         OutputFormat::Table | OutputFormat::Raw => {
             output.line(&nodes_table(&reports))?;
+            if let Some(table) = view.as_ref().and_then(|view| gossip::unreachable_table(view, &reports)) {
+                output.line(&format!("\n{table}"))?;
+            }
             if flags.shards {
                 output.line(&format!("\n{}", replicas_table(&reports)))?;
             }
@@ -48,6 +56,11 @@ pub async fn status(globals: &Globals, output: &Output, flags: ClusterStatus) ->
         return Ok(ExitCode::from(UNAVAILABLE));
     }
     print_warnings(output, &reports, &non_members);
+    if !output.quiet
+        && let Some(note) = view.and_then(|view| gossip::blocked_note(&view, &reports))
+    {
+        print_stderr(&note);
+    }
     if reports.len() >= REPLICAS_SAFE as usize {
         // The status is already printed. If listing fails, only this warning is lost.
         client.admin().keyspaces(&[]).await.unwrap_or_default().iter().for_each(warn_of_few_replicas);

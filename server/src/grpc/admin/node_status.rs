@@ -9,7 +9,6 @@ use super::{
 };
 use crate::{
     frontend::{Frontend, router::RoutingTable},
-    gossip::{GossipState, GossipView},
     peer::join::JoinHandler,
 };
 use kvorum_api::{Mode, NodeId, ShardId, StartCount, proto};
@@ -38,8 +37,6 @@ pub struct AdminContext {
     pub start: StartCount,
     pub started: Instant,
     pub join_handler: Arc<JoinHandler>,
-    /// Advisory liveness from gossip.
-    pub gossip: GossipState,
     pub sample_sources: super::monitor::SampleSources,
 }
 
@@ -85,12 +82,6 @@ impl AdminContext {
             }
         }
         reasons
-    }
-
-    /// The current gossip view. Advisory only.
-    #[must_use]
-    pub fn gossip_view(&self) -> Arc<GossipView> {
-        self.gossip.view()
     }
 }
 

@@ -28,9 +28,6 @@ const OPEN_SECTIONS: [&str; 14] = [
     "tls",
 ];
 
-/// The unit of the times in `/proc`, on every architecture that Linux runs on.
-const MS_PER_TICK: u64 = 10;
-
 pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample {
     let (sources, node) = (&context.sample_sources, &context.frontend.node);
     let page = if details { metrics_page(context, &sources.recorder) } else { sources.recorder.render() };
@@ -71,16 +68,13 @@ fn drift(context: &AdminContext) -> Vec<String> {
 
 /// What cannot be measured, as on a system without `/proc`, is 0. May block.
 fn of_host(directory: &Path, counts_files: bool) -> proto::NodeResources {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
-    // The user and system times follow the process name, which may have spaces.
-    let ticks = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
     let disk = rustix::fs::statvfs(directory).map(|disk| [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize));
     let [disk_free_bytes, disk_total_bytes] = disk.unwrap_or_default();
     let files = counts_files.then(|| fs::read_dir("/proc/self/fd").ok()).flatten();
     proto::NodeResources {
-        cpu_ms: ticks.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>() * MS_PER_TICK,
+        cpu_ms: crate::process_cpu::cpu_time().as_millis() as u64,
         memory_bytes: resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10,
         disk_free_bytes,
         disk_total_bytes,
