@@ -10,7 +10,7 @@ use crate::{
     aggregate::{Group, State},
     limits::CHUNK_ROWS,
     query::{
-        CompileOptions, Program, QueryError, SourceLocation, Statement,
+        CompileOptions, Program, QueryError, SourceLocation, Statement, key_ranges,
         references::{self, Reference},
     },
     schema::{Schema, SchemaError},
@@ -176,6 +176,12 @@ impl Plan {
     #[must_use]
     pub fn rows_per_call(&self) -> usize {
         if self.statement.grows_with_rows() { CHUNK_ROWS } else { 16 * CHUNK_ROWS }
+    }
+
+    /// Ranges of the user's keys outside which no row passes the filter; `None` if any row may.
+    #[must_use]
+    pub fn key_ranges(&self) -> Option<Vec<key_ranges::KeyRange>> {
+        key_ranges::of_statement(&self.statement)
     }
 
     /// Whether no column needs the value of a row.

@@ -19,6 +19,7 @@ mod compile;
 mod computed;
 mod expr;
 mod functions;
+pub(crate) mod key_ranges;
 mod parse;
 mod program;
 mod prune;
@@ -30,6 +31,7 @@ mod translate;
 
 pub use compile::CompileOptions;
 pub use expr::{Arithmetic, Comparison, DatePart, Expr, whole};
+pub use key_ranges::KeyRange;
 pub use parse::Text;
 pub use program::Program;
 pub use prune::{PruneResult, Verdict, verdict};
