@@ -4,6 +4,9 @@
 //! request for many keys is not overtaken for ever by requests for few. A transaction keeps its age from shard to shard
 //! and from attempt to attempt, so that it does not queue anew while it holds locks.
 //!
+//! A waiter that one lock has held up for long lets others pass until that lock is gone. Otherwise a transaction in
+//! doubt would block every key that its waiters name.
+//!
 //! **Invariant.** The queue affects liveness only: `apply` checks the locks again.
 
 use super::{group::Group, state::GroupState, write::queue::AppliedCommand};
@@ -23,7 +26,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// How often a waiter checks that this replica still leads.
+/// How often a waiter checks that this replica still leads, and how long one lock may hold up those behind it.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Commands with ranges that a shard has in flight. Each is small in the log, but may read many rows on every replica.
@@ -47,6 +50,8 @@ type Ticket = (Stamp, u64);
 struct Waiter {
     footprint: Footprint,
     signal: watch::Sender<()>,
+    /// The lock that it has waited for in vain.
+    stalled_on: Option<Release>,
 }
 
 /// A place in the queue, given up on drop.
@@ -66,7 +71,7 @@ impl LockQueue {
         let mut waiters = self.waiters.lock();
         let same_age = waiters.range((began, 0)..=(began, u64::MAX)).next_back();
         let ticket = (began, same_age.map_or(0, |((_, last), _)| last + 1));
-        waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()) });
+        waiters.insert(ticket, Waiter { footprint, signal: watch::Sender::new(()), stalled_on: None });
         Place { queue: self, ticket }
     }
 }
@@ -80,6 +85,7 @@ impl Place<'_> {
             (own.hold, other.footprint.hold) != (Hold::Nothing, Hold::Nothing) && own.conflicts_with(&other.footprint)
         };
         let earlier = waiters.range(..self.ticket).rev().map(|(_, waiter)| waiter);
+        let earlier = earlier.filter(|waiter| waiter.stalled_on.as_ref().is_none_or(Release::has_fired));
         let ahead = earlier.take_while(|_| reservation.is_none()).find(conflicts);
         ahead.map(|waiter| Release::of(&waiter.signal)).or_else(|| shard.blockers(own, reservation).pop())
     }
@@ -91,9 +97,27 @@ impl Place<'_> {
             if now >= until {
                 return false;
             }
-            let _ = timeout_at(until.min(now + LEADER_CHECK_INTERVAL), blocker.wait()).await;
+            // Also while it waits in the queue, so that a line of waiters for one lock stalls at once.
+            let lock = self.lock_ahead(&core.store.shard, reservation);
+            if timeout_at(until.min(now + LEADER_CHECK_INTERVAL), blocker.wait()).await.is_err()
+                && let Some(lock) = lock.filter(|lock| !lock.has_fired())
+            {
+                self.stall(lock);
+            }
         }
         true
+    }
+
+    /// The oldest lock in its way.
+    fn lock_ahead(&self, shard: &CpShard, reservation: Option<TxnId>) -> Option<Release> {
+        shard.blockers(&self.queue.waiters.lock()[&self.ticket].footprint, reservation).into_iter().next()
+    }
+
+    fn stall(&self, lock: Release) {
+        if let Some(waiter) = self.queue.waiters.lock().get_mut(&self.ticket) {
+            waiter.stalled_on = Some(lock);
+            waiter.signal.send_replace(());
+        }
     }
 }
 

@@ -236,8 +236,10 @@ impl Replicator for Group {
     ) -> BoxFuture<'_, Result<Box<dyn Rows>, ReadError>> {
         let span = span(self, level.as_str(), &context);
         let rows = async move {
-            let footprint =
-                || Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() });
+            let footprint = || match &context.keys {
+                Some(keys) => Footprint::clone(keys),
+                None => Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() }),
+            };
             let time = (Instant::now(), context.timeout);
             let look_up = || async {
                 let is_current = self.reads.pass_intents(level, footprint, time).await?;
@@ -247,7 +249,8 @@ impl Replicator for Group {
             };
             let (scan, staleness) = if level == ReadLevel::Linearizable {
                 let range = range.clone();
-                let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone());
+                let keys = footprint();
+                let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone(), &keys);
                 read_unlocked(self, (footprint(), None), &context, read).await?
             } else {
                 let ((scan, is_current), staleness) = self.reads.read(level, &context, look_up).await?;

@@ -13,8 +13,9 @@ use kvorum_api::{
 use kvorum_storage::{
     Entry, Outcome, WriteCommand,
     cp_shard::{Row, ScanRange, ShardState},
+    txn::Footprint,
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// Per-request options.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +33,9 @@ pub struct RequestContext {
     pub epoch: Option<u64>,
     /// How many replicas must acknowledge an AP write, as resolved by the frontend. CP always uses a majority.
     pub ack: WriteAck,
+    /// The keys that the caller of a scan or a read barrier will use, so that it waits only for transactions on those;
+    /// `None` = all that it reads.
+    pub keys: Option<Arc<Footprint>>,
 }
 
 /// The result of a write.

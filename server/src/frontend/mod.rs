@@ -270,6 +270,7 @@ impl ResolvedRequest {
             session: self.session.as_ref().map(|token| token.of_shard(route.row.shard)),
             epoch: (epoch > 0).then_some(epoch),
             ack: WriteAck::default(),
+            keys: None,
         }
     }
 

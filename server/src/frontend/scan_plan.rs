@@ -2,9 +2,9 @@
 
 use super::router::{Keyspace, ShardRoute};
 use bytes::{BufMut as _, Bytes, BytesMut};
-use kvorum_api::{Refused, ShardId, Sharding, proto};
+use kvorum_api::{PlacementRange, Refused, ShardId, Sharding, proto};
 use kvorum_consensus::metadata::KeyspaceRow;
-use kvorum_storage::cp_shard::ScanRange;
+use kvorum_storage::{cp_shard::ScanRange, txn::Footprint};
 use std::sync::Arc;
 
 /// The range and filter of a scan.
@@ -81,6 +81,13 @@ impl ScanSpec {
     #[must_use]
     pub fn is_unfiltered(&self) -> bool {
         self.filter.is_none()
+    }
+
+    /// The keys that pass the filter, if there is one.
+    #[must_use]
+    pub fn filtered_keys(&self) -> Option<Arc<Footprint>> {
+        let (start, end) = self.filter.clone()?;
+        Some(Arc::new(Footprint::of_key_ranges(Sharding::Hash, [PlacementRange { start, end }])))
     }
 
     /// Whether `key` passes the filter.

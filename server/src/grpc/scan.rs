@@ -188,7 +188,8 @@ impl ScanProducer {
 
     async fn open_local(&self, part: &ShardScan) -> Result<Box<dyn Rows>, ReadError> {
         let replicator = self.frontend.open_for_scan(&self.resolved, &part.route, self.level, self.epoch)?;
-        let context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
+        let mut context = self.resolved.context(&part.route, part.route.row.epoch, self.timeout);
+        context.keys = self.spec.filtered_keys();
         let opening = replicator.scan(part.range.clone(), self.level, context);
         match timeout_at(self.deadline, opening).await {
             Ok(rows) => rows,

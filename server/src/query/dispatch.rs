@@ -20,13 +20,14 @@ use crate::{
 };
 use kvorum_analytics::{
     keyspace::{Plan, View, parse_schema},
-    query::{Clauses, Statement, Table},
+    query::{Clauses, KeyRange, Statement, Table},
 };
 use kvorum_api::{
-    Mode, NodeId, ReadLevel, Refused, Retry, ShardId,
+    Mode, NodeId, PlacementRange, ReadLevel, Refused, Retry, ShardId,
     proto::{self, QueryDistribution, shard_query_request},
 };
 use kvorum_client::Failure;
+use kvorum_storage::txn::Footprint;
 use prost::Message as _;
 use std::sync::Arc;
 
@@ -110,7 +111,19 @@ impl Prepared {
     }
 
     async fn run_local(&self, id: ShardId, epoch: u64, task: Task) -> Result<ShardOutput, QueryFailure> {
-        self.queries().runner.run(self.local_shard(id, epoch, &task)?, task).await
+        let mut shard = self.local_shard(id, epoch, &task)?;
+        shard.context.keys = Some(Arc::new(self.keys_of(&task.plan)));
+        self.queries().runner.run(shard, task).await
+    }
+
+    /// The keys that can be in the result: within the scan's bounds, and not excluded by the filter.
+    fn keys_of(&self, plan: &Plan) -> Footprint {
+        let scan = self.scan();
+        let bounds =
+            PlacementRange { start: scan.start.clone(), end: Some(scan.end.clone()).filter(|end| !end.is_empty()) };
+        let ranges = plan.key_ranges().unwrap_or_else(|| vec![KeyRange::default()]).into_iter();
+        let ranges = ranges.map(|range| PlacementRange { start: range.start.into(), end: range.end.map(Into::into) });
+        Footprint::of_key_ranges(self.entered.keyspace.row.sharding, ranges.map(|range| range.intersection(&bounds)))
     }
 
     /// The rows of a shard as the columns of `plan`; `None` unless a mirror on this node can answer.

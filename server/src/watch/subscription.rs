@@ -8,7 +8,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, WatchPosition,
+    KeyFilter, Mode, ReadError, ReadLevel, Refused, ShardId, Sharding, WatchPosition,
     frame::Failure,
     proto::{self, watch_event::Kind},
 };
@@ -18,7 +18,7 @@ use kvorum_consensus::{
     feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate},
     metadata::{ClusterMap, KeyspaceRow},
 };
-use kvorum_storage::cp_shard::Row;
+use kvorum_storage::{cp_shard::Row, txn::Footprint};
 use std::{
     convert::Infallible,
     pin::pin,
@@ -113,6 +113,8 @@ struct Follower {
     control: Arc<Control>,
     updates: Updates,
     mode: Mode,
+    /// What it watches. A progress mark waits only for the transactions on these keys.
+    keys: Arc<Footprint>,
     with_values: bool,
     with_previous: bool,
     /// When the position was last sent, and the replica's seq then.
@@ -229,9 +231,10 @@ async fn open(
         // A client that reaches only this node is served by a relay, as if there were no replica here.
         return Err(if request.forward { ReadError::NotLeader { shard, leader: None } } else { error }.into());
     }
+    let keys = Arc::new(Footprint::of_key_ranges(row.sharding, [filter.placement_range(Sharding::Range)]));
     // Also when resuming: a replica that is cut off, or hibernated and behind, would stay silent.
     if row.mode == Mode::Cp {
-        replicator.read_barrier(ReadLevel::Linearizable, barrier_context()).await?;
+        pass_first_barrier(&*replicator, &start, &keys).await?;
     }
     let place = (shard, row.sharding);
     let registration =
@@ -246,11 +249,34 @@ async fn open(
         control,
         updates,
         mode: row.mode,
+        keys,
         with_values: !request.keys_only,
         with_previous: request.previous,
     });
     follower.send_position().await?;
     Ok(follower)
+}
+
+/// Catches a CP replica up. Only initial rows need the transactions on their keys to be decided: any other watch
+/// delivers such a write as a change.
+async fn pass_first_barrier(
+    replicator: &dyn Replicator,
+    start: &WatchStart,
+    keys: &Arc<Footprint>,
+) -> Result<(), ReadError> {
+    let barrier = |keys, timeout| {
+        replicator
+            .read_barrier(ReadLevel::Linearizable, RequestContext { timeout, keys: Some(keys), ..barrier_context() })
+    };
+    if matches!(start, WatchStart::Snapshot) {
+        return barrier(keys.clone(), BARRIER_TIMEOUT).await.map(drop);
+    }
+    barrier(Arc::new(Footprint::of_key_ranges(Sharding::Range, [])), BARRIER_TIMEOUT).await?;
+    // So that a transaction that was acknowledged just before does not show as a change, unless it is in doubt.
+    if matches!(start, WatchStart::Now) && replicator.has_locks() {
+        drop(barrier(keys.clone(), BARRIER_TIMEOUT / 3).await);
+    }
+    Ok(())
 }
 
 /// Refuses at once a replica that is known to miss changes, so that the client loses no time on it.
@@ -360,7 +386,8 @@ impl Follower {
         let mark = self.control.mark.swap(0, Ordering::Relaxed);
         if mark > 0 {
             let level = if self.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
-            if self.registration.replicator().read_barrier(level, barrier_context()).await.is_ok() {
+            let context = RequestContext { keys: Some(self.keys.clone()), ..barrier_context() };
+            if self.registration.replicator().read_barrier(level, context).await.is_ok() {
                 self.watch.mark(mark);
             }
         }

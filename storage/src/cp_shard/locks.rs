@@ -11,9 +11,9 @@ use crate::{
     entry::Entry,
     error::StorageError,
     planted,
-    txn::{Footprint, Hold, Part, Pending, Release, TxnId, Verdict, lease::LeaseId},
+    txn::{Footprint, Hold, Part, Pending, Release, Table, TxnId, Verdict, lease::LeaseId},
 };
-use kvorum_api::{LogPosition, PlacementRange};
+use kvorum_api::LogPosition;
 
 impl CpShard {
     /// Whether any transaction holds a lock here. One atomic load.
@@ -33,11 +33,11 @@ impl CpShard {
         self.txns.read().blockers(footprint, own, time_ms)
     }
 
-    /// As [`CpShard::scan`], or `None` if the range has an intent. May block on disk I/O.
+    /// As [`CpShard::scan`], or `None` if `footprint` has an intent. May block on disk I/O.
     ///
     /// # Errors
     /// As [`CpShard::scan`].
-    pub fn scan_unless_locked(&self, range: ScanRange) -> Result<Option<Scan>, StorageError> {
+    pub fn scan_unless_locked(&self, range: ScanRange, footprint: &Footprint) -> Result<Option<Scan>, StorageError> {
         if let Some(phase) = self.txns.unlocked_phase() {
             let scan = self.scan(range.clone())?;
             if self.txns.unlocked_phase() == Some(phase) {
@@ -45,8 +45,7 @@ impl CpShard {
             }
         }
         let _writer = self.writer.lock();
-        let footprint = Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() });
-        self.blockers(&footprint, None).is_empty().then(|| self.scan(range)).transpose()
+        self.blockers(footprint, None).is_empty().then(|| self.scan(range)).transpose()
     }
 
     /// Evaluates a read-only part at the applied position, or returns `None` if it meets an intent. May block on disk

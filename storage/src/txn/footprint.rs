@@ -3,7 +3,7 @@
 use super::{Key, Span, Step, Table, Target};
 use crate::command::WriteCommand;
 use bytes::Bytes;
-use kvorum_api::PlacementRange;
+use kvorum_api::{PlacementRange, Sharding};
 
 /// What a request keeps after its command is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,13 @@ impl Footprint {
     #[must_use]
     pub fn of_scan(range: PlacementRange) -> Self {
         Footprint::new(Hold::Nothing, Vec::new(), vec![Span::of(Table::Data, range)])
+    }
+
+    /// A read of these ranges of the user's keys.
+    #[must_use]
+    pub fn of_key_ranges(sharding: Sharding, ranges: impl IntoIterator<Item = PlacementRange>) -> Self {
+        let spans = ranges.into_iter().map(|bounds| Span { table: Table::Data, sharding, bounds });
+        Footprint::new(Hold::Nothing, Vec::new(), spans.collect())
     }
 
     #[must_use]

@@ -85,7 +85,7 @@ pub enum PendingState {
 }
 
 /// Signals that a lock is gone.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Release(watch::Receiver<()>);
 
 impl Release {
@@ -93,6 +93,11 @@ impl Release {
     #[must_use]
     pub fn of(holder: &watch::Sender<()>) -> Self {
         Release(holder.subscribe())
+    }
+
+    #[must_use]
+    pub fn has_fired(&self) -> bool {
+        self.0.has_changed().unwrap_or(true)
     }
 
     pub async fn wait(mut self) {

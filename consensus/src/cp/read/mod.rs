@@ -106,9 +106,10 @@ impl ReadPath {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Option<Duration>, ReadError> {
-        let (all, time) = (|| Footprint::of_scan(PlacementRange::all()), (Instant::now(), context.timeout));
+        let keys = || context.keys.as_deref().cloned().unwrap_or_else(|| Footprint::of_scan(PlacementRange::all()));
+        let time = (Instant::now(), context.timeout);
         if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
-            let (is_current, staleness) = self.read(level, context, || self.pass_intents(level, all, time)).await?;
+            let (is_current, staleness) = self.read(level, context, || self.pass_intents(level, keys, time)).await?;
             return Ok(staleness.filter(|_| is_current));
         }
         let shard = self.core.shard_id();
@@ -118,7 +119,7 @@ impl ReadPath {
         let caught_up = async {
             let ReadIndexResult { index, since } = self.read_index.request_from_leader(&self.core).await?;
             self.wait_for_applied(index).await?;
-            self.pass_intents(level, all, time).await?;
+            self.pass_intents(level, keys, time).await?;
             Ok(Some(since.elapsed()))
         };
         let timeout_error = ReadError::DeadlineExceeded { shard, deadline: context.timeout };

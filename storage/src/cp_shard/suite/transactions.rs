@@ -79,7 +79,8 @@ fn locks_block_writers_until_resolved_across_a_restart(fixture: &mut dyn Fixture
     assert!(is_locked(&mut replica, "a") && is_locked(&mut replica, "b") && !is_locked(&mut replica, "c"));
     assert_eq!(prepare(&mut replica, second, vec![get("a")]), TxnOutcome::Locked);
     assert!(matches!(prepare(&mut replica, second, vec![get("b")]), TxnOutcome::Prepared { .. }), "reads share");
-    assert!(replica.shard.scan_unless_locked(ScanRange::default()).unwrap().is_none());
+    let all = Footprint::of_scan(kvorum_api::PlacementRange::all());
+    assert!(replica.shard.scan_unless_locked(ScanRange::default(), &all).unwrap().is_none());
     assert_eq!(replica.value("a").unwrap(), "1");
 
     let (version, seq) = (Version { stamp: Stamp(stamp.0 + 99), ..first.0 }, replica.state().change_next_seq);
