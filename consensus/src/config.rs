@@ -184,6 +184,8 @@ pub struct SizeLimits {
     pub erased_wait_max: Duration,
     /// How long a node must be unreachable before unsafe recovery may declare it lost.
     pub recover_after: Duration,
+    /// How long a keyspace that is dropped through this node can be undropped.
+    pub drop_retention: Duration,
     /// Balancer settings, used while this node leads the metadata group.
     pub balance: BalanceConfig,
 }
@@ -205,6 +207,7 @@ impl Default for SizeLimits {
             move_bytes_per_second: 64 << 20,
             erased_wait_max: Duration::ZERO,
             recover_after: Duration::from_secs(60),
+            drop_retention: Duration::from_secs(24 * 3_600),
             balance: BalanceConfig::default(),
         }
     }

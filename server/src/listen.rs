@@ -10,8 +10,8 @@ use crate::{
         REQUEST_BYTES_MAX,
         access_layer::{AccessLayer, AccessService},
         admin::{
-            AdminService, gossip::GossipService, keyspace_options::KeyspacesService, monitor::MonitorService,
-            node_status::AdminContext,
+            AdminService, drops::DropsService, gossip::GossipService, keyspace_options::KeyspacesService,
+            monitor::MonitorService, node_status::AdminContext,
         },
         auth::AuthService,
         backup::BackupService,
@@ -133,6 +133,7 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
         .add_service(proto::auth_server::AuthServer::new(AuthService(frontend.clone())))
         .add_service(StreamService::new(frontend.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
+        .add_service(proto::drops_server::DropsServer::new(DropsService(context.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
         .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
         .add_service(proto::gossip_server::GossipServer::new(GossipService(frontend.clone())))

@@ -9,6 +9,7 @@
 //! [`kvorum_api::Effect::Unknown`]. Every change is applied at most once per name, so the caller can check and retry.
 
 mod backup;
+mod drops;
 pub mod gossip;
 pub(crate) mod keyspace_options;
 pub mod monitor;
@@ -34,6 +35,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 pub use backup::{BackupPages, Backups};
+pub use drops::{DropOptions, DropOutcome, DroppedKeyspace, Drops, UndropOptions};
 pub use keyspace_options::{KeyspaceOptions, KeyspaceRowCache, RowCacheStats};
 pub use kvorum_api::RowCachePolicy;
 pub use kvorum_api::proto::{
@@ -125,10 +127,12 @@ impl Admin {
             .await
     }
 
-    /// Drops a keyspace and all its data. Returns its id, which is never reused.
+    /// Drops a keyspace and all its data; [`Admin::undrop_keyspace`] undoes that for a while. Returns its id, which is
+    /// never given to another keyspace.
     ///
     /// # Errors
-    /// As [`Admin::alter_keyspace`].
+    /// As [`Admin::alter_keyspace`]; also [`crate::FailureKind::Request`] if it is protected, or if the drop could tear
+    /// a transaction.
     pub async fn drop_keyspace(&self, name: &str) -> Result<u32, ClientError> {
         let request = proto::DropKeyspaceRequest { name: name.to_owned() };
         let reply: proto::DropKeyspaceReply = self

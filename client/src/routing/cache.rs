@@ -42,7 +42,8 @@ impl RoutingCache {
         let mut known = self.known.lock();
         for keyspace in keyspaces {
             let before = known.get(&keyspace.name);
-            if before.is_some_and(|before| before.id > KeyspaceId(keyspace.id)) {
+            // A lower id in a newer map is a keyspace that was undropped under this name.
+            if before.is_some_and(|before| before.id > KeyspaceId(keyspace.id) && before.revision >= revision) {
                 continue;
             }
             let after = KeyspaceMap::from_handshake(keyspace, revision, before);

@@ -25,7 +25,7 @@ pub(crate) struct KeyspaceMap {
     pub(crate) sharding: Sharding,
     /// The default read level.
     pub(crate) read_level: Option<ReadLevel>,
-    revision: u64,
+    pub(crate) revision: u64,
     /// In placement order.
     shards: Vec<ShardEntry>,
 }

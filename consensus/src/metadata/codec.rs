@@ -8,7 +8,8 @@
 //!            │ created (8)                       CP; AP is format 2, with the acknowledgement (1) behind,
 //!            │                                   and format 3, with the merge rule (1) and the interval (4) behind
 //!            │                                   that, unless it is lww and 0; format 4 (any mode with options)
-//!            │                                   has all three, then │ flags │ row cache │ schema
+//!            │                                   has all three, then │ flags │ row cache │ schema; format 5 adds
+//!            │                                   the drop state
 //!   counters │ 2 │ serial (8) │ node (8) │ keyspace (4) │ shard (8) │ replica (8) │ operator (8)
 //!            │                                                                       format 1: up to replica
 //!   version  │ 1 │ cluster version (4)
@@ -30,7 +31,7 @@
 //! and is skipped. A value in an unknown format is an error, because a partial map is unusable.
 
 use super::{
-    KeyspaceOptions,
+    DropState, KeyspaceOptions,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NodeRow, NodeState, ReplicaRow, ReplicaState, Row, RowEdit,
         RowKey, ShardRow, ShardStage,
@@ -45,7 +46,7 @@ use kvorum_api::{
 };
 use kvorum_storage::{
     StorageError,
-    codec::{Reader, Writer},
+    codec::{Reader, Writer, field::Field},
     command::ChangeImages,
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -54,7 +55,7 @@ use std::{collections::BTreeSet, time::Duration};
 const FORMAT: u8 = 1;
 
 /// The newest format of a row that this build knows.
-const ROW_FORMAT_MAX: u8 = 4;
+const ROW_FORMAT_MAX: u8 = 5;
 
 const HAS_LEASES: u8 = 1;
 
@@ -149,6 +150,7 @@ impl Row {
     /// The format this build writes it in.
     fn format(&self) -> u8 {
         match self {
+            Row::Keyspace(row) if row.options.drop != DropState::default() => 5,
             Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
             // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
@@ -295,6 +297,9 @@ fn put_keyspace(writer: &mut Writer, row: &KeyspaceRow) {
     if has_options {
         row.options.encode(writer);
     }
+    if row.options.drop != DropState::default() {
+        row.options.drop.put(writer);
+    }
 }
 
 fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceRow, StorageError> {
@@ -325,13 +330,19 @@ fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceR
         (Mode::Ap, 3) => {
             Ok(KeyspaceRow { write_ack: ack(reader)?, merge: merge(reader)?, interval_ms: reader.u32()?, ..row })
         }
-        (_, 4) => Ok(KeyspaceRow {
-            write_ack: ack(reader)?,
-            merge: merge(reader)?,
-            interval_ms: reader.u32()?,
-            options: KeyspaceOptions::decode(reader)?,
-            ..row
-        }),
+        (_, 4 | 5) => {
+            let mut row = KeyspaceRow {
+                write_ack: ack(reader)?,
+                merge: merge(reader)?,
+                interval_ms: reader.u32()?,
+                options: KeyspaceOptions::decode(reader)?,
+                ..row
+            };
+            if format == 5 {
+                row.options.drop = DropState::get(reader)?;
+            }
+            Ok(row)
+        }
         (mode, format) => Err(reader.format_error(format!("a keyspace of mode {mode} in format {format}"))),
     }
 }

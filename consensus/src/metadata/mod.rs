@@ -57,11 +57,13 @@ pub enum MetadataCommand {
         /// The settings to change.
         spec: KeyspaceSpec,
     },
-    /// Drops a keyspace and its data.
+    /// Removes a keyspace and its data at once, without regard to transactions.
     DropKeyspace {
         /// Its name.
         name: String,
     },
+    /// Takes one step of a drop that can be undone.
+    Drop(DropCommand),
     /// Allocates an id for a new node. The same directory always gets the same id.
     Join {
         /// Id generated once by the data directory.

@@ -1,7 +1,7 @@
 //! Keyspace options that need feature version 4: the AP changelog, the columnar mirror, the row cache and backups.
 
 use super::{
-    ClusterMap, ClusterVersion, KeyspaceSpec,
+    ClusterMap, ClusterVersion, DropState, KeyspaceSpec,
     codec::text,
     plan::keyspace_spec::invalid,
     wire::{option, put_option},
@@ -38,6 +38,8 @@ pub struct KeyspaceOptions {
     pub is_restoring: bool,
     /// The time of its last good backup, in Unix milliseconds; 0 = none.
     pub backup_ms: u64,
+    /// Needs feature version 5, and is encoded apart from the other options.
+    pub drop: DropState,
 }
 
 /// Requested changes to [`KeyspaceOptions`]; `None` keeps the current value.
@@ -78,7 +80,7 @@ impl KeyspaceOptions {
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
         let (row_cache, is_restoring) =
             (options.row_cache.unwrap_or(self.row_cache), self.is_restoring || options.is_restoring);
-        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, backup_ms: self.backup_ms })
+        Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..*self })
     }
 
     pub(super) fn encode(&self, writer: &mut Writer) {
@@ -100,6 +102,7 @@ impl KeyspaceOptions {
             schema: text(reader)?,
             is_restoring: flags & IS_RESTORING != 0,
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
+            drop: DropState::default(),
         };
         match flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
             true => Err(reader.format_error("a backup at time 0")),

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use kvorum_api::{AdminError, Effect, KeyspaceId, NodeId, OperatorId, ShardId};
 use kvorum_storage::{
     StorageError,
-    codec::{Reader, Writer},
+    codec::{Reader, Writer, field::Field},
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -457,6 +457,10 @@ fn put_command(writer: &mut Writer, command: &MetadataCommand) {
             writer.u8(18);
             put_access_change(writer, change);
         }
+        MetadataCommand::Drop(command) => {
+            writer.u8(21);
+            command.put(writer);
+        }
         MetadataCommand::RecordBackup(times) => put_backup_times(writer, times),
         MetadataCommand::FinishRestore(keyspace, name) => put_finish_restore(writer, *keyspace, name),
         MetadataCommand::ShardsReady { shards } => {
@@ -551,6 +555,7 @@ fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
         18 => MetadataCommand::ChangeAccess(access_change(reader)?),
         19 => MetadataCommand::RecordBackup(backup_times(reader)?),
         20 => MetadataCommand::FinishRestore(KeyspaceId(reader.u32()?), text(reader)?),
+        21 => MetadataCommand::Drop(Field::get(reader)?),
         WITH_OPTIONS => {
             let options = OptionsSpec::decode(reader)?;
             let (is_create, name, spec) = match reader.u8()? {

@@ -19,6 +19,7 @@
 //!   metadata     250 ms   bootstraps the map, publishes this node's row
 //!   operators    250 ms   runs the next operator step of the shards led here
 //!   balancer     1 s      on the metadata leader: collects shard sizes, runs the balancer
+//!   drops        500 ms   counts down to the purge of dropped keyspaces
 //! ```
 //!
 //! Groups are handled concurrently, so that one without a majority does not delay the others.
@@ -97,6 +98,7 @@ pub(super) fn start_all(node: &Arc<Node>) {
         Ok(())
     });
     start(node, "balancer", 1_000, |node| async move { node.metadata.balance(node.context.size_limits.balance).await });
+    start(node, "drops", 500, |node| async move { node.metadata.run_drop_timers(&node.context.health.causes()).await });
 }
 
 fn start<F: Future<Output = StepResult> + Send + 'static>(

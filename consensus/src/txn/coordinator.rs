@@ -63,6 +63,8 @@ enum Interruption {
     Locked(ShardId),
     /// A resolver took it for abandoned.
     Aborted(ShardId),
+    /// A drop of its keyspace is under way, and may still be cancelled.
+    Frozen(ShardId),
     Shard(ShardId, ShardError),
 }
 
@@ -70,6 +72,7 @@ impl Interruption {
     fn of(shard: ShardId, result: Result<Answer, ShardError>) -> Self {
         match result {
             Ok(Answer::Outcome(TxnOutcome::Locked, _)) => Interruption::Locked(shard),
+            Ok(Answer::Outcome(TxnOutcome::Frozen, _)) => Interruption::Frozen(shard),
             Ok(_) => Interruption::Aborted(shard),
             Err(error) => Interruption::Shard(shard, error),
         }
@@ -92,6 +95,11 @@ impl Interruption {
                 format!("a key in shard {shard} was locked until the deadline: `kvctl txn list` shows by what")
             }
             Interruption::Aborted(shard) => format!("shard {shard} took the transaction for abandoned"),
+            Interruption::Frozen(shard) => {
+                format!(
+                    "the keyspace of shard {shard} is being dropped: try again if `kvctl keyspace list` still shows it"
+                )
+            }
             Interruption::Shard(shard, error) => return Err(error.into_txn_error(shard)),
         };
         Err(TxnError::Unavailable { why, effect: Effect::None })
@@ -197,6 +205,10 @@ impl Coordinator {
             };
             may_have_committed |= attempt.is_in_doubt && request.is_some();
             self.abandon(attempt);
+            let map = self.router.map();
+            if let Some(dropped) = parts.keys().find(|shard| map.drop_of(**shard).is_some()) {
+                break ShardError::Dropped.into_txn_error(*dropped);
+            }
             if !std::mem::take(&mut is_parallel) {
                 if matches!(interruption, Interruption::Locked(_)) && parts[&primary].reservation.is_some() {
                     break TxnError::Conflict;
@@ -361,11 +373,18 @@ impl Coordinator {
     /// Aborts a transaction at its primary unless it has committed, and resolves `shards` accordingly.
     pub(super) async fn settle(&self, id: TxnId, primary: ShardId, shards: &[ShardId]) {
         let deadline = Instant::now() + BACKGROUND_TIMEOUT;
-        let commit = match self.propose(primary, TxnCommand::Abort { id }, Wait::default(), deadline).await.result {
+        let mut answer = self.propose(primary, TxnCommand::Abort { id }, Wait::default(), deadline).await.result;
+        // A dropped shard answers until it is purged, but a forced drop has given up on one that does not.
+        if answer.is_err() && self.router.map().drop_of(primary).is_some_and(|dropped| dropped.is_forced) {
+            tracing::warn!(transaction = %id, %primary, "aborting a transaction whose decision went with a forced drop");
+            answer = Err(ShardError::Dropped);
+        }
+        let commit = match answer {
             Ok(Answer::Outcome(TxnOutcome::Decided(commit), _)) => commit,
             Err(ShardError::Dropped) => {
                 // A primary that does not know of the drop yet may still commit. An abort record in each participant
                 // keeps that from being reported as a success.
+                let deadline = Instant::now() + BACKGROUND_TIMEOUT;
                 let recorded = self.broadcast(shards, &TxnCommand::Abort { id }, deadline).await;
                 if recorded.iter().any(|it| !matches!(it.result, Ok(_) | Err(ShardError::Dropped))) {
                     return;

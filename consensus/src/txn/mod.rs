@@ -8,6 +8,7 @@
 //! **Invariant.** Transactions are strictly serializable. Clocks and timeouts decide only how long something waits.
 
 mod coordinator;
+mod keyspace_drop;
 mod leases;
 mod participant;
 mod plan;
@@ -15,6 +16,7 @@ mod resolver;
 mod router;
 mod wire;
 
+pub use keyspace_drop::{DropOutcome, DropRequest};
 pub use kvorum_storage::txn::{
     Cause, Failure, PendingState, TxnId,
     lease::{Lease, LeaseId},
@@ -25,7 +27,9 @@ use crate::{context::NodeContext, metadata::MetadataService, replicas::ReplicaRe
 use bytes::Bytes;
 use coordinator::Coordinator;
 use futures::{StreamExt as _, stream};
-use kvorum_api::{Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError};
+use kvorum_api::{
+    AdminError, Effect, KeyspaceId, PlacementRange, Refused, SessionToken, ShardId, Stamp, Version, WriteError,
+};
 use kvorum_storage::{
     Condition, Entry, Operation, RequestId, StorageError,
     command::Previous,
@@ -239,6 +243,14 @@ impl Transactions {
         Ok(stream::iter(shards).map(list).buffered(LIST_CONCURRENCY).collect().await)
     }
 
+    /// Drops a keyspace, once no other depends on it for the outcome of a transaction.
+    ///
+    /// # Errors
+    /// It is unknown or protected, a shard could not be drained, or the metadata group is unavailable.
+    pub async fn drop_keyspace(&self, request: DropRequest, time_limit: Duration) -> Result<DropOutcome, AdminError> {
+        keyspace_drop::run(&self.coordinator, request, time_limit).await
+    }
+
     /// Logs a barrier in a shard, and returns its stamp.
     pub(crate) async fn barrier(&self, shard: ShardId, time_limit: Duration) -> Result<Stamp, TxnError> {
         match self.propose(shard, TxnCommand::Barrier, time_limit).await? {
@@ -274,8 +286,11 @@ impl Transactions {
 
     /// Resolves abandoned transactions and ends expired leases in the shards led here. Called every 250 ms.
     pub(crate) fn maintain(&self) -> StepResult {
-        let led = self.router().participant.led_shards();
+        let mut led = self.router().participant.led_shards();
         resolver::run_round(&self.coordinator, &led);
+        // A dropped keyspace takes no transaction, so its leases end only after an undrop.
+        let map = self.router().map();
+        led.retain(|store| map.drop_of(store.spec().shard).is_none());
         Ok(self.reaper.run_round(&self.coordinator, &led)?)
     }
 }

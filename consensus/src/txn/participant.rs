@@ -9,7 +9,7 @@ use crate::{
 use kvorum_api::{GroupId, LogPosition, ReadError, ShardId, Stamp};
 use kvorum_storage::{
     CpShard, Outcome,
-    txn::{Footprint, Hold, TxnId, TxnOutcome},
+    txn::{Footprint, Hold, TxnCommand, TxnId, TxnOutcome},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -38,11 +38,12 @@ impl Participant {
         self.replicas.get(GroupId::from(shard))
     }
 
-    /// The shards led here that have transactions or leases.
+    /// The shards led here that have transactions or leases, or are frozen.
     pub(super) fn led_shards(&self) -> Vec<Arc<CpShard>> {
         let is_led = |replica: &CpReplica| replica.group().is_some_and(|group| group.core.is_leading());
         let active = self.replicas.active().into_iter();
-        active.filter(|it| it.shard().needs_leader() && is_led(it)).map(|it| it.shard().clone()).collect()
+        let has_work = |shard: &CpShard| shard.needs_leader() || shard.frozen_epoch().is_some();
+        active.filter(|it| has_work(it.shard()) && is_led(it)).map(|it| it.shard().clone()).collect()
     }
 
     pub(super) async fn serve(&self, shard: ShardId, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {
@@ -69,6 +70,10 @@ impl Participant {
                     lock_wait::propose_txn(&active.group, (command.clone(), wait.began), wait_until, now + timeout)
                         .await?;
                 match applied.outcome {
+                    // A drop needs to know what is left behind its freeze.
+                    Outcome::Txn(_) if matches!(**command, TxnCommand::SetDropEpoch { .. }) => {
+                        Ok(self.list(replica.shard()))
+                    }
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
                     other => Err(reject_outcome(shard, &other).into()),
                 }

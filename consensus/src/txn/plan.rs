@@ -37,7 +37,7 @@ impl<'a> Shards<'a> {
     pub(super) fn of(map: &'a ClusterMap, keyspace: KeyspaceId) -> Result<Self, Refused> {
         let refuse = |problem: String| Err(Refused::Malformed { field: "keyspace", problem });
         let rows = map.shards_of(keyspace);
-        let Some(row) = map.keyspaces.get(&keyspace).filter(|_| !rows.is_empty()) else {
+        let Some(row) = map.keyspaces.get(&keyspace).filter(|row| !row.is_dropped() && !rows.is_empty()) else {
             return refuse(format!("keyspace number {keyspace} was dropped"));
         };
         if row.mode == Mode::Ap {

@@ -1,4 +1,5 @@
-//! The resolver: each leader finishes the transactions in its shard whose coordinator or client has gone silent.
+//! The resolver: each leader finishes the transactions in its shard whose coordinator or client has gone silent,
+//! and ends the freeze of a drop that was cancelled or undone.
 //!
 //! **Invariant.** A timeout only starts the question; the primary's log answers it.
 
@@ -27,6 +28,7 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
     let mut current = BTreeMap::new();
     for store in led {
         let shard = store.spec().shard;
+        end_outdated_freeze(coordinator, store);
         for pending in store.pending_transactions() {
             let (key, is_reservation) = ((shard, pending.id), pending.state == PendingState::Reserved);
             let mut timer = timers.remove(&key).unwrap_or(Timer { first_seen: now, renewed: now, is_reservation });
@@ -44,6 +46,15 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
         coordinator.spawn_broadcast(vec![primary], TxnCommand::Forget { ids });
     }
     coordinator.router.forget_dropped_shards();
+}
+
+fn end_outdated_freeze(coordinator: &Arc<Coordinator>, store: &CpShard) {
+    let Some(frozen_in) = store.frozen_epoch() else { return };
+    let spec = store.spec();
+    let epoch = coordinator.router.map().keyspaces.get(&spec.keyspace).map_or(0, |row| row.options.drop.epoch);
+    if epoch > frozen_in {
+        coordinator.spawn_broadcast(vec![spec.shard], TxnCommand::SetDropEpoch { epoch });
+    }
 }
 
 fn resolve(coordinator: &Arc<Coordinator>, shard: ShardId, Pending { id, state, .. }: Pending) {

@@ -45,7 +45,7 @@ pub(super) struct Delivery {
 pub(super) struct Router {
     pub(super) context: Arc<NodeContext>,
     pub(super) participant: Participant,
-    metadata: Arc<MetadataService>,
+    pub(super) metadata: Arc<MetadataService>,
     /// Where a shard last answered.
     leaders: Mutex<BTreeMap<ShardId, NodeId>>,
 }

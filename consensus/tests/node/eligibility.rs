@@ -156,6 +156,7 @@ async fn every_worker_is_listed() {
             "metadata",
             "operators",
             "balancer",
+            "drops",
         ]
     );
     assert!(workers.iter().all(|worker| worker.runs > 0), "{workers:?}");

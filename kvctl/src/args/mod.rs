@@ -26,8 +26,8 @@ pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
 use kvorum_client::{ReadLevel, RequestId, Security};
 pub use operator::{
-    Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList, Shard,
-    ShardName, Transfer, Workers,
+    Alter, Create, Drain, DropKeyspace, Keyspace, KeyspaceFlags, MoveReplica, Node, Operator, OperatorList,
+    PurgeKeyspace, Shard, ShardName, Transfer, UndropKeyspace, Workers,
 };
 pub use reading::Reading;
 pub use recover::{Execute, Recover};

@@ -14,9 +14,17 @@ pub enum Keyspace {
     /// Show a keyspace's settings and shards
     Describe(Name),
     /// List all keyspaces
-    List,
-    /// Drop a keyspace and everything in it
+    List {
+        /// List the dropped keyspaces that can still be undropped instead
+        #[arg(long)]
+        dropped: bool,
+    },
+    /// Drop a keyspace and everything in it; `undrop` undoes that for a day by default
     Drop(DropKeyspace),
+    /// Bring a dropped keyspace back
+    Undrop(UndropKeyspace),
+    /// Free the space of a dropped keyspace, so that it cannot be undropped; never touches a live one
+    Purge(PurgeKeyspace),
     /// Show which features each mode supports
     Capabilities,
 }
@@ -46,6 +54,9 @@ pub struct KeyspaceFlags {
     /// Let the leader serve linearizable reads from its lease (cp)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub leases: Option<bool>,
+    /// Refuse to drop the keyspace, until `alter --protect=false`
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub protect: Option<bool>,
     #[command(flatten)]
     pub options: crate::commands::keyspace::options::OptionFlags,
 }
@@ -96,6 +107,39 @@ pub struct Alter {
 pub struct DropKeyspace {
     #[command(flatten)]
     pub keyspace: Name,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub yes: bool,
+    /// Free the space at once; the drop cannot be undone
+    #[arg(long)]
+    pub now: bool,
+    /// Drop it although a shard is silent or has an unfinished transaction, which may be left half applied
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct UndropKeyspace {
+    #[command(flatten)]
+    pub keyspace: Name,
+    /// Give it this name; required if its own was reused
+    #[arg(long = "as", value_name = "NEW", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub new_name: Option<String>,
+    /// Which of several dropped keyspaces of that name [default: the newest]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
+    pub id: Option<u32>,
+    /// Undo a forced drop, although transactions may be half applied
+    #[arg(long)]
+    pub i_accept_data_loss: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct PurgeKeyspace {
+    #[command(flatten)]
+    pub keyspace: Name,
+    /// Which of several dropped keyspaces of that name [default: all]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
+    pub id: Option<u32>,
     /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,

@@ -191,6 +191,8 @@ pub const FIELDS: &[Field] = &[
         "maximum changelog size per shard"),
     field("storage", "change_age_max", Kind::Duration, Some("24h"),
         "maximum age of changelog records"),
+    field("storage", "drop_retention", Kind::Duration, Some("24h"),
+        "how long a dropped keyspace can be undropped, unless a disk fills up; 0s makes drops final"),
     field("storage", "blocking_threads", Kind::Number(1, 256), Some("4"),
         "threads for reads and applies that may block on disk I/O; the same number again is used for snapshots"),
     field("raft", "heartbeat", Kind::Duration, Some("250ms"),

@@ -144,6 +144,8 @@ pub struct Storage {
     pub change_bytes_max: u64,
     /// Maximum age of changelog records.
     pub change_age_max: Duration,
+    /// How long a dropped keyspace can be undropped.
+    pub drop_retention: Duration,
     /// Threads for blocking disk I/O.
     pub blocking_threads: usize,
 }
@@ -518,6 +520,7 @@ fn storage(read: &Reader<'_>) -> Storage {
         journal_bytes_max: read.size("storage", "journal_bytes_max"),
         change_bytes_max: read.size("storage", "change_bytes_max"),
         change_age_max: read.duration("storage", "change_age_max"),
+        drop_retention: read.duration("storage", "drop_retention"),
         blocking_threads: read.number("storage", "blocking_threads") as usize,
     }
 }

@@ -292,7 +292,7 @@ fn session(token: &Bytes, table: &RoutingTable, keyspace: &Keyspace) -> Result<O
         return Ok(Some(Arc::new(token)));
     }
     let fix = "begin a new session, or pass a token from a response of this keyspace";
-    Err(malformed(match table.map.keyspaces.get(&token.keyspace) {
+    Err(malformed(match table.map.keyspaces.get(&token.keyspace).filter(|row| !row.is_dropped()) {
         // With access control, not every caller may see every name.
         Some(_) if !table.map.access.is_empty() => format!("is of another keyspace than {}: {fix}", requested.name),
         Some(other) => format!(

@@ -149,7 +149,7 @@ impl RoutingTable {
             shards.entry(row.keyspace).or_default().push(Arc::new(route));
         }
         let mut keyspaces = BTreeMap::new();
-        for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE) {
+        for row in map.keyspaces.values().filter(|row| row.id != METADATA_KEYSPACE && !row.is_dropped()) {
             let mut shards = shards.remove(&row.id).unwrap_or_default();
             shards.sort_by(|left, right| left.row.range.start.cmp(&right.row.range.start));
             // A keyspace without its first shard is being created or dropped; do not route to it.
@@ -169,8 +169,18 @@ impl RoutingTable {
     pub fn keyspace(&self, name: &str) -> Result<&Arc<Keyspace>, Refused> {
         self.keyspaces.get(name).ok_or_else(|| Refused::UnknownKeyspace {
             name: name.chars().take(NAME_CHARS_SHOWN_MAX).collect(),
-            known: self.known_names(),
+            known: self.known_names() + self.undrop_hint(name),
         })
+    }
+
+    fn undrop_hint(&self, name: &str) -> &'static str {
+        let is_dropped = self.map.dropped_keyspaces().any(|(row, _)| row.name == name);
+        // With access control, not every caller may see every name.
+        if is_dropped && self.map.access.is_empty() {
+            "; `kvctl keyspace undrop` brings the dropped one back"
+        } else {
+            ""
+        }
     }
 
     fn known_names(&self) -> String {
@@ -190,7 +200,7 @@ impl RoutingTable {
         self.keyspaces.values()
     }
 
-    /// The keyspace that a shard belongs to.
+    /// The keyspace that a shard belongs to, which may be dropped.
     #[must_use]
     pub fn keyspace_of(&self, shard: ShardId) -> Option<&KeyspaceRow> {
         self.map.keyspaces.get(&self.map.shards.get(&shard)?.keyspace)
@@ -201,7 +211,8 @@ impl RoutingTable {
     pub fn route_to(&self, shard: ShardId) -> Option<&Arc<ShardRoute>> {
         let row = self.map.shards.get(&shard)?;
         let keyspace = self.keyspaces.get(&self.map.keyspaces.get(&row.keyspace)?.name)?;
-        Some(keyspace.shard_of(&row.range.start))
+        // A dropped keyspace may share its name with a live one.
+        (keyspace.row.id == row.keyspace).then(|| keyspace.shard_of(&row.range.start))
     }
 }
 

@@ -18,17 +18,12 @@ use crate::{
     observability::{metrics::Op, requests::within},
 };
 use kvorum_api::{
-    AdminError, KeyspaceId, Mode, Refused, Stamp,
+    KeyspaceId, Mode, Refused, Stamp,
     frame::Failure,
     proto::{self, Action as Right},
 };
-use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError, TxnId};
+use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
 use std::{slice, time::Duration};
-use tokio::time::{Instant, sleep};
-
-/// How often, and for how long, a drop asks for the decisions in its keyspace.
-const DECISIONS_POLL: Duration = Duration::from_millis(250);
-const DECISIONS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// One admitted call about transactions or leases. Its methods fail with the failure to send.
 pub struct TxnCall<'a> {
@@ -143,6 +138,7 @@ impl<'a> TxnCall<'a> {
         let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?) };
         let map = self.frontend.node.map();
         let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
+        let rows = rows.filter(|row| map.drop_of(row.shard).is_none());
         let shards = rows.map(|row| row.shard).filter(|shard| map.mode_of(*shard) == Mode::Cp).collect();
         let mut reply = proto::ListTransactionsReply::default();
         for (shard, parts) in
@@ -242,42 +238,6 @@ impl<'a> TxnCall<'a> {
             actions.push((row.id, convert::action(operation, row, &mut bytes).map_err(refused)?));
         }
         Ok(actions)
-    }
-}
-
-/// Waits until other keyspaces have learned the decisions that a keyspace holds now, which go with it if it is dropped.
-/// A shard that does not answer is passed over, so that a broken keyspace can be dropped.
-///
-/// # Errors
-/// One of them is still needed.
-pub async fn wait_for_decisions(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
-    let (map, started) = (frontend.node.map(), Instant::now());
-    let Some(keyspace) = map.keyspace(name).filter(|row| row.mode == Mode::Cp) else { return Ok(()) };
-    let mut shards: Vec<_> = map.shards_of(keyspace.id).iter().map(|row| row.shard).collect();
-    let is_foreign = |shard| map.shards.get(&shard).is_some_and(|row| row.keyspace != keyspace.id);
-    let mut awaited: Option<Vec<TxnId>> = None;
-    loop {
-        let mut held = Vec::new();
-        for (shard, parts) in frontend.node.transactions().pending(shards, DECISIONS_POLL).await.unwrap_or_default() {
-            let needed = parts.into_iter().flatten().map(|part| part.pending).filter(|pending| {
-                let PendingState::Committed { participants, .. } = &pending.state else { return false };
-                participants.iter().copied().any(is_foreign)
-                    && awaited.as_ref().is_none_or(|ids| ids.contains(&pending.id))
-            });
-            held.extend(needed.map(|pending| (shard, pending.id)));
-        }
-        let Some((_, id)) = held.first() else { return Ok(()) };
-        if started.elapsed() > DECISIONS_WAIT_MAX {
-            let problem = format!(
-                "{name} holds the decision of transaction {id}, which a shard of another keyspace has not learned: drop \
-                 it when `kvctl txn list -k {name}` is empty"
-            );
-            return Err(AdminError::Invalid { field: "name", problem });
-        }
-        let (holders, ids) = held.into_iter().unzip();
-        (shards, awaited) = (holders, Some(ids));
-        shards.dedup();
-        sleep(DECISIONS_POLL).await;
     }
 }
 

@@ -126,16 +126,22 @@ impl Dispatcher {
         let mut reported_seq = subscription.next_seq();
         let mut reported_at = Instant::now();
         let mut checks = interval(CHECK_EVERY);
+        let mut maps = frontend.node.watch_map();
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_check = tokio::select! {
                 () = subscription.wait() => false,
                 _ = checks.tick() => true,
+                Ok(()) = maps.changed() => true,
             };
             let mut failure = self.examine(&mut subscription).err();
             if is_check && failure.is_none() {
                 let has_changelog = frontend.router.table().keyspace_of(shard).map_or(Ok(()), check_changelog);
                 failure = has_changelog.and(feed_check.run(&*self.replicator, shard)).err();
+                // The replica stays until the purge, but the name may be another keyspace's by now.
+                if maps.borrow().drop_of(shard).is_some() {
+                    failure = Some(ReadError::Stopped { shard, why: "its keyspace was dropped".to_owned() });
+                }
             }
             let unreported = subscription.next_seq() - reported_seq;
             let is_report_due = is_check && reported_at.elapsed() >= REPORT_EVERY;

@@ -288,8 +288,7 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
             }
         });
     }
-    let request = proto::DropKeyspaceRequest { name: "orders".into() };
-    cluster.node(2).admin().drop_keyspace(request).await.unwrap();
+    drop_now(cluster.node(2), "orders").await.unwrap();
     is_dropped.store(true, Ordering::Relaxed);
     while let Some(writer) = timeout(CALL_TIMEOUT, writers.join_next()).await.expect("a writer hangs") {
         writer.unwrap();
@@ -317,6 +316,11 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
     assert_eq!(value, None);
 }
 
+async fn drop_now(node: &crate::cluster::Kvd, name: &str) -> Result<(), tonic::Status> {
+    let request = proto::DropWithRequest { name: name.to_owned(), now: true, force: false };
+    proto::drops_client::DropsClient::new(node.channel()).drop_with(request).await.map(drop)
+}
+
 /// A node that was down during a drop erases the keyspace's data when it returns, whether or not its cached map still
 /// lists the shards.
 #[tokio::test]
@@ -333,8 +337,7 @@ async fn node_down_during_drop_erases_the_keyspace_afterwards() {
     assert!(held(&cluster, 2, &dropped) && held(&cluster, 3, &dropped), "there is something to erase");
     // Restart node 2 to restore the quorum for the drop.
     cluster.node(2).start();
-    let request = proto::DropKeyspaceRequest { name: "dropped".into() };
-    wait_until("the drop", || async { cluster.nodes[1].admin().drop_keyspace(request.clone()).await.ok() }).await;
+    wait_until("the drop", || async { drop_now(&cluster.nodes[1], "dropped").await.ok() }).await;
     for node in 1..=2 {
         wait_until("the replicas to be removed", || async {
             has_removed(cluster.nodes[node - 1].try_status().await?, &dropped)
@@ -351,8 +354,7 @@ async fn node_down_during_drop_erases_the_keyspace_afterwards() {
     // Node 2 will restart with another node's newer map.
     let orphaned = create_filled(&mut cluster, "orphaned").await;
     assert!(cluster.node(2).stop().await.success());
-    let request = proto::DropKeyspaceRequest { name: "orphaned".into() };
-    wait_until("the drop", || async { cluster.nodes[0].admin().drop_keyspace(request.clone()).await.ok() }).await;
+    wait_until("the drop", || async { drop_now(&cluster.nodes[0], "orphaned").await.ok() }).await;
     wait_until("the replicas to be removed", || async { has_removed(cluster.nodes[0].try_status().await?, &orphaned) })
         .await;
     let [theirs, own] = [0, 1].map(|node| cluster.nodes[node].data().join("map"));

@@ -477,7 +477,18 @@ async fn keyspace_is_not_dropped_while_it_holds_a_decision_that_another_needs() 
     }
     let refused = admin.drop_keyspace("dropped").await.unwrap_err();
     assert!(refused.to_string().contains("holds the decision"), "{refused}");
+    // A shard that cannot say what it holds is not passed over.
+    cluster.node(primary).signal(rustix::process::Signal::STOP);
     cluster.node(participant).start();
-    wait_until("the drop", || async { admin.drop_keyspace("dropped").await.ok() }).await;
+    let live = [cluster.node(participant).address()];
+    wait_until("the refusal of a silent shard", || async {
+        let run = crate::cluster::program::kvctl_at(&live, &["keyspace", "drop", "dropped", "--yes", "--now"]).await;
+        assert_ne!(run.code, 0, "{run:?}");
+        run.err.contains("--force").then_some(())
+    })
+    .await;
+    cluster.node(primary).signal(rustix::process::Signal::CONT);
+    let now = kvorum_client::admin::DropOptions::default().now(true);
+    wait_until("the drop", || async { admin.drop_keyspace_with("dropped", now).await.ok() }).await;
     assert_eq!(value(&client.keyspace("kept"), "k").await.unwrap(), "new");
 }

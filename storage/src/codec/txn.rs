@@ -4,12 +4,13 @@
 //!   command   1 prepare │ id │ primary │ part       2 commit │ id │ request? │ part │ shards │ after │ verdict
 //!             3 resolve │ id │ version?    4 abort │ id    5 forget │ ids
 //!             6 reserve │ id │ footprint    7 release │ id    8 barrier    9 load │ rows
+//!             10 set drop epoch │ epoch
 //!   part      principal │ reservation? │ count │ (number │ step) …
 //!   step      1 write │ table │ operation    2 get │ key    3 check │ key │ condition    4 touch │ key
 //!             5 delete version │ key │ version    6 scan │ span │ limit    7 check span │ span │ fingerprint
 //!             8 attach │ key │ lease
 //!   outcome   1 prepared │ stamp │ verdict    2 finished │ id │ version? │ repeated │ verdict
-//!             3 locked    4 aborted    5 decided │ version?    6 done
+//!             3 locked    4 aborted    5 decided │ version?    6 done    7 frozen
 //!   verdict   0 │ count │ (number │ previous │ integer? │ rows) …       1 │ number │ cause │ previous
 //!
 //!   prepared row   │ 1 │ primary? │ principal │ time │ expires? │ footprint │ intents │
@@ -33,7 +34,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{ShardId, Sharding};
+use kvorum_api::{KeyspaceId, ShardId, Sharding};
 
 /// The format of the rows this build writes.
 const FORMAT: u8 = 1;
@@ -54,6 +55,7 @@ with!(Footprint, |writer, it| (it.hold.put(writer), it.keys.put(writer), it.span
     }
 });
 
+record!(KeyspaceId { 0 });
 record!(ShardId { 0 });
 record!(TxnId { 0 });
 record!(Key { 0, 1 });
@@ -101,6 +103,7 @@ tagged!(TxnCommand {
     7 => Release { id: txn },
     8 => Barrier {},
     9 => Load { rows: restored },
+    10 => SetDropEpoch { epoch: number },
 });
 tagged!(TxnOutcome {
     1 => Prepared { stamp: highest, verdict: results },
@@ -109,6 +112,7 @@ tagged!(TxnOutcome {
     4 => Aborted {},
     5 => Decided { 0: version },
     6 => Done {},
+    7 => Frozen {},
 });
 tagged!(PendingState {
     1 => Reserved {},
@@ -222,6 +226,8 @@ mod tests {
         assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
         assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");
         assert_eq!(hex(encode_row(&TxnCommand::Barrier)), "0108");
+        assert_eq!(hex(encode_row(&TxnCommand::SetDropEpoch { epoch: 3 })), "010a0000000000000003");
+        assert_eq!(hex(encode_row(&TxnOutcome::Frozen)), "0107");
         let rule = kvorum_api::MergeRule::Lww;
         let entry = Entry { version: ID.0, value: Some("v".into()), expires_ms: None, number: 0, rule };
         let load = TxnCommand::Load { rows: vec![Row { key: "k".into(), entry }] };

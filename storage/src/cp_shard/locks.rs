@@ -84,6 +84,13 @@ impl CpShard {
         records.leases.iter().filter_map(row).collect()
     }
 
+    /// The drop epoch, if the shard is frozen.
+    #[must_use]
+    pub fn frozen_epoch(&self) -> Option<u64> {
+        let state = self.state.read();
+        state.is_frozen().then_some(state.drop_epoch)
+    }
+
     /// Whether it has transactions or leases, which end only while a leader is awake.
     #[must_use]
     pub fn needs_leader(&self) -> bool {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   position  │ 1 │ flags │ term, index? │ batch │ membership … │                        local
-//!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ settings? │    replicated
+//!   state     │ 1 │ flags │ last version │ next seq │ logged time │ horizon │ hash │ drop epoch? │     replicated
+//!             │ settings? │
 //!   changelog │ 1 │ oldest seq │ bytes │                                                local
 //! ```
 //!
@@ -28,6 +29,7 @@ const FORMAT: u8 = 1;
 
 const HAS_POSITION: u8 = 1;
 const HAS_SETTINGS: u8 = 1;
+const HAS_DROP_EPOCH: u8 = 2;
 
 /// The seq of a shard's first change.
 const FIRST_SEQ: u64 = 1;
@@ -99,6 +101,8 @@ pub struct ShardState {
     pub rolling_hash: u128,
     /// Replicated settings; `None` until the first `Configure` is applied.
     pub settings: Option<Settings>,
+    /// Counts the freezes for a drop of the keyspace, and their ends.
+    pub drop_epoch: u64,
     /// The oldest change this replica still has.
     pub change_oldest_seq: u64,
     /// The seq the next change will get.
@@ -119,6 +123,7 @@ impl Default for ShardState {
             next_expiry_ms: None,
             rolling_hash: 0,
             settings: None,
+            drop_epoch: 0,
             change_oldest_seq: FIRST_SEQ,
             change_next_seq: FIRST_SEQ,
             change_bytes: 0,
@@ -132,6 +137,12 @@ impl ShardState {
     #[must_use]
     pub fn range(&self) -> Option<&PlacementRange> {
         self.settings.as_ref().map(|settings| &settings.range)
+    }
+
+    /// Whether the shard refuses new intents and commit records, because its keyspace is being dropped.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        !self.drop_epoch.is_multiple_of(2)
     }
 
     /// The range in an encoded state record.
@@ -191,12 +202,17 @@ impl ShardState {
     /// Encodes the replicated part, as stored under the state key.
     pub(super) fn encode_replicated(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT, 1 + Version::BYTES + 3 * 8 + 16 + 17);
-        writer.u8(if self.settings.is_some() { HAS_SETTINGS } else { 0 });
+        let has_settings = if self.settings.is_some() { HAS_SETTINGS } else { 0 };
+        let has_drop_epoch = if self.drop_epoch > 0 { HAS_DROP_EPOCH } else { 0 };
+        writer.u8(has_settings | has_drop_epoch);
         writer.version(self.last_version);
         writer.u64(self.change_next_seq);
         writer.u64(self.logged_time_ms);
         writer.u64(self.request_horizon_ms);
         writer.u128(self.rolling_hash);
+        if self.drop_epoch > 0 {
+            writer.u64(self.drop_epoch);
+        }
         if let Some(settings) = &self.settings {
             put_settings(&mut writer, settings);
         }
@@ -205,12 +221,16 @@ impl ShardState {
 
     fn decode_replicated(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         let mut reader = Reader::open("shard state", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_SETTINGS)?;
+        let flags = reader.flags(HAS_SETTINGS | HAS_DROP_EPOCH)?;
         self.last_version = reader.version()?;
         self.change_next_seq = reader.u64()?;
         self.logged_time_ms = reader.u64()?;
         self.request_horizon_ms = reader.u64()?;
         self.rolling_hash = reader.u128()?;
+        self.drop_epoch = if flags & HAS_DROP_EPOCH != 0 { reader.u64()? } else { 0 };
+        if flags & HAS_DROP_EPOCH != 0 && self.drop_epoch == 0 {
+            return Err(reader.format_error("a drop epoch of 0"));
+        }
         self.settings = if flags & HAS_SETTINGS != 0 { Some(settings(&mut reader)?) } else { None };
         reader.end()
     }
@@ -249,6 +269,7 @@ mod tests {
                 epoch: 1,
                 has_leases: false,
             }),
+            drop_epoch: 0,
             change_oldest_seq: 12,
             change_next_seq: 13,
             change_bytes: 14,
@@ -259,12 +280,19 @@ mod tests {
     #[test]
     fn state_round_trips() {
         let engine = MemEngine::fresh();
-        for state in [state(), ShardState { settings: None, ..state() }] {
+        for state in [state(), ShardState { settings: None, ..state() }, ShardState { drop_epoch: 3, ..state() }] {
             let mut batch = Batch::new();
             state.put_into(&mut batch, SPEC.shard);
             engine.write(&batch).unwrap();
             assert_eq!(ShardState::in_view(&*engine.view(), SPEC).unwrap(), state);
         }
+    }
+
+    #[test]
+    fn drop_epoch_golden_bytes() {
+        let state = ShardState { drop_epoch: 3, change_next_seq: 0, ..ShardState::default() };
+        let expected = [&[1, 2][..], &[0; 24 + 3 * 8 + 16], &[0, 0, 0, 0, 0, 0, 0, 3]].concat();
+        assert_eq!(state.encode_replicated(), expected);
     }
 
     #[test]

@@ -213,6 +213,11 @@ pub enum TxnCommand {
     Load {
         rows: Vec<Row>,
     },
+    /// Raises the shard's drop epoch. While that is odd the shard is frozen: it takes no new intent or commit record.
+    /// Needs feature version 5.
+    SetDropEpoch {
+        epoch: u64,
+    },
 }
 
 impl TxnCommand {
@@ -227,7 +232,8 @@ impl TxnCommand {
             | TxnCommand::Reserve { .. }
             | TxnCommand::Release { .. }
             | TxnCommand::Barrier
-            | TxnCommand::Load { .. } => None,
+            | TxnCommand::Load { .. }
+            | TxnCommand::SetDropEpoch { .. } => None,
         }
     }
 
@@ -346,4 +352,6 @@ pub enum TxnOutcome {
     /// The answer to `Abort`: the commit version, if it came too late.
     Decided(Option<Version>),
     Done,
+    /// The shard is frozen for a drop of its keyspace. Nothing happened.
+    Frozen,
 }

@@ -3,6 +3,7 @@
 //! **Invariant.** The shards of a keyspace cover every placement key exactly once. A node holds at most one replica of
 //! a shard.
 
+pub mod drop_state;
 pub mod operator;
 pub mod recovery;
 
@@ -29,7 +30,7 @@ pub struct ClusterMap {
     pub revision: u64,
     /// Every node that joined and has not been removed.
     pub nodes: BTreeMap<NodeId, NodeRow>,
-    /// Every keyspace.
+    /// Every keyspace, also the dropped ones that are not purged yet.
     pub keyspaces: BTreeMap<KeyspaceId, KeyspaceRow>,
     /// Every shard of every keyspace.
     pub shards: BTreeMap<ShardId, ShardRow>,
@@ -237,7 +238,7 @@ pub struct KeyspaceRow {
     pub images: ChangeImages,
     /// Whether linearizable reads may be answered by the leader's lease.
     pub has_leases: bool,
-    /// Changelog (AP), columnar mirror and row cache.
+    /// Changelog (AP), columnar mirror, row cache and drop state.
     pub options: super::KeyspaceOptions,
     /// Unix milliseconds.
     pub created_ms: u64,
@@ -378,10 +379,10 @@ impl ClusterMap {
             .chain(last)
     }
 
-    /// The keyspace of that name.
+    /// The keyspace of that name, unless it is dropped.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Option<&KeyspaceRow> {
-        self.keyspaces.values().find(|row| row.name == name)
+        self.keyspaces.values().find(|row| row.name == name && !row.is_dropped())
     }
 
     /// The shards of a keyspace, in placement order.

@@ -29,6 +29,7 @@ impl PlanBuilder<'_> {
             return Err(AdminError::NotFound { what: format!("restore into keyspace number {id}") });
         };
         (row.name, row.options.is_restoring) = (name.to_owned(), false);
+        self.take_name(name, id, &[]);
         self.put(Row::Keyspace(row));
         Ok(())
     }

@@ -301,7 +301,8 @@ pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: 
 
 /// Describes an unknown keyspace name and lists the existing ones.
 pub(crate) fn unknown_keyspace(map: &ClusterMap, name: &str) -> String {
-    let mut names: Vec<&str> = map.keyspaces.values().map(|row| row.name.as_str()).collect();
+    let mut names: Vec<&str> =
+        map.keyspaces.values().filter(|row| !row.is_dropped()).map(|row| row.name.as_str()).collect();
     names.sort_unstable();
     let shown = names.iter().take(NAMES_SHOWN).copied().collect::<Vec<_>>().join(", ");
     let known = match names.len() {

@@ -10,6 +10,7 @@ pub(super) mod access;
 #[cfg(test)]
 mod ap_tests;
 mod backup;
+mod keyspace_drop;
 pub mod keyspace_spec;
 pub(crate) mod node;
 mod operator;
@@ -19,7 +20,7 @@ use super::{
     BootstrapConfig, KeyspaceSpec, MetadataCommand,
     model::{
         ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, Row, RowEdit,
-        RowKey, ShardRow, ShardStage,
+        ShardRow, ShardStage,
     },
     scheduler::placement::{Candidate, ShardPlacement, place},
 };
@@ -64,7 +65,8 @@ pub fn plan(
     match command {
         MetadataCommand::CreateKeyspace { name, spec } => builder.create(name, spec, now_ms, lost)?,
         MetadataCommand::AlterKeyspace { name, spec } => builder.alter(name, spec)?,
-        MetadataCommand::DropKeyspace { name } => builder.drop_keyspace(name, now_ms)?,
+        MetadataCommand::DropKeyspace { name } => builder.drop_at_once(name, now_ms)?,
+        MetadataCommand::Drop(command) => builder.change_drop_state(command, now_ms)?,
         MetadataCommand::Join { directory, client, peer, zone } => {
             // The node announces its build later. Until then, assume the lowest version it may have.
             let row = NodeRow {
@@ -223,9 +225,10 @@ impl<'a> PlanBuilder<'a> {
             return Err(AdminError::Exists { what: format!("keyspace {name:?}") });
         }
         let ShardLayout { sharding, ranges } = keyspace_spec::shard_layout(spec)?;
-        let total = self.map.shards.len() + ranges.len();
+        let live = self.map.shards.keys().filter(|shard| self.map.drop_of(**shard).is_none()).count();
+        let total = live + ranges.len();
         if total > CLUSTER_SHARDS_MAX {
-            let remaining = CLUSTER_SHARDS_MAX.saturating_sub(self.map.shards.len());
+            let remaining = CLUSTER_SHARDS_MAX.saturating_sub(live);
             let problem = format!(
                 "{} shards would make {total} in the cluster, the limit is {CLUSTER_SHARDS_MAX}: ask for at most {remaining}",
                 ranges.len()
@@ -236,6 +239,9 @@ impl<'a> PlanBuilder<'a> {
         let id = self.counters.next_keyspace;
         self.counters.next_keyspace = KeyspaceId(id.0 + 1);
         self.keyspace = Some(id);
+        let excess = (self.map.shards.len() + ranges.len()).saturating_sub(CLUSTER_SHARDS_MAX);
+        let purged = self.purge_for_room(excess, now_ms);
+        self.take_name(name, id, &purged);
         let row = KeyspaceRow {
             id,
             name: name.to_owned(),
@@ -335,16 +341,6 @@ impl<'a> PlanBuilder<'a> {
         if altered != *row {
             self.put(Row::Keyspace(altered));
         }
-        Ok(())
-    }
-
-    fn drop_keyspace(&mut self, name: &str, now_ms: u64) -> Result<(), AdminError> {
-        let id = self.existing(name)?.id;
-        self.keyspace = Some(id);
-        self.end_operators_of(id, now_ms);
-        let shards = self.map.shards.values().filter(|row| row.keyspace == id);
-        self.edits.extend(shards.map(|row| RowEdit::Remove(RowKey::Shard(row.shard))));
-        self.edits.push(RowEdit::Remove(RowKey::Keyspace(id)));
         Ok(())
     }
 
@@ -469,7 +465,9 @@ pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candi
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for row in map.shards.values() {
         row.replicas.iter().for_each(|replica| loads.entry(replica.node).or_default().0 += 1);
-        loads.entry(row.preferred_leader).or_default().1 += 1;
+        if map.drop_of(row.shard).is_none() {
+            loads.entry(row.preferred_leader).or_default().1 += 1;
+        }
     }
     let candidates = map.nodes.values().map(|row| {
         let (replicas, leads) = loads.get(&row.node).copied().unwrap_or_default();

@@ -60,7 +60,9 @@ impl PlanBuilder<'_> {
             let mut shards = self.map.shards.values().filter(|row| row.keyspace == keyspace);
             shards.any(|row| row.replicas.iter().any(|replica| replica.node == leaving.node))
         };
-        let largest = self.map.keyspaces.values().filter(|row| is_here(row.id)).max_by_key(|row| row.replicas);
+        // A dropped keyspace goes on with fewer replicas.
+        let live = self.map.keyspaces.values().filter(|row| !row.is_dropped());
+        let largest = live.filter(|row| is_here(row.id)).max_by_key(|row| row.replicas);
         let blocking = largest.filter(|row| row.replicas as usize > left);
         if let Some(row) = blocking {
             let problem = format!(

@@ -203,6 +203,7 @@ impl<'a> OperatorCheck<'a> {
 
     fn check(&self, spec: OperatorSpec, origin: Origin) -> Result<(), AdminError> {
         let (shard, count) = (self.shard, self.replicas.len());
+        let may_shrink = origin == Origin::Drain && count > 1 && self.map.drop_of(shard).is_some();
         match spec {
             OperatorSpec::Move { from, to } => {
                 self.check_holds("from", from)?;
@@ -220,7 +221,7 @@ impl<'a> OperatorCheck<'a> {
                 let problem = format!("shard {shard} has all of its {count} replicas: move one instead");
                 Err(invalid("shard", problem))
             }
-            OperatorSpec::Remove(from) if count > self.desired_replicas => {
+            OperatorSpec::Remove(from) if count > self.desired_replicas || may_shrink => {
                 self.check_holds("from", from)?;
                 self.check_majority(Some(from), None)
             }

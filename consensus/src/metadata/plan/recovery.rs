@@ -64,6 +64,7 @@ impl PlanBuilder<'_> {
         if !is_applied {
             map.metadata = ReplicaRow::members(&request.metadata);
             skip_ids(&mut map.counters, &request.metadata);
+            skip_drop_epochs(&mut map);
         }
         let lost: BTreeSet<NodeId> = request.row.lost.union(unreachable).copied().collect();
         // Competing recoveries that declare each other's nodes lost share no node, so they pick different incarnations.
@@ -110,6 +111,15 @@ fn skip_ids(counters: &mut Counters, metadata: &[(ReplicaId, NodeId)]) {
     counters.next_keyspace = KeyspaceId(counters.next_keyspace.0 + ID_GAP);
     counters.next_shard = ShardId(counters.next_shard.0 + SHARDS_GAP);
     counters.next_operator = OperatorId(counters.next_operator.0 + u64::from(ID_GAP));
+}
+
+/// Skips the epochs of drops that only the lost nodes recorded, or a shard that one of them froze would stay frozen.
+fn skip_drop_epochs(map: &mut ClusterMap) {
+    if map.has_drop_states() {
+        for row in map.keyspaces.values_mut().filter(|row| row.mode == Mode::Cp) {
+            row.options.drop.epoch += 2 * u64::from(ID_GAP);
+        }
+    }
 }
 
 /// Assigns the successor replica of one shard, unless the shard was dropped in the meantime.

@@ -63,6 +63,7 @@ pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats
         | MetadataCommand::CreateKeyspace { .. }
         | MetadataCommand::AlterKeyspace { .. }
         | MetadataCommand::DropKeyspace { .. }
+        | MetadataCommand::Drop(_)
         | MetadataCommand::Join { .. }
         | MetadataCommand::Announce { .. }
         | MetadataCommand::CancelOperator { .. }

@@ -185,8 +185,11 @@ impl<'a> BalanceState<'a> {
                 self.propose(shard, OperatorSpec::Remove(from), origin, cause);
                 continue;
             }
+            // A dropped keyspace must not keep a node in the cluster.
+            let may_shrink = origin == Origin::Drain && replicas.len() > 1 && self.map.drop_of(shard).is_some();
             match self.best_target(replicas, from) {
                 Ok(to) => self.propose(shard, OperatorSpec::Move { from, to }, origin, cause),
+                Err(_) if may_shrink => self.propose(shard, OperatorSpec::Remove(from), origin, cause),
                 Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
             }
         }
@@ -206,8 +209,9 @@ impl<'a> BalanceState<'a> {
                 continue;
             }
             let cause = format!("it has {} replicas and should have {desired}", replicas.len());
+            let is_dropped = self.map.drop_of(shard).is_some();
             if !self.config.is_enabled {
-                if shard != METADATA_SHARD {
+                if shard != METADATA_SHARD && !is_dropped {
                     self.output.blocked.push(format!("shard {shard}: {cause}, and balance.enabled is false"));
                 }
                 continue;
@@ -215,6 +219,7 @@ impl<'a> BalanceState<'a> {
             if replicas.len() < desired {
                 match self.best_target(replicas, NodeId(0)) {
                     Ok(to) => self.propose(shard, OperatorSpec::Add(to), Origin::Repair, cause),
+                    Err(_) if is_dropped => {}
                     Err(why) => self.output.blocked.push(format!("shard {shard}: {cause}, and {why}")),
                 }
                 continue;
@@ -275,8 +280,10 @@ impl<'a> BalanceState<'a> {
     /// Moves leadership to nodes that are the preferred leader of at least two fewer shards.
     fn spread_leaders(&mut self) {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
-        self.map.shards.values().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
-        for row in self.map.shards.values() {
+        let map = self.map;
+        let live = || map.shards.values().filter(|row| map.drop_of(row.shard).is_none());
+        live().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
+        for row in live() {
             if self.output.commands.len() >= LEADER_TRANSFERS_MAX {
                 return;
             }

@@ -41,6 +41,13 @@ pub(crate) struct ShardSizes {
     shards: BTreeMap<ShardId, u64>,
 }
 
+impl ShardSizes {
+    /// 0 if unknown.
+    pub(super) fn bytes_of(&self, shard: ShardId) -> u64 {
+        self.shards.get(&shard).copied().unwrap_or(0)
+    }
+}
+
 impl MetadataService {
     /// Runs the balancer and submits its commands, if this node is the metadata leader.
     pub(crate) async fn balance(&self, config: BalanceConfig) -> StepResult {

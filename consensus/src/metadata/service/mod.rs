@@ -8,6 +8,7 @@
 //! one that confirmed that it leads. It is retried only if it provably had no effect or is idempotent.
 
 mod balancer;
+pub(crate) mod drop_timers;
 mod leader_discovery;
 mod sync;
 mod usage;
@@ -32,6 +33,7 @@ use crate::{
 use arc_swap::ArcSwapOption;
 use balancer::ShardSizes;
 use bytes::Bytes;
+use drop_timers::DropTimers;
 use futures::future::join_all;
 use kvorum_api::{
     AdminError, Effect, NodeId, PlacementRange, ReadError, ReadLevel, ReplicaId, ShardId, Version, limits,
@@ -132,6 +134,7 @@ pub struct MetadataService {
     pub(super) blocked_moves: Mutex<Vec<String>>,
     /// Approximate shard sizes. Kept only on the leader.
     pub(super) shard_sizes: Mutex<ShardSizes>,
+    drop_timers: Mutex<DropTimers>,
     /// The bytes of the local replicas in keyspaces with a quota.
     counted_bytes: Mutex<BTreeMap<ShardId, u64>>,
     /// The cached encoding served to nodes that need the whole map.
@@ -163,6 +166,7 @@ impl MetadataService {
             lost_since: Mutex::default(),
             blocked_moves: Mutex::default(),
             shard_sizes: Mutex::default(),
+            drop_timers: Mutex::default(),
             counted_bytes: Mutex::default(),
             encoded_map: Mutex::default(),
             freshness: tokio::sync::Mutex::default(),
@@ -501,6 +505,7 @@ fn is_idempotent(command: &MetadataCommand) -> bool {
         | MetadataCommand::SetNodeState { .. }
         | MetadataCommand::RaiseFeatureVersion { .. }
         | MetadataCommand::Recover(_)
+        | MetadataCommand::Drop(_)
         | MetadataCommand::RecordBackup(_)
         | MetadataCommand::FinishRestore(..)
         | MetadataCommand::ShardsReady { .. } => true,

@@ -22,7 +22,7 @@ const REPLICAS_SAFE: u32 = 3;
 const NAMED_MAX: usize = 8;
 
 /// Prefixes of the settings that must be the same on all nodes. Budgets and paths may differ with the host.
-const COMMON_SETTINGS: [&str; 8] = [
+const COMMON_SETTINGS: [&str; 9] = [
     "balance.",
     "raft.",
     "leaderless.",
@@ -31,6 +31,7 @@ const COMMON_SETTINGS: [&str; 8] = [
     "audit.data_access",
     "node.insecure",
     "storage.change_",
+    "storage.drop_retention",
 ];
 
 /// An error says why a fact is unknown.

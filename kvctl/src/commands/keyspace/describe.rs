@@ -25,8 +25,10 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let reports = admin.node_status().await;
     let (statuses, options) = (ShardStatuses::of(&reports), super::options::of(&admin, name).await?);
     let mirrors = super::mirrors::of(&admin, name, &options).await;
+    let is_protected = admin.drops().await?.protected.contains(&keyspace.name);
     if output.format == OutputFormat::Json {
-        let document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
+        let mut document = super::options::add_to(keyspace_json(&keyspace, Some(&statuses)), &options);
+        document["protected"] = is_protected.into();
         output.json(&super::mirrors::add_to(document, mirrors.as_deref()))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -35,7 +37,7 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
         keyspace.name,
         keyspace.id,
         keyspace.map_revision,
-        spec_text(&keyspace) + &super::options::text(&options)
+        spec_text(&keyspace) + &super::options::text(&options) + if is_protected { ", protected" } else { "" }
     ))?;
     output.line(&shards_table([&keyspace], &statuses))?;
     if let Some(mirrors) = &mirrors {

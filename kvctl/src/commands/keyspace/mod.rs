@@ -1,6 +1,7 @@
-//! `kvctl keyspace`: create, alter, describe, list and drop keyspaces.
+//! `kvctl keyspace`: create, alter, describe, list, drop and undrop keyspaces.
 
 mod describe;
+mod drops;
 mod mirrors;
 pub mod options;
 pub(super) mod ready;
@@ -8,27 +9,31 @@ mod spec;
 
 use crate::{
     TIMEOUT_DEFAULT, TIMEOUT_LONG,
-    args::{Alter, Create, DropKeyspace, Globals, Keyspace, OutputFormat},
+    args::{Alter, Create, Globals, Keyspace, OutputFormat},
     client,
     exit::{NotFound, Usage, print_stderr},
     output::{Output, table::table},
 };
+use anyhow::Context as _;
 pub use describe::{keyspace_json, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, proto::KeyspaceDescription};
-use kvorum_client::{ClientError, admin::Admin};
-use serde_json::{Value, json};
-use std::{
-    io::{self, IsTerminal as _},
-    process::ExitCode,
+use kvorum_client::{
+    ClientError,
+    admin::{Admin, KeyspaceOptions, KeyspaceSpec},
 };
+use serde_json::{Value, json};
+use std::process::ExitCode;
 
 pub async fn run(globals: &Globals, output: &Output, command: Keyspace) -> anyhow::Result<ExitCode> {
     match command {
         Keyspace::Create(create) => self::create(globals, output, create).await,
         Keyspace::Alter(alter) => self::alter(globals, output, alter).await,
         Keyspace::Describe(name) => describe::run(globals, output, &name.name).await,
-        Keyspace::List => list(globals, output).await,
-        Keyspace::Drop(drop) => drop_keyspace(globals, output, drop).await,
+        Keyspace::List { dropped: false } => list(globals, output).await,
+        Keyspace::List { dropped: true } => drops::list(globals, output).await,
+        Keyspace::Drop(args) => drops::drop(globals, output, args).await,
+        Keyspace::Undrop(args) => drops::undrop(globals, output, args).await,
+        Keyspace::Purge(args) => drops::purge(globals, output, args).await,
         Keyspace::Capabilities => capabilities(globals, output).await,
     }
 }
@@ -66,10 +71,20 @@ pub async fn target(admin: &Admin, name: &str) -> anyhow::Result<KeyspaceDescrip
 async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::Result<ExitCode> {
     let name = create.keyspace.name.clone();
     let options = create.flags.options.to_options();
+    let protect = create.flags.protect == Some(true);
     let spec = spec::of_create(create).map_err(Usage)?;
     let timeout = globals.timeout.unwrap_or(TIMEOUT_LONG);
     let admin = client(globals, TIMEOUT_LONG)?.admin();
+    if protect && !admin.drops().await?.is_enabled {
+        let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
+        return Err(Usage(format!("--protect needs feature version 5: {fix}")).into());
+    }
     let created = admin.create_keyspace_with(&name, spec, options.clone()).await?;
+    if protect {
+        let unprotected =
+            || format!("{name} was created, but not protected: run `kvctl keyspace alter {name} --protect`");
+        admin.protect_keyspace(&name, true).await.with_context(unprotected)?;
+    }
     let ready = ready::wait(&admin, created, timeout, output).await?;
     match output.format {
         OutputFormat::Json => output.json(&options::add_to(keyspace_json(&ready, None), &options))?,
@@ -85,15 +100,33 @@ async fn create(globals: &Globals, output: &Output, create: Create) -> anyhow::R
 
 async fn alter(globals: &Globals, output: &Output, alter: Alter) -> anyhow::Result<ExitCode> {
     let options = alter.flags.options.to_options();
+    let protect = alter.flags.protect;
     let spec = spec::of_alter(alter.flags, alter.replicas).map_err(Usage)?;
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
-    let altered = admin.alter_keyspace_with(&alter.keyspace.name, spec, options.clone()).await?;
+    let name = &alter.keyspace.name;
+    // Protection is set first and lifted last, so that a failure in between leaves the keyspace protected.
+    if protect == Some(true) {
+        admin.protect_keyspace(name, true).await?;
+    }
+    let altered = if spec == KeyspaceSpec::default() && options == KeyspaceOptions::default() {
+        find(&admin, name).await?
+    } else {
+        admin.alter_keyspace_with(name, spec, options.clone()).await?
+    };
+    if protect == Some(false) {
+        admin.protect_keyspace(name, false).await?;
+    }
     // The change is made: a failure to read the other options back must not hide that.
     let options = options::of(&admin, &altered.name).await.unwrap_or(options);
     match output.format {
         OutputFormat::Json => output.json(&options::add_to(keyspace_json(&altered, None), &options))?,
         OutputFormat::Table | OutputFormat::Raw => {
-            let settings = describe::spec_text(&altered) + &options::text(&options);
+            let protection = match protect {
+                Some(true) => ", protected",
+                Some(false) => ", not protected",
+                None => "",
+            };
+            let settings = describe::spec_text(&altered) + &options::text(&options) + protection;
             output.line(&format!("altered {} (id {}): {settings}", altered.name, altered.id))?;
         }
     }
@@ -132,33 +165,6 @@ async fn list(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
     let header = ["KEYSPACE", "ID", "MODE", "SHARD BY", "SHARDS", "READY", "REPLICAS", "READ LEVEL", "WRITE ACK"];
     output.line(&table(header, rows))?;
     Ok(ExitCode::SUCCESS)
-}
-
-async fn drop_keyspace(globals: &Globals, output: &Output, drop: DropKeyspace) -> anyhow::Result<ExitCode> {
-    let name = &drop.keyspace.name;
-    if !drop.yes {
-        confirm(name)?;
-    }
-    let id = client(globals, TIMEOUT_DEFAULT)?.admin().drop_keyspace(name).await?;
-    match output.format {
-        OutputFormat::Json => output.json(&json!({ "name": name, "id": id, "dropped": true }))?,
-        OutputFormat::Table | OutputFormat::Raw => output.line(&format!("dropped {name} (id {id})"))?,
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Prompts for the keyspace's name on a terminal. Without a terminal, `--yes` is required.
-fn confirm(name: &str) -> anyhow::Result<()> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Err(Usage(format!("dropping {name} drops everything in it: pass --yes")).into());
-    }
-    print_stderr(&format!("dropping {name} drops everything in it. Type its name to confirm:"));
-    let mut line = String::new();
-    io::stdin().read_line(&mut line)?;
-    if line.trim_end_matches(['\r', '\n']) == name {
-        return Ok(());
-    }
-    Err(Usage(format!("that is not {name}: nothing was dropped")).into())
 }
 
 async fn capabilities(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {

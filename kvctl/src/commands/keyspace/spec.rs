@@ -42,11 +42,11 @@ pub fn of_create(create: Create) -> Result<KeyspaceSpec, String> {
 }
 
 pub fn of_alter(flags: KeyspaceFlags, replicas: Option<u32>) -> Result<KeyspaceSpec, String> {
-    let has_options = flags.options.to_options() != Default::default();
+    let has_options = flags.options.to_options() != Default::default() || flags.protect.is_some();
     let flags = KeyspaceSpec { replicas: replicas.unwrap_or(0), ..common(flags)? };
     if flags == KeyspaceSpec::default() && !has_options {
-        let flag_names =
-            "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --columnar or --row-cache";
+        let flag_names = "--replicas, --read-level, --write-ack, --value-bytes-max, --changes, --leases, --protect, --columnar or \
+             --row-cache";
         return Err(format!("nothing to alter: pass {flag_names}. Mode and sharding cannot be changed"));
     }
     Ok(flags)

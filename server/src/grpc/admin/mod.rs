@@ -12,6 +12,7 @@
 //! **Invariant.** The response to a change describes the resulting map, not the request.
 
 pub mod describe;
+pub mod drops;
 pub mod gossip;
 pub mod keyspace_options;
 mod keyspace_spec;
@@ -229,14 +230,9 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::DropKeyspaceReply>, Status> {
         self.authorize(&request, &request.get_ref().name).await?;
         let (metadata, _, request) = request.into_parts();
-        if let Err(error) = crate::frontend::txn::wait_for_decisions(self.frontend(), &request.name).await {
-            return to_response(Err(error));
-        }
-        let dropped = self.change(&metadata, MetadataCommand::DropKeyspace { name: request.name }).await;
-        to_response(dropped.map(|(reply, _)| proto::DropKeyspaceReply {
-            id: reply.keyspace.map_or(0, |id| id.0),
-            map_revision: reply.revision,
-        }))
+        let request = proto::DropWithRequest { name: request.name, now: false, force: false };
+        let dropped = drops::DropsService(self.context.clone()).drop_keyspace(&metadata, request).await;
+        to_response(dropped.map(|reply| proto::DropKeyspaceReply { id: reply.id, map_revision: reply.map_revision }))
     }
 
     async fn list_operators(

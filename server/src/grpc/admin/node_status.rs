@@ -69,8 +69,9 @@ impl AdminContext {
         let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
         let missing =
             map.shards.values().filter(is_local).filter(is_new).filter(|row| !bootstrapped.contains(&row.shard));
+        let missing = missing.filter(|row| map.drop_of(row.shard).is_none());
         reasons.extend(missing.map(|row| format!("shard {}: the local replica is not bootstrapped yet", row.shard)));
-        for replica in &status.replicas {
+        for replica in status.replicas.iter().filter(|replica| map.drop_of(replica.shard).is_none()) {
             if replica.state.is_installing {
                 reasons.push(format!("shard {}: installing a snapshot", replica.shard));
             } else if map.mode_of(replica.shard) == Mode::Cp

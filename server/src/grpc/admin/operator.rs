@@ -209,7 +209,7 @@ fn unknown_operator(table: &RoutingTable, id: u64) -> AdminError {
 pub fn keyspace_of(table: &RoutingTable, shard: ShardId) -> String {
     match shard {
         METADATA_SHARD => METADATA_NAME.to_owned(),
-        shard => table.keyspace_of(shard).map_or_else(String::new, |row| row.name.clone()),
+        shard => table.keyspace_of(shard).map_or_else(String::new, |row| row.label()),
     }
 }
 

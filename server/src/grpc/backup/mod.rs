@@ -129,8 +129,9 @@ impl proto::backup_server::Backup for BackupService {
         let reader = ShardReader::open(frontend.node.clone(), (shard, keyspace.row.mode), position).await;
         let reader = Box::new(reader.map_err(|failure| read_status(shard, failure))?);
         let pages = stream::try_unfold((reader, frontend), move |(mut reader, frontend)| async move {
-            let incarnation = frontend.node.map().shards.get(&shard).map(|row| row.incarnation);
-            if frontend.is_draining() || incarnation != Some(origin.incarnation) {
+            let map = frontend.node.map();
+            let incarnation = map.shards.get(&shard).map(|row| row.incarnation);
+            if frontend.is_draining() || incarnation != Some(origin.incarnation) || map.drop_of(shard).is_some() {
                 let why = "the node is stopping, or the shard was dropped or recovered".to_owned();
                 return Err(error::read_error(&ReadError::Stopped { shard, why }));
             }

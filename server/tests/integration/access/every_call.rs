@@ -12,12 +12,13 @@ use tonic_reflection::pb::v1::{
 };
 
 /// What any user may call. The replies name only keyspaces that it has a grant on.
-const FOR_ANY_USER: [&str; 7] = [
+const FOR_ANY_USER: [&str; 8] = [
     "Kv/Handshake",
     "Admin/ListKeyspaces",
     "Admin/ListNodes",
     "Admin/Capabilities",
     "Keyspaces/ListOptions",
+    "Drops/ListDrops",
     "Auth/WhoAmI",
     "Auth/CanI",
 ];
@@ -195,6 +196,10 @@ fn request(method: &str) -> Vec<u8> {
         | "Leases/ListLeases"
         | "Keyspaces/Create"
         | "Keyspaces/Alter"
+        | "Drops/DropWith"
+        | "Drops/Undrop"
+        | "Drops/Purge"
+        | "Drops/Protect"
         | "Admin/CreateKeyspace"
         | "Admin/AlterKeyspace"
         | "Admin/DropKeyspace" => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),

@@ -3,6 +3,7 @@
 mod bad_input;
 mod console;
 mod data;
+mod drops;
 mod openapi;
 mod security;
 

@@ -43,6 +43,7 @@ pub(super) fn apply(
         TxnCommand::Reserve { id, footprint } => apply.reserve(*id, footprint),
         TxnCommand::Barrier => apply.barrier(),
         TxnCommand::Load { rows } => return apply.load(rows),
+        TxnCommand::SetDropEpoch { epoch } => apply.set_drop_epoch(*epoch),
     })))
 }
 
@@ -60,6 +61,9 @@ impl TxnApply<'_, '_> {
     fn prepare(&mut self, id: TxnId, primary: ShardId, part: &Part) -> Result<Outcome, StorageError> {
         if self.context.txns.read().get(id).is_some() {
             return Ok(outcome(TxnOutcome::Aborted));
+        }
+        if self.context.state.is_frozen() {
+            return Ok(outcome(TxnOutcome::Frozen));
         }
         let mut footprint = Footprint::of_steps(&part.steps, Hold::Locks);
         if let Some(refused) = self.refusal(part, || footprint.clone()) {
@@ -133,6 +137,10 @@ impl TxnApply<'_, '_> {
         if is_aborted && !planted!("bug-commit-after-abort") {
             return Ok(outcome(TxnOutcome::Aborted));
         }
+        // Without participants there is no commit record, and so nothing that a drop could tear.
+        if self.context.state.is_frozen() && !commit.participants.is_empty() {
+            return Ok(outcome(TxnOutcome::Frozen));
+        }
         if let Some(refused) = self.refusal(&commit.part, || Footprint::of_steps(&commit.part.steps, Hold::Nothing)) {
             return Ok(refused);
         }
@@ -192,6 +200,12 @@ impl TxnApply<'_, '_> {
                 self.delete_decision(*id);
             }
         }
+        TxnOutcome::Done
+    }
+
+    /// The epoch only grows, so a delayed command of an earlier drop changes nothing.
+    fn set_drop_epoch(&mut self, epoch: u64) -> TxnOutcome {
+        self.context.state.drop_epoch = self.context.state.drop_epoch.max(epoch);
         TxnOutcome::Done
     }
 

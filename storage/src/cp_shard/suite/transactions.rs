@@ -20,6 +20,7 @@ pub(super) const CASES: &[Case] = &[
     ("range_lock_blocks_phantoms", range_lock_blocks_phantoms),
     ("commit_and_abort_exclude_each_other", commit_and_abort_exclude_each_other),
     ("repeated_commit_returns_the_first_outcome", repeated_commit_returns_the_first_outcome),
+    ("frozen_shard_only_finishes_transactions", frozen_shard_only_finishes_transactions),
     ("locked_entry_does_not_expire", locked_entry_does_not_expire),
     ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
     ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
@@ -129,6 +130,27 @@ fn commit_and_abort_exclude_each_other(fixture: &mut dyn Fixture) {
     assert_eq!(run(&mut replica, TxnCommand::Abort { id: committed }), TxnOutcome::Decided(version));
     run(&mut replica, TxnCommand::Forget { ids: vec![committed] });
     assert_eq!((replica.value("n").unwrap().as_str(), replica.shard.needs_leader()), ("1", false));
+}
+
+fn frozen_shard_only_finishes_transactions(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let early = id(&replica, 1);
+    let late = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
+    prepare(&mut replica, early, vec![write(put("a", "1"))]);
+    run(&mut replica, TxnCommand::SetDropEpoch { epoch: 1 });
+    replica.engine.flush().unwrap();
+    replica.lose_power();
+    let steps = || vec![write(put("b", "2"))];
+    assert_eq!(prepare(&mut replica, late, steps()), TxnOutcome::Frozen);
+    assert_eq!(commit(&mut replica, late, request, part(steps())), TxnOutcome::Frozen);
+    run(&mut replica, TxnCommand::Resolve { id: early, commit: Some(early.0) });
+    assert_eq!(replica.value("a").unwrap().as_str(), "1");
+
+    run(&mut replica, TxnCommand::SetDropEpoch { epoch: 2 });
+    // A freeze that arrives after its own end.
+    run(&mut replica, TxnCommand::SetDropEpoch { epoch: 1 });
+    assert!(finished(commit(&mut replica, late, request, part(steps()))).version.is_some());
 }
 
 fn repeated_commit_returns_the_first_outcome(fixture: &mut dyn Fixture) {
