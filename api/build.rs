@@ -14,6 +14,7 @@ const FILES: &[&str] = &[
     "monitor.proto",
     "peer.proto",
     "query.proto",
+    "recovery.proto",
     "txn.proto",
     "watch.proto",
 ];

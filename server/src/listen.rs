@@ -11,7 +11,7 @@ use crate::{
         access_layer::{AccessLayer, AccessService},
         admin::{
             AdminService, drops::DropsService, gossip::GossipService, keyspace_options::KeyspacesService,
-            monitor::MonitorService, node_status::AdminContext,
+            monitor::MonitorService, node_status::AdminContext, recovery::RecoveriesService,
         },
         auth::AuthService,
         backup::BackupService,
@@ -134,6 +134,7 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
         .add_service(StreamService::new(frontend.clone()))
         .add_service(proto::keyspaces_server::KeyspacesServer::new(KeyspacesService::new(context.clone())))
         .add_service(proto::drops_server::DropsServer::new(DropsService(context.clone())))
+        .add_service(proto::recoveries_server::RecoveriesServer::new(RecoveriesService(frontend.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
         .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
         .add_service(proto::gossip_server::GossipServer::new(GossipService(frontend.clone())))

@@ -7,11 +7,13 @@ use crate::{
     admin::{Admin, Stub},
     error::ClientError,
     kv::write::with_timeout,
+    retry::RetryPolicy,
 };
 use kvorum_api::{NodeId, proto};
 
 pub use kvorum_api::proto::{
-    RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast, SurvivingReplica,
+    ListTornReply, RecoverRequest, RecoveryDescription, RecoveryForecast, RescuedShard, ShardForecast,
+    SurvivingReplica, TornKey, TornTransaction,
 };
 
 impl Admin {
@@ -51,5 +53,34 @@ impl Admin {
             .lookup(async |mut admin: Stub, budget| admin.list_recoveries(with_timeout(request, budget)).await)
             .await?;
         Ok(reply.recoveries)
+    }
+
+    /// Lists the transactions that the past recovery with this id may have left half applied.
+    ///
+    /// # Errors
+    /// No node responded, or there is no such recovery.
+    pub async fn torn_transactions(&self, recovery: &str) -> Result<ListTornReply, ClientError> {
+        self.list_torn(proto::ListTornRequest { recovery: recovery.to_owned(), lost: Vec::new() }).await
+    }
+
+    /// Dry run: lists the transactions that a recovery without the `lost` nodes may leave half applied.
+    ///
+    /// # Errors
+    /// As [`Admin::plan_recovery`].
+    pub async fn plan_torn_transactions(&self, lost: &[NodeId]) -> Result<ListTornReply, ClientError> {
+        let lost = lost.iter().map(|node| node.0).collect();
+        self.list_torn(proto::ListTornRequest { recovery: String::new(), lost }).await
+    }
+
+    async fn list_torn(&self, request: proto::ListTornRequest) -> Result<ListTornReply, ClientError> {
+        let send = async |channel, budget| {
+            proto::recoveries_client::RecoveriesClient::new(channel)
+                .list_torn(with_timeout(request.clone(), budget))
+                .await
+        };
+        match self.call(RetryPolicy::Never, send).await {
+            Err(failure) if failure.is("UNIMPLEMENTED") => Ok(ListTornReply::default()),
+            reply => reply.map_err(|failure| failure.without_effect().into()),
+        }
     }
 }

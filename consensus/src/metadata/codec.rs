@@ -18,6 +18,7 @@
 //!   metadata │ 2 │ replicas                                 format 1: initial
 //!   operator │ 1 │ shard (8) │ task │ origin │ cause │ state │ why? │ created (8) │ ended (8)
 //!   recovery │ 1 │ lost: count (4), node (8) … │ at ms (8) │ revision (8) │ count (4) │ shard …
+//!            │                                                    format 2 adds the torn transactions
 //!   (shard)  │ id (8) │ flags: 1 source │ source (8), node (8)? │ successor (8) │ term (8), index (8) │ committed (8)
 //!            │ written ms (8) │ voters (4) │ lost (4)
 //!   access   │ 1 │ byte string
@@ -133,7 +134,10 @@ impl Row {
             Row::Metadata(replicas) => put_replicas(&mut writer, replicas),
             Row::Operator(row) => put_operator(&mut writer, row),
             Row::ClusterVersion(cluster_version) => writer.u32(cluster_version.0),
-            Row::Recovery(row) => put_recovery(&mut writer, row),
+            Row::Recovery(row) => {
+                put_recovery(&mut writer, row);
+                row.torn.iter().for_each(|torn| torn.put(&mut writer));
+            }
             Row::Access(_, value) => writer.bytes(value),
             Row::Counters(counters) => {
                 writer.u64(counters.serial);
@@ -155,6 +159,7 @@ impl Row {
             // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
+            Row::Recovery(row) if row.torn.is_some() => 2,
             Row::Keyspace(_) | Row::Operator(_) | Row::ClusterVersion(_) | Row::Recovery(_) | Row::Access(..) => 1,
             Row::Node(_) | Row::Shard(_) | Row::Metadata(_) | Row::Counters(_) => 2,
         }
@@ -173,7 +178,11 @@ impl Row {
             RowKey::Metadata => Row::Metadata(metadata(&mut reader, format)?),
             RowKey::Operator(id) => Row::Operator(operator(&mut reader, id)?),
             RowKey::ClusterVersion => Row::ClusterVersion(ClusterVersion(reader.u32()?)),
-            RowKey::Recovery(id) => Row::Recovery(recovery(&mut reader, id)?),
+            RowKey::Recovery(id) => {
+                let row = recovery(&mut reader, id)?;
+                let torn = if format == 1 { None } else { Some(Field::get(&mut reader)?) };
+                Row::Recovery(RecoveryRow { torn, ..row })
+            }
             RowKey::Access(id) => Row::Access(id, Bytes::copy_from_slice(&reader.bytes()?)),
             RowKey::Counters => Row::Counters(Counters {
                 serial: reader.u64()?,
@@ -658,7 +667,7 @@ pub(crate) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRo
     if !shards.is_sorted_by_key(|recovered| recovered.shard) {
         return Err(reader.format_error("recovered shards out of order"));
     }
-    Ok(RecoveryRow { id, lost, at_ms, revision, shards })
+    Ok(RecoveryRow { id, lost, at_ms, revision, shards, torn: None })
 }
 
 pub(crate) fn put_recovered_shard(writer: &mut Writer, recovered: &RecoveredShard) {
@@ -896,7 +905,7 @@ pub(super) mod tests {
             |([stamp, node, at_ms, revision], lost, mut shards)| {
                 shards.sort_by_key(|recovered| recovered.shard);
                 let id = RecoveryId { stamp: Stamp(stamp), node: NodeId(node) };
-                RecoveryRow { id, lost: lost.into_iter().collect(), at_ms, revision, shards }
+                RecoveryRow { id, lost: lost.into_iter().collect(), at_ms, revision, shards, torn: None }
             },
         )
     }
@@ -1109,6 +1118,41 @@ pub(super) mod tests {
         assert_eq!(recovery.encode(), expected);
     }
 
+    #[test]
+    fn drop_state_golden_bytes() {
+        let dropped = crate::metadata::Dropped { at_ms: 7, left_ms: 9, is_forced: true, is_name_reused: false };
+        let state = DropState { is_protected: false, epoch: 3, dropped: Some(dropped) };
+        let state_bytes = [0, 0, 0, 0, 0, 0, 0, 0, 3, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0];
+        let node = NodeRow::of_this_build(NodeId(1), "a:1".to_owned(), "a:2".to_owned(), String::new(), 0);
+        let keyspaces = vec![("k".to_owned(), crate::metadata::KeyspaceSpec::default())];
+        let config = crate::metadata::BootstrapConfig { nodes: vec![node], keyspaces };
+        let mut map = ClusterMap::default();
+        crate::metadata::plan::plan_bootstrap(&config, 0).unwrap().edits.into_iter().for_each(|edit| map.apply(edit));
+        let mut row = map.keyspace("k").unwrap().clone();
+        row.options.columnar = true;
+        let format_4 = Row::Keyspace(row.clone()).encode();
+        row.options.drop = state;
+        let row = Row::Keyspace(row);
+        let expected = [&[5], &format_4[1..], &state_bytes].concat();
+        assert_eq!(row.encode(), expected);
+        assert_eq!(Row::decode(row.key(), expected.into()).unwrap(), row);
+    }
+
+    #[test]
+    fn torn_transactions_golden_bytes() {
+        use crate::metadata::{TornTransaction, TornTransactions};
+        let id = kvorum_storage::txn::TxnId(kvorum_api::Version::default());
+        let transaction = TornTransaction { id, shards: vec![ShardId(7)], keys: vec![(ShardId(8), "k".into())] };
+        let torn = TornTransactions { transactions: vec![transaction], omitted: 2, unexamined: vec![ShardId(9)] };
+        let with_torn = Row::Recovery(RecoveryRow { torn: Some(torn), ..recovery_3() });
+        let one = [0, 0, 0, 1];
+        let [seven, eight, two, nine] = [7_u64, 8, 2, 9].map(u64::to_be_bytes);
+        let tail = [&one[..], &[0; 24], &one, &seven, &one, &eight, &one, b"k", &two, &one, &nine].concat();
+        let expected = [&[2], &Row::Recovery(recovery_3()).encode()[1..], &tail].concat();
+        assert_eq!(with_torn.encode(), expected);
+        assert_eq!(Row::decode(with_torn.key(), expected.into()).unwrap(), with_torn);
+    }
+
     /// A newer build may store other kinds of rows.
     #[test]
     fn unknown_row_kind_is_skipped_and_unknown_format_rejected() {
@@ -1138,7 +1182,7 @@ pub(super) mod tests {
             lost: 2,
         };
         let id = RecoveryId { stamp: Stamp(3), node: NodeId(1) };
-        RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, shards: vec![recovered] }
+        RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, shards: vec![recovered], torn: None }
     }
 
     /// A keyspace with something in every field.

@@ -16,8 +16,9 @@ pub mod service;
 mod wire;
 
 pub use crate::config::METADATA_SHARD;
+pub use model::drop_state::{DropCommand, DropId, DropState, Dropped};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
-pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow};
+pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
 pub use model::{
     ClusterMap, ClusterVersion, Counters, KeyspaceRow, NO_NODE, NodeRow, NodeState, ReplicaRow, ReplicaState, Row,
     RowEdit, RowKey, ShardRow, ShardStage,

@@ -446,13 +446,7 @@ fn put_command(writer: &mut Writer, command: &MetadataCommand) {
             // Feature versions start at 1, so 0 means `None`.
             writer.u32(feature_version.map_or(0, |feature_version| feature_version.0));
         }
-        MetadataCommand::Recover(request) => {
-            writer.u8(14);
-            put_recovery_id(writer, request.row.id);
-            put_recovery(writer, &request.row);
-            put_addresses(writer, &request.metadata);
-            put_option(writer, request.newest_known_map.as_ref(), |writer, known| writer.bytes(known));
-        }
+        MetadataCommand::Recover(request) => put_recover(writer, request),
         MetadataCommand::ChangeAccess(change) => {
             writer.u8(18);
             put_access_change(writer, change);
@@ -469,6 +463,15 @@ fn put_command(writer: &mut Writer, command: &MetadataCommand) {
             shards.iter().for_each(|shard| writer.u64(shard.0));
         }
     }
+}
+
+fn put_recover(writer: &mut Writer, request: &Recovery) {
+    writer.u8(if request.row.torn.is_some() { 22 } else { 14 });
+    put_recovery_id(writer, request.row.id);
+    put_recovery(writer, &request.row);
+    request.row.torn.iter().for_each(|torn| torn.put(writer));
+    put_addresses(writer, &request.metadata);
+    put_option(writer, request.newest_known_map.as_ref(), |writer, known| writer.bytes(known));
 }
 
 fn put_backup_times(writer: &mut Writer, times: &[(KeyspaceId, u64)]) {
@@ -538,9 +541,13 @@ fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
                 Some(reader.u32()?).filter(|feature_version| *feature_version > 0).map(ClusterVersion);
             MetadataCommand::RaiseFeatureVersion { feature_version }
         }
-        14 => {
+        tag @ (14 | 22) => {
             let id = recovery_id(reader)?;
-            let (row, metadata) = (recovery(reader, id)?, addresses(reader)?);
+            let mut row = recovery(reader, id)?;
+            if tag == 22 {
+                row.torn = Some(Field::get(reader)?);
+            }
+            let metadata = addresses(reader)?;
             let known = option(reader, |reader| reader.bytes())?;
             MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }))
         }

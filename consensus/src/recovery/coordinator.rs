@@ -10,13 +10,15 @@
 use super::{
     NodeReport, Participant, ReplicaReport, ShardAssessment, ShardRecoverability, assess_shards,
     participant::{ParticipantError, heard_recently_error},
-    wire::RecoveryRequest,
+    torn,
+    traces::Window,
+    wire::{RecoveryRequest, decode_traces},
 };
 use crate::{
     context::NodeContext,
     metadata::{
         ClusterMap, METADATA_SHARD, MetadataCommand, MetadataService, RecoveredShard, Recovery, RecoveryId,
-        RecoveryRow, plan::recovery::metadata_successor, unknown_node,
+        RecoveryRow, TornTransactions, plan::recovery::metadata_successor, unknown_node,
     },
     net::{
         message::{CallError, MessageKind, Outgoing},
@@ -24,6 +26,7 @@ use crate::{
     },
     replicas::Reconciler,
 };
+use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{AdminError, Effect, NodeId, ReplicaId};
 use kvorum_storage::journal::NODE_GROUP;
@@ -34,6 +37,9 @@ use std::{
 
 /// Timeout of one request to a survivor.
 const RPC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long after the last contact with a lost node a transaction may still have been applied without it.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The error when no metadata replica survives; the cluster's layout is then unknown.
 const NO_METADATA: &str = "nothing is left of the metadata: start one of the nodes that held it, or export what the shards still serve and \
@@ -48,6 +54,8 @@ pub struct RecoveryPlan {
     pub blockers: Vec<String>,
     /// The assessment of each group, the metadata group first.
     pub assessments: Vec<ShardAssessment>,
+    /// `None` before feature version 5.
+    pub torn: Option<TornTransactions>,
 }
 
 /// A forced new metadata group that the map does not record yet.
@@ -94,7 +102,42 @@ impl<'a> Coordinator<'a> {
         if assessments[0].recoverability == ShardRecoverability::NoSurvivor {
             blockers.push(NO_METADATA.to_owned());
         }
-        Ok(RecoveryPlan { survivors: reports.into_keys().collect(), blockers, assessments })
+        let torn = self.find_torn_transactions(&map, &reports, &assessments).await;
+        Ok(RecoveryPlan { survivors: reports.into_keys().collect(), blockers, assessments, torn })
+    }
+
+    /// A survivor that does not answer leaves the list incomplete, but does not hold up the recovery.
+    async fn find_torn_transactions(
+        &self,
+        map: &ClusterMap,
+        reports: &BTreeMap<NodeId, NodeReport>,
+        assessments: &[ShardAssessment],
+    ) -> Option<TornTransactions> {
+        if !map.lists_torn_transactions() {
+            return None;
+        }
+        let Some(whole_until_ms) = torn::damaged_shards(assessments).into_values().min() else {
+            return Some(TornTransactions::default());
+        };
+        let skew_ms = self.context.timing.clock_offset_max.as_millis() as u64;
+        // A node that an interrupted recovery has fenced counts as silent for ever, which says nothing.
+        let silences = reports.values().flat_map(|report| {
+            let unfenced = |(node, silence): (&NodeId, &Duration)| {
+                if report.fenced.lost.contains(node) { Duration::ZERO } else { *silence }
+            };
+            report.unreachable_for.iter().map(unfenced)
+        });
+        let silence_ms = silences.min().unwrap_or_default().saturating_sub(SETTLE_TIME).as_millis() as u64;
+        let window = Window {
+            from_ms: whole_until_ms.saturating_sub(skew_ms),
+            to_ms: (self.context.hlc.physical_ms() + skew_ms).saturating_sub(silence_ms),
+        };
+        let ask = |node: NodeId| async move {
+            let reply = self.send(node, RecoveryRequest::Traces(window)).await.ok()?;
+            Some((node, decode_traces(reply).ok()?))
+        };
+        let replies = join_all(reports.keys().copied().map(ask)).await.into_iter().flatten().collect();
+        Some(torn::find(map, assessments, &replies, skew_ms))
     }
 
     /// Fences the lost nodes, chooses the new groups and records them in the map.
@@ -118,7 +161,7 @@ impl<'a> Coordinator<'a> {
                 .filter(|assessment| assessment.recoverability == ShardRecoverability::NoSurvivor);
             let gone: Vec<String> = gone.map(|assessment| assessment.shard.to_string()).collect();
             return Err(refused(format!(
-                "nothing is left of shards {}: drop their keyspaces, or let them begin empty (--begin-empty)",
+                "nothing is left of shards {}: drop their keyspaces (--force --now), or let them begin empty (--begin-empty)",
                 gone.join(", ")
             )));
         }
@@ -127,7 +170,7 @@ impl<'a> Coordinator<'a> {
         self.sync_newest_map(&reports).await?;
         let map = self.metadata.map();
         let assessments = assess_shards(&map, &reports);
-        let mut row = RecoveryRow { id, lost: lost.clone(), ..RecoveryRow::default() };
+        let mut row = RecoveryRow { id, lost: lost.clone(), torn: plan.torn, ..RecoveryRow::default() };
         row.revision = reports.values().map(|report| report.revision).max().unwrap_or(0);
         let metadata = self.recover_metadata(id, &map, &reports, &assessments[0]).await?;
         row.shards.extend(metadata.as_ref().and_then(|new_group| new_group.recovered));
@@ -266,6 +309,10 @@ impl<'a> Coordinator<'a> {
     }
 
     async fn call_survivor(&self, node: NodeId, request: RecoveryRequest) -> Result<NodeReport, ParticipantError> {
+        Ok(NodeReport::decode(self.send(node, request).await?)?)
+    }
+
+    async fn send(&self, node: NodeId, request: RecoveryRequest) -> Result<Bytes, ParticipantError> {
         if node == self.context.me() {
             return self.local.serve(request).await;
         }
@@ -280,11 +327,10 @@ impl<'a> Coordinator<'a> {
             payload: request.encode(),
             timeout: RPC_TIMEOUT,
         };
-        let response = self.context.peers.call(message).await.map_err(|error| match error {
+        self.context.peers.call(message).await.map_err(|error| match error {
             CallError::Refused(why) => ParticipantError::Refused(why),
             CallError::Unreachable(_) | CallError::Timeout(_) => ParticipantError::Call(error),
-        })?;
-        NodeReport::decode(response).map_err(Into::into)
+        })
     }
 }
 

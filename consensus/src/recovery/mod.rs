@@ -2,7 +2,8 @@
 //!
 //! An administrator names the lost nodes. The coordinator then:
 //! - collects a report from every other node;
-//! - has each one durably fence the lost nodes;
+//! - lists the transactions that the recovery may tear;
+//! - has each node durably fence the lost nodes;
 //! - picks the newest surviving log of each group that lost its majority;
 //! - forces a new metadata group, if that is one of them;
 //! - commits one change of the map, after which each successor's node takes its shard over.
@@ -16,6 +17,8 @@ mod coordinator;
 mod participant;
 mod plan;
 mod report;
+mod torn;
+mod traces;
 mod wire;
 
 pub use crate::hard_state::FencedNodes;

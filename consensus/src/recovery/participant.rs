@@ -7,7 +7,11 @@
 //! **Invariant.** The fenced set only grows, because a new group may already rely on it. After fencing, a reported log
 //! cannot change in any client-visible way, since the nodes needed to commit more are fenced.
 
-use super::{NodeReport, ReplicaReport, wire::RecoveryRequest};
+use super::{
+    NodeReport, ReplicaReport,
+    traces::{Collector, ReplicaTraces, Window},
+    wire::{RecoveryRequest, encode_traces},
+};
 use crate::{
     context::NodeContext,
     cp::storage::force_new_group::log_end,
@@ -16,6 +20,7 @@ use crate::{
     metadata::{METADATA_SHARD, MetadataService, RecoveredShard, RecoveryId},
     net::{message::CallError, peers::VerifiedRequest},
     replicas::{Reconciler, ReplicaRegistry},
+    replicator::Replicator as _,
 };
 use bytes::Bytes;
 use kvorum_api::{GroupId, NodeId};
@@ -86,22 +91,41 @@ impl<'a> Participant<'a> {
     /// Handles a recovery RPC from a peer.
     pub(crate) async fn handle(&self, request: &VerifiedRequest) -> Result<Bytes, ParticipantError> {
         let recovery_request = RecoveryRequest::decode(request.envelope.payload.clone())?;
-        self.serve(recovery_request).await.map(|recovery_report| recovery_report.encode())
+        self.serve(recovery_request).await
     }
 
-    /// Carries out a request and returns this node's report.
-    pub(super) async fn serve(&self, recovery_request: RecoveryRequest) -> Result<NodeReport, ParticipantError> {
+    /// Carries out a request and returns the encoded reply.
+    pub(super) async fn serve(&self, recovery_request: RecoveryRequest) -> Result<Bytes, ParticipantError> {
         if !self.reconciler.is_open() {
             return Err(ParticipantError::Starting);
         }
-        match recovery_request {
-            RecoveryRequest::Report(lost) => self.recovery_report(&lost).await,
-            RecoveryRequest::Fence(id, lost) => self.fence_lost_nodes(id, lost).await,
+        let report = match recovery_request {
+            RecoveryRequest::Report(lost) => self.recovery_report(&lost).await?,
+            RecoveryRequest::Fence(id, lost) => self.fence_lost_nodes(id, lost).await?,
             RecoveryRequest::ForceNewGroup(id, recovered) => {
                 self.force_new_metadata_group(id, recovered).await?;
-                self.recovery_report(&BTreeSet::new()).await
+                self.recovery_report(&BTreeSet::new()).await?
             }
+            RecoveryRequest::Traces(window) => return Ok(encode_traces(&self.traces(window).await)),
+        };
+        Ok(report.encode())
+    }
+
+    /// Leaves out a replica that cannot be read, which the coordinator then counts as unexamined.
+    async fn traces(&self, window: Window) -> Vec<ReplicaTraces> {
+        let now_ms = self.context.hlc.physical_ms();
+        let mut stores = Vec::new();
+        for replica in self.replicas.all().iter().filter(|replica| replica.shard_id() != METADATA_SHARD) {
+            let staleness = replica.status().staleness;
+            let fresh_ms = staleness.map_or(0, |staleness| now_ms.saturating_sub(staleness.as_millis() as u64));
+            stores.push((replica.shard().clone(), fresh_ms));
         }
+        let journal = self.context.env.journal.clone();
+        let collect = move || {
+            let mut collector = Collector::new(&*journal, window, stores.len());
+            stores.iter().filter_map(|(store, fresh_ms)| collector.collect(store, *fresh_ms).ok()).collect()
+        };
+        self.context.env.blocking.run(collect).await
     }
 
     async fn recovery_report(&self, lost: &BTreeSet<NodeId>) -> Result<NodeReport, ParticipantError> {

@@ -2,6 +2,8 @@
 //!
 //! ```text
 //!   request   │ 1 │ 0: report │ lost   1: fence │ recovery (8, 8) │ lost   2: force new group │ recovery │ shard
+//!             │   │ 3: traces │ from ms (8) │ to ms (8)                                    from feature version 5
+//!   traces    │ 1 │ count (4) │ (shard (8) │ fresh ms (8) │ complete from ms (8) │ count (4) │ (id (24) │ trace) …) …
 //!   report    │ 1 │ fenced │ nodes │ revision (8) │ unreachable: count (4), node (8), ms (8) … │ replicas: count (4) …
 //!   replica   shard (8) │ replica (8) │ flags: 1 has logged │ term, index (8 each) │ committed (8) │ written ms (8)
 //!             │ voters: sets (4), per set: count (4), replica (8), node (8) …
@@ -12,7 +14,10 @@
 //!
 //! **Invariant.** Decoding never panics. Numbers are append-only.
 
-use super::{NodeReport, ReplicaReport};
+use super::{
+    NodeReport, ReplicaReport,
+    traces::{ReplicaTraces, Window},
+};
 use crate::{
     hard_state::{fenced_nodes, put_fenced_nodes},
     metadata::{
@@ -24,7 +29,7 @@ use bytes::Bytes;
 use kvorum_api::{NodeId, ReplicaId, ShardId};
 use kvorum_storage::{
     StorageError,
-    codec::{Reader, Writer},
+    codec::{Reader, Writer, field::Field},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -44,6 +49,8 @@ pub(super) enum RecoveryRequest {
     Fence(RecoveryId, BTreeSet<NodeId>),
     /// Forces a new group on its metadata replica.
     ForceNewGroup(RecoveryId, RecoveredShard),
+    /// Reports the transactions of this time instead of its replicas.
+    Traces(Window),
 }
 
 impl RecoveryRequest {
@@ -64,6 +71,10 @@ impl RecoveryRequest {
                 put_recovery_id(&mut writer, *id);
                 put_recovered_shard(&mut writer, recovered);
             }
+            RecoveryRequest::Traces(window) => {
+                writer.u8(3);
+                window.put(&mut writer);
+            }
         }
         writer.finish()
     }
@@ -74,6 +85,7 @@ impl RecoveryRequest {
             0 => RecoveryRequest::Report(nodes(&mut reader)?),
             1 => RecoveryRequest::Fence(recovery_id(&mut reader)?, nodes(&mut reader)?),
             2 => RecoveryRequest::ForceNewGroup(recovery_id(&mut reader)?, recovered_shard(&mut reader)?),
+            3 => RecoveryRequest::Traces(Window::get(&mut reader)?),
             other => return Err(reader.format_error(format!("request {other}"))),
         };
         reader.end()?;
@@ -110,6 +122,20 @@ impl NodeReport {
         reader.end()?;
         Ok(NodeReport { fenced, nodes, revision, unreachable_for: silence, replicas })
     }
+}
+
+pub(super) fn encode_traces(replicas: &[ReplicaTraces]) -> Bytes {
+    let mut writer = Writer::new(FORMAT, 1_024);
+    writer.count(replicas.len());
+    replicas.iter().for_each(|replica| replica.put(&mut writer));
+    writer.finish()
+}
+
+pub(super) fn decode_traces(bytes: Bytes) -> Result<Vec<ReplicaTraces>, StorageError> {
+    let mut reader = Reader::open("transaction traces", bytes, FORMAT)?;
+    let replicas = Field::get(&mut reader)?;
+    reader.end()?;
+    Ok(replicas)
 }
 
 fn put_replica_report(writer: &mut Writer, report: &ReplicaReport) {
@@ -241,6 +267,22 @@ mod tests {
         let expected =
             [&[1][..], &3_u64.to_be_bytes(), &4_u64.to_be_bytes(), &1_u32.to_be_bytes(), &5_u64.to_be_bytes(), &[0]];
         assert_eq!(fenced.encode(), expected.concat());
+    }
+
+    #[test]
+    fn traces_golden_bytes() {
+        let request = RecoveryRequest::Traces(Window { from_ms: 4, to_ms: 5 });
+        assert_eq!(request.encode(), [&[1, 3][..], &4_u64.to_be_bytes(), &5_u64.to_be_bytes()].concat());
+        assert_eq!(RecoveryRequest::decode(request.encode()).unwrap(), request);
+        let keys = vec!["k".into()];
+        let trace = crate::recovery::traces::Trace { time_ms: 9, is_in_doubt: true, primary: None, keys };
+        let traces = vec![(kvorum_storage::txn::TxnId(kvorum_api::Version::default()), trace)];
+        let replicas = [ReplicaTraces { shard: ShardId(6), fresh_ms: 7, complete_from_ms: 8, traces }];
+        let one = [0, 0, 0, 1];
+        let [six, seven, eight, nine] = [6_u64, 7, 8, 9].map(u64::to_be_bytes);
+        let expected = [&[1][..], &one, &six, &seven, &eight, &one, &[0; 24], &nine, &[1, 0], &one, &one, b"k"];
+        assert_eq!(encode_traces(&replicas), expected.concat());
+        assert_eq!(decode_traces(encode_traces(&replicas)).unwrap(), replicas);
     }
 
     #[test]

@@ -110,6 +110,7 @@ const METHODS: &[(&str, Gate)] = &[
     ("Admin/StartRepair", Gate::Cluster(Action::Admin)),
     ("Admin/ForeseeRecovery", Gate::Cluster(Action::Admin)),
     ("Admin/Recover", Gate::Cluster(Action::Admin)),
+    ("Recoveries/ListTorn", Gate::Cluster(Action::Admin)),
 ];
 
 /// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.

@@ -182,6 +182,7 @@ pub static ROUTES: &[Route] = &[
     admin("GET", "/v1/recoveries", "Admin/ListRecoveries", "", "List past recoveries"),
     admin("POST", "/v1/recoveries/plan", "Admin/ForeseeRecovery", "", "Plan the recovery from a lost majority"),
     admin("POST", "/v1/recoveries", "Admin/Recover", "", "Recover from a lost majority, accepting data loss"),
+    admin("GET", "/v1/recoveries/torn", "Recoveries/ListTorn", "", "List the transactions that a recovery may tear"),
     admin("GET", "/v1/auth", "Auth/Describe", "", "List users, roles, tokens and quotas"),
     admin("POST", "/v1/auth/changes", "Auth/Change", "", "Make one change to users, roles, tokens or quotas"),
     admin("POST", "/v1/auth/tokens", "Auth/CreateToken", "", "Create a token"),

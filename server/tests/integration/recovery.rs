@@ -117,3 +117,51 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn recovery_lists_the_transaction_that_it_tears() {
+    let mut cluster =
+        Cluster::start_with(3, |_| FAST_RECOVERY.replace("replace_after = \"2s\"", "enabled = false")).await;
+    let client = kvorum_client::Client::new(cluster.endpoints(), kvorum_client::Options::default()).unwrap();
+    kvctl(&cluster, &["keyspace", "create", "right", "--replicas", "1"]).await.ok();
+    let kept = client.keyspace("right").put("money", "100").await.unwrap().receipt;
+    // Node 4 has the shard that keeps its majority, and node 3 the only remaining replica of `default`, which lags.
+    cluster.join().await;
+    let (shard, from) = (kept.shard.to_string(), kept.node.to_string());
+    kvctl(&cluster, &["shard", "move", &shard, "--from", &from, "--to", "4", "--wait=60s"]).await.ok();
+    let transfer = |key: &'static str| {
+        let both = client.transaction().put("default", key, "70").put("right", key, "130");
+        both.timeout(cluster::WAIT_TIMEOUT)
+    };
+    transfer("whole").await.unwrap();
+    wait_until("node 3 to apply the first transfer", || async {
+        let status = cluster.nodes[2].status().await;
+        (cluster::first_data_replica(&status)?.change_next_seq > 1).then_some(())
+    })
+    .await;
+    cluster.node(3).kill();
+    transfer("torn").await.unwrap();
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    cluster.node(3).start();
+
+    let survivors = [cluster.node(3).address(), cluster.node(4).address()];
+    let planned = wait_until("the nodes to be silent for long enough", || async {
+        let run = kvctl_at(&survivors, &["recover", "plan", "--lost", "1,2", "-o", "json"]).await;
+        Some(run)
+            .filter(|run| run.code == 0)
+            .map(|run| run.json())
+            .filter(|it| it["in_the_way"] == serde_json::json!([]))
+    })
+    .await;
+    let torn = planned["torn_transactions"].as_array().unwrap();
+    assert_eq!(torn.len(), 1, "{planned}");
+    assert_eq!(torn[0]["keys"], serde_json::json!([{ "keyspace": "right", "key": "torn" }]));
+    assert_eq!(torn[0]["shards"], serde_json::json!([1]));
+    let done = kvctl_at(&survivors, &["recover", "execute", "--lost", "1,2", "--i-accept-data-loss"]).await.ok();
+    assert!(done.out.contains("may be half applied") && done.out.contains("right: torn"), "{done:?}");
+    assert_eq!(kvctl_at(&survivors, &["get", "torn", "--timeout", "30s"]).await.code, 3);
+    let report = kvctl_at(&survivors, &["recover", "report", "-o", "json"]).await.ok().json();
+    assert_eq!(report["recoveries"][0]["torn_transactions"], planned["torn_transactions"]);
+    assert_eq!(report["recoveries"][0]["torn_transactions_incomplete"], serde_json::json!([]));
+}

@@ -75,6 +75,14 @@ impl CpShard {
         self.txns.read().pending()
     }
 
+    /// The placement keys that a prepared transaction is about to write.
+    #[must_use]
+    pub fn intent_keys(&self, id: TxnId) -> Vec<bytes::Bytes> {
+        let records = self.txns.read();
+        let intents = records.get(id).into_iter().flat_map(|prepared| &prepared.intents);
+        intents.filter(|intent| intent.key.0 == Table::Data).map(|intent| intent.key.1.clone()).collect()
+    }
+
     /// The row of every lease, with whether it is live or has ended.
     #[must_use]
     pub fn leases(&self) -> Vec<(LeaseId, bool, Entry)> {

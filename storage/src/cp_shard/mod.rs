@@ -52,6 +52,7 @@ mod snapshot;
 mod state;
 #[cfg(any(test, feature = "suite"))]
 pub mod suite;
+mod txn_history;
 
 use crate::{
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},

@@ -14,7 +14,7 @@ use super::{ReplicaStore, log_store::LogStore, to_io, unknown_format};
 use crate::{
     config::ShardConfig,
     cp::{
-        codec::raft::{decode_entry, decode_log_id, decode_stored_membership},
+        codec::raft::{decode_entry, decode_log_id, decode_proposal, decode_stored_membership},
         group::open_shard,
         types::{Entry, LogId, Member, Membership, Vote, position},
     },
@@ -23,7 +23,7 @@ use crate::{
     health::Health,
 };
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
-use kvorum_storage::{CpShard, Journal, StorageError, journal::MetaRecord};
+use kvorum_storage::{CpShard, Journal, StorageError, command::Proposal, journal::MetaRecord};
 use openraft::{
     EntryPayload,
     storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _},
@@ -59,8 +59,41 @@ pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, 
         voters: voters(decode_stored_membership(applied.membership).map_err(unknown_format)?.membership()),
     };
     end.committed = end.committed.max(applied.position.map_or(0, |position| position.index));
-    let Some((first, last)) = state.entries else { return Ok(end) };
-    let mut next = applied.position.map_or(first, |position| (position.index + 1).max(first));
+    visit_after(journal, shard, applied.position, |entry| {
+        end.last = end.last.max(Some(position(&entry.log_id)));
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            end.voters = voters(membership);
+        }
+        Ok(())
+    })?;
+    end.committed = end.committed.min(end.last.map_or(0, |last| last.index));
+    Ok(end)
+}
+
+/// Shows `visit` the proposals that a replica has logged and not applied. A new group would apply them all.
+pub(crate) fn visit_unapplied_proposals(
+    journal: &dyn Journal,
+    shard: &CpShard,
+    applied: Option<LogPosition>,
+    mut visit: impl FnMut(Proposal),
+) -> Result<(), StorageError> {
+    visit_after(journal, shard, applied, |entry| {
+        if let EntryPayload::Normal(encoded) = &entry.payload {
+            visit(decode_proposal(encoded)?);
+        }
+        Ok(())
+    })
+}
+
+fn visit_after(
+    journal: &dyn Journal,
+    shard: &CpShard,
+    after: Option<LogPosition>,
+    mut visit: impl FnMut(Entry) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let group = GroupId::from(shard.spec().shard);
+    let Some((first, last)) = journal.group(group).entries else { return Ok(()) };
+    let mut next = after.map_or(first, |position| (position.index + 1).max(first));
     while next <= last {
         let records = journal.entries(group, next..last + 1, READ_BYTES)?;
         if records.is_empty() {
@@ -69,14 +102,10 @@ pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, 
         for record in records {
             let entry = decode_entry(record).map_err(unknown_format)?;
             next = entry.log_id.index + 1;
-            end.last = end.last.max(Some(position(&entry.log_id)));
-            if let EntryPayload::Membership(membership) = &entry.payload {
-                end.voters = voters(membership);
-            }
+            visit(entry)?;
         }
     }
-    end.committed = end.committed.min(end.last.map_or(0, |last| last.index));
-    Ok(end)
+    Ok(())
 }
 
 fn voters(membership: &Membership) -> Vec<Vec<(ReplicaId, NodeId)>> {

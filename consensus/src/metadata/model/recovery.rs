@@ -6,9 +6,11 @@
 //! **Invariant.** While the map lists a successor, its source is not destroyed, and the source's node hands its data
 //! over. Nodes declared lost are never admitted again.
 
-use super::ClusterMap;
+use super::{ClusterMap, ClusterVersion};
 use crate::metadata::METADATA_SHARD;
+use bytes::Bytes;
 use kvorum_api::{LogPosition, NodeId, ReplicaId, ShardId, Stamp};
+use kvorum_storage::{record, txn::TxnId};
 use std::{collections::BTreeSet, fmt};
 
 /// Identifies a recovery by its start time and coordinating node. The later of two wins.
@@ -33,7 +35,33 @@ pub struct RecoveryRow {
     pub revision: u64,
     /// The recovered shards, sorted by id.
     pub shards: Vec<RecoveredShard>,
+    /// `None` before feature version 5.
+    pub torn: Option<TornTransactions>,
 }
+
+/// The transactions that a recovery may have left half applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TornTransactions {
+    /// Newest first.
+    pub transactions: Vec<TornTransaction>,
+    /// How many older ones did not fit.
+    pub omitted: u64,
+    /// The shards whose changes could not be read far enough back.
+    pub unexamined: Vec<ShardId>,
+}
+
+/// A transaction that may be half applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TornTransaction {
+    pub id: TxnId,
+    /// The first few shards that may have lost their part.
+    pub shards: Vec<ShardId>,
+    /// Some of the keys that it writes, as far as the survivors know them.
+    pub keys: Vec<(ShardId, Bytes)>,
+}
+
+record!(TornTransactions { transactions, omitted, unexamined });
+record!(TornTransaction { id, shards, keys });
 
 /// One recovered shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +98,12 @@ impl RecoveryRow {
 }
 
 impl ClusterMap {
+    /// Whether every node can report and store the transactions that a recovery may tear.
+    #[must_use]
+    pub fn lists_torn_transactions(&self) -> bool {
+        self.feature_version >= ClusterVersion(5)
+    }
+
     /// Nodes declared permanently lost. No node communicates with them any more.
     #[must_use]
     pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {

@@ -2,19 +2,69 @@
 //!
 //! **Invariant.** Recovery runs only if the request explicitly accepts data loss.
 
-use super::operator::keyspace_of;
+use super::{operator::keyspace_of, to_response};
 use crate::{
     frontend::{Frontend, router::RoutingTable},
     grpc::deadline,
 };
 use kvorum_api::{AdminError, Effect, NodeId, proto};
 use kvorum_consensus::{
-    metadata::{RecoveredShard, RecoveryRow},
+    metadata::{RecoveredShard, RecoveryRow, TornTransaction},
     recovery::{ShardAssessment, ShardRecoverability},
 };
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::{Instant, timeout_at};
-use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, metadata::MetadataMap};
+
+/// Serves `kv.v1.Recoveries`.
+pub struct RecoveriesService(pub Arc<Frontend>);
+
+#[tonic::async_trait]
+impl proto::recoveries_server::Recoveries for RecoveriesService {
+    async fn list_torn(
+        &self,
+        request: Request<proto::ListTornRequest>,
+    ) -> Result<Response<proto::ListTornReply>, Status> {
+        to_response(list_torn(&self.0, request.get_ref()).await)
+    }
+}
+
+async fn list_torn(frontend: &Frontend, request: &proto::ListTornRequest) -> Result<proto::ListTornReply, AdminError> {
+    if request.recovery.is_empty() == request.lost.is_empty() {
+        let problem = "give either the id of a past recovery, or the lost nodes of a planned one".to_owned();
+        return Err(AdminError::Invalid { field: "recovery", problem });
+    }
+    let torn = if request.lost.is_empty() {
+        let find =
+            || frontend.node.map().recoveries.values().find(|row| row.id.to_string() == request.recovery).cloned();
+        if find().is_none() {
+            // It may have ended a moment ago, through another node.
+            let _ = frontend.node.catch_up_with_map(frontend.limits.request_timeout_default / 2).await;
+        }
+        let what = "recovery with that id: `kvctl recover report` lists them".to_owned();
+        find().ok_or(AdminError::NotFound { what })?.torn
+    } else {
+        frontend.node.plan_recovery(&nodes(&request.lost)).await?.torn
+    };
+    let Some(torn) = torn else { return Ok(proto::ListTornReply::default()) };
+    let table = frontend.router.table();
+    Ok(proto::ListTornReply {
+        known: true,
+        transactions: torn.transactions.into_iter().map(|it| torn_transaction(&table, it)).collect(),
+        omitted: torn.omitted,
+        unexamined: torn.unexamined.iter().map(|shard| shard.0).collect(),
+    })
+}
+
+fn torn_transaction(table: &RoutingTable, torn: TornTransaction) -> proto::TornTransaction {
+    let keys = torn.keys.into_iter().map(|(shard, key)| proto::TornKey { keyspace: keyspace_of(table, shard), key });
+    proto::TornTransaction {
+        id: torn.id.to_string(),
+        began_ms: torn.id.0.stamp.ms(),
+        shards: torn.shards.iter().map(|shard| shard.0).collect(),
+        keys: keys.collect(),
+    }
+}
 
 /// Returns the recovery plan (a dry run) for the loss of these nodes.
 ///
