@@ -44,6 +44,25 @@ const READS: [&str; 8] = [
     "Query/Mirrors",
 ];
 
+/// The methods whose first field is the keyspace's name.
+const NAMES_A_KEYSPACE: &[&str] = &[
+    "Query/Mirrors",
+    "Txn/ListTransactions",
+    "Leases/GrantLease",
+    "Leases/KeepLeaseAlive",
+    "Leases/RevokeLease",
+    "Leases/ListLeases",
+    "Keyspaces/Create",
+    "Keyspaces/Alter",
+    "Drops/DropWith",
+    "Drops/Undrop",
+    "Drops/Purge",
+    "Drops/Protect",
+    "Admin/CreateKeyspace",
+    "Admin/AlterKeyspace",
+    "Admin/DropKeyspace",
+];
+
 /// Arrow Flight, which reflection does not list.
 const FLIGHT: [&str; 10] = [
     "Flight/Handshake",
@@ -187,22 +206,7 @@ fn request(method: &str) -> Vec<u8> {
         "Auth/Change" => {
             proto::ChangeAuthRequest { change: Some(proto::change_auth_request::Change::Disable(true)) }.encode_to_vec()
         }
-        // Their first field is the keyspace's name.
-        "Query/Mirrors"
-        | "Txn/ListTransactions"
-        | "Leases/GrantLease"
-        | "Leases/KeepLeaseAlive"
-        | "Leases/RevokeLease"
-        | "Leases/ListLeases"
-        | "Keyspaces/Create"
-        | "Keyspaces/Alter"
-        | "Drops/DropWith"
-        | "Drops/Undrop"
-        | "Drops/Purge"
-        | "Drops/Protect"
-        | "Admin/CreateKeyspace"
-        | "Admin/AlterKeyspace"
-        | "Admin/DropKeyspace" => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),
+        _ if NAMES_A_KEYSPACE.contains(&method) => proto::DropKeyspaceRequest { name: keyspace }.encode_to_vec(),
         _ => Vec::new(),
     }
 }
