@@ -110,7 +110,10 @@ impl Tuning {
     /// The column families, RocksDB's own empty one included.
     pub(super) fn columns(&self) -> Vec<ColumnFamilyDescriptor> {
         let ours = ColumnFamily::ALL.map(|column| ColumnFamilyDescriptor::new(column.name(), self.column(column)));
-        let unused = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, Options::default());
+        // After a full disk, RocksDB resumes once the largest write buffer of any column family would fit.
+        let mut small = Options::default();
+        small.set_write_buffer_size(MIB);
+        let unused = ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, small);
         ours.into_iter().chain([unused]).collect()
     }
 
