@@ -18,11 +18,11 @@ pub fn summary_fn(frontend: Arc<Frontend>, zone: String) -> SummaryFn {
     let load = LoadMeter::new();
     Box::new(move || {
         let map = frontend.node.map();
-        let replicas = map.shards.values().filter(|row| row.replicas.iter().any(|row| row.node == frontend.id));
+        let replicas = map.shards.values().flat_map(|row| &row.replicas).chain(&map.metadata);
         let mut summary = Summary {
             map_revision: map.revision,
             build: crate::BUILD.into(),
-            replicas: replicas.count() as u64,
+            replicas: replicas.filter(|row| row.node == frontend.id).count() as u64,
             zone: zone.clone(),
             ..Summary::default()
         };

@@ -24,6 +24,7 @@ struct Fixture {
     cluster: Cluster,
     space: FreeSpace,
     switches: TempDir,
+    is_cut: bool,
 }
 
 impl Fixture {
@@ -42,13 +43,16 @@ impl Fixture {
             format!("[balance]\nenabled = false\n[limits]\nscans_max = 1\n{}{cut_by}", space.configuration(id))
         };
         let cluster = Cluster::start_with(3, configuration).await;
-        Fixture { cluster, space, switches }
+        Fixture { cluster, space, switches, is_cut }
     }
 
-    /// Adds a node without replicas. Its gossip is cut whenever that of node 3 is.
+    /// Adds a node without replicas.
     async fn join(&mut self) {
         let mut node = self.cluster.prepare_joiner();
-        let cut_by = switch(&self.switches, 3);
+        let cut_by = switch(&self.switches, node.id);
+        if self.is_cut {
+            fs::write(&cut_by, "").unwrap();
+        }
         node.configure(&format!(
             "{}[fault]\ngossip_cut_by = \"{}\"\n",
             crate::cluster::small_config(),
@@ -132,7 +136,7 @@ async fn wait_for_liveness(cluster: &Cluster, address: &str, liveness: &str) -> 
 
 #[tokio::test]
 async fn status_shows_what_gossip_knows_of_killed_and_stopped_nodes() {
-    let Fixture { mut cluster, space, switches: _switches } = Fixture::start().await;
+    let Fixture { mut cluster, space, switches: _switches, .. } = Fixture::start().await;
     let addresses = cluster.endpoints();
     space.fill(&cluster.nodes[2], 1_000).await;
     for node in &cluster.nodes {
@@ -164,25 +168,29 @@ async fn requests_avoid_a_node_that_gossip_calls_full_busy_or_dead() {
     }
     fixture.join().await;
     let entry = fixture.node(4);
-    let first = fixture.node(1);
-    wait_until_named(entry, 1).await;
+    // Of equal replicas, the first in the map is named.
+    let client = kvorum_client::Client::connect([entry.address()], Default::default()).await.unwrap();
+    let keyspaces = client.admin().keyspaces(&[]).await.unwrap();
+    let id = keyspaces.iter().find(|keyspace| keyspace.name == "carts").unwrap().shards[0].replicas[0].node;
+    let first = fixture.node(id);
+    wait_until_named(entry, id).await;
 
     fixture.space.fill(first, 1_000).await;
-    wait_until_avoided(entry, 1).await;
-    fixture.space.set(1, 1 << 40);
-    wait_until_named(entry, 1).await;
+    wait_until_avoided(entry, id).await;
+    fixture.space.set(id, 1 << 40);
+    wait_until_named(entry, id).await;
 
     // A scan that is not read keeps the node at its `scans_max`.
     let level = read_one("a").level;
     let scan = proto::ScanRequest { header: calls::header_of("carts"), level, ..calls::scan() };
     let unread = first.kv().scan(scan).await.unwrap();
-    wait_until_avoided(entry, 1).await;
+    wait_until_avoided(entry, id).await;
     drop(unread);
-    wait_until_named(entry, 1).await;
+    wait_until_named(entry, id).await;
 
     // Its handshakes go on, so only gossip's failure detector can tell.
-    fs::write(switch(&fixture.switches, 1), "").unwrap();
-    wait_until_avoided(entry, 1).await;
+    fs::write(switch(&fixture.switches, id), "").unwrap();
+    wait_until_avoided(entry, id).await;
 }
 
 #[tokio::test]
