@@ -129,6 +129,7 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
     Routes::new(KvServer::new(KvService::new(frontend.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(proto::txn_server::TxnServer::new(txn.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(BackupServer::new(BackupService(context.clone())).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(proto::locks_server::LocksServer::new(txn.clone()))
         .add_service(proto::leases_server::LeasesServer::new(txn))
         .add_service(proto::auth_server::AuthServer::new(AuthService(frontend.clone())))
         .add_service(StreamService::new(frontend.clone()))

@@ -1,14 +1,12 @@
-//! Leases: transactions over the lease table in a keyspace's first shard, and the reaper that ends overdue ones.
+//! Leases: transactions over the lease table in a keyspace's first shard, and the claims of leases on locks.
 //!
-//! A keep-alive gives the lease's row a new version. The leader ends a lease, on condition of that version, once it has
-//! seen the version for the whole time to live by its monotonic clock.
+//! A keep-alive gives the lease's row a new version; the reaper ends a lease whose version stays the same.
 //!
-//! **Invariant.** Neither a leader change nor a jump of the wall clock shortens a lease. Its keys are deleted only
-//! after it has ended.
+//! **Invariant.** A lease's keys are deleted, and its claims pass to others, only after it has ended.
 
 use super::{
     TxnError,
-    coordinator::{BACKGROUND_TIMEOUT, Coordinator, Parts},
+    coordinator::{Coordinator, Parts},
     plan::{Shards, check_failure, put},
 };
 use bytes::Bytes;
@@ -18,16 +16,14 @@ use kvorum_api::{
     limits::{LEASE_TTL_MS_MAX, LEASE_TTL_MS_MIN},
 };
 use kvorum_storage::{
-    Condition, CpShard, Entry, Operation, StorageError,
+    Condition, Entry, Operation, StorageError,
     command::Previous,
-    planted,
     txn::{
         Key, Step, StepResult, Table,
-        lease::{self, Lease, LeaseId},
+        lease::{self, CLAIMS_FEATURE_VERSION, Checkpoint, Claim, Lease, LeaseId},
     },
 };
-use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
 
 /// The keys of an ended lease that one transaction deletes.
@@ -35,9 +31,6 @@ const KEYS_PER_TRANSACTION: usize = 500;
 
 /// The keys of an ended lease that are in memory at once.
 const KEYS_PER_ROUND_MAX: usize = 5_000;
-
-/// The leases that one round of the reaper starts to end.
-const ENDINGS_PER_ROUND_MAX: usize = 1_024;
 
 /// A live lease.
 #[derive(Clone, Debug)]
@@ -50,7 +43,6 @@ pub struct LeaseInfo {
 
 impl LeaseInfo {
     fn of(id: LeaseId, row: Entry) -> Result<Self, TxnError> {
-        let unreadable = |error: StorageError| TxnError::Unavailable { why: error.to_string(), effect: Effect::None };
         Ok(LeaseInfo {
             id,
             lease: Lease::decode(row.value.unwrap_or_default()).map_err(unreadable)?,
@@ -87,10 +79,8 @@ impl Leases {
     }
 
     pub async fn get(&self, id: LeaseId) -> Result<LeaseInfo, TxnError> {
-        match self.run(vec![Step::Get(id.live_row())]).await?.1.pop().map(|result| result.found) {
-            Some(Previous::Found(row)) => LeaseInfo::of(id, row),
-            _ => Err(TxnError::NoLease),
-        }
+        let row = self.read(id.live_row()).await?;
+        LeaseInfo::of(id, row.ok_or(TxnError::NoLease)?)
     }
 
     pub async fn list(&self) -> Result<Vec<LeaseInfo>, TxnError> {
@@ -103,6 +93,44 @@ impl Leases {
         Ok(self.run(vec![Step::Touch(id.live_row())]).await?.0)
     }
 
+    /// Reserves the lock `name` for the lease until that ends. Returns the version of the claim, or `None` if another
+    /// lease has it.
+    pub async fn claim(&self, id: LeaseId, name: &[u8]) -> Result<Option<Version>, TxnError> {
+        if self.coordinator.router.map().feature_version.0 < CLAIMS_FEATURE_VERSION {
+            let problem = format!(
+                "claims on locks need feature version {CLAIMS_FEATURE_VERSION}: upgrade every node, then run `kvctl \
+                 cluster upgrade finalize`"
+            );
+            return Err(Refused::Malformed { field: "cluster", problem }.into());
+        }
+        let mut condition = Condition::Absent;
+        if let Some(row) = self.read(Claim::row(name)).await? {
+            let Claim(holder) = Claim::decode(row.value.unwrap_or_default()).map_err(unreadable)?;
+            if holder == id {
+                return Ok(Some(row.version));
+            }
+            if self.read(holder.live_row()).await?.is_some() {
+                return Ok(None);
+            }
+            condition = Condition::Version(row.version);
+        }
+        let steps = vec![
+            Step::Check(id.open_row(), Condition::Present),
+            Step::Check(Claim::row(name), condition),
+            put(Claim::row(name), Claim(id).encode()),
+            put(id.claimed_row(name), Bytes::new()),
+        ];
+        match self.run(steps).await {
+            Ok((version, _)) => Ok(Some(version)),
+            // Either check fails like this: the lease has ended, or the claim has changed meanwhile.
+            Err(TxnError::NoLease) => {
+                self.get(id).await?;
+                Box::pin(self.claim(id, name)).await
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Ends it and deletes its keys.
     pub async fn revoke(&self, id: LeaseId) -> Result<(), TxnError> {
         self.end(id, Condition::Present).await?;
@@ -110,13 +138,17 @@ impl Leases {
         self.delete_keys(id).await.map_err(|error| TxnError::Unavailable { why: why(error), effect: Effect::Unknown })
     }
 
-    async fn end(&self, id: LeaseId, condition: Condition) -> Result<(), TxnError> {
+    pub(super) async fn save(&self, checkpoint: &Checkpoint) -> Result<(), TxnError> {
+        self.run(vec![put(Checkpoint::row(), checkpoint.encode())]).await.map(drop)
+    }
+
+    pub(super) async fn end(&self, id: LeaseId, condition: Condition) -> Result<(), TxnError> {
         let close = delete(id.open_row(), Condition::Always);
         self.run(vec![delete(id.live_row(), condition), close, put(id.ended_row(), Bytes::new())]).await.map(drop)
     }
 
     /// Deletes the keys of an ended lease, shard by shard, so that one that is down does not keep the others' keys.
-    async fn delete_keys(&self, id: LeaseId) -> Result<(), TxnError> {
+    pub(super) async fn delete_keys(&self, id: LeaseId) -> Result<(), TxnError> {
         let (map, mut rest) = (self.coordinator.router.map(), id.attachments());
         let (shards, mut deletions) = (Shards::of(&map, self.keyspace)?, BTreeMap::<ShardId, Vec<Step>>::new());
         let mut read = 0;
@@ -147,7 +179,34 @@ impl Leases {
         if read >= KEYS_PER_ROUND_MAX {
             return Box::pin(self.delete_keys(id)).await;
         }
-        self.run(vec![delete(id.ended_row(), Condition::Always)]).await.map(drop)
+        self.forget(id).await
+    }
+
+    /// Deletes the claims of an ended lease, and last its own row.
+    async fn forget(&self, id: LeaseId) -> Result<(), TxnError> {
+        loop {
+            let (_, scanned) = self.run(vec![Step::Scan(id.claimed_rows(), KEYS_PER_TRANSACTION as u32)]).await?;
+            let rows: Vec<_> = scanned.into_iter().flat_map(|result| result.rows).collect();
+            let is_last = rows.len() < KEYS_PER_TRANSACTION;
+            let mut steps = Vec::new();
+            for row in rows {
+                steps.push(Step::DeleteVersion(Claim::row(&lease::attached_key(&row.key)), row.entry.version));
+                steps.push(delete(Key(Table::Leases, row.key), Condition::Always));
+            }
+            if is_last {
+                steps.push(delete(id.ended_row(), Condition::Always));
+                return self.run(steps).await.map(drop);
+            }
+            self.run(steps).await?;
+        }
+    }
+
+    async fn read(&self, row: Key) -> Result<Option<Entry>, TxnError> {
+        let (_, mut results) = self.run(vec![Step::Get(row)]).await?;
+        match results.pop().map(|result| result.found) {
+            Some(Previous::Found(entry)) => Ok(Some(entry)),
+            _ => Ok(None),
+        }
     }
 
     /// Runs steps as one transaction, and returns its version and results.
@@ -171,39 +230,6 @@ fn delete(Key(table, key): Key, condition: Condition) -> Step {
     Step::Write(table, Operation::Delete { key, condition, return_previous: false })
 }
 
-/// Ends the overdue leases of the shards led here.
-#[derive(Default)]
-pub(super) struct Reaper {
-    /// The version of each lease's row, and when to act if it is still the same.
-    due: Mutex<BTreeMap<(ShardId, LeaseId), (Version, Instant)>>,
-}
-
-impl Reaper {
-    pub(super) fn run_round(&self, coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) -> Result<(), StorageError> {
-        let (mut due, mut current, mut endings) = (self.due.lock(), BTreeMap::new(), 0);
-        for store in led {
-            // The time is taken after the rows, so that no row is newer.
-            let (spec, rows, now) = (store.spec(), store.leases(), Instant::now());
-            for (id, is_live, Entry { version, value, .. }) in rows {
-                let mut due_at = match due.get(&(spec.shard, id)) {
-                    Some((seen, at)) if *seen == version || is_live && planted!("bug-lease-ends-early") => *at,
-                    _ if is_live => now + Duration::from_millis(Lease::decode(value.unwrap_or_default())?.ttl_ms),
-                    // The caller that ended it is deleting its keys.
-                    _ => now + BACKGROUND_TIMEOUT / 2,
-                };
-                if due_at <= now && endings < ENDINGS_PER_ROUND_MAX {
-                    (due_at, endings) = (now + BACKGROUND_TIMEOUT, endings + 1);
-                    let leases = Leases::new(coordinator.clone(), spec.keyspace, due_at);
-                    coordinator.spawn(async move {
-                        if !is_live || leases.end(id, Condition::Version(version)).await.is_ok() {
-                            drop(leases.delete_keys(id).await);
-                        }
-                    });
-                }
-                current.insert((spec.shard, id), (version, due_at));
-            }
-        }
-        *due = current;
-        Ok(())
-    }
+fn unreadable(error: StorageError) -> TxnError {
+    TxnError::Unavailable { why: error.to_string(), effect: Effect::None }
 }

@@ -12,6 +12,7 @@ mod keyspace_drop;
 mod leases;
 mod participant;
 mod plan;
+mod reaper;
 mod resolver;
 mod router;
 mod wire;
@@ -160,13 +161,13 @@ impl TxnError {
 /// A node's transaction service. Any node can coordinate any transaction.
 pub struct Transactions {
     coordinator: Arc<Coordinator>,
-    reaper: leases::Reaper,
+    reaper: reaper::Reaper,
 }
 
 impl Transactions {
     pub(crate) fn new(context: &Arc<NodeContext>, replicas: &Arc<ReplicaRegistry>, map: &Arc<MetadataService>) -> Self {
         let router = Router::new(context.clone(), map.clone(), Participant::new(replicas.clone()));
-        Transactions { coordinator: Arc::new(Coordinator::new(router)), reaper: leases::Reaper::default() }
+        Transactions { coordinator: Arc::new(Coordinator::new(router)), reaper: reaper::Reaper::default() }
     }
 
     fn router(&self) -> &Router {
@@ -291,6 +292,6 @@ impl Transactions {
         // A dropped keyspace takes no transaction, so its leases end only after an undrop.
         let map = self.router().map();
         led.retain(|store| map.drop_of(store.spec().shard).is_none());
-        Ok(self.reaper.run_round(&self.coordinator, &led)?)
+        Ok(self.reaper.run_round(&self.coordinator, &self.router().participant.busy_shards(), &led)?)
     }
 }

@@ -46,6 +46,12 @@ impl Participant {
         active.filter(|it| has_work(it.shard()) && is_led(it)).map(|it| it.shard().clone()).collect()
     }
 
+    /// The same for all replicas here, whether they lead or not.
+    pub(super) fn busy_shards(&self) -> Vec<Arc<CpShard>> {
+        let shards = self.replicas.active().into_iter().map(|replica| replica.shard().clone());
+        shards.filter(|shard| shard.needs_leader()).collect()
+    }
+
     pub(super) async fn serve(&self, shard: ShardId, call: &Call, timeout: Duration) -> Result<Answer, ShardError> {
         let now = Instant::now();
         let replica = self.replica(shard).ok_or(ShardError::NotLeader(None))?;

@@ -20,6 +20,7 @@ use crate::{
 use kvorum_api::{
     KeyspaceId, Mode, Refused, Stamp,
     frame::Failure,
+    limits::KEY_BYTES_MAX,
     proto::{self, Action as Right},
 };
 use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
@@ -188,6 +189,23 @@ impl<'a> TxnCall<'a> {
             false => leases.revoke(lease.id).await.map_err(txn_failure)?,
         }
         Ok(convert::lease(lease))
+    }
+
+    /// A claim keeps others from the lock, so it needs the right to write the lock's keys.
+    pub async fn claim_lock(&self, request: proto::ClaimLockRequest) -> Result<proto::ClaimLockReply, Failure> {
+        let holder = [&request.name[..], b"/holder"].concat();
+        self.session.authorize(Need { action: Right::Write, ..Need::read(&request.keyspace, &holder) })?;
+        if request.name.is_empty() || holder.len() > KEY_BYTES_MAX {
+            let problem = format!("is empty or too long: NAME/holder must be a key of at most {KEY_BYTES_MAX} bytes");
+            return Err(refused(malformed("name", problem)));
+        }
+        let leases = self.frontend.node.transactions().leases(self.cp_keyspace(&request.keyspace).await?, self.timeout);
+        let lease = leases.get(LeaseId(request.lease)).await.map_err(txn_failure)?;
+        if !self.owns(&request.keyspace, &lease) {
+            return Err(txn_failure(TxnError::NoLease));
+        }
+        let version = leases.claim(lease.id, &request.name).await.map_err(txn_failure)?;
+        Ok(proto::ClaimLockReply { version: version.map(super::convert::to_proto::version) })
     }
 
     pub async fn list_leases(&self, keyspace: &str) -> Result<proto::ListLeasesReply, Failure> {

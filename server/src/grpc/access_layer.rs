@@ -62,6 +62,7 @@ const METHODS: &[(&str, Gate)] = &[
     ("Leases/KeepLeaseAlive", Gate::Handler),
     ("Leases/RevokeLease", Gate::Handler),
     ("Leases/ListLeases", Gate::Handler),
+    ("Locks/ClaimLock", Gate::Handler),
     ("Watch/Watch", Gate::Stream),
     ("ShardWatch/Follow", Gate::Subscriptions),
     ("Query/Aggregate", Gate::Stream),

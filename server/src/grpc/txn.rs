@@ -1,4 +1,4 @@
-//! The `Txn` and `Leases` gRPC services.
+//! The `Txn`, `Leases` and `Locks` gRPC services.
 
 use super::{access_layer::caller, deadline, error};
 use crate::{
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Serves `kv.v1.Txn` and `kv.v1.Leases`.
+/// Serves `kv.v1.Txn`, `kv.v1.Leases` and `kv.v1.Locks`.
 #[derive(Clone)]
 pub struct TxnService {
     frontend: Arc<Frontend>,
@@ -89,5 +89,12 @@ impl proto::leases_server::Leases for TxnService {
 
     async fn list_leases(&self, request: Request<proto::ListLeasesRequest>) -> Reply<proto::ListLeasesReply> {
         serve!(self, Lease, request, |call| call.list_leases(&request.keyspace).await?)
+    }
+}
+
+#[tonic::async_trait]
+impl proto::locks_server::Locks for TxnService {
+    async fn claim_lock(&self, request: Request<proto::ClaimLockRequest>) -> Reply<proto::ClaimLockReply> {
+        serve!(self, Lease, request, |call| call.claim_lock(request).await?)
     }
 }

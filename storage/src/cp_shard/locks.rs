@@ -11,7 +11,10 @@ use crate::{
     entry::Entry,
     error::StorageError,
     planted,
-    txn::{Footprint, Hold, Part, Pending, Release, Table, TxnId, Verdict, lease::LeaseId},
+    txn::{
+        Footprint, Hold, Part, Pending, Release, Table, TxnId, Verdict,
+        lease::{Checkpoint, LeaseId},
+    },
 };
 use kvorum_api::LogPosition;
 
@@ -97,6 +100,15 @@ impl CpShard {
     pub fn frozen_epoch(&self) -> Option<u64> {
         let state = self.state.read();
         state.is_frozen().then_some(state.drop_epoch)
+    }
+
+    /// The last checkpoint of the leases' ages; empty if there was none.
+    ///
+    /// # Errors
+    /// Its row is malformed.
+    pub fn lease_checkpoint(&self) -> Result<Checkpoint, StorageError> {
+        let row = self.txns.read().lease_checkpoint.clone();
+        row.map_or_else(|| Ok(Checkpoint::default()), Checkpoint::decode)
     }
 
     /// Whether it has transactions or leases, which end only while a leader is awake.

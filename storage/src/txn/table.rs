@@ -132,6 +132,8 @@ pub(crate) struct Records {
     pub(crate) aborts: BTreeSet<TxnId>,
     /// The live and ended rows of the lease table.
     pub(crate) leases: BTreeMap<Bytes, Entry>,
+    /// The value of its checkpoint row.
+    pub(crate) lease_checkpoint: Option<Bytes>,
 }
 
 impl Records {
@@ -188,6 +190,7 @@ impl Records {
 
     pub(crate) fn set_lease_row(&mut self, key: Bytes, entry: Option<Entry>) {
         match entry {
+            _ if key == lease::CHECKPOINT_KEY => self.lease_checkpoint = entry.and_then(|entry| entry.value),
             Some(entry) if LeaseId::of_row(&key).is_some() => drop(self.leases.insert(key, entry)),
             _ => drop(self.leases.remove(&key)),
         }
