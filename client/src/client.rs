@@ -131,7 +131,7 @@ impl Client {
                 Err(failure) => failures.push(failure),
             }
         }
-        Err(Failure::of_handshakes(failures, &format!("no endpoint answered within {timeout:?}")).into())
+        Err(Failure::of_handshakes(failures, timeout).into())
     }
 }
 

@@ -8,7 +8,10 @@
 //! **Invariant.** The effect is `Effect::None` only if the server reports it or no connection was made. A request that
 //! may have been sent and got no response is `Effect::Unknown`.
 
-use crate::transport::{breaker::BreakerFailure, tls::TlsError};
+use crate::{
+    retry::attempt_log::AttemptLog,
+    transport::{breaker::BreakerFailure, tls::TlsError},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvorum_api::{Effect, NodeId, Retry, error::LeaderHint, frame, proto};
 use prost::Message as _;
@@ -92,10 +95,17 @@ pub struct Failure {
     pub leader: Option<Box<LeaderHint>>,
     /// The address of the last node tried.
     pub node: Option<Box<str>>,
-    /// The status code and error metadata, if a server sent them.
-    pub(crate) details: Option<Box<(Code, BTreeMap<String, String>)>>,
+    /// Boxed, so that results stay small.
+    pub(crate) details: Option<Box<Details>>,
     /// The part of the request that belongs to a different keyspace with the same name.
     pub(crate) foreign: Option<ForeignPart>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Details {
+    /// The status code and error metadata, if a server sent them.
+    status: Option<(Code, BTreeMap<String, String>)>,
+    attempts: Option<String>,
 }
 
 /// A part of a request that belongs to a different keyspace.
@@ -194,13 +204,15 @@ impl Failure {
     }
 
     /// The failure of a call whose handshakes all failed.
-    pub(crate) fn of_handshakes(mut failures: Vec<Failure>, summary: &str) -> Self {
+    pub(crate) fn of_handshakes(mut failures: Vec<Failure>, timeout: Duration) -> Self {
         if !failures.is_empty() && failures.iter().all(Failure::is_tls) {
             return failures.swap_remove(0);
         }
-        let line = |failure: &Failure| format!("{}: {}", failure.node.as_deref().unwrap_or("?"), failure.message);
-        let reasons: Vec<String> = failures.iter().map(line).collect();
-        Self::not_sent("UNAVAILABLE", format!("{summary}: {}", reasons.join("; ")), None)
+        let mut log = AttemptLog::default();
+        failures.iter().for_each(|failure| log.record(failure, false));
+        let mut failure = Self::not_sent("UNAVAILABLE", log.explain(timeout), None);
+        failure.set_attempts(log.lines());
+        failure
     }
 
     /// A failure detected before anything was sent.
@@ -253,7 +265,7 @@ impl Failure {
             limit: field_value("limit").map(Box::from),
             leader: leader.map(|(id, address)| Box::new(LeaderHint { node: NodeId(id), address: address.to_owned() })),
             node: Some(node.into()),
-            details: Some(Box::new((code, metadata.clone()))),
+            details: Some(Box::new(Details { status: Some((code, metadata.clone())), attempts: None })),
             foreign: field_value("field").filter(|_| reason == MALFORMED).and_then(foreign_of),
         }
     }
@@ -291,12 +303,30 @@ impl Failure {
     #[doc(hidden)]
     #[must_use]
     pub fn details(&self) -> Option<&(Code, BTreeMap<String, String>)> {
-        self.details.as_deref()
+        self.details.as_ref()?.status.as_ref()
+    }
+
+    /// The failed attempts that [`Failure::message`] sums up, a line per node and reason. For logs; the format may
+    /// change.
+    #[must_use]
+    pub fn attempts(&self) -> Option<&str> {
+        self.details.as_ref()?.attempts.as_deref().or(self.metadata("attempts"))
+    }
+
+    pub(crate) fn set_attempts(&mut self, attempts: String) {
+        if !attempts.is_empty() {
+            self.details.get_or_insert_default().attempts = Some(attempts);
+        }
+    }
+
+    /// A field of the error metadata that a server sent.
+    pub(crate) fn metadata(&self, name: &str) -> Option<&str> {
+        self.details()?.1.get(name).map(String::as_str)
     }
 
     /// The shard's current map entry, sent when the caller's map is stale.
     pub(crate) fn shard_entry(&self) -> Option<proto::Shard> {
-        let encoded = STANDARD.decode(self.details()?.1.get("shard_entry")?).ok()?;
+        let encoded = STANDARD.decode(self.metadata("shard_entry")?).ok()?;
         proto::Shard::decode(encoded.as_slice()).ok()
     }
 
@@ -419,9 +449,11 @@ fn reason_of(code: Code) -> &'static str {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The message of a call that tried several nodes is not about the last one.
+        let is_summary = self.attempts().is_some_and(|attempts| attempts.contains('\n'));
         match &self.node {
-            Some(node) => write!(f, "{} (asked {node})", self.message),
-            None => f.write_str(&self.message),
+            Some(node) if !is_summary => write!(f, "{} (asked {node})", self.message),
+            _ => f.write_str(&self.message),
         }
     }
 }

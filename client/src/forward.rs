@@ -8,6 +8,7 @@ use crate::{
     failure::{Failure, REQUEST_ID_EXPIRED},
     kv::{
         reply::{level_to_proto, unexpected_response},
+        scan::Opened,
         write::{Body, Identity, WriteContext, with_timeout},
     },
     retry::{Attempt, Call, CallResponse, RetryPolicy, run, write_call::WriteCall},
@@ -27,7 +28,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tonic::{Streaming, metadata::BinaryMetadataValue};
 
-pub use crate::watch::relay::ShardRelay;
+pub use crate::{kv::scan::SKIP_LEASED, watch::relay::ShardRelay};
 
 /// Binary metadata that names the principal of a forwarded write. A node honours it only from another node.
 pub const PRINCIPAL: &str = "kvorum-principal-bin";
@@ -156,11 +157,12 @@ impl Client {
         &self,
         header: &Header,
         (placement, level): (Bytes, ReadLevel),
-        request: proto::ScanRequest,
+        (request, skips_leased): (proto::ScanRequest, bool),
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
-        let call = ForwardedScan { header, target: Target::Placement(placement), level, request };
-        let CallResponse { reply: (first, messages), node, .. } = header.run(&self.inner, &call, within).await?;
+        let call = ForwardedScan { header, target: Target::Placement(placement), level, request, skips_leased };
+        let CallResponse { reply: Opened { first, messages, .. }, node, .. } =
+            header.run(&self.inner, &call, within).await?;
         Ok((first, ForwardedRows { messages, node }))
     }
 }
@@ -333,10 +335,11 @@ struct ForwardedScan<'a> {
     target: Target,
     level: ReadLevel,
     request: proto::ScanRequest,
+    skips_leased: bool,
 }
 
 impl Call for ForwardedScan<'_> {
-    type Reply = (Option<proto::ScanReply>, Streaming<proto::ScanReply>);
+    type Reply = Opened;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.header.keyspace
@@ -360,6 +363,7 @@ impl Call for ForwardedScan<'_> {
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
         let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
-        crate::kv::scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }).await
+        crate::kv::scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }, self.skips_leased)
+            .await
     }
 }

@@ -29,7 +29,10 @@ use futures::Stream;
 use kvorum_api::{Effect, KeyspaceId, PlacementRange, ReadLevel, Receipt, Refused, Sharding, limits, proto};
 use std::{collections::VecDeque, future::IntoFuture, pin::Pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
-use tonic::Streaming;
+use tonic::{Streaming, metadata::MetadataValue};
+
+/// Metadata that requests a scan without leased keys, and confirms it in the response.
+pub const SKIP_LEASED: &str = "kvorum-skip-leased";
 
 /// A scan that has not been sent: set its options, then `.await` it for the stream.
 #[must_use = "a scan is sent when it is awaited"]
@@ -104,6 +107,25 @@ impl Scan {
         self
     }
 
+    /// Starts the scan, leaving out the keys that are attached to a lease: in a copy they would stay for ever. A node
+    /// of an older build cannot do that; see [`ScanStream::may_have_leased`].
+    pub async fn without_leased(self) -> Result<ScanStream, ClientError> {
+        self.run(true).await
+    }
+
+    async fn run(self, skips_leased: bool) -> Result<ScanStream, ClientError> {
+        self.check()?;
+        self.context.check()?;
+        match self.begin(skips_leased).await {
+            // The map was of a dropped keyspace with this name. Nothing was read yet, so refresh it and start again.
+            Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
+                self.context.inner.pool.cache.evict(&self.context.keyspace);
+                self.begin(skips_leased).await
+            }
+            started => started,
+        }
+    }
+
     fn check(&self) -> Result<(), Refused> {
         let request = &self.request;
         for (field, key) in [("start", &request.start), ("end", &request.end), ("after", &request.after)] {
@@ -113,7 +135,7 @@ impl Scan {
     }
 
     /// Waits for the first message.
-    async fn begin(&self) -> Result<ScanStream, ClientError> {
+    async fn begin(&self, skips_leased: bool) -> Result<ScanStream, ClientError> {
         let sharding = known_sharding(&self.context.inner, &self.context).await?;
         if sharding == Sharding::Hash && self.is_bounded() && !self.request.full_scan {
             let problem = "a keyspace sharded by hash has no ranges of keys: set full_scan to read every shard for \
@@ -131,6 +153,8 @@ impl Scan {
             ready: VecDeque::new(),
             receipts: Vec::new(),
             position: None,
+            skips_leased,
+            may_have_leased: false,
         };
         stream.open_next().await?;
         Ok(stream)
@@ -168,19 +192,7 @@ impl IntoFuture for Scan {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move {
-            self.check()?;
-            self.context.check()?;
-            match self.begin().await {
-                // The map was of a dropped keyspace with this name. Nothing was read yet, so refresh it and start
-                // again.
-                Err(error) if error.failure().is_some_and(Failure::is_foreign_shard) => {
-                    self.context.inner.pool.cache.evict(&self.context.keyspace);
-                    self.begin().await
-                }
-                started => started,
-            }
-        })
+        Box::pin(self.run(false))
     }
 }
 
@@ -211,7 +223,7 @@ pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Resu
     match inner.pool.cache.read(&context.keyspace, |map| map.sharding) {
         Some(sharding) => Ok(sharding),
         None if failures.is_empty() => Ok(Sharding::Range),
-        None => Err(Failure::of_handshakes(failures, &format!("no node answered within {:?}", context.timeout)).into()),
+        None => Err(Failure::of_handshakes(failures, context.timeout).into()),
     }
 }
 
@@ -260,6 +272,8 @@ pub struct ScanStream {
     ready: VecDeque<proto::Entry>,
     receipts: Vec<Receipt>,
     position: Option<Bytes>,
+    skips_leased: bool,
+    may_have_leased: bool,
 }
 
 /// The shard that is being read.
@@ -322,6 +336,12 @@ impl ScanStream {
         self.position.as_ref()
     }
 
+    /// Whether a shard so far was read with its leased keys. After [`Scan::without_leased`] that means an older node.
+    #[must_use]
+    pub fn may_have_leased(&self) -> bool {
+        self.may_have_leased
+    }
+
     /// The entries as a [`Stream`].
     pub fn into_stream(self) -> impl Stream<Item = Result<Entry, ClientError>> + Send {
         futures::stream::try_unfold(self, |mut scan| async move { Ok(scan.next().await?.map(|entry| (entry, scan))) })
@@ -335,6 +355,7 @@ impl ScanStream {
             context: self.context.clone(),
             target: Target::Placement(placement),
             request: proto::ScanRequest { shard, limit, ..self.request.clone() },
+            skips_leased: self.skips_leased,
         };
         let response = match run(&self.context.inner, &call, self.context.timeout).await {
             Ok(response) => response,
@@ -344,7 +365,8 @@ impl ScanStream {
             }
         };
         let served_at = response.served_at();
-        let (first, messages) = response.reply;
+        let Opened { first, messages, skips_leased } = response.reply;
+        self.may_have_leased |= !skips_leased;
         self.open = Some(OpenShard { node: response.node, served_at, messages, target: call.target });
         match first {
             Some(message) => self.accept_message(message),
@@ -433,10 +455,18 @@ pub(crate) struct ShardScan {
     pub(crate) context: ReadContext,
     pub(crate) target: Target,
     pub(crate) request: proto::ScanRequest,
+    pub(crate) skips_leased: bool,
+}
+
+/// A scan that a node has started.
+pub(crate) struct Opened {
+    pub(crate) first: Option<proto::ScanReply>,
+    pub(crate) messages: Streaming<proto::ScanReply>,
+    skips_leased: bool,
 }
 
 impl Call for ShardScan {
-    type Reply = (Option<proto::ScanReply>, Streaming<proto::ScanReply>);
+    type Reply = Opened;
 
     fn keyspace(&self) -> &Arc<str> {
         &self.context.keyspace
@@ -465,7 +495,7 @@ impl Call for ShardScan {
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
         let header = Some(inner.header(&self.context.keyspace, attempt.epoch(), self.session_token(attempt)));
         let level = Some(level_to_proto(self.context.level_sent(attempt.elapsed)));
-        open(attempt, proto::ScanRequest { header, level, ..self.request.clone() }).await
+        open(attempt, proto::ScanRequest { header, level, ..self.request.clone() }, self.skips_leased).await
     }
 }
 
@@ -473,13 +503,18 @@ impl Call for ShardScan {
 pub(crate) async fn open(
     attempt: &Attempt,
     request: proto::ScanRequest,
-) -> Result<(Option<proto::ScanReply>, Streaming<proto::ScanReply>), Failure> {
+    skips_leased: bool,
+) -> Result<Opened, Failure> {
+    let mut request = tonic::Request::new(request);
+    if skips_leased {
+        request.metadata_mut().insert(SKIP_LEASED, MetadataValue::from_static("1"));
+    }
     // The timeout covers only the first message, but `grpc-timeout` would end the whole stream, so the client enforces
     // it. Dropping the stream cancels it on the server.
     let to_failure = |status| Failure::from_status(&status, &attempt.node.address);
-    let mut messages = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_inner();
+    let (metadata, mut messages, _) = attempt.node.scans().scan(request).await.map_err(to_failure)?.into_parts();
     let first = messages.message().await.map_err(to_failure)?;
-    Ok((first, messages))
+    Ok(Opened { first, messages, skips_leased: metadata.contains_key(SKIP_LEASED) })
 }
 
 #[cfg(test)]

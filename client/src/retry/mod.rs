@@ -7,6 +7,7 @@
 //! **Invariant.** A request with an unknown effect is resent only if that is harmless: a read, or a write with the same
 //! request id. The deadline covers all attempts.
 
+pub(crate) mod attempt_log;
 pub(crate) mod direct;
 mod framed;
 pub(crate) mod hedge;
@@ -272,6 +273,9 @@ async fn run_rounds<C: Call>(
             }
             None => return Err(state.into_failure(time_limit, true)),
         };
+        if failed.is_none() && state.is_too_late_to_resend(call.retry_policy(), deadline, time_limit) {
+            return Err(state.into_failure(time_limit, true));
+        }
         let started_at = if failed.is_some() { started_at } else { Instant::now() };
         let failure = match failed.take() {
             Some(failed) => failed.failure,

@@ -6,22 +6,25 @@
 
 use crate::{
     client::Inner,
-    failure::{CLIENT_OVERLOADED, Failure, NOT_LEADER, QUOTA_EXCEEDED},
+    failure::{CLIENT_OVERLOADED, Failure, QUOTA_EXCEEDED},
     options::Options,
-    retry::RetryPolicy,
+    retry::{RetryPolicy, attempt_log::AttemptLog},
     routing::shard_map::Address,
     transport::pool::ConnectionPool,
 };
 use kvorum_api::{Effect, Retry};
 use rand::Rng as _;
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
 
 /// Leader hints and map updates followed without delay in one round. The limit makes a cycle of hints back off.
 const HINTS_PER_ROUND_MAX: u32 = 3;
+
+/// A write is not resent with less time than this, or than a tenth of its timeout if that is less.
+const RESEND_TIME_MIN: Duration = Duration::from_millis(250);
 
 /// A call that got no response. The failure carries the combined effect of all attempts.
 #[derive(Debug)]
@@ -58,13 +61,11 @@ pub(crate) struct RetryState {
     pub(crate) indeterminate: Option<Failure>,
     /// The pool's count of replaced credentials before the first attempt that may have been applied.
     pub(crate) credential_changes: usize,
-    /// Each node's last error, reported if nothing could be sent at all.
-    node_errors: BTreeMap<Box<str>, String>,
+    log: AttemptLog,
+    failed_nodes: BTreeSet<Box<str>>,
     /// The nodes whose last error was one of TLS, and the first such error.
     tls_nodes: BTreeSet<Box<str>>,
     first_tls: Option<Failure>,
-    /// The last leader hint from each non-leader.
-    leader_hints: BTreeMap<Box<str>, Option<String>>,
 }
 
 impl RetryState {
@@ -120,23 +121,24 @@ impl RetryState {
     /// Keeps the earlier failure as the cause. A write may still have happened, however little time it had.
     fn record_cut_short(&mut self, failure: &Failure, policy: RetryPolicy) {
         // A call continues after a final rejection only to double-check it, so that rejection is not kept.
-        let retryable = self.last.as_ref().filter(|last| last.retry != Retry::Never);
-        let Some(last) = retryable else { return self.record(failure, policy) };
-        if is_indeterminate(failure, policy) && self.indeterminate.is_none() {
-            let message = format!("{}; before that: {}", failure.message, last.message);
-            self.record(&Failure { message, ..failure.clone() }, policy);
-        } else if let Some(node) = &failure.node {
-            self.node_errors.entry(node.clone()).or_insert_with(|| failure.message.clone());
+        if self.last.as_ref().is_none_or(|last| last.retry == Retry::Never) {
+            return self.record(failure, policy);
+        }
+        self.log.record(failure, true);
+        self.failed_nodes.extend(failure.node.clone());
+        if is_indeterminate(failure, policy) {
+            self.indeterminate.get_or_insert_with(|| failure.clone());
         }
     }
 
     fn record(&mut self, failure: &Failure, policy: RetryPolicy) {
+        self.log.record(failure, false);
         if is_indeterminate(failure, policy) {
             // Report the first unknown outcome: later attempts have less time and are less informative.
             self.indeterminate.get_or_insert_with(|| failure.clone());
         }
         if let Some(node) = &failure.node {
-            self.node_errors.insert(node.clone(), failure.message.clone());
+            self.failed_nodes.insert(node.clone());
             if failure.is_tls() {
                 self.tls_nodes.insert(node.clone());
                 // One node's certificate is not why the others failed.
@@ -144,11 +146,15 @@ impl RetryState {
                 return;
             }
             self.tls_nodes.remove(node);
-            if failure.is(NOT_LEADER) {
-                self.leader_hints.insert(node.clone(), failure.leader.as_ref().map(|leader| leader.address.clone()));
-            }
         }
         self.last = Some(failure.clone());
+    }
+
+    /// Whether a write that has certainly failed so far should end here. An attempt whose answer cannot arrive in time
+    /// would only make its outcome unknown.
+    pub(crate) fn is_too_late_to_resend(&self, policy: RetryPolicy, deadline: Instant, timeout: Duration) -> bool {
+        let is_rejected_write = policy != RetryPolicy::Always && self.sent > 0 && self.indeterminate.is_none();
+        is_rejected_write && Instant::now() + RESEND_TIME_MIN.min(timeout / 10) >= deadline
     }
 
     /// Whether one more hint of this round may be followed at once.
@@ -192,7 +198,7 @@ impl RetryState {
     }
 
     fn has_only_tls_errors(&self) -> bool {
-        !self.tls_nodes.is_empty() && self.tls_nodes.len() == self.node_errors.len()
+        !self.tls_nodes.is_empty() && self.tls_nodes.len() == self.failed_nodes.len()
     }
 
     /// Waits before the next round; `false` if the deadline would pass meanwhile, or TLS fails with every node.
@@ -214,47 +220,30 @@ impl RetryState {
     pub(crate) fn into_failure(self, timeout: Duration, timed_out: bool) -> CallFailure {
         let no_nodes = || Failure::not_sent("NO_ANSWER", "no node is known".to_owned(), None);
         let is_tls = self.has_only_tls_errors();
-        let mut last = self.first_tls.filter(|_| is_tls).or(self.last).unwrap_or_else(no_nodes);
-        if last.is(NOT_LEADER) && !self.leader_hints.is_empty() {
-            last.message = format!("{}: {}", last.message, format_leader_hints(&self.leader_hints));
-        }
+        let last = self.first_tls.filter(|_| is_tls).or(self.last).unwrap_or_else(no_nodes);
+        // Detected locally, so independent of the node.
+        let is_local = last.is(CLIENT_OVERLOADED) || last.is_foreign_token();
+        let is_unsent = self.sent == 0 && !is_tls && !is_local && !last.is_access_refusal();
         let mut failure = match self.indeterminate {
             Some(first_unknown) if first_unknown != last => {
-                let message = format!("{first_unknown}; then {}", last.message);
+                let message = format!("{}; an earlier attempt may have been applied", last.message);
                 Failure { message, node: last.node, ..first_unknown }
             }
             Some(first_unknown) => first_unknown,
-            // Detected locally, so independent of the node.
-            None if last.is(CLIENT_OVERLOADED) || last.is_foreign_token() => Failure { effect: Effect::None, ..last },
-            None if self.sent == 0 && !is_tls && !last.is_access_refusal() && !self.node_errors.is_empty() => {
-                let why: Vec<String> = self.node_errors.iter().map(|(node, why)| format!("{node}: {why}")).collect();
-                let message = format!("no node answered: {}", why.join("; "));
-                Failure { message, node: None, effect: Effect::None, ..last }
-            }
+            None if is_unsent && !self.failed_nodes.is_empty() => Failure { node: None, effect: Effect::None, ..last },
             // Every attempt was a read or had no effect.
             None => Failure { effect: Effect::None, ..last },
         };
         if timed_out && !is_tls {
-            let times = match self.sent {
-                0 => String::new(),
-                1 => ", asked once".to_owned(),
-                more => format!(", asked {more} times"),
-            };
-            failure.message = format!("gave up after {timeout:?}{times}: {}", failure.message);
+            failure.message = self.log.explain(timeout);
         }
+        failure.set_attempts(self.log.lines());
         CallFailure { failure, sent: self.sent }
     }
 }
 
 fn is_indeterminate(failure: &Failure, policy: RetryPolicy) -> bool {
     failure.effect == Effect::Unknown && policy != RetryPolicy::Always
-}
-
-/// `a:1 names b:1, b:1 names no_nodes`.
-fn format_leader_hints(leader_hints: &BTreeMap<Box<str>, Option<String>>) -> String {
-    let hints =
-        leader_hints.iter().map(|(node, leader)| format!("{node} names {}", leader.as_deref().unwrap_or("nobody")));
-    hints.collect::<Vec<_>>().join(", ")
 }
 
 /// Exponential backoff after round `round` (from 1). Jitter takes off up to half, so that clients do not retry in step.
@@ -267,7 +256,6 @@ pub(crate) fn backoff(round: u32, min: Duration, max: Duration, jitter: f64) -> 
 mod tests {
     use super::*;
     use crate::FailureKind;
-    use kvorum_api::{NodeId, error::LeaderHint};
     use proptest::prelude::*;
 
     fn failure(effect: Effect, retry: Retry) -> Failure {
@@ -283,28 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn error_lists_each_unreachable_node_with_its_reason() {
-        let mut state = RetryState::default();
-        for node in ["n1", "n2", "n1"] {
-            let failure = Failure::not_sent("UNAVAILABLE", format!("{node} is down"), Some(node));
-            state.record(&failure, RetryPolicy::WithSameId);
-        }
-        let failure = state.into_failure(Duration::from_secs(5), true).failure;
-        let text = "gave up after 5s: no node answered: n1: n1 is down; n2: n2 is down";
-        assert_eq!(failure.to_string(), text);
-        assert_eq!(failure.effect, Effect::None);
-    }
-
-    #[test]
-    fn error_lists_leader_hints_when_there_is_no_leader() {
-        let mut state = RetryState { sent: 3, ..RetryState::default() };
-        for (node, names) in [("n1", Some("n3")), ("n2", None), ("n1", Some("n2"))] {
-            let leader = names.map(|name| Box::new(LeaderHint { node: NodeId(9), address: name.to_owned() }));
-            let failure = Failure::not_sent(NOT_LEADER, "it does not lead".to_owned(), Some(node));
-            state.record(&Failure { leader, ..failure }, RetryPolicy::WithSameId);
-        }
-        let text = "gave up after 5s, asked 3 times: it does not lead: n1 names n2, n2 names nobody (asked n1)";
-        assert_eq!(state.into_failure(Duration::from_secs(5), true).failure.to_string(), text);
+    fn rejected_write_is_not_resent_just_before_its_deadline() {
+        let mut state = RetryState { sent: 1, ..RetryState::default() };
+        let (deadline, timeout) = (Instant::now() + Duration::from_millis(50), Duration::from_secs(5));
+        assert!(state.is_too_late_to_resend(RetryPolicy::WithSameId, deadline, timeout));
+        assert!(!state.is_too_late_to_resend(RetryPolicy::Always, deadline, timeout));
+        state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::WithSameId);
+        assert!(!state.is_too_late_to_resend(RetryPolicy::WithSameId, deadline, timeout), "an answer would settle it");
     }
 
     #[test]

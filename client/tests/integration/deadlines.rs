@@ -87,7 +87,7 @@ async fn short_timeout_caller_learns_to_skip_hung_node() {
 async fn truncated_write_is_unknown_and_reports_earlier_failure() {
     let (_fake, orders) = cluster_with_truncated_last_attempt(1, Transport::Stream).await;
     let error = orders.put("a", "2").timeout(DEADLINE).await.unwrap_err();
-    assert!(error.to_string().contains("before that: told by the script"), "{error}");
+    assert!(error.to_string().contains("told by the script"), "{error}");
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
     assert!(unknown.retry_within(LONG_TIMEOUT).await.is_ok());
 }

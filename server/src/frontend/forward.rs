@@ -141,12 +141,12 @@ impl Forwarder {
         &self,
         entered: &ResolvedRequest,
         (placement, level): (Bytes, ReadLevel),
-        request: proto::ScanRequest,
+        (request, skips_leased): (proto::ScanRequest, bool),
         within: Duration,
     ) -> Result<(Option<proto::ScanReply>, ForwardedRows), Failure> {
         let (client, _permit) = self.admit(entered, Op::Scan, 0)?;
         let (header, _span) = header(entered, Some(ShardId(request.shard)));
-        let opened = client.forward_scan(&header, (placement, level), request, within).await;
+        let opened = client.forward_scan(&header, (placement, level), (request, skips_leased), within).await;
         opened.map_err(|failure| error::forwarded(&failure))
     }
 

@@ -173,7 +173,7 @@ impl Frontend {
         request: proto::ScanRequest,
         timeout: Timeout,
     ) -> Result<scan::ScanStream, Status> {
-        scan::open(self, &caller, request, timeout).await
+        scan::open(self, &caller, request, timeout, false).await
     }
 
     pub(super) fn deadline(&self, timeout: Timeout, bytes: usize) -> Deadline {

@@ -11,6 +11,7 @@
 //!                retry_after_ms  with `later`
 //!                limit           the name of the limit that was hit
 //!                shard, epoch, leader, leader_address    where they apply
+//!                attempts        of a forwarded request: what each node answered, for diagnosis
 //!                shard_entry     with stale_epoch: the map's row, a `kv.v1.Shard` in base64
 //! ```
 //!
@@ -36,6 +37,9 @@ use tonic_types::{ErrorInfo, StatusExt as _};
 pub const DOMAIN: &str = "kvorum";
 
 const RETRY_SOON: Retry = Retry::Later(std::time::Duration::from_millis(100));
+
+/// Error metadata travels in a trailer, which gRPC clients limit to 8 KiB.
+const ATTEMPTS_CHARS_MAX: usize = 1_500;
 
 /// Builder of a failure's code, reason and metadata.
 struct ErrorDetails {
@@ -168,8 +172,16 @@ pub fn read_failure(error: &ReadError, table: Option<&RoutingTable>) -> Failure 
 /// A forwarded request that failed. The caller cannot use the routing hints of the second hop, so they are left out.
 #[must_use]
 pub fn forwarded(failure: &kvorum_client::Failure) -> Failure {
+    let mut relayed = relay(failure);
+    if let Some(attempts) = failure.attempts() {
+        relayed.metadata.insert("attempts".to_owned(), attempts.chars().take(ATTEMPTS_CHARS_MAX).collect());
+    }
+    relayed
+}
+
+fn relay(failure: &kvorum_client::Failure) -> Failure {
     let is_redirect = ["NOT_LEADER", "STALE_EPOCH"].contains(&failure.reason.as_str());
-    let (message, effect) = (format!("forwarded: {failure}"), failure.effect);
+    let (message, effect) = (failure.message.clone(), failure.effect);
     if let Some((code, metadata)) = failure.details().filter(|_| !is_redirect) {
         let mut relayed = ErrorDetails::new(*code, "").finish(message, effect, failure.retry);
         for (name, value) in metadata.iter().filter(|(name, _)| !name.starts_with("leader")) {

@@ -19,6 +19,7 @@ use kvorum_api::{
     ReadError, Stamp,
     proto::{self, operation::Kind},
 };
+use kvorum_client::forward::SKIP_LEASED;
 use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -63,10 +64,17 @@ impl KvService {
         self.frontend.get(&caller, request, timeout(&metadata)?).await.map_err(error::to_status)
     }
 
-    async fn try_scan(&self, request: Request<proto::ScanRequest>) -> Result<scan::ScanStream, Status> {
+    async fn try_scan(&self, request: Request<proto::ScanRequest>) -> Result<Response<scan::ScanStream>, Status> {
         let (metadata, extensions, mut request) = request.into_parts();
         add_trace(&mut request.header, &metadata);
-        self.frontend.scan(caller(&self.frontend.access, &extensions), request, timeout(&metadata)?).await
+        let caller = caller(&self.frontend.access, &extensions);
+        let skips_leased = metadata.contains_key(SKIP_LEASED);
+        let stream = scan::open(&self.frontend, &caller, request, timeout(&metadata)?, skips_leased).await?;
+        let mut response = Response::new(stream);
+        if skips_leased {
+            response.metadata_mut().insert(SKIP_LEASED, tonic::metadata::MetadataValue::from_static("1"));
+        }
+        Ok(response)
     }
 
     async fn try_handshake(
@@ -159,6 +167,6 @@ impl proto::kv_server::Kv for KvService {
         let started = Instant::now();
         let result = self.try_scan(request).await;
         self.metrics.record_unary(Op::Scan, started, &result);
-        result.map(Response::new)
+        result
     }
 }

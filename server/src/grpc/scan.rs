@@ -25,7 +25,7 @@ use crate::{
     },
     observability::metrics::{self, Op},
 };
-use kvorum_api::{ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
+use kvorum_api::{Mode, ReadError, ReadLevel, Refused, ShardId, frame::Failure, limits, proto};
 use kvorum_client::forward::ForwardedRows;
 use kvorum_consensus::replicator::Rows;
 use prost::Message as _;
@@ -92,6 +92,8 @@ struct ScanProducer {
     /// `None` = no limit.
     rows_left: Option<u64>,
     page_bytes: usize,
+    /// Whether keys that are attached to a lease are left out.
+    skips_leased: bool,
 }
 
 /// Admits a scan, opens its first shard, and spawns the producer task.
@@ -103,10 +105,13 @@ pub async fn open(
     caller: &Caller,
     request: proto::ScanRequest,
     timeout: Option<Duration>,
+    skips_leased: bool,
 ) -> Result<ScanStream, Status> {
     caller.session()?.open_stream(need_of(&request), (Resource::Scans, 1))?;
     let (mut producer, time_limit) =
         plan(frontend, request, timeout).await.map_err(|refused| error::refused(&refused))?;
+    // In an AP keyspace an entry's number is no lease.
+    producer.skips_leased = skips_leased && producer.resolved.keyspace.row.mode == Mode::Cp;
     if producer.epoch > 0 {
         // The caller is redirected before it gets any row.
         for part in &producer.parts {
@@ -154,6 +159,7 @@ async fn plan(
         deadline: Instant::now() + time_limit,
         rows_left: (request.limit > 0).then_some(request.limit),
         page_bytes: FIRST_PAGE_BYTES,
+        skips_leased: false,
         resolved,
         request,
         epoch,
@@ -179,6 +185,7 @@ impl ScanProducer {
                 let left = self.deadline.saturating_duration_since(Instant::now());
                 let within = left.min(self.frontend.limits.request_timeout_default);
                 let forwarder = &self.frontend.forwarder;
+                let request = (request, self.skips_leased);
                 let opening = forwarder.scan(&self.resolved, (row.range.start.clone(), self.level), request, within);
                 Ok(Source::Forwarded(Box::new(Box::pin(opening).await?)))
             }
@@ -267,7 +274,8 @@ impl ScanProducer {
             };
             self.page_bytes = limits::SCAN_MESSAGE_BYTES_MAX;
             let is_end = page.is_empty();
-            let mut entries: Vec<_> = page.into_iter().map(|row| to_proto::row(row, sharding)).collect();
+            let kept = page.into_iter().filter(|row| !self.skips_leased || row.entry.number == 0);
+            let mut entries: Vec<_> = kept.map(|row| to_proto::row(row, sharding)).collect();
             entries.retain(|entry| self.spec.matches(&entry.key));
             if let Some(left) = &mut self.rows_left {
                 entries.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
@@ -399,6 +407,7 @@ mod tests {
             deadline: Instant::now() + Duration::from_secs(60),
             rows_left: Some(1),
             page_bytes: FIRST_PAGE_BYTES,
+            skips_leased: false,
             resolved,
         };
         let (sender, mut receiver) = mpsc::channel(1);

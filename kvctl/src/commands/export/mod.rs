@@ -1,4 +1,5 @@
-//! `kvctl export`: writes keys and values as JSON Lines, in placement order.
+//! `kvctl export`: writes keys and values as JSON Lines, in placement order. Keys with a lease are left out, as in a
+//! backup: no client would hold the lease in a copy.
 //!
 //! A file is written in parts. Each is synced and then checkpointed in `FILE.resume`, which is removed at the end.
 //!
@@ -69,7 +70,7 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     }
     let started = Instant::now();
     // The file is not touched until the cluster has responded.
-    let stream = scan.await?;
+    let stream = scan.without_leased().await?;
     let mut sink = match checkpoint {
         None => Sink::Stdout(Stdout::new()),
         Some(checkpoint) => Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?)),
@@ -156,6 +157,12 @@ async fn copy(
         }
     }
     bar.finish_and_clear();
+    if stream.may_have_leased() {
+        print_stderr(
+            "warning: a node runs an older build, so keys with a lease, such as those of locks, were exported too and \
+             would stay for ever after an import: upgrade every node",
+        );
+    }
     Ok(CopyOutcome::Complete(rows))
 }
 
