@@ -23,7 +23,7 @@ use std::{
 use thiserror::Error;
 use tokio::{
     sync::watch,
-    task::JoinSet,
+    task::{AbortHandle, JoinSet},
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
@@ -191,7 +191,7 @@ impl Keyspace<Cp> {
     }
 
     /// Leases live in the keyspace's first shard.
-    async fn lease_call<T: Send, F: ChannelRequest<T, Reply: Send> + Sync>(
+    pub(super) async fn lease_call<T: Send, F: ChannelRequest<T, Reply: Send> + Sync>(
         &self,
         policy: RetryPolicy,
         send: F,
@@ -209,15 +209,28 @@ pub struct LeaseKeeper {
     lease: Lease,
     /// Until when the lease certainly lasts, unless it is revoked. The channel closes when it is lost.
     valid_until: watch::Receiver<Instant>,
-    _task: JoinSet<()>,
+    renewal: AbortHandle,
+    tasks: JoinSet<()>,
 }
 
 impl LeaseKeeper {
     fn start(keyspace: Keyspace<Cp>, (lease, sent): Renewal) -> Self {
         let (sender, valid_until) = watch::channel(valid_until(&lease, sent));
-        let mut task = JoinSet::new();
-        task.spawn(keep_alive(keyspace.clone(), (lease.clone(), sent), sender));
-        LeaseKeeper { keyspace, lease, valid_until, _task: task }
+        let mut tasks = JoinSet::new();
+        let renewal = tasks.spawn(keep_alive(keyspace.clone(), (lease.clone(), sent), sender));
+        LeaseKeeper { keyspace, lease, valid_until, renewal, tasks }
+    }
+
+    /// Stops renewing the lease, and reports it as lost, once `event` completes.
+    pub(super) fn give_up_after(&mut self, event: impl Future<Output = ()> + Send + 'static) {
+        let renewal = self.renewal.clone();
+        let valid_until = self.valid_until.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = event => renewal.abort(),
+                () = until_lost(valid_until) => {}
+            }
+        });
     }
 
     /// The lease's id.
@@ -241,14 +254,35 @@ impl LeaseKeeper {
 
     /// Returns once [`LeaseKeeper::is_lost`]. A revocation by another client is noticed at the next keep-alive.
     pub async fn lost(&self) {
+        until_lost(self.valid_until.clone()).await;
+    }
+
+    /// When the lease counts as lost unless it is renewed: at least a tenth of its time to live before it can expire.
+    #[must_use]
+    pub fn valid_until(&self) -> Instant {
+        *self.valid_until.borrow()
+    }
+
+    /// Waits until [`LeaseKeeper::valid_until`] is later than `known`, and returns it; `None` if the lease is lost.
+    pub async fn extended_beyond(&self, known: Instant) -> Option<Instant> {
         let mut valid_until = self.valid_until.clone();
-        while valid_until.changed().await.is_ok() {}
+        let extended = *valid_until.wait_for(|until| *until > known).await.ok()?;
+        (!self.is_lost()).then_some(extended)
+    }
+
+    /// Stops renewing the lease, which then counts as lost. For a keeper that is shared, and so cannot be dropped.
+    pub fn stop(&self) {
+        self.renewal.abort();
     }
 
     /// Ends the lease and deletes its keys, as [`Keyspace::revoke_lease`].
     pub async fn revoke(self) -> Result<(), ClientError> {
         self.keyspace.revoke_lease(self.lease.id).await
     }
+}
+
+async fn until_lost(mut valid_until: watch::Receiver<Instant>) {
+    while valid_until.changed().await.is_ok() {}
 }
 
 fn valid_until(lease: &Lease, sent: Instant) -> Instant {

@@ -1,27 +1,28 @@
-//! Locks and leader election: a ticket lock whose waiters hold leases.
+//! Locks and leader election: a ticket lock whose waiters hold leases. Its keys are in `lock_queue.rs`.
 //!
-//! ```text
-//!   NAME/next             the last ticket that was taken
-//!   NAME/queue/<ticket>   exists while that client waits or holds the lock; attached to its lease
-//!   NAME/holder           the last ticket that acquired the lock
-//! ```
-//!
-//! **Invariant.** A ticket becomes the holder only after the queue keys of all lower tickets are gone. Tickets only
-//! grow, so they serve as fencing tokens.
+//! **Invariant.** A client that has claimed the lock's name waits for no other: it becomes the holder at once, or ends
+//! its lease and starts again. A holder gives up the lock when its queue key changes.
 
-use super::{LeaseId, LeaseKeeper, TxnError, lease::LEASE_NOT_FOUND};
-use crate::{
-    Client, Condition, Cp, FailureKind, IntoBytes, Keyspace, Put,
-    kv::reply::unexpected_response,
-    watch::{Event, WatchError, WatchStream},
+use super::{
+    LeaseId, LeaseKeeper, TxnError,
+    lease::LEASE_NOT_FOUND,
+    lock_queue::{Claim, Held, Queue, is_transient, next_change},
 };
+use crate::{Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, retry::state::backoff, watch::WatchStream};
 use bytes::Bytes;
-use futures::{TryStreamExt as _, future::BoxFuture};
-use kvorum_api::{ReadLevel, Refused, Version};
+use futures::future::BoxFuture;
+use kvorum_api::{Refused, Version};
+use rand::Rng as _;
 use std::{future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
+
+/// The longest time between two reads of a queue key that is watched.
+const READ_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
+/// What requests that are under way get after the wait has ended.
+const OVERRUN: Duration = Duration::from_secs(1);
 
 impl Keyspace<Cp> {
     /// Acquires the lock `name` when awaited. Waiters are served in the order in which they came.
@@ -56,122 +57,6 @@ impl Keyspace<Cp> {
     }
 }
 
-/// The keys of one lock.
-#[derive(Clone, Debug)]
-struct Queue {
-    keyspace: Keyspace<Cp>,
-    name: Bytes,
-}
-
-impl Queue {
-    fn new(keyspace: &Keyspace<Cp>, name: impl IntoBytes) -> Self {
-        Queue { keyspace: keyspace.clone().with_level(ReadLevel::Linearizable), name: name.into_bytes() }
-    }
-
-    fn key(&self, suffix: &str) -> Bytes {
-        [&self.name[..], b"/", suffix.as_bytes()].concat().into()
-    }
-
-    /// Padded, so that a scan lists the waiters in order.
-    fn ticket_key(&self, ticket: u64) -> Bytes {
-        self.key(&format!("queue/{ticket:020}"))
-    }
-
-    fn client(&self) -> Client {
-        Client { inner: self.keyspace.read_context().inner }
-    }
-
-    fn number(&self, suffix: &str, value: Option<Bytes>) -> Result<u64, TxnError> {
-        let Some(value) = value else { return Ok(0) };
-        let number = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
-        number.filter(|number| *number < u64::MAX).ok_or_else(|| {
-            let key = self.key(suffix);
-            let problem = format!("the key \"{}\" holds other data: choose another name", key.escape_ascii());
-            Refused::Malformed { field: "name", problem }.into()
-        })
-    }
-
-    async fn holder(&self) -> Result<u64, TxnError> {
-        self.number("holder", self.keyspace.get(self.key("holder")).await?.entry.map(|entry| entry.value))
-    }
-
-    async fn value(&self, ticket: u64) -> Result<Option<Bytes>, TxnError> {
-        Ok(self.keyspace.get(self.ticket_key(ticket)).await?.entry.map(|entry| entry.value))
-    }
-
-    async fn leader(&self) -> Result<Option<Leader>, TxnError> {
-        let token = self.holder().await?;
-        Ok(self.value(token).await?.map(|value| Leader { token, value }))
-    }
-
-    /// Takes the next ticket and adds its key, in one transaction.
-    async fn enqueue(&self, value: &Bytes, lease: LeaseId) -> Result<u64, TxnError> {
-        let (client, taken) = (self.client(), &parking_lot::Mutex::new(0));
-        let take = |txn: super::Txn| async move {
-            let ticket = self.number("next", txn.get(&self.keyspace, self.key("next")).await?)? + 1;
-            txn.put(&self.keyspace, self.key("next"), ticket.to_string());
-            txn.put_with(&self.keyspace, Put::new(self.ticket_key(ticket), value), Some(lease));
-            *taken.lock() = ticket;
-            Ok::<_, TxnError>(())
-        };
-        loop {
-            // A second ticket would wait for the first, so an unknown outcome must be resolved.
-            let outcome = match client.transact(take).await {
-                Err(TxnError::Unknown(unknown)) => unknown.retry().await.map(drop),
-                outcome => outcome,
-            };
-            if !matches!(outcome, Err(TxnError::NotCommitted(_))) {
-                return outcome.map(|()| *taken.lock());
-            }
-        }
-    }
-
-    /// Waits until no lower ticket is left. Each waiter watches only its nearest predecessor.
-    async fn wait_for_turn(&self, ticket: u64, left: impl Fn() -> Duration) -> Result<(), TxnError> {
-        let (mut holder, mut before) = (self.holder().await?, ticket - 1);
-        while before >= holder.max(1) {
-            if self.value(before).await?.is_none() {
-                before -= 1;
-                continue;
-            }
-            timeout(left(), self.wait_until_gone(before)).await.map_err(|_elapsed| TxnError::LockBusy)??;
-            holder = self.holder().await?;
-        }
-        Ok(())
-    }
-
-    async fn wait_until_gone(&self, ticket: u64) -> Result<(), TxnError> {
-        let mut changes = self.keyspace.watch(self.ticket_key(ticket)).keys_only().await?;
-        if self.value(ticket).await?.is_some() {
-            next_change(&mut changes).await?;
-        }
-        Ok(())
-    }
-
-    /// Records `ticket` as the holder if its key still exists, and returns that key's version. Safe to repeat.
-    async fn take_over(&self, ticket: u64) -> Result<Version, TxnError> {
-        let (keyspace, key) = (&self.keyspace, self.ticket_key(ticket));
-        let present = self.client().transaction().get(keyspace, &key).check(keyspace, &key, Condition::Present);
-        match present.put(keyspace, self.key("holder"), ticket.to_string()).await {
-            Ok(committed) => (committed.results.first().and_then(|result| Some(result.entry.as_ref()?.version)))
-                .ok_or_else(|| unexpected_response("a node").into()),
-            Err(TxnError::NotCommitted(_)) => Err(TxnError::LockLost),
-            Err(error) => Err(error),
-        }
-    }
-}
-
-async fn next_change(changes: &mut WatchStream) -> Result<(), WatchError> {
-    while !matches!(changes.try_next().await?, Some(Event::Change(_)) | None) {}
-    Ok(())
-}
-
-/// Whether waiting may go on after this error.
-fn is_transient(error: &TxnError) -> bool {
-    matches!(error, TxnError::Watch(_))
-        || error.failure().is_some_and(|it| matches!(it.kind, FailureKind::Unavailable | FailureKind::Throttled))
-}
-
 /// A request for a lock, which is sent when it is awaited. Dropping the future gives up the place in the queue.
 #[must_use = "a lock is acquired when it is awaited"]
 #[derive(Debug)]
@@ -189,6 +74,7 @@ impl LockRequest {
     }
 
     /// Fails with [`TxnError::LockBusy`] instead of waiting for others longer than this. Zero tries once.
+    /// A cluster that does not answer gets the client's timeout, if that is longer.
     pub fn wait(self, wait: Duration) -> Self {
         LockRequest { wait, ..self }
     }
@@ -198,41 +84,158 @@ impl LockRequest {
         if self.queue.name.is_empty() {
             return Err(Refused::Malformed { field: "name", problem: "is empty: name the lock".to_owned() }.into());
         }
-        let started = Instant::now();
-        // Every abandoned ticket costs later waiters a read, so a client that polls takes none while the lock is held.
-        if self.wait.is_zero() && self.queue.leader().await?.is_some() {
-            return Err(TxnError::LockBusy);
-        }
-        let lease = OwnedLease { keeper: self.queue.keyspace.grant_kept_lease(self.ttl).await?, is_revoked: false };
+        let mut acquisition = Acquisition { request: &self, started: Instant::now(), pauses: 0 };
+        let mut lease = None;
+        let limit = self.wait.max(self.queue.keyspace.read_context().timeout).saturating_add(OVERRUN);
         let outcome = tokio::select! {
             biased;
             () = cancel => Ok(None),
-            () = lease.keeper.lost() => Err(TxnError::LockLost),
-            acquired = Box::pin(self.acquire(lease.keeper.id(), started)) => acquired.map(Some),
+            held = timeout(limit, Box::pin(acquisition.run(&mut lease))) => match held {
+                Ok(held) => held.map(Some),
+                Err(_elapsed) => Err(too_slow(limit)),
+            },
         };
-        if let Ok(Some((token, version))) = outcome {
-            return Ok(Some(Lock { key: self.queue.ticket_key(token), version, token, lease }));
-        }
-        // If this fails, the lease expires.
-        drop(lease.revoke().await);
-        outcome.map(|_| None).map_err(lost_if_lease_ended)
-    }
-
-    async fn acquire(&self, lease: LeaseId, started: Instant) -> Result<(u64, Version), TxnError> {
-        let ticket = self.queue.enqueue(&self.value, lease).await?;
-        let left = || self.wait.saturating_sub(started.elapsed());
-        loop {
-            let attempt = async {
-                self.queue.wait_for_turn(ticket, left).await?;
-                self.queue.take_over(ticket).await
-            };
-            match attempt.await {
-                Err(error) if is_transient(&error) && !left().is_zero() => {
-                    sleep(self.queue.client().inner.options.backoff_max).await;
+        match (outcome, lease) {
+            (Ok(Some(held)), Some(lease)) => Ok(Some(self.hold(held, lease))),
+            (outcome, lease) => {
+                if let Some(lease) = lease {
+                    // If this fails, the lease expires.
+                    drop(timeout(OVERRUN.max(self.ttl / 10), lease.revoke()).await);
                 }
-                outcome => return outcome.map(|version| (ticket, version)),
+                outcome.map(|_| None).map_err(lost_if_lease_ended)
             }
         }
+    }
+
+    fn hold(&self, held: Held, mut lease: OwnedLease) -> Lock {
+        let queue = self.queue.clone();
+        let interval = self.read_interval();
+        lease.keeper.give_up_after(async move {
+            // Without the right to read the key, the lease alone decides.
+            while let Err(error) = Box::pin(queue.until_changed(held.ticket, held.version, interval)).await
+                && !error.failure().is_some_and(|failure| failure.is(crate::failure::UNKNOWN_KEYSPACE))
+            {
+                sleep(interval).await;
+            }
+        });
+        Lock { key: self.queue.ticket_key(held.ticket), version: held.version, token: held.ticket, lease }
+    }
+
+    fn read_interval(&self) -> Duration {
+        READ_INTERVAL_MAX.min(self.ttl / 3)
+    }
+}
+
+fn too_slow(limit: Duration) -> TxnError {
+    let message =
+        format!("the lock's keys could not be read and written within {limit:?}: run `kvctl doctor`, or wait longer");
+    Failure::not_sent(DEADLINE_EXCEEDED, message, None).into()
+}
+
+/// The progress of one request for a lock.
+struct Acquisition<'a> {
+    request: &'a LockRequest,
+    started: Instant,
+    pauses: u32,
+}
+
+impl Acquisition<'_> {
+    /// Keeps its current lease in `slot`, so that the caller can end it after an error or a cancellation.
+    async fn run(&mut self, slot: &mut Option<OwnedLease>) -> Result<Held, TxnError> {
+        let LockRequest { queue, ttl, wait, .. } = self.request;
+        // A client that polls costs no write while the lock is held.
+        if wait.is_zero() && queue.leader().await?.is_some() {
+            return Err(TxnError::LockBusy);
+        }
+        loop {
+            let keeper = queue.keyspace.grant_kept_lease(*ttl).await?;
+            let lease = slot.insert(OwnedLease { keeper, is_revoked: false });
+            let held = tokio::select! {
+                biased;
+                () = lease.keeper.lost() => return Err(TxnError::LockLost),
+                held = self.with_lease(lease.keeper.id()) => held?,
+            };
+            if let Some(held) = held {
+                return Ok(held);
+            }
+            // Only the end of the lease gives up its claim.
+            if let Some(lease) = slot.take() {
+                lease.revoke().await?;
+            }
+        }
+    }
+
+    /// `None` if the lock's keys changed in such a way that it must start again.
+    async fn with_lease(&mut self, lease: LeaseId) -> Result<Option<Held>, TxnError> {
+        let LockRequest { queue, value, .. } = self.request;
+        let mut may_have_claim = false;
+        let ticket = loop {
+            let survey = match queue.survey().await {
+                Ok(survey) => survey,
+                Err(error) => {
+                    self.pause_after(error).await?;
+                    continue;
+                }
+            };
+            if survey.live.is_some() {
+                if self.left().is_zero() {
+                    return Err(TxnError::LockBusy);
+                }
+                // A claim that was sent may still arrive, and would block the tickets before this one.
+                if may_have_claim {
+                    return Ok(None);
+                }
+                match queue.enqueue(&survey, value, lease).await? {
+                    Some(ticket) => break ticket,
+                    None => continue,
+                }
+            }
+            may_have_claim = true;
+            match queue.claim(lease).await {
+                Ok(Claim::Granted(now)) => return queue.take_free(&survey, value, lease, now).await,
+                Ok(Claim::Unsupported) => {
+                    return queue.take_free(&survey, value, lease, queue.client().inner.pool.stamp()).await;
+                }
+                Ok(Claim::Busy) => self.pause_after(TxnError::LockBusy).await?,
+                Err(error) => self.pause_after(error).await?,
+            }
+        };
+        loop {
+            match self.take_turn(ticket, lease).await {
+                Ok(held) => return Ok(held),
+                Err(error) => self.pause_after(error).await?,
+            }
+        }
+    }
+
+    /// Waits until no lower ticket is left, and takes the lock. Each waiter watches only its nearest predecessor.
+    async fn take_turn(&self, ticket: u64, lease: LeaseId) -> Result<Option<Held>, TxnError> {
+        let queue = &self.request.queue;
+        while let Some((before, version)) = queue.predecessor(ticket).await? {
+            let gone = queue.until_changed(before, version, self.request.read_interval());
+            timeout(self.left(), gone).await.map_err(|_elapsed| TxnError::LockBusy)??;
+        }
+        match queue.claim(lease).await? {
+            Claim::Granted(_) | Claim::Unsupported => queue.take_over(ticket).await,
+            Claim::Busy => Err(TxnError::LockBusy),
+        }
+    }
+
+    /// Backs off before another try, or returns the error if it is final or the wait has ended.
+    async fn pause_after(&mut self, error: TxnError) -> Result<(), TxnError> {
+        if self.left().is_zero() || !(matches!(error, TxnError::LockBusy) || is_transient(&error)) {
+            return Err(error);
+        }
+        self.pauses += 1;
+        let inner = self.request.queue.client().inner;
+        let jitter = inner.rng.lock().random();
+        let pause = backoff(self.pauses, inner.options.backoff_min, inner.options.backoff_max, jitter);
+        sleep(pause.min(self.left())).await;
+        Ok(())
+    }
+
+    fn left(&self) -> Duration {
+        self.request.wait.saturating_sub(self.started.elapsed())
     }
 }
 
@@ -299,7 +302,13 @@ impl Lock {
         self.lease.keeper.id()
     }
 
-    /// As [`LeaseKeeper::is_lost`].
+    /// What keeps its lease alive, and knows until when the lock is certainly held.
+    #[must_use]
+    pub fn keeper(&self) -> &LeaseKeeper {
+        &self.lease.keeper
+    }
+
+    /// As [`LeaseKeeper::is_lost`]. A lock is also lost when its queue key is deleted or overwritten.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.lease.keeper.is_lost()
@@ -313,9 +322,11 @@ impl Lock {
     /// Releases the lock, or resigns the leadership.
     ///
     /// # Errors
-    /// [`TxnError::LockLost`] if its lease had ended. After any other error the lock ends with its time to live.
+    /// [`TxnError::LockLost`] if it had been lost. After any other error the lock ends with its time to live.
     pub async fn release(self) -> Result<(), TxnError> {
-        self.lease.revoke().await.map_err(lost_if_lease_ended)
+        let was_lost = self.is_lost();
+        self.lease.revoke().await.map_err(lost_if_lease_ended)?;
+        if was_lost { Err(TxnError::LockLost) } else { Ok(()) }
     }
 
     pub(super) fn keyspace(&self) -> &Keyspace<Cp> {

@@ -36,6 +36,7 @@ mod interactive;
 mod keys;
 mod lease;
 mod lock;
+mod lock_queue;
 mod one_shot;
 mod reply;
 mod rpc;
