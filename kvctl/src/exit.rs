@@ -55,6 +55,11 @@ pub struct RolledBack(pub String);
 #[error("{0}")]
 pub struct Conflict(pub String);
 
+/// The lock is not held and its command did not run, whatever became of a write to its keys.
+#[derive(Debug, Error)]
+#[error("the lock was not acquired: {0}")]
+pub struct NotAcquired(pub Failure);
+
 /// Converts the error of a transaction or a lock to one whose exit code is known.
 pub fn of_txn(error: TxnError) -> anyhow::Error {
     match error {
@@ -65,7 +70,7 @@ pub fn of_txn(error: TxnError) -> anyhow::Error {
 }
 
 /// Prints the error, if any, and returns the exit code.
-pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
+pub fn code_of(outcome: anyhow::Result<ExitCode>, is_verbose: bool) -> ExitCode {
     let error = match outcome {
         Ok(code) => return code,
         Err(error) => error,
@@ -79,6 +84,13 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     print_stderr(&format!("error: {error:#}").replace("set full_scan", "pass --full-scan"));
     let txn = error.downcast_ref::<TxnError>();
     let failure = client.and_then(ClientError::failure).or(txn.and_then(TxnError::failure));
+    let not_acquired = error.downcast_ref::<NotAcquired>();
+    let failure = failure.or(not_acquired.map(|error| &error.0));
+    if is_verbose {
+        for line in failure.and_then(Failure::attempts).unwrap_or_default().lines() {
+            print_stderr(&format!("attempt: {line}"));
+        }
+    }
     let id = client.and_then(ClientError::request_id).or(txn.and_then(TxnError::request_id));
     if let Some(id) = id.filter(|_| failure.is_none_or(|failure| failure.reason != "REQUEST_ID_EXPIRED")) {
         print_stderr(&format!(
@@ -92,6 +104,7 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     let code = match client {
         Some(client) => code_of_client(client),
         None if id.is_some() => UNKNOWN,
+        None if not_acquired.is_some() => UNAVAILABLE,
         None if error.is::<Conflict>() => CONFLICT,
         None if error.chain().any(|cause| cause.is::<Usage>()) => USAGE,
         None if error.chain().any(|cause| cause.is::<NotFound>()) => NOT_FOUND,

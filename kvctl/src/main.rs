@@ -31,11 +31,15 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 const TIMEOUT_LONG: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
+    if commands::lock::supervisor::is_requested() {
+        return exit::code_of(commands::lock::supervisor::main(), false);
+    }
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Err(problem) = args::refuse_unused(&cli, &matches) {
         Cli::command().error(clap::error::ErrorKind::ArgumentConflict, problem).exit();
     }
+    let is_verbose = cli.globals.verbose;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {
@@ -43,7 +47,7 @@ fn main() -> ExitCode {
         }
         Err(error) => Err(error.into()),
     };
-    exit::code_of(outcome)
+    exit::code_of(outcome, is_verbose)
 }
 
 async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {

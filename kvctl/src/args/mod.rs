@@ -93,6 +93,9 @@ pub struct Globals {
     /// Print no receipts or progress on stderr, only errors
     #[arg(short, long, global = true)]
     pub quiet: bool,
+    /// After an error, also list the attempts: what each node answered
+    #[arg(long, global = true)]
+    pub verbose: bool,
     #[command(flatten)]
     pub credentials: security::Credentials,
     /// Set by [`crate::credentials::resolve`].
@@ -302,6 +305,9 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
     if let Some(flag) = unused.iter().chain(credentials).find(|flag| is_given(matches, flag)) {
         let flag = flag.trim_end_matches("_name").replace('_', "-");
         return Err(format!("`kvctl {name}` has no use for --{flag}: leave it out"));
+    }
+    if cli.globals.verbose && !connects(&cli.command) {
+        return Err(format!("`kvctl {name}` has no use for --verbose: leave it out"));
     }
     if cli.globals.level == Some(ReadLevel::Session) && cli.globals.session.is_none() {
         return Err("--level session needs --session FILE to track earlier reads and writes".to_owned());

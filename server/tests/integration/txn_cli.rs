@@ -1,5 +1,8 @@
 //! `kvctl txn`, `lease`, `lock` and `elect` against real nodes: output and exit codes as a script sees them.
 
+mod failures;
+mod lock_faults;
+
 use crate::{
     cluster::{
         CLUSTER, Cluster, Kvd,
@@ -152,7 +155,7 @@ async fn second_lock_command_runs_only_after_the_first_ends_or_its_lease_expires
     let (cluster, _client) = start(1).await;
     let wait = "echo token $KVORUM_FENCING_TOKEN; until [ -e go ]; do sleep 0.05; done; touch done; exit 42";
     let mut first = Background::lock(&cluster, "first", "1m", wait);
-    first.until_printed("token 1\n").await;
+    let token: u64 = first.until_printed("\n").await.trim().strip_prefix("token ").unwrap().parse().unwrap();
     kvctl(&cluster, &["-k", "data", "lock", "job", "--wait", "0s", "--", "/bin/true"]).await.code_is(5);
     let hang = "test -e done || exit; sleep 600 & echo $! $KVORUM_FENCING_TOKEN; wait";
     let mut second = Background::lock(&cluster, "second", "3s", hang);
@@ -167,12 +170,12 @@ async fn second_lock_command_runs_only_after_the_first_ends_or_its_lease_expires
     assert_eq!(second.output(), "");
     fs::write(cluster.root().join("go"), "").unwrap();
     assert_eq!(first.exit_code().await, Some(42));
-    let printed = second.until_printed(" 2\n").await;
+    let printed = second.until_printed(&format!(" {}\n", token + 1)).await;
     assert_eq!(third.output(), "");
 
     second.signal(Signal::KILL);
     assert_eq!((second.exit_code().await, third.exit_code().await), (None, Some(0)));
-    assert_eq!(third.output(), "token 4\n");
+    assert_eq!(third.output(), format!("token {}\n", token + 3));
     assert!(!is_running(printed.split(' ').next().unwrap()), "the command goes with kvctl");
     kvctl(&cluster, &["-k", "data", "lock", "job", "--", "/no/such/program"]).await.code_is(127);
     until_queued(&cluster, 0).await;
@@ -200,13 +203,16 @@ async fn observer_sees_each_leader_of_an_election() {
     assert_eq!(kvctl(&cluster, &["elect", "primary"]).await.code, 3);
     let observer = Background::start(&cluster, "observer", &["elect", "primary", "--observe"]);
     let mut first = Background::start(&cluster, "first", &["elect", "primary", "host-1"]);
-    observer.until_printed("1\thost-1\n").await;
+    let token: u64 = first.until_printed("\n").await.trim().parse().unwrap();
+    observer.until_printed(&format!("{token}\thost-1\n")).await;
     let second = Background::start(&cluster, "second", &["elect", "primary", "host-2"]);
     first.signal(Signal::TERM);
     assert_eq!(first.exit_code().await, Some(0));
-    observer.until_printed("2\thost-2\n").await;
-    second.until_printed("2\n").await;
-    assert_eq!(kvctl_json(&cluster, &["elect", "primary"]).await, json!({ "token": 2, "value": { "utf8": "host-2" } }));
+    let next: u64 = second.until_printed("\n").await.trim().parse().unwrap();
+    assert!(next > token);
+    observer.until_printed(&format!("{next}\thost-2\n")).await;
+    let leader = json!({ "token": next, "value": { "utf8": "host-2" } });
+    assert_eq!(kvctl_json(&cluster, &["elect", "primary"]).await, leader);
 }
 
 #[tokio::test]

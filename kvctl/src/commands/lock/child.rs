@@ -1,77 +1,97 @@
-//! The command that runs under a lock.
-//!
-//! **Invariant.** It does not outlive kvctl, even if kvctl is killed with SIGKILL.
+//! The command that runs under a lock, as the holder controls it through its [`supervisor`].
 
-use super::signals::exit_code;
-use crate::exit::print_stderr;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use super::{
+    descendants::{self, Descendants},
+    supervisor::{self, Order, Setup},
+};
+use kvorum_client::txn::Lock;
+use rustix::{
+    io::{FdFlags, fcntl_setfd},
+    process::{Signal, getpgrp},
+};
 use std::{
-    io::{self, IsTerminal as _},
-    os::unix::process::{CommandExt as _, ExitStatusExt as _},
-    process::{self, Command, Stdio},
+    env,
+    ffi::OsString,
+    io::{self, IsTerminal as _, PipeWriter, Write as _},
+    os::{fd::AsRawFd as _, unix::process::CommandExt as _},
+    process::Command,
     time::Duration,
 };
-use tokio::signal::unix::{self, SignalKind};
+use tokio::{
+    signal::unix::{self, SignalKind},
+    time::{Instant, timeout},
+};
 
-/// Kills its argument once its stdin, a pipe from kvctl, is closed.
-const WATCHDOG: &str = r#"read _; kill -s KILL -- "$0""#;
+/// How long processes may take to exit after SIGKILL.
+const KILL_WAIT: Duration = Duration::from_secs(1);
 
 pub struct Child {
-    process: process::Child,
-    /// It leads a process group, so that signals reach what it started. A command on a terminal stays in kvctl's
-    /// group, or it could not read from the terminal.
-    has_own_group: bool,
+    supervisor: Descendants,
+    orders: PipeWriter,
+    /// A command on a terminal stays in kvctl's process group, or it could not read from the terminal.
+    is_on_terminal: bool,
+    grace: Duration,
     exits: unix::Signal,
-    watchdog: Option<process::Child>,
 }
 
 impl Child {
-    pub fn spawn(mut command: Command) -> io::Result<Self> {
-        let (has_own_group, exits) = (!io::stdin().is_terminal(), unix::signal(SignalKind::child())?);
-        if has_own_group {
-            command.process_group(0);
-        }
-        let process = command.spawn()?;
-        let target = format!("{}{}", if has_own_group { "-" } else { "" }, process.id());
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WATCHDOG, &target]).env_clear().process_group(0);
-        let watchdog = shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let warn = |error| print_stderr(&format!("warning: the command goes on if kvctl is killed: /bin/sh: {error}"));
-        Ok(Child { process, has_own_group, exits, watchdog: watchdog.map_err(warn).ok() })
+    /// The command starts at the first [`Child::run_until`]. It gets `grace` between SIGTERM and SIGKILL.
+    pub fn spawn(lock: &Lock, command: &[OsString], grace: Duration) -> io::Result<Self> {
+        let exits = unix::signal(SignalKind::child())?;
+        descendants::adopt_orphans()?;
+        let is_on_terminal = io::stdin().is_terminal();
+        let (inherited, orders) = io::pipe()?;
+        fcntl_setfd(&inherited, FdFlags::empty())?;
+        let group = is_on_terminal.then(|| getpgrp().as_raw_nonzero().get());
+        let setup = serde_json::to_string(&Setup { pipe: inherited.as_raw_fd(), grace, group })?;
+        // This path still works after an upgrade has replaced the file.
+        let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe()? };
+        let mut supervisor = Command::new(program);
+        supervisor.arg0(supervisor::NAME).arg(setup).args(command).process_group(0);
+        supervisor.env("KVORUM_FENCING_TOKEN", lock.token().to_string()).env("KVORUM_LEASE", lock.lease().to_string());
+        let supervisor = Descendants::new(&supervisor.spawn()?, true);
+        Ok(Child { supervisor, orders, is_on_terminal, grace, exits })
     }
 
-    /// Returns its exit code as a shell would. Safe to cancel.
-    pub async fn wait(&mut self) -> io::Result<u8> {
+    /// Lets the command run until `deadline`, even if this process is suspended, and no longer.
+    pub fn run_until(&mut self, deadline: Instant) {
+        self.send(&Order::run_until(deadline));
+    }
+
+    /// Returns its exit code as a shell would, once all that it started has ended too. Safe to cancel.
+    pub async fn wait(&mut self) -> u8 {
         loop {
-            if let Some(status) = self.process.try_wait()? {
-                if let Some(mut watchdog) = self.watchdog.take() {
-                    watchdog.kill().and_then(|()| watchdog.wait())?;
+            if let Some(code) = self.supervisor.exit_code() {
+                // What a killed supervisor leaves behind has become this process's.
+                if self.supervisor.was_child_killed() {
+                    self.supervisor.end(Instant::now()).await;
                 }
-                return Ok(status.signal().map_or(status.code().unwrap_or_default() as u8, exit_code));
+                return code;
             }
             self.exits.recv().await;
         }
     }
 
     /// Passes on a signal, unless the terminal has sent it to the command too.
-    pub fn forward(&self, signal: Signal) {
-        if self.has_own_group || ![Signal::INT, Signal::QUIT].contains(&signal) {
-            self.signal(signal);
+    pub fn forward(&mut self, signal: Signal) {
+        if !self.is_on_terminal || ![Signal::INT, Signal::QUIT].contains(&signal) {
+            self.send(&Order::Forward(signal.as_raw()));
         }
     }
 
-    /// Sends SIGTERM, and SIGKILL to whatever is left once it has exited or `grace` has passed.
-    pub async fn terminate(&mut self, grace: Duration) -> io::Result<()> {
-        self.signal(Signal::TERM);
-        if tokio::time::timeout(grace, self.wait()).await.is_err() || self.has_own_group {
-            self.signal(Signal::KILL);
+    /// Ends the command and all that it started. Returns false if some process survives SIGKILL.
+    pub async fn terminate(&mut self) -> bool {
+        self.send(&Order::Terminate);
+        if timeout(self.grace + KILL_WAIT, self.wait()).await.is_ok() {
+            return true;
         }
-        self.wait().await.map(drop)
+        timeout(KILL_WAIT, self.supervisor.end(Instant::now())).await.is_ok()
     }
 
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.process);
-        // It may have exited.
-        let _ = if self.has_own_group { kill_process_group(pid, signal) } else { kill_process(pid, signal) };
+    fn send(&mut self, order: &Order) {
+        let mut line = serde_json::to_vec(order).expect("an order has only numbers");
+        line.push(b'\n');
+        // The supervisor may have exited, which `wait` reports.
+        let _ = self.orders.write_all(&line);
     }
 }

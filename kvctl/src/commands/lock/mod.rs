@@ -1,7 +1,9 @@
 //! `kvctl lock` and `kvctl elect`: hold a lock while a command runs or until a signal, and show an election's leader.
 
 mod child;
+mod descendants;
 pub(crate) mod signals;
+pub(crate) mod supervisor;
 
 use crate::{
     TIMEOUT_DEFAULT,
@@ -10,6 +12,7 @@ use crate::{
     exit::{self, NOT_FOUND, print_stderr},
     output::{Output, Stdout, bytes_json, escaped},
 };
+use anyhow::Context as _;
 use child::Child;
 use clap::Args;
 use kvorum_client::{
@@ -18,7 +21,7 @@ use kvorum_client::{
 };
 use serde_json::json;
 use signals::Signals;
-use std::{ffi::OsString, io::ErrorKind, process::ExitCode, time::Duration};
+use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 
@@ -57,13 +60,23 @@ pub struct Holding {
     pub command: Vec<OsString>,
 }
 
+impl Holding {
+    /// The default timeout of a request: no longer than `--wait`, but enough for an election.
+    fn timeout(&self) -> Duration {
+        match self.wait {
+            Some(wait) if !wait.is_zero() => wait.clamp(Duration::from_secs(2), TIMEOUT_DEFAULT),
+            _ => TIMEOUT_DEFAULT,
+        }
+    }
+}
+
 pub async fn lock(globals: &Globals, output: &Output, args: LockArgs) -> anyhow::Result<ExitCode> {
-    let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
+    let keyspace = client(globals, args.holding.timeout())?.keyspace(&globals.keyspace);
     hold(output, keyspace.lock(parse::key(args.name)), args.holding).await
 }
 
 pub async fn elect(globals: &Globals, output: &Output, args: Elect) -> anyhow::Result<ExitCode> {
-    let keyspace = client(globals, TIMEOUT_DEFAULT)?.keyspace(&globals.keyspace);
+    let keyspace = client(globals, args.holding.timeout())?.keyspace(&globals.keyspace);
     let (name, Holding { ttl, wait, command }) = (parse::key(args.name), &args.holding);
     match args.value {
         Some(value) => hold(output, keyspace.elect(name, parse::key(value)), args.holding).await,
@@ -112,13 +125,14 @@ async fn hold(output: &Output, request: LockRequest, holding: Holding) -> anyhow
     let Some(lock) = Box::pin(request.unless(interrupted)).await.map_err(not_acquired)? else {
         return Ok(ExitCode::from(code));
     };
-    let outcome = match holding.command.split_first() {
-        Some((program, arguments)) => run_command(&lock, (program, arguments), ttl, &mut signals).await,
-        None => hold_until_signal(output, &lock, &mut signals).await,
+    let outcome = if holding.command.is_empty() {
+        hold_until_signal(output, &lock, &mut signals).await
+    } else {
+        run_command(&lock, &holding.command, ttl, &mut signals).await
     };
     let was_lost = lock.is_lost();
     match lock.release().await {
-        Err(TxnError::LockLost) if outcome.is_ok() => return Err(lost("ended before it was released")),
+        Err(TxnError::LockLost) if outcome.is_ok() => return Err(lost("")),
         Err(error) if !was_lost => print_stderr(&format!("warning: the lock stays until its lease expires: {error}")),
         _ => {}
     }
@@ -132,49 +146,42 @@ async fn hold_until_signal(output: &Output, lock: &Lock, signals: &mut Signals) 
     }
     tokio::select! {
         biased;
-        () = lock.lost() => Err(lost("was revoked or could not be renewed in time")),
+        () = lock.lost() => Err(lost("")),
         _ = signals.next() => Ok(0),
     }
 }
 
-async fn run_command(
-    lock: &Lock,
-    (program, arguments): (&OsString, &[OsString]),
-    ttl: Duration,
-    signals: &mut Signals,
-) -> anyhow::Result<u8> {
-    let mut command = std::process::Command::new(program);
-    command.args(arguments).env("KVORUM_FENCING_TOKEN", lock.token().to_string());
-    command.env("KVORUM_LEASE", lock.lease().to_string());
-    let mut child = match Child::spawn(command) {
-        Ok(child) => child,
-        Err(error) => {
-            print_stderr(&format!("error: cannot run {}: {error}", program.display()));
-            // As a shell reports it.
-            return Ok(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
-        }
-    };
+async fn run_command(lock: &Lock, command: &[OsString], ttl: Duration, signals: &mut Signals) -> anyhow::Result<u8> {
+    // The deadline is a tenth of the time to live before the lease can expire.
+    let mut child = Child::spawn(lock, command, ttl / 20).context("cannot start the command's supervisor")?;
+    let mut deadline = lock.keeper().valid_until();
+    child.run_until(deadline);
     loop {
         tokio::select! {
             biased;
-            () = lock.lost() => break,
-            code = child.wait() => return Ok(code?),
+            extended = lock.keeper().extended_beyond(deadline) => {
+                let Some(extended) = extended else { break };
+                deadline = extended;
+                child.run_until(deadline);
+            }
+            code = child.wait() => if lock.is_lost() { break } else { return Ok(code) },
             signal = signals.next() => child.forward(signal),
         }
     }
-    // The loss is reported a tenth of the time to live before the lease can expire.
-    child.terminate(ttl / 20).await?;
-    Err(lost("was revoked or could not be renewed in time, so the command was terminated"))
+    if !child.terminate().await {
+        return Err(lost(", and a process of the command could not be killed: end it yourself"));
+    }
+    Err(lost(", so the command was terminated"))
 }
 
-/// Whatever became of a write to the lock's keys, the lock is not held and the command did not run.
 fn not_acquired(error: TxnError) -> anyhow::Error {
     match error.failure().filter(|failure| failure.effect == Effect::Unknown) {
-        Some(failure) => exit::RolledBack(format!("the lock was not acquired: {failure}")).into(),
+        Some(failure) => exit::NotAcquired(failure.clone()).into(),
         None => exit::of_txn(error),
     }
 }
 
-fn lost(how: &str) -> anyhow::Error {
-    exit::Conflict(format!("the lock is lost: its lease {how}")).into()
+fn lost(consequence: &str) -> anyhow::Error {
+    let causes = "its lease was revoked or not renewed in time, or its key was deleted";
+    exit::Conflict(format!("the lock is lost: {causes}{consequence}")).into()
 }

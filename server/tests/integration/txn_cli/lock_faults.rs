@@ -1,0 +1,204 @@
+//! Locks and leases when their keys are deleted, restored or exported, their holder is suspended, or leaders change.
+
+use super::{Background, is_running, until_queued};
+use crate::{
+    cluster::{Cluster, WAIT_TIMEOUT, program::kvctl, wait_until},
+    txn_library::start,
+};
+use kvorum_client::{
+    Client, Put,
+    txn::{LeaseId, TxnError},
+};
+use rustix::process::Signal;
+use std::{fs, time::Duration};
+use tokio::time::{Instant, sleep, timeout};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Starts a process in a session of its own, whose parent exits, and prints its id.
+const DAEMON: &str = "(setsid sh -c 'trap \"\" TERM; echo $$ >pid; exec sleep 600' &); until [ -s pid ]; do sleep 0.05; \
+                      done; cat pid; rm pid";
+
+fn queue_key(ticket: u64) -> String {
+    format!("job/queue/{ticket:020}")
+}
+
+async fn token_of_next_holder(cluster: &Cluster) -> u64 {
+    let lock = ["-k", "data", "lock", "job", "--wait", "30s", "--", "/bin/sh", "-c", "echo $KVORUM_FENCING_TOKEN"];
+    kvctl(cluster, &lock).await.ok().out.trim().parse().unwrap()
+}
+
+/// Takes a ticket as clients do that know no claims: one more than `next`.
+async fn enqueue_by_released_recipe(client: &Client) -> (u64, LeaseId) {
+    let data = client.keyspace("data");
+    let lease = data.grant_lease(HOUR).await.unwrap().id;
+    let ticket = data.increment("job/next", 1).await.unwrap().number as u64;
+    client.transaction().put_with_lease("data", Put::new(queue_key(ticket), ""), lease).await.unwrap();
+    (ticket, lease)
+}
+
+#[tokio::test]
+async fn deleted_keys_let_no_second_holder_in_and_lower_no_token() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let mut highest = 0;
+    for prefix in ["job/", "job/queue/", "job/next", "job/holder"] {
+        let first = data.lock("job").ttl(HOUR).await.unwrap();
+        assert!(first.token() > highest, "after {prefix}");
+        let mut waiter = Background::lock(&cluster, "waiter", "1m", "echo $KVORUM_FENCING_TOKEN");
+        until_queued(&cluster, 2).await;
+        kvctl(&cluster, &["-k", "data", "del", "--prefix", prefix, "--full-scan"]).await.ok();
+        let has_key = data.get(queue_key(first.token())).await.unwrap().entry.is_some();
+        if !has_key {
+            timeout(WAIT_TIMEOUT, first.lost()).await.unwrap();
+        }
+        for wait in [Duration::ZERO, Duration::from_millis(300)] {
+            assert!(matches!(data.lock("job").wait(wait).await, Err(TxnError::LockBusy)), "{prefix}");
+        }
+        assert_eq!(waiter.output(), "", "{prefix}");
+
+        let token = first.token();
+        assert_eq!(first.release().await.is_ok(), has_key, "{prefix}");
+        assert_eq!(waiter.exit_code().await, Some(0), "{prefix}");
+        highest = waiter.output().trim().parse().unwrap();
+        assert!(highest > token, "{prefix}");
+    }
+}
+
+#[tokio::test]
+async fn abandoned_tickets_delay_neither_a_newcomer_nor_the_end_of_its_wait() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    for abandoned in [300, 1_000_000_000] {
+        let first = data.lock("job").ttl(HOUR).await.unwrap();
+        let last = data.increment("job/next", abandoned).await.unwrap().number as u64;
+        kvctl(&cluster, &["-k", "data", "lock", "job", "--wait", "500ms", "--", "/bin/true"]).await.code_is(5);
+        first.release().await.unwrap();
+        assert!(token_of_next_holder(&cluster).await > last);
+    }
+}
+
+#[tokio::test]
+async fn clients_without_claims_and_with_them_share_one_queue() {
+    let (_cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let (_, lease) = enqueue_by_released_recipe(&client).await;
+    assert!(matches!(data.lock("job").wait(Duration::from_millis(200)).await, Err(TxnError::LockBusy)));
+    data.revoke_lease(lease).await.unwrap();
+
+    // Such a client waits for the tickets from `holder` up to its own.
+    let lock = data.lock("job").await.unwrap();
+    assert_eq!(enqueue_by_released_recipe(&client).await.0, lock.token() + 1);
+    assert_eq!(data.get("job/holder").await.unwrap().entry.unwrap().value, lock.token().to_string());
+    assert!(data.get(queue_key(lock.token())).await.unwrap().entry.is_some());
+}
+
+#[tokio::test]
+async fn token_rises_across_a_restore() {
+    let (cluster, client) = start(1).await;
+    let backup = cluster.root().join("backup");
+    let backup = backup.to_str().unwrap();
+    token_of_next_holder(&cluster).await;
+    kvctl(&cluster, &["-k", "data", "backup", "create", backup]).await.ok();
+    let before = token_of_next_holder(&cluster).await;
+    client.admin().drop_keyspace("data").await.unwrap();
+    kvctl(&cluster, &["-k", "data", "backup", "restore", backup]).await.ok();
+    assert!(token_of_next_holder(&cluster).await > before);
+}
+
+#[tokio::test]
+async fn all_that_a_command_started_ends_before_the_next_holder_begins() {
+    let (cluster, _client) = start(1).await;
+    for signal in [None, Some(Signal::STOP), Some(Signal::KILL)] {
+        let script = if signal.is_some() { format!("{DAEMON}; sleep 600") } else { DAEMON.to_owned() };
+        let mut first = Background::lock(&cluster, "first", "4s", &script);
+        let daemon = first.until_printed("\n").await;
+        if let Some(signal) = signal {
+            assert!(is_running(daemon.trim()));
+            first.signal(signal);
+        }
+        let mut second = Background::lock(&cluster, "second", "1m", &format!("test ! -e /proc/{}", daemon.trim()));
+        assert_eq!(second.exit_code().await, Some(0), "{signal:?}");
+        match signal {
+            None => assert_eq!(first.exit_code().await, Some(0)),
+            Some(Signal::STOP) => {
+                first.signal(Signal::CONT);
+                assert_eq!(first.exit_code().await, Some(5));
+            }
+            Some(_) => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn command_outlives_the_time_to_live_while_its_lease_is_renewed() {
+    let (cluster, client) = start(1).await;
+    let mut holder = Background::lock(&cluster, "holder", "4s", "echo up; until [ -e go ]; do sleep 0.05; done");
+    holder.until_printed("up").await;
+    let data = client.keyspace("data");
+    let later = data.grant_lease(Duration::from_secs(5)).await.unwrap().id;
+    wait_until("a later lease to expire", async || {
+        data.leases().await.ok()?.iter().all(|it| it.id != later).then_some(())
+    })
+    .await;
+    fs::write(cluster.root().join("go"), "").unwrap();
+    assert_eq!(holder.exit_code().await, Some(0));
+}
+
+/// Calls `disturb` every `interval` until a lease of `ttl`, which is not renewed, has expired.
+async fn lease_expires_despite(client: &Client, ttl: Duration, interval: Duration, mut disturb: impl AsyncFnMut()) {
+    let default = client.keyspace("default");
+    let granted = Instant::now();
+    let lease = default.grant_lease(ttl).await.unwrap().id;
+    default.put("owner", "dead").lease(lease).await.unwrap();
+    loop {
+        sleep(interval).await;
+        if default.get("owner").await.unwrap().entry.is_none() {
+            return assert!(granted.elapsed() >= ttl, "the lease ended early");
+        }
+        assert!(granted.elapsed() < ttl * 10, "the lease is still alive");
+        disturb().await;
+    }
+}
+
+#[tokio::test]
+async fn leader_changes_do_not_keep_a_lease_alive() {
+    let (cluster, client) = start(3).await;
+    let probe = async || client.keyspace("default").put("probe", "").await.unwrap().receipt;
+    lease_expires_despite(&client, Duration::from_secs(4), Duration::from_millis(500), async || {
+        let receipt = probe().await;
+        let to = (receipt.node.0 % 3 + 1).to_string();
+        kvctl(&cluster, &["shard", "transfer-leader", &receipt.shard.to_string(), "--to", &to]).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn restarts_do_not_keep_a_lease_alive() {
+    let (mut cluster, client) = start(1).await;
+    lease_expires_despite(&client, Duration::from_secs(5), Duration::from_secs(2), async || {
+        cluster.node(1).kill();
+        cluster.node(1).start();
+        cluster.node(1).ready().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn export_leaves_out_leased_keys() {
+    let (cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let leadership = data.elect("job", "host-1").ttl(HOUR).await.unwrap();
+    data.put("service", "up").lease(leadership.lease()).await.unwrap();
+    data.put("detached", "1").lease(leadership.lease()).await.unwrap();
+    data.put("detached", "2").await.unwrap();
+    let file = cluster.root().join("all.jsonl");
+    let file = file.to_str().unwrap();
+    let export = kvctl(&cluster, &["-k", "data", "export", file]).await.ok();
+    assert!(!export.err.contains("warning"), "{export:?}");
+    kvctl(&cluster, &["import", file]).await.ok();
+    let copied = kvctl(&cluster, &["scan", "--keys-only", "-o", "raw"]).await.ok().out;
+    assert_eq!(copied.lines().collect::<Vec<_>>(), ["detached", "job/holder", "job/next"]);
+    let in_copy = client.keyspace("default").lock("job").wait(Duration::ZERO).await.unwrap();
+    assert!(in_copy.token() > leadership.token());
+}
