@@ -8,8 +8,8 @@ b'paid'
 """
 
 from . import aio
-from ._records import CacheStats, Change, Committed, Entry, FailedWrite, Result
-from .blocking import Cache, Client, Keyspace, Lock, Scan, Transaction, Txn, Watch, connect
+from ._records import CacheStats, Change, Committed, Entry, FailedWrite, Leader, LeaseInfo, Result
+from .blocking import Cache, Client, Keyspace, LeaderWatch, Lease, Lock, Scan, Transaction, Txn, Watch, connect
 from .errors import (
     ConditionFailed,
     Conflict,
@@ -43,6 +43,10 @@ __all__ = [
     "InvalidRequest",
     "Keyspace",
     "KvorumError",
+    "Leader",
+    "LeaderWatch",
+    "Lease",
+    "LeaseInfo",
     "Lock",
     "LockBusy",
     "LockLost",

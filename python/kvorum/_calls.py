@@ -11,7 +11,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, Unpack, cast
 
 from . import _native
-from ._records import CacheStats, Change, Committed, Entry, FailedWrite, SnapshotDone, Stalled, import_pyarrow
+from ._records import (
+    CacheStats,
+    Change,
+    Committed,
+    Entry,
+    FailedWrite,
+    Leader,
+    LeaseInfo,
+    SnapshotDone,
+    Stalled,
+    import_pyarrow,
+)
 from ._settings import Data, Seconds, Settings
 
 if TYPE_CHECKING:
@@ -24,6 +35,8 @@ if TYPE_CHECKING:
     from .flight import Dataset
 
 Ack: TypeAlias = Literal["one", "local_quorum", "quorum", "all"]
+LeaseRef: TypeAlias = "str | Lease | LeaseInfo"
+"""A lease, or its id."""
 
 STAR_ROWS = 1_000
 """`*` stands for the fields of this many rows."""
@@ -181,10 +194,16 @@ class Keyspace:
         value: Data,
         *,
         ttl: Seconds | None = None,
+        lease: LeaseRef | None = None,
         request_id: str | None = None,
         **condition: Unpack[Condition],
     ) -> Op[str]:
-        """Stores a value and returns its version. `request_id` repeats a write whose outcome is unknown."""
+        """Stores a value and returns its version. `request_id` repeats a write whose outcome is unknown.
+
+        With a `lease` of this keyspace, the key is deleted when that ends, unless it was written again.
+        """
+        if lease is not None:
+            return self._handle.put_with_lease((key, value), ttl, _test(condition), request_id, lease)
         return self._handle.put(key, value, ttl, _test(condition), request_id)
 
     def _put_many(self, values: Mapping[Any, Data], *, ttl: Seconds | None = None) -> Op[None]:
@@ -249,7 +268,43 @@ class Keyspace:
 
     def _lock(self, name: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
         """Acquires a lock, waiting in line for at most `wait`. A holder that dies blocks the others for `ttl`."""
-        return self._handle.lock(name, ttl, wait)
+        return self._handle.elect(name, b"", ttl, wait)
+
+    def _elect(self, name: Data, value: Data, *, ttl: Seconds = 10.0, wait: Seconds | None = None) -> Op[_native.Lock]:
+        """Waits to become the leader of an election: a lock whose holder publishes `value`, such as its address."""
+        return self._handle.elect(name, value, ttl, wait)
+
+    def _leader(self, name: Data) -> Op[Leader | None]:
+        """The leader of an election or the holder of a lock; None if there is none."""
+        return self._handle.leader(name)
+
+    def _watch_leader(self, name: Data) -> Op[_native.Stream[tuple[Leader | None]]]:
+        """Iterates over the leaders of an election: the current one, then each change. None means no leader."""
+        return self._handle.watch_leader(name)
+
+    def _lease(self, ttl: Seconds = 10.0) -> Op[_native.Lease]:
+        """Grants a lease of 1 second to 1 day, and keeps it alive in the background. Attach keys with `put(lease=)`."""
+        return self._handle.lease(ttl)
+
+    def _keep_lease(self, lease: LeaseRef) -> Op[_native.Lease]:
+        """Keeps a lease that exists alive in the background."""
+        return self._handle.keep_lease(lease)
+
+    def _grant_lease(self, ttl: Seconds) -> Op[LeaseInfo]:
+        """Grants a lease that expires after `ttl` unless the caller keeps it alive."""
+        return self._handle.grant_lease(ttl)
+
+    def _keep_lease_alive(self, lease: LeaseRef) -> Op[LeaseInfo]:
+        """Restarts a lease's time to live, once. The error's reason is LEASE_NOT_FOUND if it has ended."""
+        return self._handle.keep_lease_alive(lease)
+
+    def _revoke_lease(self, lease: LeaseRef) -> Op[None]:
+        """Ends a lease and deletes its keys. The error's reason is LEASE_NOT_FOUND if it had ended."""
+        return self._handle.revoke_lease(lease)
+
+    def _leases(self) -> Op[list[LeaseInfo]]:
+        """The caller's leases; all of them for an administrator of the keyspace."""
+        return self._handle.leases()
 
     def _near_cache(
         self,
@@ -358,10 +413,11 @@ class Transaction:
         value: Data,
         *,
         ttl: Seconds | None = None,
+        lease: LeaseRef | None = None,
         **condition: Unpack[Condition],
     ) -> Self:
         """Adds a put."""
-        self._native.put(keyspace, key, value, ttl, _test(condition))
+        self._native.put(keyspace, (key, value), ttl, _test(condition), lease)
         return self
 
     def delete(self, keyspace: str | Keyspace, key: Data, **condition: Unpack[Condition]) -> Self:
@@ -388,9 +444,17 @@ class Txn:
     def __init__(self, native: _native.Attempt) -> None:
         self._native = native
 
-    def put(self, keyspace: str | Keyspace, key: Data, value: Data, *, ttl: Seconds | None = None) -> None:
+    def put(
+        self,
+        keyspace: str | Keyspace,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Seconds | None = None,
+        lease: LeaseRef | None = None,
+    ) -> None:
         """Stores a value when the transaction commits. Its own reads see it at once."""
-        self._native.put(keyspace, key, value, ttl)
+        self._native.put(keyspace, key, value, ttl, lease)
 
     def delete(self, keyspace: str | Keyspace, key: Data) -> None:
         """Removes a key when the transaction commits."""
@@ -417,6 +481,29 @@ class Txn:
         return self._native.holding(lock._native)
 
 
+class Lease:
+    def __init__(self, native: _native.Lease) -> None:
+        self._native = native
+
+    @property
+    def id(self) -> str:
+        """Its id, as `kvctl` takes it."""
+        return self._native.id
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it has ended or may end at any moment."""
+        return self._native.is_lost()
+
+    def _lost(self) -> Op[None]:
+        """Returns once the lease is lost."""
+        return self._native.lost()
+
+    def _revoke(self) -> Op[None]:
+        """Ends it and deletes its keys; a second time does nothing. Raises `InvalidRequest` if it had ended."""
+        return self._native.revoke()
+
+
 class Lock:
     def __init__(self, native: _native.Lock) -> None:
         self._native = native
@@ -427,8 +514,13 @@ class Lock:
         return self._native.token
 
     @property
+    def lease(self) -> str:
+        """The id of its lease. Keys that are attached to it go when the lock does."""
+        return self._native.lease
+
+    @property
     def is_lost(self) -> bool:
-        """Whether it was released, or its lease has ended or may end at any moment."""
+        """Whether it was released, its key was deleted, or its lease has ended or may end at any moment."""
         return self._native.is_lost()
 
     def _lost(self) -> Op[None]:
@@ -436,7 +528,7 @@ class Lock:
         return self._native.lost()
 
     def _release(self) -> Op[None]:
-        """Releases it; a second time does nothing. Raises `LockLost` if its lease had ended."""
+        """Releases it; a second time does nothing. Raises `LockLost` if it had been lost."""
         return self._native.release()
 
 

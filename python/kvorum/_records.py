@@ -58,6 +58,24 @@ class Committed(NamedTuple):
     results: list[Result]
 
 
+class LeaseInfo(NamedTuple):
+    """A lease."""
+
+    id: str
+    ttl: float
+    """Seconds that it lasts after each keep-alive."""
+    owner: str
+    """The user that it was granted to; empty without access control."""
+
+
+class Leader(NamedTuple):
+    """The leader of an election, or the holder of a lock."""
+
+    token: int
+    """Its fencing token."""
+    value: bytes
+
+
 class CacheStats(NamedTuple):
     """The counters and the size of a near cache."""
 

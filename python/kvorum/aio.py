@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from . import _calls, _native
-from ._records import Change, Entry, import_pyarrow
+from ._records import Change, Entry, Leader, import_pyarrow
 from ._settings import Seconds, Settings, settings
 from ._wait import awaitable, in_thread, run, wrapped, wrapped_async
 
@@ -49,6 +49,40 @@ class Watch(_calls.Watch):
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+
+class LeaderWatch(_calls.Buffered):
+    """An asynchronous iterator over the leaders of an election. One that comes and goes unseen is skipped."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Leader | None:
+        if self._is_waiting():
+            self._receive(await run(self._stream.next(None)))
+        item: tuple[Leader | None] | None = self._take()
+        if item is None:
+            raise StopAsyncIteration
+        return item[0]
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lease(_calls.Lease):
+    """A lease that is renewed in the background until it is revoked or garbage collected."""
+
+    lost = awaitable(_calls.Lease._lost)
+    revoke = awaitable(_calls.Lease._revoke)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.revoke()
 
 
 class Lock(_calls.Lock):
@@ -109,6 +143,15 @@ class Keyspace(_calls.Keyspace):
     scan = wrapped(Scan, _calls.Keyspace._scan)
     watch = wrapped_async(Watch, awaitable(_calls.Keyspace._watch))
     lock = wrapped_async(Lock, awaitable(_calls.Keyspace._lock))
+    elect = wrapped_async(Lock, awaitable(_calls.Keyspace._elect))
+    watch_leader = wrapped_async(LeaderWatch, awaitable(_calls.Keyspace._watch_leader))
+    lease = wrapped_async(Lease, awaitable(_calls.Keyspace._lease))
+    keep_lease = wrapped_async(Lease, awaitable(_calls.Keyspace._keep_lease))
+    leader = awaitable(_calls.Keyspace._leader)
+    grant_lease = awaitable(_calls.Keyspace._grant_lease)
+    keep_lease_alive = awaitable(_calls.Keyspace._keep_lease_alive)
+    revoke_lease = awaitable(_calls.Keyspace._revoke_lease)
+    leases = awaitable(_calls.Keyspace._leases)
     near_cache = wrapped_async(Cache, awaitable(_calls.Keyspace._near_cache))
     dataset = in_thread(_calls.Keyspace._dataset)
     to_arrow = in_thread(_calls.Keyspace._to_arrow)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from . import _calls, _native
-from ._records import Change, Entry, import_pyarrow
+from ._records import Change, Entry, Leader, import_pyarrow
 from ._settings import Seconds, Settings, settings
 from ._wait import blocking, wrapped
 
@@ -53,6 +53,44 @@ class Watch(_calls.Watch):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class LeaderWatch(_calls.Buffered):
+    """An iterator over the leaders of an election. One that comes and goes unseen is skipped."""
+
+    def next(self, timeout: Seconds | None = None) -> Leader | None:
+        """As `next(watch)`, but raises `TimeoutError` after `timeout` without a change."""
+        if self._is_waiting():
+            self._receive(self._stream.next(timeout).wait())
+        item: tuple[Leader | None] | None = self._take()
+        if item is None:
+            raise StopIteration
+        return item[0]
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Leader | None:
+        return self.next()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lease(_calls.Lease):
+    """A lease that is renewed in the background until it is revoked or garbage collected."""
+
+    lost = blocking(_calls.Lease._lost)
+    revoke = blocking(_calls.Lease._revoke)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.revoke()
 
 
 class Lock(_calls.Lock):
@@ -113,6 +151,15 @@ class Keyspace(_calls.Keyspace):
     scan = wrapped(Scan, _calls.Keyspace._scan)
     watch = wrapped(Watch, blocking(_calls.Keyspace._watch))
     lock = wrapped(Lock, blocking(_calls.Keyspace._lock))
+    elect = wrapped(Lock, blocking(_calls.Keyspace._elect))
+    watch_leader = wrapped(LeaderWatch, blocking(_calls.Keyspace._watch_leader))
+    lease = wrapped(Lease, blocking(_calls.Keyspace._lease))
+    keep_lease = wrapped(Lease, blocking(_calls.Keyspace._keep_lease))
+    leader = blocking(_calls.Keyspace._leader)
+    grant_lease = blocking(_calls.Keyspace._grant_lease)
+    keep_lease_alive = blocking(_calls.Keyspace._keep_lease_alive)
+    revoke_lease = blocking(_calls.Keyspace._revoke_lease)
+    leases = blocking(_calls.Keyspace._leases)
     near_cache = wrapped(Cache, blocking(_calls.Keyspace._near_cache))
     dataset = _calls.Keyspace._dataset
     to_arrow = _calls.Keyspace._to_arrow

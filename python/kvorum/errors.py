@@ -16,6 +16,8 @@ class KvorumError(Exception):
 
     reason: str = ""
     """Why, in upper case: one of the reasons in the error reference, if a node gave one."""
+    attempts: str = ""
+    """What each node answered, a line per node and reason. For logs."""
 
 
 class NotApplied(KvorumError):
@@ -56,7 +58,7 @@ class LockBusy(NotApplied):
 
 
 class LockLost(NotApplied):
-    """The lease of the lock has ended."""
+    """The lease of the lock has ended, or its key was deleted."""
 
 
 class WatchTruncated(NotApplied):

@@ -44,7 +44,7 @@ impl Error {
             FailureKind::Conflict => "Conflict",
             FailureKind::Unavailable => "Unavailable",
         };
-        Error::new(class, &failure.reason, message, Vec::new())
+        Error::new(class, &failure.reason, message, vec![attempts(failure)])
     }
 
     fn not_applied(message: impl Display, operation: usize, status: OperationStatus, current: Option<Entry>) -> Self {
@@ -62,9 +62,10 @@ impl Error {
         )
     }
 
-    fn unknown(message: String, reason: String, id: RequestId, call: Call) -> Self {
-        let details = vec![("request_id", Deferred::new(id.to_string())), ("_call", Deferred::new(Unknown::new(call)))];
-        Error::new("OutcomeUnknown", &reason, message, details)
+    fn unknown(message: String, failure: &Failure, id: RequestId, call: Call) -> Self {
+        let request_id = ("request_id", Deferred::new(id.to_string()));
+        let details = vec![request_id, attempts(failure), ("_call", Deferred::new(Unknown::new(call)))];
+        Error::new("OutcomeUnknown", &failure.reason, message, details)
     }
 
     pub fn lock_lost() -> Self {
@@ -91,10 +92,14 @@ impl Error {
     }
 }
 
+fn attempts(failure: &Failure) -> (&'static str, Deferred) {
+    ("attempts", Deferred::new(failure.attempts().unwrap_or_default().to_owned()))
+}
+
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
         let ClientError::Unknown(write) = error else { return Error::of(&error) };
-        Error::unknown(write.to_string(), write.failure().reason.clone(), write.request_id(), Call::Write(write))
+        Error::unknown(write.to_string(), &write.failure().clone(), write.request_id(), Call::Write(write))
     }
 }
 
@@ -105,7 +110,7 @@ impl From<TxnError> for Error {
             TxnError::Watch(error) => return (*error).into(),
             TxnError::NotCommitted(it) => return Error::not_applied(&it, it.operation, it.status, it.current.clone()),
             TxnError::Unknown(it) => {
-                return Error::unknown(it.to_string(), it.failure().reason.clone(), it.request_id(), Call::Commit(it));
+                return Error::unknown(it.to_string(), &it.failure().clone(), it.request_id(), Call::Commit(it));
             }
             TxnError::Conflict { .. } => ("Conflict", "TXN_CONFLICT"),
             TxnError::LockLost => ("LockLost", "LOCK_LOST"),

@@ -4,6 +4,7 @@ use crate::{
     cache::Cache,
     convert::{self, Data, Deferred, NONE, Seconds, Test, invalid},
     error::Error,
+    lease::{self, Lease},
     op::{Op, Stream},
     runtime::Owned,
     txn::Lock,
@@ -216,10 +217,78 @@ impl Keyspace {
         }))
     }
 
-    fn lock(&self, name: Data, ttl: Seconds, wait: Option<Seconds>) -> PyResult<Op> {
+    fn put_with_lease(
+        &self,
+        pair: (Data, Data),
+        ttl: Option<Seconds>,
+        test: Option<Test>,
+        id: Option<&str>,
+        lease: lease::Id,
+    ) -> PyResult<Op> {
+        if self.ack.is_some() {
+            return Err(invalid("leases are for cp keyspaces, and ack for ap"));
+        }
+        let mut put = self.handle()?.put(pair.0.0, pair.1.0);
+        if let Some(ttl) = ttl {
+            put = put.ttl(convert::ttl(ttl)?);
+        }
+        if let Some(test) = test {
+            put = put.condition(convert::condition(test)?);
+        }
+        if let Some(id) = convert::request_id(id)? {
+            put = put.request_id(id);
+        }
+        let transaction = put.lease(lease.0);
+        Ok(Op::new(async move { Ok(transaction.await?.version.map(|version| version.to_string())) }))
+    }
+
+    fn lease(&self, ttl: Seconds) -> PyResult<Op> {
         let handle = self.handle()?.clone();
-        let request = wait.into_iter().fold(handle.lock(name.0).ttl(ttl.0), |request, wait| request.wait(wait.0));
+        Ok(Op::new(async move { Ok(Lease::new(handle.grant_kept_lease(ttl.0).await?, handle)) }))
+    }
+
+    fn keep_lease(&self, id: lease::Id) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(Lease::new(handle.keep_lease(id.0).await?, handle)) }))
+    }
+
+    fn grant_lease(&self, ttl: Seconds) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(lease::info(handle.grant_lease(ttl.0).await?)) }))
+    }
+
+    fn keep_lease_alive(&self, id: lease::Id) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(lease::info(handle.keep_lease_alive(id.0).await?)) }))
+    }
+
+    fn revoke_lease(&self, id: lease::Id) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(handle.revoke_lease(id.0).await.map(|()| NONE)?) }))
+    }
+
+    fn leases(&self) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(handle.leases().await?.into_iter().map(lease::info).collect::<Vec<_>>()) }))
+    }
+
+    fn elect(&self, name: Data, value: Data, ttl: Seconds, wait: Option<Seconds>) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        let mut request = handle.elect(name.0, value.0).ttl(ttl.0);
+        if let Some(wait) = wait {
+            request = request.wait(wait.0);
+        }
         Ok(Op::new(async move { Ok(Lock::new(request.await?, handle)) }))
+    }
+
+    fn leader(&self, name: Data) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(handle.leader(name.0).await?.map(lease::leader)) }))
+    }
+
+    fn watch_leader(&self, name: Data) -> PyResult<Op> {
+        let handle = self.handle()?.clone();
+        Ok(Op::new(async move { Ok(lease::leaders(handle.watch_leader(name.0).await?)) }))
     }
 
     fn near_cache(&self, strategy: &str, staleness: Seconds, prefix: Data, bytes_max: u64) -> PyResult<Op> {

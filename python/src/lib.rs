@@ -14,6 +14,7 @@ mod client;
 mod convert;
 mod error;
 mod keyspace;
+mod lease;
 mod op;
 mod runtime;
 mod txn;
@@ -26,6 +27,7 @@ mod native {
         client::Client,
         error::Unknown,
         keyspace::Keyspace,
+        lease::Lease,
         op::{Op, Stream, Wakeups},
         txn::{Attempt, Lock, Transaction},
     };

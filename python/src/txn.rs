@@ -6,6 +6,7 @@ use crate::{
     convert::{self, Data, Deferred, NONE, Seconds, Test},
     error::Error,
     keyspace::Keyspace,
+    lease,
     op::{Op, Stream},
     runtime::{self, Owned},
 };
@@ -86,9 +87,19 @@ impl Transaction {
         self.add(|it| it.check(keyspace.0, key.0, condition))
     }
 
-    fn put(&self, keyspace: Target, key: Data, value: Data, ttl: Option<Seconds>, test: Option<Test>) -> PyResult<()> {
-        let put = convert::put(key, value, ttl, test)?;
-        self.add(|it| it.operation(keyspace.0, put))
+    fn put(
+        &self,
+        keyspace: Target,
+        pair: (Data, Data),
+        ttl: Option<Seconds>,
+        test: Option<Test>,
+        lease: Option<lease::Id>,
+    ) -> PyResult<()> {
+        let put = convert::put(pair.0, pair.1, ttl, test)?;
+        match lease {
+            Some(lease) => self.add(|it| it.put_with_lease(keyspace.0, put, lease.0)),
+            None => self.add(|it| it.operation(keyspace.0, put)),
+        }
     }
 
     fn delete(&self, keyspace: Target, key: Data, test: Option<Test>) -> PyResult<()> {
@@ -173,8 +184,15 @@ impl Attempt {
         }))
     }
 
-    fn put(&self, keyspace: Target, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<()> {
-        self.txn()?.put_with(keyspace.0, convert::put(key, value, ttl, None)?, None);
+    fn put(
+        &self,
+        keyspace: Target,
+        key: Data,
+        value: Data,
+        ttl: Option<Seconds>,
+        lease: Option<lease::Id>,
+    ) -> PyResult<()> {
+        self.txn()?.put_with(keyspace.0, convert::put(key, value, ttl, None)?, lease.map(|lease| lease.0));
         Ok(())
     }
 
@@ -201,13 +219,20 @@ impl Attempt {
 pub struct Lock {
     #[pyo3(get)]
     token: u64,
+    #[pyo3(get)]
+    lease: String,
     lock: Owned<Mutex<Option<Arc<txn::Lock>>>>,
     keyspace: Owned<kvorum_client::Keyspace<Cp>>,
 }
 
 impl Lock {
     pub fn new(lock: txn::Lock, keyspace: kvorum_client::Keyspace<Cp>) -> Self {
-        Lock { token: lock.token(), lock: Owned::new(Mutex::new(Some(Arc::new(lock)))), keyspace: Owned::new(keyspace) }
+        Lock {
+            token: lock.token(),
+            lease: lock.lease().to_string(),
+            lock: Owned::new(Mutex::new(Some(Arc::new(lock)))),
+            keyspace: Owned::new(keyspace),
+        }
     }
 
     fn held(&self) -> PyResult<Arc<txn::Lock>> {
@@ -242,10 +267,18 @@ impl Lock {
                 None => {}
                 Some(Ok(lock)) => lock.release().await?,
                 // Another operation is waiting for its loss.
-                Some(Err(lock)) => keyspace.revoke_lease(lock.lease()).await.map_err(|error| {
-                    let has_ended = error.failure().is_some_and(|failure| failure.reason == "LEASE_NOT_FOUND");
-                    if has_ended { Error::lock_lost() } else { error.into() }
-                })?,
+                Some(Err(lock)) => {
+                    let was_lost = lock.is_lost();
+                    let revoked = keyspace.revoke_lease(lock.lease()).await;
+                    lock.keeper().stop();
+                    revoked.map_err(|error| {
+                        let has_ended = error.failure().is_some_and(|failure| failure.reason == "LEASE_NOT_FOUND");
+                        if has_ended { Error::lock_lost() } else { error.into() }
+                    })?;
+                    if was_lost {
+                        return Err(Error::lock_lost());
+                    }
+                }
             }
             Ok(NONE)
         }))
