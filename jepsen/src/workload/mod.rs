@@ -244,7 +244,7 @@ pub const KINDS: &[WorkloadKind] = &[
         name: "progress",
         about: "requests, watches and lock waiters that must each get on in time; needs a healthy majority",
         checks: &["progress"],
-        clients: 4,
+        clients: 6,
         make: || Box::new(progress::Progress::default()),
     },
     WorkloadKind {

@@ -138,13 +138,14 @@ impl Application {
         let keyspace = if caller.rng.random() { PROGRESS } else { AP_PROGRESS };
         let key = format!("plain/{}", caller.rng.random_range(0..KEYS));
         let client = self.client.clone();
-        match caller.rng.random_range(0..10) {
-            0..5 => Box::pin(self.write_and_watch(caller, keyspace)).await,
-            5..7 => {
+        // Each client keeps to one role, so that waiting for the lock does not thin out the other operations.
+        match caller.number % 3 {
+            0 => Box::pin(self.write_and_watch(caller, keyspace)).await,
+            1 if caller.rng.random() => {
                 let get = async { Ok(client.keyspace(keyspace).get(key).await?) };
                 Box::pin(within(caller, call("get", keyspace), REQUEST_MAX, get)).await;
             }
-            7 => {
+            1 => {
                 let other = format!("plain/{}", KEYS + caller.rng.random_range(0..KEYS));
                 let transfer = client.transaction().increment(PROGRESS, key, 1).increment(PROGRESS, other, -1);
                 let write = Call { is_write: true, ..call("txn", PROGRESS) };
