@@ -120,14 +120,19 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
 
 #[tokio::test]
 async fn recovery_lists_the_transaction_that_it_tears() {
-    let mut cluster =
-        Cluster::start_with(3, |_| FAST_RECOVERY.replace("replace_after = \"2s\"", "enabled = false")).await;
+    let settings = |_: u64| FAST_RECOVERY.replace("replace_after = \"2s\"", "enabled = false");
+    let mut cluster = Cluster::start_with(3, settings).await;
     let client = kvorum_client::Client::new(cluster.endpoints(), kvorum_client::Options::default()).unwrap();
     kvctl(&cluster, &["keyspace", "create", "right", "--replicas", "1"]).await.ok();
     let kept = client.keyspace("right").put("money", "100").await.unwrap().receipt;
     // Node 4 has the shard that keeps its majority, and node 3 the only remaining replica of `default`, which lags.
-    cluster.join().await;
-    let (shard, from) = (kept.shard.to_string(), kept.node.to_string());
+    let mut joiner = cluster.prepare_joiner();
+    joiner.configure(&format!("{}{}", cluster::small_config(), settings(4)));
+    joiner.start();
+    joiner.ready().await;
+    cluster.nodes.push(joiner);
+    let shard = kept.shard.to_string();
+    let from = kept.node.to_string();
     kvctl(&cluster, &["shard", "move", &shard, "--from", &from, "--to", "4", "--wait=60s"]).await.ok();
     let transfer = |key: &'static str| {
         let both = client.transaction().put("default", key, "70").put("right", key, "130");
