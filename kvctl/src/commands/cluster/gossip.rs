@@ -6,14 +6,21 @@ use kvorum_client::{
     admin::gossip::{GossipNode, GossipViewReply},
 };
 use serde_json::{Value, json};
+use std::cmp::Reverse;
 
 /// Two nodes that have both run for this long have heard of each other, unless UDP is blocked.
 const DISCOVERY_MS: u64 = 10_000;
 
-/// The view of the node that has run longest, and so knows the most. `None` if it runs an older build.
+/// The view of the node that has run longest, and so knows the most. Nodes of an older build have none.
 pub async fn fetch_view(client: &Client, reports: &[NodeReport]) -> Option<GossipViewReply> {
-    let oldest = reports.iter().filter(|report| report.status.is_ok()).max_by_key(|report| uptime_ms(report))?;
-    client.admin().gossip_view(&oldest.address).await.ok()
+    let mut responded: Vec<&NodeReport> = reports.iter().filter(|report| report.status.is_ok()).collect();
+    responded.sort_by_key(|report| Reverse(uptime_ms(report)));
+    for report in responded {
+        if let Ok(view) = client.admin().gossip_view(&report.address).await {
+            return Some(view);
+        }
+    }
+    None
 }
 
 fn uptime_ms(report: &NodeReport) -> u64 {
