@@ -35,7 +35,7 @@ faults:
   - {fault: kill, target: leader, every: 3s, hold: 1s..6s}
   - {fault: pause, target: one, every: 2s, hold: 7s..9s}
   - {fault: partition, target: one, every: 2s, hold: 5s..9s}
-  - {fault: low-disk, target: one, every: 2s, hold: 6s..9s}
+  - {fault: low-disk, target: one, every: 2s, hold: 9s..11s}
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
   - {fault: drain, every: 1s, hold: 4s..8s}

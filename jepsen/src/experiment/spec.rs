@@ -283,6 +283,9 @@ fn load(spec: &WorkloadSpec) -> Result<Load> {
     if !(1..=100).contains(&clients) {
         bail!("workloads: {}: clients: {clients}: write 1 to 100", kind.name);
     }
+    if kind.name == "progress" && clients < kind.clients {
+        bail!("workloads: progress: clients: {clients}: write at least {}, one for each of its roles", kind.clients);
+    }
     if !(rate > 0.0 && rate <= 100_000.0) {
         bail!("workloads: {}: rate: {rate}: write operations a second above 0", kind.name);
     }

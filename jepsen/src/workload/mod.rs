@@ -242,7 +242,7 @@ pub const KINDS: &[WorkloadKind] = &[
     },
     WorkloadKind {
         name: "progress",
-        about: "requests, watches and lock waiters that must each get on in time; needs a healthy majority",
+        about: "requests, watches and lock waiters that must get on in time while a majority is healthy",
         checks: &["progress"],
         clients: 6,
         make: || Box::new(progress::Progress::default()),

@@ -138,14 +138,15 @@ impl Application {
         let keyspace = if caller.rng.random() { PROGRESS } else { AP_PROGRESS };
         let key = format!("plain/{}", caller.rng.random_range(0..KEYS));
         let client = self.client.clone();
-        // Each client keeps to one role, so that waiting for the lock does not thin out the other operations.
-        match caller.number % 3 {
-            0 => Box::pin(self.write_and_watch(caller, keyspace)).await,
-            1 if caller.rng.random() => {
+        // Each client keeps to one role, so that one kind of operation that is slow does not thin out the others.
+        match caller.number % 6 {
+            0 => Box::pin(self.write_and_watch(caller, PROGRESS)).await,
+            1 => Box::pin(self.write_and_watch(caller, AP_PROGRESS)).await,
+            2 => {
                 let get = async { Ok(client.keyspace(keyspace).get(key).await?) };
                 Box::pin(within(caller, call("get", keyspace), REQUEST_MAX, get)).await;
             }
-            1 => {
+            3 => {
                 let other = format!("plain/{}", KEYS + caller.rng.random_range(0..KEYS));
                 let transfer = client.transaction().increment(PROGRESS, key, 1).increment(PROGRESS, other, -1);
                 let write = Call { is_write: true, ..call("txn", PROGRESS) };
