@@ -452,7 +452,9 @@ impl fmt::Display for Failure {
         // The message of a call that tried several nodes is not about the last one.
         let is_summary = self.attempts().is_some_and(|attempts| attempts.contains('\n'));
         match &self.node {
-            Some(node) if !is_summary => write!(f, "{} (asked {node})", self.message),
+            Some(node) if !is_summary && !self.message.contains(&**node) => {
+                write!(f, "{} (asked {node})", self.message)
+            }
             _ => f.write_str(&self.message),
         }
     }

@@ -72,15 +72,14 @@ impl AttemptLog {
         let causes = answers.iter().filter(|failure| failure.retry != Retry::Never);
         let Some(cause) = causes.max_by_key(|failure| rank(failure)).or(answers.last()) else {
             return format!(
-                "no node answered within {timeout:?} ({}): check that the nodes are running and the endpoints are right",
+                "no node answered within {timeout:?} ({}): check the endpoints, and that a majority of the nodes is \
+                 up (`kvctl cluster status` lists them)",
                 by_problem(&silent)
             );
         };
-        let shard = cause.metadata("shard").map_or("the shard".to_owned(), |shard| format!("shard {shard}"));
+        let shard = subject(cause);
         let is_majority_silent = silent.len() >= answers.len();
-        // A node of an older build passes on its own attempts as the message.
-        let is_chain = cause.is("NO_QUORUM") && cause.message.starts_with("forwarded: gave up");
-        if cause.is(NOT_LEADER) || is_chain {
+        if is_leaderless(cause, is_majority_silent) {
             return format!(
                 "{shard} has no reachable leader with a majority{}: {START_NODES}",
                 no_answer_from(&silent)
@@ -120,6 +119,39 @@ impl AttemptLog {
         latest.retain(|entry| !(has_full_attempt && entry.is_cut_short && entry.failure.is(DEADLINE_EXCEEDED)));
         latest.sort_by_key(|entry| entry.sequence);
         latest.into_iter().map(|entry| &entry.failure).collect()
+    }
+}
+
+/// The Raft group that a failure is about.
+fn subject(failure: &Failure) -> String {
+    if failure.is("METADATA_UNAVAILABLE") {
+        return "the metadata group".to_owned();
+    }
+    let in_message = || failure.message.strip_prefix("shard ")?.split([' ', ':']).next();
+    failure.metadata("shard").or_else(in_message).map_or("the shard".to_owned(), |shard| format!("shard {shard}"))
+}
+
+/// Whether the answer comes down to a group without a working leader. These reasons have other causes too, which only
+/// their messages tell apart; a message that is not recognized is passed on.
+fn is_leaderless(failure: &Failure, is_majority_silent: bool) -> bool {
+    const SYMPTOMS: [&str; 7] = [
+        "not enough for a quorum",
+        "no majority has responded",
+        "it has no leader",
+        "knows no leader",
+        "does not lead",
+        "with a majority: start",
+        // An older build passes on its own attempts as the message.
+        "forwarded: gave up",
+    ];
+    let has = |text: &str| failure.message.contains(text);
+    match failure.reason.as_str() {
+        NOT_LEADER => true,
+        "TXN_UNAVAILABLE" if !failure.message.starts_with("shard ") => false,
+        "NO_QUORUM" | "TXN_UNAVAILABLE" | "METADATA_UNAVAILABLE" => {
+            SYMPTOMS.into_iter().any(has) || is_majority_silent && has("within the deadline")
+        }
+        _ => false,
     }
 }
 
@@ -193,6 +225,13 @@ mod tests {
         let text = sentence(&[down("n1"), answer("n2", NOT_LEADER, "it does not lead"), down("n3")]);
         let cause = "shard 4 has no reachable leader with a majority, and there is no answer from n1, n3";
         assert_eq!(text, format!("{cause}: {START_NODES}"));
+    }
+
+    #[test]
+    fn leader_without_a_majority_reads_like_its_follower() {
+        let why = "shard 4 cannot prove the level: not enough for a quorum, cluster: {voters:[{6,7,8}]}, got: {6}";
+        let of_follower = sentence(&[down("n1"), answer("n2", NOT_LEADER, "it does not lead")]);
+        assert_eq!(sentence(&[down("n1"), answer("n2", "NO_QUORUM", why)]), of_follower);
     }
 
     #[test]

@@ -183,7 +183,7 @@ fn request(method: &str) -> Vec<u8> {
             let token = [&[1; 25][..], &1u32.to_be_bytes(), &2u64.to_be_bytes()].concat().into();
             proto::Reservation { token }.encode_to_vec()
         }
-        "Locks/ClaimLock" => proto::ClaimLockRequest { keyspace, name: key, lease: 1 }.encode_to_vec(),
+        "Locks/ClaimLock" => proto::ClaimLockRequest { keyspace, name: "app".into(), lease: 1 }.encode_to_vec(),
         "Kv/Scan" => scan("app/", "app0").encode_to_vec(),
         "KvStream/Exchange" => exchange(frame::Body::Get { key, level: None }),
         "Watch/Watch" => proto::WatchRequest { keyspace, key, initial: true, ..Default::default() }.encode_to_vec(),
