@@ -364,6 +364,12 @@ impl Failure {
         self.reason.eq_ignore_ascii_case(reason)
     }
 
+    /// Whether the node is too old to have the method, for one that needs less than `admin` on the cluster. With access
+    /// control, release b1764067 asks for that right before it finds out that it lacks the method.
+    pub(crate) fn is_unknown_method(&self) -> bool {
+        self.is("UNIMPLEMENTED") || self.is("DENIED") && self.message.contains("lacks admin on the cluster")
+    }
+
     /// Whether the attempt timed out with no other information.
     pub(crate) fn is_timeout(&self) -> bool {
         self.is(NO_ANSWER) || self.is(DEADLINE_EXCEEDED)

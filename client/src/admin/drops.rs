@@ -126,7 +126,7 @@ impl Admin {
             async |channel, budget| DropsClient::new(channel).drop_with(with_timeout(request.clone(), budget)).await;
         let reply = match self.call(RetryPolicy::Never, send).await {
             // An older build frees the space at once and passes over silent shards anyway.
-            Err(failure) if failure.is("UNIMPLEMENTED") => {
+            Err(failure) if failure.is_unknown_method() => {
                 proto::DropWithReply { id: self.drop_keyspace(name).await?, ..Default::default() }
             }
             reply => reply?,
@@ -186,7 +186,7 @@ impl Admin {
         };
         let reply = match self.call(RetryPolicy::Always, send).await {
             Ok(reply) => reply,
-            Err(failure) if failure.is("UNIMPLEMENTED") => return Ok(Drops::default()),
+            Err(failure) if failure.is_unknown_method() => return Ok(Drops::default()),
             Err(failure) => return Err(failure.without_effect().into()),
         };
         let dropped = reply.dropped.into_iter().map(|keyspace| DroppedKeyspace {

@@ -320,7 +320,7 @@ fn microseconds(stamp: Stamp) -> u64 {
 }
 
 fn is_unsupported(failure: &Failure) -> bool {
-    failure.is("UNIMPLEMENTED") || failure.is("MALFORMED") && failure.metadata("field") == Some("cluster")
+    failure.is_unknown_method() || failure.is("MALFORMED") && failure.metadata("field") == Some("cluster")
 }
 
 pub(super) async fn next_change(changes: &mut WatchStream) -> Result<(), WatchError> {
