@@ -217,6 +217,8 @@ impl Acquisition<'_> {
         }
         match queue.claim(lease).await? {
             Claim::Granted(_) | Claim::Unsupported => queue.take_over(ticket).await,
+            // A later ticket holds the lock. Leaving now keeps tokens rising even if `holder` is deleted again.
+            Claim::Busy if queue.is_overtaken(ticket).await? => Ok(None),
             Claim::Busy => Err(TxnError::LockBusy),
         }
     }

@@ -144,6 +144,11 @@ impl Queue {
         self.highest_live(holder.max(1)..=ticket - 1).await
     }
 
+    /// Whether a later ticket has acquired the lock.
+    pub(super) async fn is_overtaken(&self, ticket: u64) -> Result<bool, TxnError> {
+        Ok(self.counter("holder").await?.value > ticket)
+    }
+
     async fn highest_live(&self, tickets: RangeInclusive<u64>) -> Result<Option<(u64, Version)>, TxnError> {
         let lowest = *tickets.start();
         let mut highest = *tickets.end();
