@@ -11,7 +11,7 @@ use futures::{
 use kvorum_api::proto::{self, follow_request::Kind, shard_watch_client::ShardWatchClient};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 use tonic::Streaming;
 
 /// Bytes of one update: a batch of the largest size with its previous values.
@@ -31,6 +31,7 @@ struct Routes {
     subscriptions: BTreeMap<u64, UnboundedSender<proto::ShardUpdate>>,
     /// Why the stream has ended.
     failure: Option<Failure>,
+    ended_at: Option<Instant>,
 }
 
 /// One subscription; dropping it cancels it.
@@ -107,6 +108,7 @@ impl WatchConnection {
         self.requests.close_channel();
         let mut routes = self.routes.lock();
         routes.failure = Some(failure);
+        routes.ended_at = Some(Instant::now());
         routes.subscriptions.clear();
     }
 }
@@ -114,6 +116,11 @@ impl WatchConnection {
 impl Subscription {
     pub(super) fn address(&self) -> &Arc<str> {
         &self.connection.address
+    }
+
+    /// When its stream ended, if it has. All subscriptions of a stream give the same time.
+    pub(super) fn stream_ended_at(&self) -> Option<Instant> {
+        self.connection.routes.lock().ended_at
     }
 
     /// The next update. Cancel-safe.

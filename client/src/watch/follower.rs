@@ -87,7 +87,9 @@ impl Follower {
                 ended => {
                     let address = subscription.address().clone();
                     if let Err(failure) = ended {
-                        self.shared.inner.pool.record_failure(&address, &failure, Instant::now());
+                        // The breaker then counts one broken stream once, however many shards it carried.
+                        let failed_at = subscription.stream_ended_at().unwrap_or_else(Instant::now);
+                        self.shared.inner.pool.record_failure(&address, &failure, failed_at);
                     }
                     self.subscription = None;
                     self.avoid.retain(|earlier| *earlier != address);
