@@ -127,8 +127,11 @@ impl DropAttempt<'_> {
     async fn run(&self) -> Result<DropOutcome, AdminError> {
         let metadata = &self.router.metadata;
         if !self.router.map().has_drop_states() {
-            // The upgrade may have been finalized a moment ago. If the metadata is down, the drop says so below.
-            let _ = metadata.catch_up(self.time_left() / 4).await;
+            // The upgrade may have been finalized a moment ago, and a drop without a freeze is final.
+            metadata.catch_up(self.time_left() / 2).await.map_err(|error| AdminError::Unavailable {
+                why: format!("the cluster map could not be confirmed: {error}"),
+                effect: Effect::None,
+            })?;
         }
         let map = self.router.map();
         if !map.has_drop_states() {

@@ -109,14 +109,14 @@ impl DiskMonitor {
         let (disk, engine) = (self.clone(), env.engine.clone());
         // Not on the node's blocking pool, whose threads may all be waiting for space.
         let polled = spawn_blocking(move || disk.poll_engine(&*engine)).await;
-        let report = polled.unwrap_or_else(|error| Err(io::Error::other(error))).unwrap_or_else(|error| {
-            // Treat unknown free space as full.
-            DiskReport {
-                free: 0,
-                reserve: 0,
-                full: Some(format!("free space of {} is unknown: {error}", self.directory.display())),
+        let report = match polled.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Ok(report) => report,
+            // Not taken as full, which would purge dropped keyspaces. A write that finds no space fails by itself.
+            Err(error) => {
+                tracing::warn!(%error, directory = %self.directory.display(), "could not check the free space");
+                return (0, node.is_disk_full());
             }
-        });
+        };
         let is_full = report.full.is_some();
         crate::observability::metrics::disk(report.free, is_full);
         node.set_disk_reserve(report.reserve);

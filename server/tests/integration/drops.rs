@@ -87,6 +87,7 @@ async fn reused_name_needs_a_fresh_one_and_purge_spares_the_live_keyspace() {
 
     // Released clients would go on routing by the newer keyspace, even once that is purged.
     run(&cluster, "keyspace drop orders --yes --now").await.ok();
+    assert_eq!(run(&cluster, "keyspace drop orders --yes --now").await.code, 3, "the earlier one stays");
     run(&cluster, &format!("keyspace undrop orders --id {}", first["id"])).await.refused(&["--as NEW"]);
     run(&cluster, "keyspace create orders").await.ok();
     let purged = kvctl_json(&cluster, &["keyspace", "purge", "orders", "--yes"]).await;

@@ -21,7 +21,7 @@ pub(crate) const FROZEN_MAX: Duration = Duration::from_secs(30);
 /// How far the recorded time may lag.
 const RECORD_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The time that a full disk gets to show the space of one purge, before the next keyspace goes.
+/// How long a disk must stay full before each purge: a compaction needs space briefly, and a purge frees it slowly.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(3);
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct DropTimers {
     /// When to cancel or to purge, by drop and by whether it has finished.
     due: BTreeMap<(DropId, bool), Instant>,
-    purged_for_space: Option<Instant>,
+    /// Since when a disk with a dropped keyspace has been full without a purge.
+    full_since: Option<Instant>,
 }
 
 impl DropTimers {
@@ -81,10 +82,11 @@ impl MetadataService {
         let map = self.map();
         let mut commands = self.drop_timers.lock().advance(&map, Instant::now());
         if !self.is_leader() || map.dropped_keyspaces().next().is_none() && commands.is_empty() {
+            self.drop_timers.lock().full_since = None;
             return Ok(());
         }
         if let Some(row) = self.dropped_without_replicas(&map).or_else(|| self.dropped_on_full_disk(&map, health)) {
-            tracing::warn!(keyspace = row.name, id = %row.id, "purging a dropped keyspace early: its disk is full or gone");
+            tracing::warn!(keyspace = row.name, id = %row.id, "purging a dropped keyspace: a disk is full or gone");
             commands.push(DropCommand::CountDown(vec![(row.drop_id(), 0)]));
         }
         for command in commands {
@@ -105,9 +107,6 @@ impl MetadataService {
     /// The dropped keyspace that takes the most space on full disks, so that as few as possible are lost.
     fn dropped_on_full_disk<'a>(&self, map: &'a ClusterMap, health: &HealthState) -> Option<&'a KeyspaceRow> {
         let mut timers = self.drop_timers.lock();
-        if timers.purged_for_space.is_some_and(|at| at.elapsed() < FULL_DISK_PAUSE) {
-            return None;
-        }
         // The last word of a node that is down may be old, and it could not free anything now.
         let is_full = |node: NodeId| {
             if node == self.me {
@@ -123,8 +122,12 @@ impl MetadataService {
                 *bytes.entry(row.keyspace).or_insert(0) += sizes.bytes_of(row.shard);
             }
         }
+        let full_since = timers.full_since.take().unwrap_or_else(Instant::now);
         let (largest, _) = bytes.into_iter().rev().max_by_key(|(_, bytes)| *bytes)?;
-        timers.purged_for_space = Some(Instant::now());
+        if full_since.elapsed() < FULL_DISK_PAUSE {
+            timers.full_since = Some(full_since);
+            return None;
+        }
         map.keyspaces.get(&largest)
     }
 }

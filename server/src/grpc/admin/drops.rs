@@ -54,11 +54,14 @@ impl DropsService {
         let outcome = match frontend.node.transactions().drop_keyspace(wanted, time_left()).await {
             Ok(outcome) => outcome,
             Err(unknown @ AdminError::NotFound { .. }) if request.now => {
-                let purged = match self.purge_dropped(metadata, &request.name, 0).await {
-                    Err(AdminError::NotFound { .. }) => return Err(unknown),
-                    purged => purged?,
+                // Only the last keyspace that had the name, so that a repeated request leaves the earlier ones.
+                let map = self.fresh_map(metadata).await?;
+                let mut kept = map.dropped_keyspaces();
+                let Some((row, _)) = kept.find(|(row, state)| row.name == request.name && !state.is_name_reused) else {
+                    return Err(unknown);
                 };
-                let id = purged.ids.last().copied().unwrap_or(0);
+                let id = row.id.0;
+                let purged = self.purge_dropped(metadata, &request.name, id).await?;
                 return Ok(proto::DropWithReply { id, map_revision: purged.map_revision, ..Default::default() });
             }
             Err(error) => return Err(error),
