@@ -29,7 +29,7 @@ use crate::{
     span::{self, Kind, Span},
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId};
+use kvorum_api::{NodeId, ReplicaId, limits::CLOCK_OFFSET_MS_MAX};
 use kvorum_storage::{Journal, journal::NODE_GROUP};
 use parking_lot::Mutex;
 use std::{
@@ -209,10 +209,11 @@ impl Peers {
         // It may have left the cluster during the call.
         let peer = table.peers.get_mut(&to).ok_or_else(|| CallError::Unreachable(not_in_cluster_message(to)))?;
         (peer.hello, peer.has_exited) = (Some((hello, Instant::now())), false);
-        // The measurement error is up to half a round trip, so a slow response is not used.
-        if round_trip <= Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX) {
-            let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);
-            let offset_ms = offset_ms.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
+        let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);
+        let offset_ms = offset_ms.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
+        // The measurement error is up to half a round trip, so a slow response counts only if it proves a disagreement.
+        let round_trip_ms = round_trip.as_millis() as u64;
+        if round_trip_ms <= CLOCK_OFFSET_MS_MAX || offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX + round_trip_ms {
             peer.clock = Some((offset_ms, Instant::now()));
         }
         Ok(())

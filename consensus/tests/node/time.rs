@@ -38,6 +38,21 @@ async fn a_clock_ten_seconds_ahead_neither_leads_nor_is_elected() {
     cluster.put_anywhere(SHARD, "k", "recovered").await;
 }
 
+/// Its handshakes are too slow to confirm a clock, but not to refute one that is hours off.
+#[tokio::test(start_paused = true)]
+async fn clock_hours_ahead_is_suspect_over_slow_links() {
+    let mut cluster = TestCluster::bootstrapped(Setup::Static).await;
+    cluster.crash(3).await;
+    cluster.machines[&3].ahead_ms.store(7_200_000, Ordering::SeqCst);
+    for peer in [1, 2] {
+        cluster.network.delay(3, peer, Duration::from_millis(350));
+        cluster.network.delay(peer, 3, Duration::from_millis(350));
+    }
+    let node = cluster.start(3).await;
+    wait_until("the skew is detected", || node.status().degraded.iter().any(|why| why.starts_with("clock_suspect")))
+        .await;
+}
+
 /// It has no clocks to compare with.
 #[tokio::test(start_paused = true)]
 async fn isolated_node_is_not_clock_suspect() {
