@@ -30,6 +30,7 @@ use std::{
 };
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, mpsc::Permit, watch},
+    task::JoinSet,
     time::{Instant, timeout},
 };
 use tonic::Status;
@@ -115,6 +116,9 @@ struct Follower {
     mode: Mode,
     /// What it watches. A progress mark waits only for the transactions on these keys.
     keys: Arc<Footprint>,
+    /// The read barrier of a progress mark, which gives the mark if it passes. A task, so that neither it nor the
+    /// delivery of changes waits for the other.
+    barrier: JoinSet<Option<u64>>,
     with_values: bool,
     with_previous: bool,
     /// When the position was last sent, and the replica's seq then.
@@ -250,6 +254,7 @@ async fn open(
         updates,
         mode: row.mode,
         keys,
+        barrier: JoinSet::new(),
         with_values: !request.keys_only,
         with_previous: request.previous,
     });
@@ -364,7 +369,7 @@ impl Follower {
         loop {
             match Box::pin(self.step()).await {
                 Ok(true) => {}
-                Ok(false) => self.control.wakeup.notified().await,
+                Ok(false) => self.wait().await,
                 Err(end) => return end,
             }
         }
@@ -381,16 +386,39 @@ impl Follower {
         Ok(())
     }
 
-    /// Does what there is to do. Returns whether there may be more.
-    async fn step(&mut self) -> Result<bool, End> {
+    /// Waits until there may be something to do.
+    async fn wait(&mut self) {
+        tokio::select! {
+            biased;
+            Some(ended) = self.barrier.join_next() => {
+                if let Ok(Some(mark)) = ended {
+                    self.watch.mark(mark);
+                }
+            }
+            () = self.control.wakeup.notified() => {}
+        }
+    }
+
+    /// Sets the mark whose barrier has passed, and starts the barrier of the next, one at a time.
+    fn advance_barrier(&mut self) {
+        if let Some(Ok(Some(mark))) = self.barrier.try_join_next() {
+            self.watch.mark(mark);
+        }
+        if !self.barrier.is_empty() {
+            return;
+        }
         let mark = self.control.mark.swap(0, Ordering::Relaxed);
         if mark > 0 {
             let level = if self.mode == Mode::Cp { ReadLevel::Linearizable } else { ReadLevel::All };
             let context = RequestContext { keys: Some(self.keys.clone()), ..barrier_context() };
-            if self.registration.replicator().read_barrier(level, context).await.is_ok() {
-                self.watch.mark(mark);
-            }
+            let replicator = self.registration.replicator().clone();
+            self.barrier.spawn(async move { replicator.read_barrier(level, context).await.is_ok().then_some(mark) });
         }
+    }
+
+    /// Does what there is to do. Returns whether there may be more.
+    async fn step(&mut self) -> Result<bool, End> {
+        self.advance_barrier();
         self.registration.fast_forward(&mut self.watch)?;
         if !self.watch.is_ready() {
             if self.reported.1 != self.watch.next_seq() && self.reported.0.elapsed() >= POSITION_EVERY {
