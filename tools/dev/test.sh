@@ -45,12 +45,12 @@ install_clients() {
   return "$status"
 }
 
-# Runs the ordinary tests, then the ignored ones that this machine can run. CI sets KVORUM_TEST_CLIENTS=required, so that
+# Runs the ordinary tests, then the ignored ones that this machine can run. CI sets KVORUM_TEST_TOOLS=required, so that
 # a failed installation is no reason to skip any.
 test_all() {
   prepare
   if ! install_clients; then
-    [[ "${KVORUM_TEST_CLIENTS:-}" != required ]] || die "the third-party clients are required: see above"
+    [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "the third-party clients are required: see above"
     warn "the tests that need them are skipped"
   fi
   local log="$CARGO_TARGET_DIR/kvorum-test.log" status=0 runnable=()
@@ -103,6 +103,7 @@ deny() {
   local prefix="$CARGO_TARGET_DIR/cargo-deny-$CARGO_DENY_VERSION" program=cargo-deny
   if install_from_conda_forge "$prefix" "cargo-deny=$CARGO_DENY_VERSION"; then program="$prefix/bin/cargo-deny"; fi
   if ! have "$program"; then
+    [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "cargo deny is required, and could not be installed"
     warn "cargo deny is skipped: install micromamba, or run  cargo install --locked cargo-deny@$CARGO_DENY_VERSION"
     return
   fi
