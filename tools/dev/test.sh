@@ -9,8 +9,19 @@ readonly TEST_BUILD=(--workspace --features kvorum-server/rego)
 log_tests() {
   local arguments=("${@:2}")
   [[ " ${arguments[*]} " == *" -- "* ]] || arguments+=(--)
-  cargo test --locked --no-fail-fast "${arguments[@]}" --show-output 2>&1 | tee -a "$1" |
-    awk '/^successes:$/ { is_hidden = 1 } /^(failures:$|test result: )/ { is_hidden = 0 } !is_hidden { print; fflush() }'
+  cargo test --locked --no-fail-fast "${arguments[@]}" --show-output 2>&1 | tee -a "$1" | hide_successes
+}
+
+# Not awk, which on Debian holds its input back until a buffer is full.
+hide_successes() {
+  local line is_hidden=false
+  while IFS= read -r line; do
+    case "$line" in
+      successes:) is_hidden=true ;;
+      failures: | "test result: "*) is_hidden=false ;;
+    esac
+    $is_hidden || printf '%s\n' "$line"
+  done
 }
 
 # FILE STATUS: prints the summary of a log, and returns the status.
