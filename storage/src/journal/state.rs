@@ -17,7 +17,7 @@ use super::{
         segment::{BATCH_HEADER_BYTES, Epoch, SEGMENT_HEADER_BYTES, Segment},
     },
     group_log::{GroupLog, MetaRecordKind, RecordLocation, SyncState, Ticket},
-    index::{Index, LiveCounts},
+    index::Index,
 };
 use crate::{cipher, error::StorageError};
 use kvorum_api::GroupId;
@@ -245,11 +245,14 @@ impl State {
         self.index.assert_follows(group, indexes);
     }
 
-    /// Whether there is space to re-queue these live entries.
-    pub(super) fn has_space_to_copy(&self, live: LiveCounts) -> bool {
-        let bytes = live.entry_bytes + live.entries * OVERHEAD_BYTES;
-        let reservation =
-            Reservation { records: live.entries, bytes, largest: live.entry_bytes + OVERHEAD_BYTES, is_meta: false };
+    /// Whether there is space to re-queue records of these sizes.
+    pub(super) fn has_space_to_copy(&self, sizes: impl IntoIterator<Item = u64>) -> bool {
+        let mut reservation = Reservation::default();
+        for size in sizes {
+            reservation.records += 1;
+            reservation.bytes += size + OVERHEAD_BYTES;
+            reservation.largest = reservation.largest.max(size + OVERHEAD_BYTES);
+        }
         reservation.largest <= self.space.spare_capacity && self.space.check(reservation).is_ok()
     }
 

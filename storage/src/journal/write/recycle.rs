@@ -17,10 +17,7 @@
 use super::{Writer, prealloc::Spare};
 use crate::{
     error::StorageError,
-    journal::{
-        format::segment::{Epoch, Role, Segment},
-        index::LiveCounts,
-    },
+    journal::format::segment::{Epoch, Role, Segment},
     planted,
 };
 use std::sync::Arc;
@@ -28,6 +25,9 @@ use std::sync::Arc;
 /// Entries are copied forward only if at most 1/N of the segment is live, or of the whole journal, so that copying
 /// frees more than it writes. The second case is a segment full of an idle group's log, with purged segments behind it.
 const LIVE_FRACTION_DIVISOR: u64 = 2;
+
+/// One step copies at most 1/N of a segment, so that it fits into the spares that are kept ready.
+const COPY_STEP_DIVISOR: u64 = 8;
 
 /// What to do about the oldest segment.
 enum Plan {
@@ -82,10 +82,11 @@ impl Writer {
         if bytes <= state.bytes_max || self.is_copying_blocked {
             return Plan::Nothing;
         }
-        let bytes_max = length / LIVE_FRACTION_DIVISOR;
-        let is_worth_it = live.entry_bytes <= bytes_max || state.index.entry_bytes() <= bytes / LIVE_FRACTION_DIVISOR;
-        let copied = LiveCounts { entry_bytes: live.entry_bytes.min(bytes_max), ..live };
-        if is_worth_it && state.has_space_to_copy(copied) {
+        let is_worth_it = live.entry_bytes <= length / LIVE_FRACTION_DIVISOR
+            || state.index.entry_bytes() <= bytes / LIVE_FRACTION_DIVISOR;
+        let bytes_max = live.entry_bytes.min(length / COPY_STEP_DIVISOR);
+        // An estimate, so that a full disk does not list the segment's entries after every batch.
+        if is_worth_it && state.has_space_to_copy([bytes_max]) {
             Plan::CopyEntries { epoch, bytes_max }
         } else {
             Plan::Nothing
@@ -98,14 +99,19 @@ impl Writer {
         let (entries, segment) = {
             let state = self.shared.state.lock();
             let Some(segment) = state.segments.get(&epoch).cloned() else { return Ok(()) };
-            (state.index.entries_in(epoch), segment)
-        };
-        let mut copied_bytes = 0;
-        for (group, index, location) in entries {
-            if copied_bytes > 0 && copied_bytes + u64::from(location.bytes) > bytes_max {
-                break;
+            let mut entries = state.index.entries_in(epoch);
+            let mut bytes = 0;
+            entries.retain(|(_, _, location)| {
+                let is_first = bytes == 0;
+                bytes += u64::from(location.bytes);
+                is_first || bytes <= bytes_max
+            });
+            if !state.has_space_to_copy(entries.iter().map(|(_, _, location)| u64::from(location.bytes))) {
+                return Ok(());
             }
-            copied_bytes += u64::from(location.bytes);
+            (entries, segment)
+        };
+        for (group, index, location) in entries {
             match self.shared.read_one(group, index, location, &segment) {
                 Ok(record) => self.shared.state.lock().queue_copy(group, record, location),
                 Err(error) => {
