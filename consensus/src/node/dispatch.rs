@@ -17,6 +17,13 @@ use crate::{
     replicas::{CpReplica, HandleError},
 };
 use bytes::Bytes;
+use kvorum_api::{ReplicaId, ShardId};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How long a message waits for an AP replica that this node is about to open.
+const NEW_REPLICA_WAIT: Duration = Duration::from_secs(1);
+const NEW_REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn respond(node: &Node, request: VerifiedRequest) -> Bytes {
     if let Some(why) = node.context.peers.send_block_reason(request.kind) {
@@ -91,10 +98,28 @@ fn check_terms(node: &Node, payload: Bytes) -> Result<Bytes, DecodeError> {
     Ok(encode_confirmations(decode_term_checks(payload)?.iter().map(confirms)))
 }
 
+/// A write may follow the creation of its keyspace so closely that this node has not opened its replica yet.
+async fn wait_for_new_ap_replica(node: &Node, shard: ShardId, replica: ReplicaId) {
+    let mut waited = Duration::ZERO;
+    while node.replicas.ap_replica(shard).is_none() && waited < NEW_REPLICA_WAIT {
+        let map = node.map();
+        let is_expected = match map.shards.get(&shard) {
+            Some(row) => row.replicas.iter().any(|row| row.replica == replica),
+            None => shard >= map.counters.next_shard,
+        };
+        if !is_expected {
+            return;
+        }
+        sleep(NEW_REPLICA_POLL_INTERVAL).await;
+        waited += NEW_REPLICA_POLL_INTERVAL;
+    }
+}
+
 /// Needs no wipe check: AP replica ids are never reused and a wiped directory holds no replica, so any correctly
 /// addressed replica may respond.
 async fn dispatch_to_ap_replica(node: &Node, request: &VerifiedRequest) -> Result<Bytes, (Refusal, String)> {
     let envelope = &request.envelope;
+    wait_for_new_ap_replica(node, envelope.group.into(), envelope.to_replica).await;
     let found = node.replicas.ap_replica(envelope.group.into()).filter(|replica| {
         envelope.to_replica == replica.id() && replica.has_member((envelope.from_replica, envelope.from))
     });

@@ -202,3 +202,19 @@ async fn batched_gets_return_their_own_values_and_versions() {
     });
     assert_eq!(found.collect::<Vec<_>>(), expected);
 }
+
+#[tokio::test]
+async fn new_keyspace_takes_a_write_at_all_replicas_at_once() {
+    let cluster = Cluster::start(3).await;
+    let client = kvorum_client::Client::new(cluster.endpoints(), kvorum_client::Options::default()).unwrap();
+    for number in 0..10 {
+        let name = format!("new-{number}");
+        let spec = kvorum_client::admin::KeyspaceSpec {
+            mode: "ap".to_owned(),
+            write_ack: "all".to_owned(),
+            ..Default::default()
+        };
+        client.admin().create_keyspace(&name, spec).await.unwrap();
+        client.keyspace(&name).put("k", "v").await.unwrap();
+    }
+}
