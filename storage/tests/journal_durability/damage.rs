@@ -3,7 +3,7 @@
 
 use crate::model::{Model, Op, snapshot, tiny};
 use kvorum_storage::StorageError;
-use kvorum_storage::journal::{Journal, MemDisk, MemJournal};
+use kvorum_storage::journal::{Journal, JournalOptions, MemDisk, MemJournal};
 
 /// A cleanly stopped journal whose segments were recycled, and its model.
 fn recycled_journal(rounds: u64) -> (MemDisk, Model) {
@@ -57,10 +57,10 @@ fn every_bit_flip_is_reported_with_file_and_offset_or_harmless() {
     assert!(refusals > 4_000, "{refusals}: hardly anything was tried");
 }
 
-/// A journal in which every record is live, so that nothing was recycled.
+/// A journal without a limit and with live entries in every segment, so that nothing was copied or recycled.
 fn unrecycled_journal() -> (MemDisk, Model) {
     let disk = MemDisk::new();
-    let journal = MemJournal::open(disk.clone(), tiny()).unwrap();
+    let journal = MemJournal::open(disk.clone(), JournalOptions { bytes_max: u64::MAX, ..tiny() }).unwrap();
     let mut model = Model::new();
     for _ in 0..11 {
         for group in 1..3 {
