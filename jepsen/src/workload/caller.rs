@@ -81,7 +81,8 @@ pub struct CallError {
 impl From<ClientError> for CallError {
     fn from(error: ClientError) -> Self {
         let reason = error.failure().map(|failure| format!("{}: ", failure.reason)).unwrap_or_default();
-        CallError { reason: format!("{reason}{error}"), effect: error.effect() }
+        let attempts = error.failure().and_then(|failure| failure.attempts()).unwrap_or_default();
+        CallError { reason: format!("{reason}{error}\n{attempts}").trim_end().to_owned(), effect: error.effect() }
     }
 }
 
