@@ -6,7 +6,7 @@
 
 use crate::{
     client::Inner,
-    failure::{CLIENT_OVERLOADED, Failure, QUOTA_EXCEEDED},
+    failure::{CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED},
     options::Options,
     retry::{RetryPolicy, attempt_log::AttemptLog},
     routing::shard_map::Address,
@@ -194,7 +194,10 @@ impl RetryState {
     pub(crate) fn pause(&mut self, pause: Duration, address: &Address, failure: &Failure) {
         self.throttled_by = failure.is(QUOTA_EXCEEDED).then(|| address.clone());
         self.requested_pause = self.requested_pause.max(pause);
-        self.round.clear();
+        // A leader that is cut off lets every read time out, and only the other replicas can name its successor.
+        if !failure.is(DEADLINE_EXCEEDED) {
+            self.round.clear();
+        }
     }
 
     fn has_only_tls_errors(&self) -> bool {
@@ -328,5 +331,18 @@ mod tests {
             prop_assert!(pause >= full.mul_f64(0.49));
             prop_assert!(round < 6 || full == max);
         }
+    }
+
+    #[test]
+    fn read_that_timed_out_at_one_node_goes_on_to_the_others() {
+        let rest_of_round = |reason| {
+            let mut state = RetryState::default();
+            state.begin_round([Address::from("n2"), Address::from("n3")].into(), false);
+            let failure = Failure::not_sent(reason, String::new(), Some("n1"));
+            state.pause(Duration::from_millis(100), &Address::from("n1"), &failure);
+            state.round.len()
+        };
+        assert_eq!(rest_of_round(DEADLINE_EXCEEDED), 2);
+        assert_eq!(rest_of_round("OVERLOADED"), 0);
     }
 }
