@@ -133,7 +133,11 @@ async fn recovery_lists_the_transaction_that_it_tears() {
     cluster.nodes.push(joiner);
     let shard = kept.shard.to_string();
     let from = kept.node.to_string();
-    kvctl(&cluster, &["shard", "move", &shard, "--from", &from, "--to", "4", "--wait=60s"]).await.ok();
+    wait_until("the metadata leader to have heard from node 4", || async {
+        let moved = kvctl(&cluster, &["shard", "move", &shard, "--from", &from, "--to", "4", "--wait=60s"]).await;
+        (!moved.err.contains("node 4 does not answer")).then(|| moved.ok())
+    })
+    .await;
     let transfer = |key: &'static str| {
         let both = client.transaction().put("default", key, "70").put("right", key, "130");
         both.timeout(cluster::WAIT_TIMEOUT)
