@@ -11,7 +11,9 @@ use super::{
     breaker::{Breaker, BreakerFailure},
     channel::{Channel, ChannelFactory},
     limiter::InflightLimiter,
-    stream::{Stream, StreamContext, StreamTask},
+    single_flight::{Flight, SingleFlight},
+    stream::{Stream, StreamContext},
+    tasks::Tasks,
 };
 use crate::{
     failure::Failure,
@@ -32,7 +34,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::transport::Endpoint;
 
 /// Maximum reply size: a full batch of previous values, plus framing.
@@ -54,6 +56,11 @@ const WATCH_PING_INTERVAL: Duration = Duration::from_millis(400);
 const WATCH_PING_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const WATCH_PING_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
+type HandshakeResult = Result<Arc<proto::HandshakeReply>, Failure>;
+
+/// A handshake in flight.
+pub(crate) type Handshake = Flight<HandshakeResult>;
+
 /// The connection to one node, identified by its address.
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -63,15 +70,15 @@ pub(crate) struct Connection {
     channels: ChannelFactory,
     scans: OnceLock<Channel>,
     pub(crate) limiter: Arc<InflightLimiter>,
-    /// Serializes handshakes.
-    pub(crate) handshake_lock: tokio::sync::Mutex<()>,
+    /// By the keyspace that they request.
+    pub(crate) handshakes: SingleFlight<Option<String>, HandshakeResult>,
     handshake_done: AtomicBool,
     breaker: Mutex<Breaker>,
-    /// Serializes opening the stream.
-    open_lock: tokio::sync::Mutex<()>,
+    opening_stream: SingleFlight<(), Result<Option<Arc<Stream>>, Failure>>,
     stream: Mutex<Option<Arc<Stream>>>,
     is_unary: AtomicBool,
-    pub(crate) watches: tokio::sync::Mutex<Option<Arc<WatchConnection>>>,
+    opening_watches: SingleFlight<(), Result<Arc<WatchConnection>, Failure>>,
+    watches: Mutex<Option<Arc<WatchConnection>>>,
 }
 
 impl Connection {
@@ -84,12 +91,13 @@ impl Connection {
             channels,
             scans: OnceLock::new(),
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
-            handshake_lock: tokio::sync::Mutex::new(()),
+            handshakes: SingleFlight::new(),
             handshake_done: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
-            open_lock: tokio::sync::Mutex::new(()),
+            opening_stream: SingleFlight::new(),
             stream: Mutex::default(),
-            watches: tokio::sync::Mutex::default(),
+            opening_watches: SingleFlight::new(),
+            watches: Mutex::default(),
             is_unary: AtomicBool::new(options.transport == Transport::Unary),
         }
     }
@@ -107,8 +115,46 @@ impl Connection {
         self.scans.get_or_init(|| self.channels.open(&self.address, self.bulk_endpoint())).clone()
     }
 
+    /// The watch stream, opened on demand.
+    pub(crate) async fn watch_connection(
+        self: &Arc<Self>,
+        options: &Options,
+        tasks: &Tasks,
+    ) -> Result<Arc<WatchConnection>, Failure> {
+        if let Some(open) = self.open_watches() {
+            return Ok(open);
+        }
+        let opening = self.opening_watches.join((), || {
+            self.clone().connect_watches(self.open_watch_channel(options), tasks.clone(), options.attempt_timeout)
+        });
+        opening.await
+    }
+
+    fn open_watches(&self) -> Option<Arc<WatchConnection>> {
+        self.watches.lock().clone().filter(|connection| connection.is_open())
+    }
+
+    async fn connect_watches(
+        self: Arc<Self>,
+        channel: Channel,
+        tasks: Tasks,
+        time_limit: Duration,
+    ) -> Result<Arc<WatchConnection>, Failure> {
+        // Another flight may have ended since the caller looked.
+        if let Some(open) = self.open_watches() {
+            return Ok(open);
+        }
+        let Ok(opened) = timeout(time_limit, WatchConnection::open(channel, self.address.clone())).await else {
+            return Err(Failure::call_timed_out(&self.address, time_limit));
+        };
+        let (connection, deliver) = opened?;
+        tasks.spawn(deliver);
+        *self.watches.lock() = Some(connection.clone());
+        Ok(connection)
+    }
+
     /// A new connection for the watch stream, which breaks soon after the node stops responding.
-    pub(crate) fn open_watch_channel(&self, options: &Options) -> Channel {
+    fn open_watch_channel(&self, options: &Options) -> Channel {
         let ping_timeout = (options.attempt_timeout / 2).clamp(WATCH_PING_TIMEOUT_MIN, WATCH_PING_TIMEOUT_MAX);
         let endpoint = self.bulk_endpoint().http2_keep_alive_interval(WATCH_PING_INTERVAL);
         self.channels.open(&self.address, endpoint.keep_alive_timeout(ping_timeout))
@@ -190,28 +236,41 @@ impl Connection {
         }
     }
 
-    /// The node's stream, opened on demand; `None` if streaming is unsupported or disabled. `spawn` runs its I/O task.
+    /// The node's stream, opened on demand; `None` if streaming is unsupported or disabled.
     ///
     /// # Errors
-    /// The stream could not be opened; nothing was sent.
+    /// The stream could not be opened within `time_limit`; nothing was sent.
     pub(crate) async fn stream(
-        &self,
+        self: &Arc<Self>,
         context: &Arc<StreamContext>,
-        spawn: impl FnOnce(StreamTask) + Send,
+        tasks: &Tasks,
+        time_limit: Duration,
     ) -> Result<Option<Arc<Stream>>, Failure> {
         if let Some(ready) = self.ready_stream() {
             return Ok(ready);
         }
-        let _one_at_a_time = self.open_lock.lock().await;
+        self.opening_stream.join((), || self.clone().open_stream(context.clone(), tasks.clone(), time_limit)).await
+    }
+
+    async fn open_stream(
+        self: Arc<Self>,
+        context: Arc<StreamContext>,
+        tasks: Tasks,
+        time_limit: Duration,
+    ) -> Result<Option<Arc<Stream>>, Failure> {
+        // Another flight may have ended since the caller looked.
         if let Some(ready) = self.ready_stream() {
             return Ok(ready);
         }
         let client = KvStreamClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
-        match Stream::open(client, self.address.clone(), context.clone()).await {
+        let Ok(opened) = timeout(time_limit, Stream::open(client, self.address.clone(), context)).await else {
+            return Err(Failure::no_answer(&self.address, time_limit).before_request());
+        };
+        match opened {
             Ok((stream, pump)) => {
                 let stream = Arc::new(stream);
                 *self.stream.lock() = Some(stream.clone());
-                spawn(pump);
+                tasks.spawn(pump.run());
                 Ok(Some(stream))
             }
             Err(status) if status.code() == tonic::Code::Unimplemented => {

@@ -7,5 +7,7 @@ pub(crate) mod connection;
 pub(crate) mod convert;
 pub(crate) mod limiter;
 pub(crate) mod pool;
+pub(crate) mod single_flight;
 pub(crate) mod stream;
+pub(crate) mod tasks;
 pub(crate) mod tls;

@@ -14,8 +14,9 @@
 use super::{
     breaker::BreakerFailure,
     channel::{Channel, ChannelFactory},
-    connection::Connection,
+    connection::{Connection, Handshake},
     stream::{Stream, StreamContext},
+    tasks::Tasks,
 };
 use crate::{
     clock::ClientClock,
@@ -30,7 +31,7 @@ use crate::{
     },
     watch::connection::WatchConnection,
 };
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{NodeId, ReadLevel, Refused, Stamp, proto};
 use parking_lot::Mutex;
 use std::{
@@ -42,10 +43,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
 /// HTTP/2 keep-alive interval and timeout. Without it, a stream cut by a partition would hang for minutes after the
@@ -54,8 +52,6 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How long a first handshake may take before other nodes are tried too.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
-
-type Handshake = BoxFuture<'static, Result<proto::HandshakeReply, Failure>>;
 
 #[derive(Debug)]
 struct PoolState {
@@ -89,8 +85,7 @@ pub(crate) struct ConnectionPool {
     /// False as long as no request can need forwarding, which spares each of them the check.
     may_forward: AtomicBool,
     options: Options,
-    /// Streams and probes; they end with the client.
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Tasks,
 }
 
 impl ConnectionPool {
@@ -133,7 +128,7 @@ impl ConnectionPool {
             rotation: AtomicUsize::new(0),
             may_forward: AtomicBool::new(false),
             options: options.clone(),
-            tasks: Mutex::default(),
+            tasks: Tasks::default(),
         })
     }
 
@@ -311,10 +306,11 @@ impl ConnectionPool {
         if is_endpoint || node.was_reached() || self.known.lock().routing != Routing::Auto {
             return Box::pin(self.connect(address, Some(keyspace), time_limit)).await;
         }
-        let (wait, mut handshake) = (time_limit.min(HEDGE_DELAY), None);
-        let attempt = self.ensure_handshake(&node, Some(keyspace), self.options.connect_timeout, &mut handshake);
+        let wait = time_limit.min(HEDGE_DELAY);
+        let handshake = self.handshake(&node, Some(keyspace));
+        let attempt = self.finish_handshake(&node, Some(keyspace), handshake.clone());
         let outcome = Box::pin(timeout(wait, attempt)).await.unwrap_or_else(|_elapsed| {
-            handshake.into_iter().for_each(|handshake| self.await_as_probe(node.clone(), handshake));
+            self.await_as_probe(node.clone(), handshake);
             Err(Failure::no_answer(address, wait))
         });
         outcome.map(|()| node).map_err(Failure::before_request)
@@ -337,61 +333,61 @@ impl ConnectionPool {
             return Ok(node);
         }
         let time_limit = time_limit.min(self.options.connect_timeout);
-        let outcome = timeout(time_limit, self.ensure_handshake(&node, keyspace, time_limit, &mut None)).await;
+        let handshake = self.handshake(&node, keyspace);
+        let outcome = timeout(time_limit, self.finish_handshake(&node, keyspace, handshake)).await;
         let outcome = outcome.unwrap_or_else(|_elapsed| Err(Failure::no_answer(address, time_limit)));
         outcome.map(|()| node).map_err(Failure::before_request)
     }
 
-    /// Does a handshake unless another caller does so first. The call stored in `handshake` can outlive this future.
-    async fn ensure_handshake(
+    /// Waits for a handshake, and applies it unless another caller does so first.
+    async fn finish_handshake(
         &self,
         node: &Connection,
         keyspace: Option<&str>,
-        time_limit: Duration,
-        handshake: &mut Option<Handshake>,
+        handshake: Handshake,
     ) -> Result<(), Failure> {
-        let _one_at_a_time = node.handshake_lock.lock().await;
+        let reply = handshake.await?;
         if !self.has_handshake(node, keyspace) {
-            let reply = handshake.insert(self.handshake(node, keyspace, time_limit)).await?;
-            self.apply_handshake(reply, &node.address, keyspace)?;
+            self.apply_handshake(Arc::unwrap_or_clone(reply), &node.address, keyspace)?;
             node.record_handshake();
         }
         Ok(())
     }
 
-    fn handshake(&self, node: &Connection, keyspace: Option<&str>, time_limit: Duration) -> Handshake {
-        let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
-        let request = with_timeout(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, time_limit);
-        let (mut kv, address) = (node.kv(), node.address.clone());
-        Box::pin(async move {
-            match timeout(time_limit, kv.handshake(request)).await {
-                Ok(reply) => {
-                    reply.map(tonic::Response::into_inner).map_err(|status| Failure::from_status(&status, &address))
+    /// Starts a handshake, or joins the one in flight.
+    fn handshake(&self, node: &Connection, keyspace: Option<&str>) -> Handshake {
+        let time_limit = self.options.connect_timeout;
+        node.handshakes.join(keyspace.map(str::to_owned), || {
+            let keyspaces = keyspace.map(str::to_owned).into_iter().collect();
+            let request = with_timeout(proto::HandshakeRequest { stamp: self.stamp().0, keyspaces }, time_limit);
+            let mut kv = node.kv();
+            let address = node.address.clone();
+            async move {
+                match timeout(time_limit, kv.handshake(request)).await {
+                    Ok(Ok(reply)) => Ok(Arc::new(reply.into_inner())),
+                    Ok(Err(status)) => Err(Failure::from_status(&status, &address)),
+                    Err(_elapsed) => Err(Failure::no_answer(&address, time_limit)),
                 }
-                Err(_elapsed) => Err(Failure::no_answer(&address, time_limit)),
             }
         })
     }
 
     /// The stream of a connected node, if it supports one.
-    pub(crate) async fn stream(&self, node: &Connection, time_limit: Duration) -> Result<Option<Arc<Stream>>, Failure> {
-        let spawn = |pump: super::stream::StreamTask| self.spawn(pump.run());
-        match timeout(time_limit.min(self.options.connect_timeout), node.stream(&self.context, spawn)).await {
+    pub(crate) async fn stream(
+        &self,
+        node: &Arc<Connection>,
+        time_limit: Duration,
+    ) -> Result<Option<Arc<Stream>>, Failure> {
+        let stream = node.stream(&self.context, &self.tasks, self.options.connect_timeout);
+        match timeout(time_limit, stream).await {
             Ok(stream) => stream,
             Err(_elapsed) => Err(Failure::no_answer(&node.address, time_limit).before_request()),
         }
     }
 
     /// The watch stream to a node, opened on demand.
-    pub(crate) async fn watch_connection(&self, node: &Connection) -> Result<Arc<WatchConnection>, Failure> {
-        let mut slot = node.watches.lock().await;
-        if let Some(connection) = slot.as_ref().filter(|connection| connection.is_open()) {
-            return Ok(connection.clone());
-        }
-        let (connection, deliver) =
-            WatchConnection::open(node.open_watch_channel(&self.options), node.address.clone()).await?;
-        self.spawn(deliver);
-        Ok(slot.insert(connection).clone())
+    pub(crate) async fn watch_connection(&self, node: &Arc<Connection>) -> Result<Arc<WatchConnection>, Failure> {
+        node.watch_connection(&self.options, &self.tasks).await
     }
 
     /// The cluster's id, once a node has answered.
@@ -513,7 +509,7 @@ impl ConnectionPool {
 
     /// Checks in the background whether a node is back.
     fn probe(&self, node: Arc<Connection>, keyspace: &str) {
-        let handshake = self.handshake(&node, Some(keyspace), self.options.connect_timeout);
+        let handshake = self.handshake(&node, Some(keyspace));
         self.await_as_probe(node, handshake);
     }
 
@@ -525,9 +521,7 @@ impl ConnectionPool {
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.tasks.lock();
-        while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        self.tasks.spawn(task);
     }
 
     /// Every known address: endpoints first, then members, then replicas.

@@ -91,3 +91,20 @@ async fn truncated_write_is_unknown_and_reports_earlier_failure() {
     let ClientError::Unknown(unknown) = error else { panic!("{error}") };
     assert!(unknown.retry_within(LONG_TIMEOUT).await.is_ok());
 }
+
+/// As a watch does that is left unpolled while it reconnects.
+#[tokio::test]
+async fn call_left_unpolled_while_connecting_blocks_no_other_call() {
+    for has_handshake in [false, true] {
+        let fake = Fake::start(1);
+        let orders = orders_of(&fake, Transport::Stream);
+        if has_handshake {
+            orders.scan().await.unwrap();
+        }
+        let mut unpolled = Box::pin(orders.put("a", "1").into_future());
+        assert!(futures::poll!(&mut unpolled).is_pending());
+        orders.put("b", "2").timeout(DEADLINE).await.unwrap();
+        unpolled.await.unwrap();
+        assert_eq!(fake.world.lock().handshakes, 1);
+    }
+}
