@@ -18,7 +18,7 @@ use kvorum_jepsen::{
     },
 };
 use kvorum_storage::planted::{self, COMPILED_IN};
-use std::{ops::RangeInclusive, path::PathBuf, process::ExitCode, time::Duration};
+use std::{io::Write as _, ops::RangeInclusive, path::PathBuf, process::ExitCode, time::Duration};
 
 /// Fault-injection tests for Kvorum.
 #[derive(Parser)]
@@ -152,7 +152,7 @@ fn default_ledger() -> &'static str {
 
 #[derive(Args)]
 struct Clean {
-    /// Directory that contains the runs.
+    /// A run's directory, or one that contains runs. Nodes that still run are found wherever their directory is.
     #[arg(long, default_value = HOME)]
     dir: PathBuf,
 }
@@ -282,7 +282,6 @@ fn check_history(check: Check) -> ExitCode {
 
 /// Prints the result and returns the verdict's exit code. A harness error exits with 2, so it cannot be mistaken for a
 /// verdict.
-#[expect(clippy::print_stderr, reason = "errors go to stderr, verdicts to stdout")]
 fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
     match outcome {
         Ok((text, verdict)) => {
@@ -290,7 +289,7 @@ fn report(outcome: Result<(String, Verdict)>) -> ExitCode {
             ExitCode::from(verdict.exit_code())
         }
         Err(error) => {
-            eprintln!("error: {error:#}");
+            let _ = writeln!(std::io::stderr(), "error: {error:#}");
             ExitCode::from(2)
         }
     }
@@ -394,7 +393,10 @@ fn parse_seeds_or_none(text: &str) -> Result<SeedsOrNone> {
 fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
     let number = |text: &str| text.parse::<u64>().with_context(|| format!("{text:?} is not a number"));
     match text.split_once("..") {
-        None => Ok(1..=number(text)?),
+        None => match number(text)? {
+            0 => bail!("0 names no seed: write a count such as 50, or a range such as 100..150"),
+            count => Ok(1..=count),
+        },
         Some((first, end)) => {
             let (first, end) = (number(first)?, number(end)?);
             if end <= first {
@@ -407,7 +409,7 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
 
 /// A closed pipe, as after `| head`, must not replace the exit code with a panic's.
 fn print_line(text: &str) {
-    let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{text}\n").as_bytes());
+    let _ = std::io::stdout().write_all(format!("{text}\n").as_bytes());
 }
 
 #[cfg(test)]
@@ -419,6 +421,7 @@ mod tests {
         assert_eq!(parse_seeds("5").unwrap(), 1..=5);
         assert_eq!(parse_seeds("7..9").unwrap(), 7..=8);
         assert!(parse_seeds("9..9").is_err());
+        assert!(parse_seeds("0").is_err());
         assert!(parse_seeds("x").is_err());
     }
 

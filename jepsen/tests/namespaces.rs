@@ -198,7 +198,7 @@ async fn interrupted_harness_cleans_up() {
         return;
     }
     let home = tempfile::tempdir().unwrap();
-    for signal in [Signal::INT, Signal::TERM] {
+    for signal in [Signal::INT, Signal::TERM, Signal::QUIT] {
         let mut harness = start_harness(home.path()).await;
         let names = namespaces_of(harness.id());
         let processes: String = names.iter().map(|name| stdout_of("ip", &["netns", "pids", name])).collect();

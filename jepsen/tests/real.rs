@@ -15,11 +15,13 @@ use kvorum_jepsen::real::{
     network::{self, Link, LinkFaults, NetworkKind},
     shim::Preload,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{
     fs,
+    io::{BufRead as _, BufReader},
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::{Command, Output, Stdio},
     time::Duration,
 };
 
@@ -315,4 +317,78 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     };
     write("cp").await;
     write("ap").await;
+}
+
+/// Writes an experiment with three short phases, and returns its file name.
+fn short_experiment(home: &Path, more: &str) -> &'static str {
+    let name = "it's mine.yaml";
+    let head = "name: smoke\nabout: x\nwarm_up: 1s\nquiet: 1s\ndeadline: 600ms\nworkloads: [{workload: register}]\n";
+    fs::write(home.join(name), format!("{head}{more}")).unwrap();
+    name
+}
+
+#[test]
+fn run_without_faults_says_so_and_its_printed_command_repeats_it() {
+    let Some(kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let file = short_experiment(home.path(), "seconds: 0\n");
+    let arguments = ["run", file, "--network", "proxies", "--kvd", kvd.to_str().unwrap(), "--out", "it's a run"];
+    let first = jepsen(home.path(), &arguments);
+    let verdict = text(&first.stdout).lines().next().unwrap().to_owned();
+    assert!(verdict.starts_with("smoke: OK") && verdict.ends_with("without any fault"), "{verdict}");
+    let progress = text(&first.stderr);
+    let (_, again) = progress.lines().find_map(|line| line.split_once("again: ")).unwrap();
+    assert!(again.contains("--kvd"), "{again}");
+    fs::write(home.path().join(file), "edited").unwrap();
+    let second = Command::new("sh").current_dir(home.path()).args(["-c", again]).output().unwrap();
+    assert!(text(&second.stdout).starts_with(&verdict), "{}", text(&second.stderr));
+}
+
+#[test]
+fn latency_claim_fails_in_an_outage_and_faults_that_test_nothing_are_vacuous() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let more = "seconds: 4\noverlap: true\nhypothesis: [{probe: p99_ms, below: 5000}]\nfaults:\n\
+                - {fault: pause, every: 100ms, hold: 0s}\n\
+                - {fault: upgrade, every: 1s, hold: 0s}\n\
+                - {fault: kill, target: all, every: 1s, hold: 2500ms}\n";
+    let file = short_experiment(home.path(), more);
+    let output = jepsen(home.path(), &["run", file, "--seed", "1", "--network", "proxies"]);
+    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(1), "{out}\n{err}");
+    assert!(out.contains("p99_ms below 5000: infinite, because operations failed"), "{out}");
+    assert!(out.contains("vacuous: the fault upgrade all never took effect"), "{out}");
+    assert!(err.contains("pause one over"), "a fault without a hold ends at once: {err}");
+}
+
+#[test]
+fn nodes_end_with_a_hangup_and_clean_finds_those_of_a_killed_run_anywhere() {
+    let Some(_kvd) = kvd() else { return };
+    for signal in [Signal::HUP, Signal::KILL] {
+        let home = tempfile::tempdir().unwrap();
+        let file = short_experiment(home.path(), "seconds: 600\n");
+        let mut harness = Command::new("env")
+            .args(["--default-signal=HUP", env!("CARGO_BIN_EXE_jepsen"), "run", file])
+            .args(["--network", "proxies", "--out", "run"])
+            .current_dir(home.path())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        // The pipe is closed afterwards, as a terminal would be.
+        let mut progress = BufReader::new(harness.stderr.take().unwrap()).lines();
+        assert!(progress.any(|line| line.unwrap().contains("warm-up")));
+        drop(progress);
+        let run = home.path().canonicalize().unwrap().join("run");
+        assert_eq!(left_running(&run).len(), 3);
+        kill_process(Pid::from_child(&harness), signal).unwrap();
+        let status = harness.wait().unwrap();
+        if signal == Signal::HUP {
+            assert_eq!(status.code(), Some(2), "no verdict");
+        } else {
+            let elsewhere = tempfile::tempdir().unwrap();
+            assert!(jepsen(elsewhere.path(), &["clean"]).status.success());
+        }
+        let left = left_running(&run);
+        assert!(left.is_empty() && !run.join("running").exists(), "{signal:?}: {left:?}");
+    }
 }

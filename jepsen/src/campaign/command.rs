@@ -9,6 +9,7 @@ use super::{
 use crate::{
     check::Verdict,
     experiment::{
+        Experiment, Interrupted,
         command::{self as experiments, RunArgs},
         library::LIBRARY,
     },
@@ -60,7 +61,7 @@ pub struct Campaign {
 /// # Errors
 /// The ledger cannot be written, an experiment is unknown, or a child process cannot be started.
 pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(String, Option<Verdict>)> {
-    let experiments = chosen(&campaign.experiments)?;
+    let experiments = chosen(&campaign.experiments, campaign.kvd.is_some())?;
     let here = Checkout::of_this_directory(campaign);
     let mut lines = Vec::new();
     let mut append = |what| {
@@ -102,12 +103,22 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
 }
 
 /// The experiments to run. Unknown names are rejected before anything runs.
-fn chosen(wanted: &[String]) -> Result<Vec<String>> {
+fn chosen(wanted: &[String], has_other_kvd: bool) -> Result<Vec<String>> {
     let known = || LIBRARY.iter().map(|(name, _)| *name);
     if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == names::resolve("experiment", name))) {
         bail!("--experiments: {}", names::unknown("experiment", unknown, known()));
     }
-    Ok(if wanted.is_empty() { known().map(str::to_owned).collect() } else { wanted.to_vec() })
+    if !wanted.is_empty() {
+        return Ok(wanted.to_vec());
+    }
+    let mut all = Vec::new();
+    for (name, text) in LIBRARY {
+        // An upgrade from a program to itself would be vacuous.
+        if has_other_kvd || !Experiment::parse(text)?.is_upgrade() {
+            all.push((*name).to_owned());
+        }
+    }
+    Ok(all)
 }
 
 /// Runs one experiment. A harness failure gives a run without a verdict, and the campaign continues.
@@ -126,7 +137,7 @@ async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Result<Run
     };
     let run = match experiments::run_experiment(&args).await {
         Ok(summary) => result_of(&summary.directory),
-        Err(error) if error.is::<experiments::Interrupted>() => return Err(error),
+        Err(error) if error.is::<Interrupted>() => return Err(error),
         Err(error) => Err(error),
     };
     Ok(run.unwrap_or_else(|error| Run {
@@ -244,8 +255,9 @@ mod tests {
 
     #[test]
     fn unknown_experiment_is_rejected_up_front() {
-        let refused = chosen(&["smoke".to_owned(), "leader-kiled".to_owned()]).unwrap_err().to_string();
+        let refused = chosen(&["smoke".to_owned(), "leader-kiled".to_owned()], false).unwrap_err().to_string();
         assert!(refused.contains("did you mean leader-killed"), "{refused}");
-        assert_eq!(chosen(&[]).unwrap().len(), LIBRARY.len());
+        assert_eq!(chosen(&[], true).unwrap().len(), LIBRARY.len());
+        assert!(!chosen(&[], false).unwrap().contains(&"rolling-upgrade".to_owned()));
     }
 }

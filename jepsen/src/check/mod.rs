@@ -48,6 +48,7 @@ mod writes;
 
 pub use coverage::Coverage;
 pub use linearizable::{Method, linearizable, register};
+pub use progress::ENDS_MAJORITY;
 pub use registry::{Check, REGISTRY, UnknownModel, detect, find};
 pub use report::{Finding, InvalidHistory, Options, Report, Role, Row, Verdict};
 pub use timeline::timeline;

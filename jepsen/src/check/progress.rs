@@ -1,12 +1,21 @@
 //! Progress checker: every operation succeeds within the milliseconds that it gives as its value.
 //!
-//! This holds only for histories during which a majority of every shard was healthy.
+//! This holds only while a majority of every shard is healthy, so an operation that overlaps a fault marked
+//! `ends_majority` is not judged.
 
 use super::{
     coverage::Coverage,
     report::{Finding, InvalidHistory, Options, Report},
 };
-use crate::history::{History, Value};
+use crate::history::{Fault, History, Value};
+
+/// The field of a fault's start record that exempts operations from their time limits.
+pub const ENDS_MAJORITY: &str = "ends_majority";
+
+fn is_exempted_by(fault: &Fault, invoked_ns: u64, ended_ns: u64) -> bool {
+    let overlaps = fault.from_ns <= ended_ns && fault.until_ns.is_none_or(|until_ns| invoked_ns <= until_ns);
+    overlaps && fault.value.field(ENDS_MAJORITY) == Some(&Value::Bool(true))
+}
 
 /// Checks a history of operations with time limits.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
@@ -18,6 +27,9 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
             return Err(InvalidHistory(format!("line {line}: value: write the time limit in milliseconds")));
         };
         let Some(ended_ns) = operation.ended_ns else { continue };
+        if history.faults.iter().any(|fault| is_exempted_by(fault, operation.invoked_ns, ended_ns)) {
+            continue;
+        }
         checked += 1;
         let name = &operation.name;
         let took_ms = (ended_ns.saturating_sub(operation.invoked_ns) / 1_000_000).cast_signed();
@@ -45,5 +57,16 @@ mod tests {
         assert_eq!(findings_of("0-9000000 c1 watch 5 ok"), ["watch took 9 ms, the limit is 5 ms"]);
         assert!(findings_of("1-2 c1 put 5 fail")[0].starts_with("put failed after 0 ms"));
         assert!(check(&history("1-2 c1 put - ok"), &Options::default()).is_err());
+    }
+
+    #[test]
+    fn only_a_fault_that_ends_the_majority_exempts_the_operations_during_it() {
+        let findings_with = |ends_majority| {
+            let mut history = history("1-5 c1 put 5 fail\n20-21 c1 put 5 fail");
+            let value = Value::Map([(ENDS_MAJORITY.to_owned(), Value::Bool(ends_majority))].into());
+            history.faults.push(Fault { name: "clock-boot".to_owned(), value, from_ns: 4, until_ns: Some(10) });
+            check(&history, &Options::default()).unwrap().findings.len()
+        };
+        assert_eq!((findings_with(true), findings_with(false)), (1, 2));
     }
 }

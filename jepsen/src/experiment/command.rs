@@ -6,10 +6,11 @@
 
 use super::{
     library::LIBRARY,
-    progress,
+    progress, replay,
     report::page,
-    result::{replay, to_json},
-    run::{Request, run},
+    result::to_json,
+    run::{Request, RunData, run},
+    signals::interruption,
     spec::Experiment,
     verdict::evaluate,
 };
@@ -68,7 +69,7 @@ pub struct RunSummary {
 /// # Errors
 /// Any failure that prevents a verdict.
 pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
-    let mut experiment = find(&args.experiment)?;
+    let (mut experiment, file_text) = find(&args.experiment)?;
     if let Some(nodes) = args.nodes {
         experiment.set_nodes(nodes)?;
     }
@@ -87,32 +88,43 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
         Some(out) => RunDirectory::claim(out)?,
         None => RunDirectory::claim_new(Path::new(HOME), &format!("{}-{seed}", experiment.name))?,
     };
-    let (shim, network, is_secure) = (args.shim.clone(), args.network, args.is_secure);
-    let request = Request { experiment, seed, kvd, shim, network, is_secure, prints_progress: true };
-    progress::line(&format!("{}: {}", request.experiment.name, request.experiment.about));
-    progress::line(&format!("seed {seed}, in {}; again: {}", directory.path().display(), replay(&request)));
+    let replay = replay::arguments(args, &experiment, seed, file_text.as_deref(), directory.path())?;
+    progress::line(&format!("{}: {}", experiment.name, experiment.about));
+    progress::line(&format!("seed {seed}, in {}; again: {} {replay}", directory.path().display(), replay::program()));
+    let request = Request {
+        experiment,
+        seed,
+        kvd,
+        shim: args.shim.clone(),
+        network: args.network,
+        is_secure: args.is_secure,
+        replay: format!("jepsen {replay}"),
+        prints_progress: true,
+    };
     // Install the signal handlers before starting anything that needs cleanup.
     let interrupted = interruption().context("cannot install signal handlers")?;
-    let mut data = tokio::select! {
+    let data = tokio::select! {
         biased;
+        interrupted = interrupted => bail!(interrupted),
         data = run(&request, directory) => data?,
-        signal_name = interrupted => bail!(Interrupted(signal_name)),
     };
     progress::line("judging");
-    let (request, data, evaluation) = tokio::task::spawn_blocking(move || {
-        let evaluation = evaluate(&request.experiment, &mut data)?;
-        anyhow::Ok((request, data, evaluation))
-    })
-    .await??;
+    tokio::task::spawn_blocking(move || judge(&request, data)).await?
+}
+
+/// Checks a finished run and writes its results.
+fn judge(request: &Request, mut data: RunData) -> Result<RunSummary> {
+    let evaluation = evaluate(&request.experiment, &mut data)?;
     let directory = data.directory.clone();
     let write = |name: &str, text: String| {
         let path = directory.join(name);
         fs::write(&path, text).with_context(|| path.display().to_string())
     };
-    write("result.json", format!("{:#}\n", to_json(&request, &data, &evaluation)))?;
-    write("report.html", page(&request, &data, &evaluation))?;
+    write("result.json", format!("{:#}\n", to_json(request, &data, &evaluation)))?;
+    write("report.html", page(request, &data, &evaluation))?;
     let verdict = evaluation.verdict;
-    let mut text = format!("{}: {} (seed {seed})\n", request.experiment.name, verdict.as_str().to_uppercase());
+    let mut text = format!("{}: {} (seed {})", request.experiment.name, verdict.as_str().to_uppercase(), request.seed);
+    text.push_str(if request.experiment.faults.is_empty() { ", without any fault\n" } else { "\n" });
     if let Some(rotations) = &data.rotations {
         let _ = writeln!(text, "  secure: {rotations}");
     }
@@ -136,34 +148,19 @@ pub async fn run_experiment(args: &RunArgs) -> Result<RunSummary> {
     Ok(RunSummary { text, verdict, directory })
 }
 
-/// Loads a built-in experiment by name, or a file.
-fn find(name: &str) -> Result<Experiment> {
+/// Loads a built-in experiment by name, or a file together with its text.
+fn find(name: &str) -> Result<(Experiment, Option<String>)> {
     if let Some((_, text)) = LIBRARY.iter().find(|(known, _)| *known == names::resolve("experiment", name)) {
-        return Ok(Experiment { name: name.to_owned(), ..Experiment::parse(text)? });
+        return Ok((Experiment { name: name.to_owned(), ..Experiment::parse(text)? }, None));
     }
     let path = Path::new(name);
     if path.extension().is_none() && !path.exists() {
         bail!(names::unknown("experiment", name, LIBRARY.iter().map(|(name, _)| *name)));
     }
-    let text = fs::read_to_string(path).with_context(|| format!("{name} cannot be read"))?;
-    Experiment::parse(&text).with_context(|| name.to_owned())
-}
-
-/// A run was ended from outside.
-#[derive(Debug, thiserror::Error)]
-#[error("interrupted by {0}: everything was stopped, there is no verdict")]
-pub struct Interrupted(&'static str);
-
-/// Installs handlers for SIGINT and SIGTERM now, and returns a future that waits for either.
-fn interruption() -> std::io::Result<impl Future<Output = &'static str>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => "Ctrl-C",
-            _ = terminate.recv() => "a signal",
-        }
-    })
+    let bytes = fs::read(path).with_context(|| format!("{name} cannot be read"))?;
+    let Ok(text) = String::from_utf8(bytes) else { bail!("{name} is not UTF-8 text: save it with that encoding") };
+    let experiment = Experiment::parse(&text).with_context(|| name.to_owned())?;
+    Ok((experiment, Some(text)))
 }
 
 /// Lists the experiments, workloads, faults and probes.

@@ -29,14 +29,18 @@ impl Window {
         self.samples.iter().filter(|sample| sample.kind == kind).count()
     }
 
-    /// A latency percentile of the successful operations that `counts` selects.
+    /// A latency percentile of the operations that `counts` selects. One that failed never got its answer, however
+    /// soon it gave up, so its latency is infinite.
     #[must_use]
     pub fn latency_ms(&self, percentile: usize, counts: impl Fn(&Sample) -> bool) -> Option<f64> {
-        let succeeded = self.samples.iter().filter(|sample| sample.kind == RecordKind::Ok && counts(sample));
-        let mut latencies: Vec<u64> = succeeded.map(|sample| sample.ended_ns - sample.invoked_ns).collect();
-        latencies.sort_unstable();
-        let index = (latencies.len() * percentile).div_ceil(100).saturating_sub(1);
-        latencies.get(index).map(|latency_ns| *latency_ns as f64 / 1e6)
+        let mut latencies_ms = Vec::new();
+        for sample in self.samples.iter().filter(|sample| counts(sample)) {
+            let took_ms = (sample.ended_ns - sample.invoked_ns) as f64 / 1e6;
+            latencies_ms.push(if sample.is_ok() { took_ms } else { f64::INFINITY });
+        }
+        latencies_ms.sort_by(f64::total_cmp);
+        let index = (latencies_ms.len() * percentile).div_ceil(100).saturating_sub(1);
+        latencies_ms.get(index).copied()
     }
 
     /// Share of operations that did not succeed.
@@ -111,9 +115,9 @@ mod tests {
         ];
         let window = Window::of(&samples, 0, 3 * SECOND_NS);
         assert_eq!((window.count(RecordKind::Ok), window.count(RecordKind::Info)), (2, 1));
-        assert_eq!(window.latency_ms(50, |_| true), Some(10.0));
-        assert_eq!(window.latency_ms(99, |_| true), Some(40.0));
-        assert_eq!(window.latency_ms(99, |sample| sample.is_write), Some(10.0));
+        assert_eq!(window.latency_ms(50, |_| true), Some(40.0));
+        assert_eq!(window.latency_ms(99, |_| true), Some(f64::INFINITY), "the failed write counts");
+        assert_eq!(window.latency_ms(99, |sample| !sample.is_write), Some(40.0));
         assert_eq!(window.availability_percent().map(f64::round), Some(33.0));
         assert_eq!(window.error_percent().map(f64::round), Some(33.0));
         assert_eq!(Window::default().error_percent(), None);

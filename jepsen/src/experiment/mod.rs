@@ -7,16 +7,20 @@
 //! **Invariant.** A harness failure is an error, never a verdict. A run that tested nothing is never ok.
 
 pub mod command;
+mod file;
 pub mod library;
 mod measure;
 mod nemeses;
 mod probe;
 mod progress;
+mod replay;
 mod report;
 mod result;
 mod run;
+mod signals;
 mod spec;
 mod verdict;
 
 pub use library::LIBRARY;
+pub use signals::Interrupted;
 pub use spec::Experiment;

@@ -5,6 +5,7 @@
 
 use super::run::RunLog;
 use crate::{
+    check::ENDS_MAJORITY,
     history::Value,
     real::{
         cluster::Cluster,
@@ -77,7 +78,8 @@ pub async fn run_schedule(
         steps.push(Step { at: event.begin, event: index, begins: true });
         steps.push(Step { at: event.begin + event.hold, event: index, begins: false });
     }
-    steps.sort_by_key(|step| (step.at, step.begins));
+    // At one moment, faults end before others begin. The sort is stable, so one without a hold still begins first.
+    steps.sort_by_key(|step| (step.at, step.begins || events[step.event].hold.is_zero()));
     let mut open: BTreeMap<usize, (Box<dyn Nemesis>, FaultAttempt)> = BTreeMap::new();
     let mut attempts = Vec::new();
     let mut postponed = Duration::ZERO;
@@ -91,7 +93,8 @@ pub async fn run_schedule(
             let rng = SmallRng::seed_from_u64(events[event].seed);
             let mut nemesis = (fault.plan.kind.build)(&fault.plan.spec, &fault.plan.target, rng)?;
             let leaders = cluster.observer.leaders();
-            let from_ns = log.record_fault(&name, phase("start", []));
+            let start = phase("start", [(ENDS_MAJORITY, Value::Bool(fault.plan.ends_majority()))]);
+            let from_ns = log.record_fault(&name, start);
             let outcome = nemesis.start(cluster).await.with_context(|| format!("{name} cannot begin"))?;
             let shards = leaders.iter().filter(|(_, leader)| is_hit(&outcome, **leader)).map(|(shard, _)| *shard);
             // For a permanent node loss, use the time of the kill: admin requests precede it.

@@ -10,9 +10,9 @@ use serde::Deserialize;
 /// A metric of a time window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Median latency of successful operations.
+    /// Median latency; that of a failed operation is infinite.
     P50Ms,
-    /// 99th percentile latency of successful operations.
+    /// 99th percentile latency.
     P99Ms,
     /// The same for writes.
     WriteP99Ms,
@@ -153,7 +153,16 @@ impl ClaimResult {
     /// For example `p99_ms below 100: 41.2`.
     #[must_use]
     pub fn describe(&self) -> String {
-        let value = self.value.map_or("nothing to measure".to_owned(), |value| format!("{value:.1}"));
-        format!("{}: {value}", self.claim)
+        format!("{}: {}", self.claim, describe_value(self.value))
+    }
+}
+
+/// A probe's value in words.
+#[must_use]
+pub fn describe_value(value: Option<f64>) -> String {
+    match value {
+        None => "nothing to measure".to_owned(),
+        Some(value) if value.is_infinite() => "infinite, because operations failed".to_owned(),
+        Some(value) => format!("{value:.1}"),
     }
 }

@@ -1,17 +1,23 @@
 //! Progress output on stderr during an experiment.
 
 use super::measure::Window;
-use crate::{history::RecordKind, workload::Recorder};
-use std::{io::IsTerminal as _, sync::Arc, time::Duration};
+use crate::{
+    history::RecordKind,
+    workload::{Recorder, Sample},
+};
+use std::{
+    io::{IsTerminal as _, Write as _},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, interval},
 };
 
-/// One line on stderr.
-#[expect(clippy::print_stderr, reason = "progress goes to stderr, results to stdout")]
+/// One line on stderr. A closed terminal must not make the harness panic.
 pub fn line(text: &str) {
-    eprintln!("{text}");
+    let _ = writeln!(std::io::stderr(), "{text}");
 }
 
 /// Prints operation counts every second until the run ends, if stderr is a terminal.
@@ -39,7 +45,7 @@ pub async fn watch(recorders: Vec<Arc<Recorder>>, begun: Instant, mut is_over: w
 }
 
 fn describe(window: &Window) -> String {
-    let latency = window.latency_ms(99, |_| true).map(|ms| format!(", p99 {ms:.0} ms")).unwrap_or_default();
+    let latency = window.latency_ms(99, Sample::is_ok).map(|ms| format!(", p99 {ms:.0} ms")).unwrap_or_default();
     format!(
         "{} answered, {} failed, {} unknown{latency}",
         window.count(RecordKind::Ok),
@@ -51,7 +57,6 @@ fn describe(window: &Window) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::Sample;
 
     #[test]
     fn progress_line_summarizes_a_window() {

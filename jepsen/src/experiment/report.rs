@@ -3,8 +3,7 @@
 use super::{
     measure::Window,
     nemeses::{FaultAttempt, outcome_name},
-    probe::ClaimResult,
-    result::replay,
+    probe::{ClaimResult, describe_value},
     run::{Request, RunData},
     verdict::Evaluation,
 };
@@ -12,6 +11,7 @@ use crate::{
     check,
     history::{RecordKind, Value},
     real::nemesis::Outcome,
+    workload::Sample,
 };
 use kvorum_plot::{Series, Shade, escape, timeline};
 use std::fmt::Write as _;
@@ -30,7 +30,8 @@ pub fn page(request: &Request, data: &RunData, evaluation: &Evaluation) -> Strin
     let verdict = evaluation.verdict.as_str();
     let mut page = format!(
         "<!doctype html><meta charset=utf-8><title>{name}: {verdict}</title><style>{STYLE}</style>\
-         <h1>{name} <span class=\"verdict {verdict}\">{verdict}</span></h1><p>{about}</p>",
+         <h1>{name} <span class=\"verdict {verdict}\">{verdict}</span>{caveat}</h1><p>{about}</p>",
+        caveat = if experiment.faults.is_empty() { " without any fault" } else { "" },
         name = escape(&experiment.name),
         about = escape(&experiment.about),
     );
@@ -41,7 +42,7 @@ pub fn page(request: &Request, data: &RunData, evaluation: &Evaluation) -> Strin
         request.seed,
         experiment.length.as_secs(),
         escape(&data.network.describe()),
-        escape(&replay(request)),
+        escape(&request.replay),
     );
     if let Some(shim) = &data.shim {
         let _ = write!(page, "<p>Disks and clocks, through a shim between kvd and the C library: {}</p>", escape(shim));
@@ -70,7 +71,7 @@ fn claims(page: &mut String, evaluation: &Evaluation) {
         [("steady state, before", before), ("hypothesis, during faults", hypothesis), ("steady state, after", after)];
     for (when, claims) in groups {
         for ClaimResult { claim, value, holds } in claims {
-            let value = value.map_or("nothing".to_owned(), |value| format!("{value:.1}"));
+            let value = describe_value(*value);
             let kept = holds.map_or("?", |holds| if holds { "yes" } else { "NO" });
             let _ = write!(page, "<tr><td>{when}<td>{}<td>{value}<td>{kept}</tr>", escape(claim));
         }
@@ -99,8 +100,8 @@ fn plots(page: &mut String, data: &RunData) {
     let answered = Series { name: "answered", colour: 0x008000, values: counted(RecordKind::Ok) };
     let failed = Series { name: "failed", colour: 0xffa500, values: counted(RecordKind::Fail) };
     let unknown = Series { name: "unknown", colour: 0xff0000, values: counted(RecordKind::Info) };
-    let half = Series { name: "median", colour: 0x4682b4, values: over(&|bin| bin.latency_ms(50, |_| true)) };
-    let high = Series { name: "p99", colour: 0x000080, values: over(&|bin| bin.latency_ms(99, |_| true)) };
+    let half = Series { name: "median", colour: 0x4682b4, values: over(&|bin| bin.latency_ms(50, Sample::is_ok)) };
+    let high = Series { name: "p99", colour: 0x000080, values: over(&|bin| bin.latency_ms(99, Sample::is_ok)) };
     page.push_str("<h2>Over time</h2>");
     let length = seconds as f64;
     page.push_str(&timeline("Throughput", "/s", length, &[answered], &shades));

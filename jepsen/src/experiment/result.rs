@@ -10,7 +10,7 @@ use super::{
 use crate::{
     check::Report,
     history::RecordKind,
-    real::{nemesis::Outcome, network::NetworkKind, node::Crash, pending_ops::OperatorOutcomes, schedule::Event},
+    real::{nemesis::Outcome, node::Crash, pending_ops::OperatorOutcomes, schedule::Event},
 };
 use serde_json::{Value as Json, json};
 
@@ -26,8 +26,9 @@ pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Js
     json!({
         "experiment": experiment.name,
         "seed": request.seed,
-        "replay": replay(request),
+        "replay": request.replay,
         "verdict": evaluation.verdict.as_str(),
+        "has_faults": !experiment.faults.is_empty(),
         "reasons": reasons,
         "nodes": experiment.nodes,
         "seconds": experiment.length.as_secs(),
@@ -55,25 +56,6 @@ pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Js
         "calm_after_ms": data.stable_after_ms,
         "availability_percent": data.phases[1].availability_percent(),
     })
-}
-
-/// The command that repeats the run.
-#[must_use]
-pub fn replay(request: &Request) -> String {
-    let experiment = &request.experiment;
-    let network = match request.network {
-        NetworkKind::Auto => "",
-        NetworkKind::Namespaces => " --network namespaces",
-        NetworkKind::Proxies => " --network proxies",
-    };
-    let secure = if request.is_secure { " --secure" } else { "" };
-    format!(
-        "jepsen run {} --seed {} --seconds {} --nodes {}{network}{secure}",
-        experiment.name,
-        request.seed,
-        experiment.length.as_secs(),
-        experiment.nodes
-    )
 }
 
 fn count(data: &RunData, kind: RecordKind) -> usize {

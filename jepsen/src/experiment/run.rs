@@ -58,6 +58,8 @@ pub struct Request {
     pub shim: Option<PathBuf>,
     /// Whether TLS, access control, audit and encryption at rest are on, with rotating certificates and keys.
     pub is_secure: bool,
+    /// The command that repeats the run.
+    pub replay: String,
     /// Whether to print progress to stderr.
     pub prints_progress: bool,
 }

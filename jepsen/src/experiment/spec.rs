@@ -1,9 +1,12 @@
-//! Parses and validates an experiment file.
+//! Validates an experiment file.
 //!
 //! **Invariant.** An [`Experiment`] is runnable: all its names are known, its quantities parsed and its claims
 //! measurable.
 
-use super::probe::{Claim, ClaimSpec, Probe};
+use super::{
+    file::{self, File, Place, WorkloadSpec},
+    probe::{Claim, Probe},
+};
 use crate::{
     real::{
         names,
@@ -16,7 +19,6 @@ use crate::{
 use anyhow::{Context, Result, bail};
 use kvorum_client::Routing;
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
-use serde::Deserialize;
 use std::time::Duration;
 
 /// Allowed cluster sizes: fewer nodes have no minority, and more do not fit on one machine.
@@ -41,60 +43,8 @@ const LEADER_SAFE_FAULTS: [&str; 12] = [
 /// Default operations per second of a workload.
 const RATE: f64 = 100.0;
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    name: String,
-    about: String,
-    #[serde(default = "three")]
-    nodes: u64,
-    #[serde(default)]
-    joiners: u64,
-    seconds: u64,
-    #[serde(default = "five_seconds")]
-    warm_up: String,
-    #[serde(default = "five_seconds")]
-    quiet: String,
-    #[serde(default = "two_seconds")]
-    deadline: String,
-    #[serde(default)]
-    overlap: bool,
-    #[serde(default)]
-    leases: bool,
-    #[serde(default)]
-    forward: bool,
-    hibernate_after: Option<String>,
-    draw: Option<usize>,
-    workloads: Vec<WorkloadSpec>,
-    #[serde(default)]
-    faults: Vec<NemesisSpec>,
-    #[serde(default)]
-    steady_state: Vec<ClaimSpec>,
-    #[serde(default)]
-    hypothesis: Vec<ClaimSpec>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WorkloadSpec {
-    workload: String,
-    clients: Option<u64>,
-    rate: Option<f64>,
-    #[serde(default)]
-    always: bool,
-}
-
-fn three() -> u64 {
-    3
-}
-
-fn two_seconds() -> String {
-    "2s".to_owned()
-}
-
-fn five_seconds() -> String {
-    "5s".to_owned()
-}
+/// The schedule of a run is held in memory.
+const LENGTH_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// A workload with its clients and rate.
 #[derive(Clone)]
@@ -149,38 +99,42 @@ impl Experiment {
     /// Parses and validates YAML.
     ///
     /// # Errors
-    /// The message names the invalid field and what it accepts.
+    /// The message names the line, the invalid field and what it accepts.
     pub fn parse(text: &str) -> Result<Self> {
-        let file: File = serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{error}"))?;
+        Self::validate(File::parse(text)?).map_err(|error| file::locate(error, text))
+    }
+
+    fn validate(file: File) -> Result<Self> {
         if file.name.is_empty()
             || !file.name.bytes().all(|byte| byte.is_ascii_lowercase() || b"-0123456789".contains(&byte))
         {
-            bail!("name: {:?} is invalid: use only a-z, 0-9 and -", file.name);
+            return Err(Place::Key("name").error(format!("{:?} is invalid: use only a-z, 0-9 and -", file.name)));
         }
         if file.workloads.is_empty() {
-            bail!("workloads: at least one is required");
+            return Err(Place::Key("workloads").error("at least one is required".to_owned()));
         }
+        let duration = |key, text: &str| units::duration(text).context(Place::Key(key));
         let mut experiment = Experiment {
             name: file.name,
             about: file.about.split_whitespace().collect::<Vec<_>>().join(" "),
             nodes: 0,
             joiners: file.joiners,
-            length: Duration::from_secs(file.seconds),
-            warm_up: units::duration(&file.warm_up).context("warm_up")?,
-            quiet: units::duration(&file.quiet).context("quiet")?,
-            deadline: units::duration(&file.deadline).context("deadline")?,
+            length: Duration::ZERO,
+            warm_up: duration("warm_up", &file.warm_up)?,
+            quiet: duration("quiet", &file.quiet)?,
+            deadline: duration("deadline", &file.deadline)?,
             may_overlap: file.overlap,
             has_leases: file.leases,
             routing: if file.forward { Routing::Endpoints } else { Routing::Auto },
-            hibernate_after: units::duration(file.hibernate_after.as_deref().unwrap_or("0s"))
-                .context("hibernate_after")?,
+            hibernate_after: duration("hibernate_after", file.hibernate_after.as_deref().unwrap_or("0s"))?,
             draw: file.draw,
-            loads: file.workloads.iter().map(load).collect::<Result<_>>()?,
-            faults: file.faults.iter().map(recurring).collect::<Result<_>>()?,
-            steady_state: file.steady_state.iter().map(Claim::of).collect::<Result<_>>().context("steady_state")?,
-            hypothesis: file.hypothesis.iter().map(Claim::of).collect::<Result<_>>().context("hypothesis")?,
+            loads: entries("workloads", &file.workloads, load)?,
+            faults: entries("faults", &file.faults, recurring)?,
+            steady_state: entries("steady_state", &file.steady_state, Claim::of)?,
+            hypothesis: entries("hypothesis", &file.hypothesis, Claim::of)?,
         };
         experiment.set_nodes(file.nodes)?;
+        experiment.set_length(Duration::from_secs(file.seconds))?;
         experiment.check()?;
         Ok(experiment)
     }
@@ -191,13 +145,16 @@ impl Experiment {
     /// Too few or too many, or too few for a fault.
     pub fn set_nodes(&mut self, nodes: u64) -> Result<()> {
         if !NODES.contains(&nodes) {
-            bail!("nodes: {nodes}: write {} to {}", NODES.start(), NODES.end());
+            return Err(Place::Key("nodes").error(format!("{nodes}: write {} to {}", NODES.start(), NODES.end())));
         }
-        if nodes + self.joiners > *NODES.end() {
-            bail!("joiners: {} beside {nodes} nodes: at most {} fit one machine", self.joiners, NODES.end());
+        if nodes.saturating_add(self.joiners) > *NODES.end() {
+            let problem = format!("{} beside {nodes} nodes: at most {} fit one machine", self.joiners, NODES.end());
+            return Err(Place::Key("joiners").error(problem));
         }
-        if nodes < 5 && self.faults.iter().any(|fault| fault.plan.target == "ring") {
-            bail!("nodes: {nodes}: a ring partition needs 5 nodes");
+        if nodes < 5
+            && let Some(index) = self.faults.iter().position(|fault| fault.plan.target == "ring")
+        {
+            return Err(Place::Entry("faults", index).error(format!("a ring partition needs 5 nodes, not {nodes}")));
         }
         self.nodes = nodes;
         Ok(())
@@ -206,13 +163,22 @@ impl Experiment {
     /// Overrides the duration of the fault phase.
     ///
     /// # Errors
-    /// The duration is zero or too short for a fault.
+    /// The duration is too long, or too short for a fault.
     pub fn set_length(&mut self, length: Duration) -> Result<()> {
         if length.is_zero() && !self.faults.is_empty() {
-            bail!("seconds: 0: no fault would happen");
+            return Err(Place::Key("seconds").error("0: no fault would happen: write at least 1".to_owned()));
+        }
+        if length > LENGTH_MAX {
+            let problem = format!("{}: write at most {}", length.as_secs(), LENGTH_MAX.as_secs());
+            return Err(Place::Key("seconds").error(problem));
+        }
+        if let Some(index) = self.faults.iter().position(|fault| *fault.hold.start() > length) {
+            let name = self.faults[index].plan.name();
+            let problem = format!("{name} holds longer than the experiment: lengthen seconds");
+            return Err(Place::Entry("faults", index).error(problem));
         }
         self.length = length;
-        self.check()
+        Ok(())
     }
 
     /// Keeps the workloads that this seed draws.
@@ -224,80 +190,107 @@ impl Experiment {
         self.loads = [always, others].concat();
     }
 
+    /// Whether it needs `--kvd` to name an older program.
+    #[must_use]
+    pub fn is_upgrade(&self) -> bool {
+        self.faults.iter().any(|fault| fault.plan.kind.name == "upgrade")
+    }
+
     fn check_draw(&self) -> Result<()> {
+        let Some(count) = self.draw else {
+            return match self.loads.iter().position(|load| load.is_always) {
+                Some(index) => {
+                    let problem = "always has no effect without draw: remove it".to_owned();
+                    Err(Place::Entry("workloads", index).error(problem))
+                }
+                None => Ok(()),
+            };
+        };
         let candidates = self.loads.iter().filter(|load| !load.is_always).count();
-        match self.draw {
-            None if candidates < self.loads.len() => bail!("workloads: always has no effect without draw"),
-            Some(count) if !(1..=candidates).contains(&count) => {
-                bail!("draw: {count}: write 1 to {candidates}, the number of workloads without always")
-            }
-            Some(_) if self.may_overlap => {
-                bail!("overlap: with draw, faults come one at a time: remove one of the two")
-            }
-            _ => Ok(()),
+        if !(1..=candidates).contains(&count) {
+            let problem = format!("{count}: write 1 to {candidates}, the number of workloads without always");
+            return Err(Place::Key("draw").error(problem));
         }
+        if self.may_overlap {
+            let problem = "with draw, faults come one at a time: remove one of the two".to_owned();
+            return Err(Place::Key("overlap").error(problem));
+        }
+        Ok(())
     }
 
     fn check(&self) -> Result<()> {
         self.check_draw()?;
-        let mut names: Vec<&str> = self.loads.iter().map(|load| load.kind.name).collect();
-        names.sort_unstable();
-        if let Some(twice) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            bail!("workloads: {} is named twice: give it more clients instead", twice[0]);
+        for (index, load) in self.loads.iter().enumerate() {
+            if self.loads[..index].iter().any(|earlier| earlier.kind.name == load.kind.name) {
+                let problem = format!("{} is named twice: give it more clients instead", load.kind.name);
+                return Err(Place::Entry("workloads", index).error(problem));
+            }
         }
         if !(Duration::from_millis(100)..=Duration::from_secs(10)).contains(&self.deadline) {
-            bail!("deadline: write 100ms to 10s: a longer one would hide outages");
+            let problem = "write 100ms to 10s: a longer one would hide outages".to_owned();
+            return Err(Place::Key("deadline").error(problem));
         }
         if self.warm_up < Duration::from_secs(1) {
-            bail!("warm_up: at least 1s is needed to measure the steady state");
+            return Err(Place::Key("warm_up").error("write at least 1s, to measure the steady state".to_owned()));
         }
-        for fault in &self.faults {
-            let needs_joiners = ["join", "replace", "grow-and-drain"].contains(&fault.plan.kind.name);
-            if needs_joiners && self.joiners == 0 {
-                bail!("faults: {} needs spare machines: write joiners: 1 or 2", fault.plan.name());
+        entries("faults", &self.faults, |fault| self.check_fault(&fault.plan))?;
+        entries("steady_state", &self.steady_state, |claim| {
+            if claim.probe.needs_faults() {
+                bail!("{} needs faults: it can only be claimed in the hypothesis", claim.probe.name());
             }
-            if fault.plan.kind.name == "idle" && self.hibernate_after.is_zero() {
-                bail!("faults: idle needs shards that hibernate: write hibernate_after: 2s");
-            }
-            if *fault.hold.start() > self.length {
-                bail!("faults: {} holds longer than the experiment: lengthen seconds", fault.plan.name());
-            }
-        }
-        if let Some(claim) = self.steady_state.iter().find(|claim| claim.probe.needs_faults()) {
-            bail!("steady_state: {} needs faults: it can only be claimed in the hypothesis", claim.probe.name());
-        }
+            Ok(())
+        })?;
         let stops_leader = self.faults.iter().any(|fault| !LEADER_SAFE_FAULTS.contains(&fault.plan.kind.name));
-        if let Some(claim) = self.hypothesis.iter().find(|claim| claim.probe.needs_faults() && !stops_leader) {
-            bail!("hypothesis: {} cannot be probed: no fault stops a leader", claim.probe.name());
+        entries("hypothesis", &self.hypothesis, |claim| {
+            if claim.probe.needs_faults() && !stops_leader {
+                bail!("{} cannot be probed: no fault stops a leader: add one, such as kill", claim.probe.name());
+            }
+            Ok(())
+        })?;
+        Ok(())
+    }
+
+    fn check_fault(&self, plan: &FaultPlan) -> Result<()> {
+        if ["join", "replace", "grow-and-drain"].contains(&plan.kind.name) && self.joiners == 0 {
+            bail!("{} needs spare machines: write joiners: 1 or 2", plan.name());
+        }
+        if plan.kind.name == "idle" && self.hibernate_after.is_zero() {
+            bail!("idle needs shards that hibernate: write hibernate_after: 2s");
         }
         Ok(())
     }
 }
 
+/// Validates each entry of the list `key`.
+fn entries<S, T>(key: &'static str, list: &[S], validate: impl Fn(&S) -> Result<T>) -> Result<Vec<T>> {
+    list.iter().enumerate().map(|(index, entry)| validate(entry).context(Place::Entry(key, index))).collect()
+}
+
 fn load(spec: &WorkloadSpec) -> Result<Load> {
     let Some(kind) = workload::KINDS.iter().find(|kind| kind.name == names::resolve("workload", &spec.workload)) else {
         let known = workload::KINDS.iter().map(|kind| kind.name);
-        bail!("workloads: {}", names::unknown("workload", &spec.workload, known));
+        bail!(names::unknown("workload", &spec.workload, known));
     };
-    let (clients, rate) = (spec.clients.unwrap_or(kind.clients), spec.rate.unwrap_or(RATE));
+    let clients = spec.clients.unwrap_or(kind.clients);
     if !(1..=100).contains(&clients) {
-        bail!("workloads: {}: clients: {clients}: write 1 to 100", kind.name);
+        bail!("{}: clients: {clients}: write 1 to 100", kind.name);
     }
     if kind.name == "progress" && clients < kind.clients {
-        bail!("workloads: progress: clients: {clients}: write at least {}, one for each of its roles", kind.clients);
+        bail!("progress: clients: {clients}: write at least {}, one for each of its roles", kind.clients);
     }
-    if !(rate > 0.0 && rate <= 100_000.0) {
-        bail!("workloads: {}: rate: {rate}: write operations a second above 0", kind.name);
+    let rate = spec.rate.unwrap_or(RATE);
+    if !(0.001..=100_000.0).contains(&rate) {
+        bail!("{}: rate: write 0.001 to 100000 operations a second", kind.name);
     }
     Ok(Load { kind, name: spec.workload.clone(), clients, rate, is_always: spec.always })
 }
 
 fn recurring(spec: &NemesisSpec) -> Result<RecurringFault> {
     let plan = FaultPlan::of(spec)?;
-    let every = units::duration(&spec.every).with_context(|| format!("faults: {}: every", plan.name()))?;
-    let hold = units::duration_range(&spec.hold).with_context(|| format!("faults: {}: hold", plan.name()))?;
+    let every = units::duration(&spec.every).with_context(|| format!("{}: every", plan.name()))?;
+    let hold = units::duration_range(&spec.hold).with_context(|| format!("{}: hold", plan.name()))?;
     if every < Duration::from_millis(100) {
-        bail!("faults: {}: every: at least 100ms", plan.name());
+        bail!("{}: every: write at least 100ms", plan.name());
     }
     Ok(RecurringFault { plan, every, hold })
 }
@@ -340,7 +333,7 @@ mod tests {
         assert!(refused("faults: [{fault: kill, every: 5s, hold: 11s}]\n").contains("longer than the experiment"));
         assert!(refused("faults: [{fault: partition, target: ring, every: 5s, hold: 1s}]\n").contains("needs 5 nodes"));
         let unknown = Experiment::parse("name: one\nabout: x\nseconds: 9\nworkloads: [{workload: registr}]\n");
-        assert!(unknown.err().unwrap().to_string().contains("did you mean register"));
+        assert!(format!("{:#}", unknown.err().unwrap()).contains("did you mean register"));
     }
 
     #[test]

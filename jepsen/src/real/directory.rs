@@ -6,17 +6,22 @@
 //! **Invariant.** Process ids are reused, so a process is killed only if both its id and its start time match the
 //! record. A run overwrites and removes only what it made: it refuses a directory that has one of its names.
 
-use super::administrator::COPIES;
+use super::{administrator::COPIES, orphans};
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::{
-    fs,
+    collections::BTreeMap,
+    fs, io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// Default parent directory of runs.
 pub const HOME: &str = ".local/jepsen";
+
+/// The copy of an experiment file.
+pub const REPLAY: &str = "replay.yaml";
 
 const RUNNING: &str = "running";
 
@@ -40,6 +45,17 @@ impl ProcessIdentity {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         ProcessIdentity::of(self.id) == Some(*self)
+    }
+
+    /// Waits for a killed process to end, for a few seconds at most.
+    #[expect(clippy::disallowed_methods, reason = "cleaning up runs on real processes, before any other work")]
+    fn wait_until_gone(&self) {
+        for _ in 0..500 {
+            if !self.is_alive() {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     /// Kills the process if it still exists.
@@ -76,8 +92,11 @@ impl RunDirectory {
     /// Claims an unused directory.
     pub fn claim(path: &Path) -> Result<Self> {
         if let Some(running) = running(path) {
-            let how = if running.harness.is_alive() { "is used by a run" } else { "was left by a killed run" };
-            bail!("{} {how}: choose another --out, or clean up with `jepsen clean`", path.display());
+            let path = path.display();
+            if running.harness.is_alive() {
+                bail!("{path} is used by a run: choose another --out");
+            }
+            bail!("{path} was left by a killed run: choose another --out; `jepsen clean --dir {path}` ends its nodes");
         }
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -137,7 +156,7 @@ impl Drop for RunDirectory {
 
 /// Whether a run may create a file or directory of this name.
 fn is_run_file(name: &str) -> bool {
-    const NAMES: [&str; 5] = [RUNNING, COPIES, "result.json", "report.html", "ca.pem"];
+    const NAMES: [&str; 6] = [RUNNING, REPLAY, COPIES, "result.json", "report.html", "ca.pem"];
     const KEY_FILES: [&str; 6] = ["cluster.key", "storage.key", "node.pem", "node.key", "admin.pem", "admin.key"];
     let name = name.strip_suffix(".new").unwrap_or(name);
     NAMES.contains(&name)
@@ -164,16 +183,39 @@ pub struct Cleaned {
     pub killed: usize,
 }
 
-/// Kills the leftover processes of killed runs under `home` and removes their data. Live runs are not touched.
+/// Kills the leftover processes of killed runs and removes their data. It looks at `home`, the directories in it, and
+/// the runs of nodes that are still running. Live runs are not touched.
 pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
-    let Ok(entries) = fs::read_dir(home) else { return Ok(Vec::new()) };
+    let mut runs: BTreeMap<PathBuf, Vec<ProcessIdentity>> = BTreeMap::new();
+    if let Ok(home) = home.canonicalize() {
+        runs.extend(fs::read_dir(&home).into_iter().flatten().flatten().map(|entry| (entry.path(), Vec::new())));
+        runs.insert(home, Vec::new());
+    }
+    for orphan in orphans::find() {
+        runs.entry(orphan.run).or_default().push(orphan.process);
+    }
     let mut cleaned = Vec::new();
-    for path in entries.flatten().map(|entry| entry.path()) {
-        let Some(running) = running(&path).filter(|running| !running.harness.is_alive()) else { continue };
-        let killed = running.nodes.iter().filter(|process| process.kill()).count();
-        remove_data(&path)?;
-        fs::remove_file(path.join(RUNNING)).with_context(|| path.display().to_string())?;
-        cleaned.push(Cleaned { path, killed });
+    for (path, mut nodes) in runs {
+        let abandoned = running(&path).filter(|running| !running.harness.is_alive());
+        if let Some(running) = &abandoned {
+            nodes.retain(|node| !running.nodes.contains(node));
+            nodes.extend(&running.nodes);
+        }
+        let killed = nodes.iter().filter(|process| process.kill()).count();
+        // A node that is still ending could write into a directory while that is removed.
+        nodes.iter().for_each(ProcessIdentity::wait_until_gone);
+        if abandoned.is_some() {
+            // Another harness may be cleaning up the same run.
+            let removed = remove_data(&path).and_then(|()| Ok(fs::remove_file(path.join(RUNNING))?));
+            if let Err(error) = removed
+                && error.downcast_ref::<io::Error>().is_none_or(|error| error.kind() != io::ErrorKind::NotFound)
+            {
+                return Err(error.context(path.display().to_string()));
+            }
+        }
+        if abandoned.is_some() || killed > 0 {
+            cleaned.push(Cleaned { path, killed });
+        }
     }
     Ok(cleaned)
 }
@@ -220,11 +262,11 @@ mod tests {
         let refused = RunDirectory::claim(&path).err().unwrap().to_string();
         assert!(refused.contains("was left by a killed run"), "{refused}");
         let kept = RunDirectory::claim_new(home.path(), "other").unwrap();
-        assert_eq!(clean(home.path()).unwrap(), [Cleaned { path: path.clone(), killed: 1 }]);
+        assert!(clean(home.path()).unwrap().contains(&Cleaned { path: path.clone(), killed: 1 }));
         node.wait().unwrap();
         assert!(!process.is_alive() && !path.join("n1/data").exists());
         assert!(kept.path().join(RUNNING).exists());
-        assert!(clean(home.path()).unwrap().is_empty());
+        assert!(clean(home.path()).unwrap().iter().all(|cleaned| cleaned.path != path));
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! - Admin client and pending operations: membership changes and their outcomes.
 //! - Administrator: a client and `kvctl` for events that are commands, such as a backup.
 //! - Secure: TLS, access control and encryption at rest, with rotating certificates and keys.
-//! - Directory: the files of a run, and cleanup after a killed one.
+//! - Directory and orphans: the files of a run, and cleanup after a killed one.
 //!
 //! **Invariant.** Everything that was started is stopped, even after a killed run.
 //!
@@ -27,6 +27,7 @@ pub mod nemesis;
 pub mod network;
 pub mod node;
 pub mod observer;
+pub mod orphans;
 pub mod pending_ops;
 pub mod power;
 pub mod schedule;

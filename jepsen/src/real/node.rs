@@ -8,6 +8,7 @@ use super::{
     fault_error::FaultError,
     fault_locks::{FaultLock, FaultLocks},
     network::{Addresses, Network},
+    orphans,
     shim::{Preload, Shim},
 };
 use anyhow::{Context, Result};
@@ -258,6 +259,7 @@ impl Node {
         if self.directory.join(FREE_SPACE).exists() {
             command.env("KV__FAULT__DISK_FREE_FROM", self.directory.join(FREE_SPACE));
         }
+        orphans::mark(&mut command, self.directory.parent().unwrap_or(&self.directory));
         command.arg("--config").arg(self.directory.join("node.toml"));
         command.args(self.seeds.iter().flat_map(|seeds| ["--join".to_owned(), seeds.to_string()]));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

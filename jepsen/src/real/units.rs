@@ -6,11 +6,12 @@ use std::{ops::RangeInclusive, time::Duration};
 
 const DURATION_MAX: Duration = Duration::from_secs(86_400);
 
-/// `250ms`, `1.5s`, `2m`; at most a day.
+/// `250ms`, `1.5 s`, `2m`; at most a day.
 pub fn duration(text: &str) -> Result<Duration> {
+    let text = text.trim();
     // Experiments may write any form of a float, such as `1e3ms`.
     let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());
-    let decimal = number.parse::<f64>().map_or_else(|_| text.to_owned(), |number| format!("{number}{unit}"));
+    let decimal = number.trim_end().parse::<f64>().map_or_else(|_| text.to_owned(), |number| format!("{number}{unit}"));
     let duration = units::precise_duration(&decimal).ok().filter(|duration| *duration <= DURATION_MAX);
     duration.with_context(|| format!("{text:?} is not a duration: write 250ms, 2s or 1m"))
 }
@@ -23,7 +24,7 @@ pub fn duration_range(text: &str) -> Result<RangeInclusive<Duration>> {
     };
     let (least, most) = (duration(least)?, duration(most)?);
     if least > most {
-        bail!("{text:?}: the start of the range exceeds its end");
+        bail!("{text:?}: the start of the range exceeds its end: swap them");
     }
     Ok(least..=most)
 }

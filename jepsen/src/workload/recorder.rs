@@ -24,6 +24,14 @@ pub struct Sample {
     pub shard: Option<u64>,
 }
 
+impl Sample {
+    /// Whether the operation succeeded.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.kind == RecordKind::Ok
+    }
+}
+
 struct RecorderState {
     file: Box<dyn Write + Send>,
     records: Vec<Record>,

@@ -28,13 +28,16 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// Timeout of one step of the scripted lifecycle, allowing for a busy machine.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout of an admin request that blocks other faults.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a drain is prolonged until a replica has left.
+const FIRST_MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Members that must remain after a permanent loss. Shards have three replicas, so with three nodes nothing could be
 /// drained or moved.
@@ -185,9 +188,21 @@ impl MembershipChange {
         })
     }
 
+    /// The node's replica count once it has fallen, or after a while. A drain waits for moves that began before it.
+    async fn wait_for_first_move(&self, cluster: &mut Cluster, node: u64) -> Option<u64> {
+        let until = Instant::now() + FIRST_MOVE_TIMEOUT;
+        loop {
+            let left = admin_client::status_of(cluster, node).await?.replicas.len() as u64;
+            if left < self.held || Instant::now() >= until {
+                return Some(left);
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
     /// Recommissions the node. The drain is inconclusive if no replica has left it.
     async fn recommission(&self, cluster: &mut Cluster, node: u64) -> Observation {
-        let left = admin_client::status_of(cluster, node).await.map(|status| status.replicas.len() as u64);
+        let left = self.wait_for_first_move(cluster, node).await;
         let given = match cluster.node(node).member_state() {
             MemberState::Gone => Value::from("the node was lost permanently"),
             MemberState::Waiting | MemberState::Member => request_state(cluster, node, "active").await,

@@ -7,6 +7,7 @@
 //! such.
 
 mod clock;
+mod clock_boot;
 mod corrupt_engine;
 mod corrupt_journal;
 mod disk;
@@ -319,6 +320,14 @@ pub const KINDS: &[FaultKind] = &[
         build: |spec, target, rng| Ok(Box::new(clock::ClockSkew::new(true, spec, target, rng)?)),
     },
     FaultKind {
+        name: "clock-boot",
+        about: "restarts a node with a clock that is hours off: alone, with one other node down, or with only one up",
+        targets: &["one", "beside-down", "pair"],
+        fields: &["offset"],
+        needs: Requirement::Shim,
+        build: |spec, target, rng| Ok(Box::new(clock_boot::ClockBoot::new(spec, target, rng)?)),
+    },
+    FaultKind {
         name: "low-disk",
         about: "free space falls below the low-water mark, so that the node refuses new data",
         targets: &["one", "leader", "minority", "all"],
@@ -385,20 +394,26 @@ impl FaultPlan {
     /// Validates a specification against its kind.
     pub fn of(spec: &NemesisSpec) -> Result<Self> {
         let Some(kind) = KINDS.iter().find(|kind| kind.name == names::resolve("fault", &spec.fault)) else {
-            bail!("faults: {}", names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
+            bail!(names::unknown("fault", &spec.fault, KINDS.iter().map(|kind| kind.name)));
         };
         let target = spec.target.clone().unwrap_or_else(|| kind.targets[0].to_owned());
         if !kind.targets.contains(&target.as_str()) {
-            bail!("faults: {}: {}", kind.name, names::unknown("target", &target, kind.targets.iter().copied()));
+            bail!("{}: {}", kind.name, names::unknown("target", &target, kind.targets.iter().copied()));
         }
         if let Some(field) = spec.set_fields().find(|field| !kind.fields.contains(field)) {
             let candidates: Vec<&str> =
                 KINDS.iter().filter(|kind| kind.fields.contains(&field)).map(|kind| kind.name).collect();
-            bail!("faults: {}: {field} is for {}", kind.name, candidates.join(", "));
+            bail!("{}: {field} is for {}", kind.name, candidates.join(", "));
         }
         // Build one nemesis now, so that invalid parameters fail before the run.
         (kind.build)(spec, &target, rand::SeedableRng::seed_from_u64(0))?;
         Ok(FaultPlan { spec: spec.clone(), kind, target })
+    }
+
+    /// Whether some shards have no healthy majority while it lasts, by design.
+    #[must_use]
+    pub fn ends_majority(&self) -> bool {
+        self.kind.name == "clock-boot" && self.target != "one"
     }
 
     /// `kill leader`.

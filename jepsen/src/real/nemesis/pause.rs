@@ -5,7 +5,11 @@ use crate::history::Value;
 use anyhow::Result;
 use futures::future::BoxFuture;
 use rand::rngs::SmallRng;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// A shorter pause is no more than the scheduler causes.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
 
 pub struct Pause {
     target: String,
@@ -42,6 +46,7 @@ impl Nemesis for Pause {
 
     fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
+            let lasted = self.since.elapsed();
             let mut resumed = true;
             for number in &self.paused {
                 resumed &= cluster.node(*number).pause(false)?;
@@ -52,7 +57,9 @@ impl Nemesis for Pause {
                 .map(|change| count(u64::try_from((change.at - self.since).as_millis()).unwrap_or(u64::MAX)))
                 .unwrap_or_default();
             let fields = [("went_on", Value::Bool(resumed)), ("new_leader_after_ms", new_leader)];
-            Ok(details(&self.paused, fields).into())
+            let inconclusive =
+                (lasted < PAUSE_MIN).then(|| format!("it lasted {} ms: lengthen hold", lasted.as_millis()));
+            Ok(Observation { value: details(&self.paused, fields), inconclusive })
         })
     }
 }

@@ -25,6 +25,9 @@ impl Nemesis for Upgrade {
             if nodes.iter().any(|number| cluster.node(*number).program.is_some()) {
                 return Ok(Outcome::Skipped("the cluster is upgraded already".to_owned()));
             }
+            if cluster.kvd() == new {
+                return Ok(Outcome::Skipped("the nodes already run this kvd: name an older one with --kvd".to_owned()));
+            }
             let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
                 admin.upgrade_status(UpgradeStatusRequest {}).await
             });
