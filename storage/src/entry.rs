@@ -72,12 +72,24 @@ impl Entry {
             // A keyspace has only one rule, but replicas would converge even if the rules differed.
             return if other.rule > self.rule { other } else { self };
         }
-        let crdt = self.crdt().zip(other.crdt()).map(|(state, others)| state.merge(others).encode());
+        let crdt = if self.rule == MergeRule::Lww { None } else { self.merge_crdt(&other) };
         let newer = if other.version > self.version { other } else { self };
         match crdt {
             Some(crdt) => Entry { value: Some(crdt), ..newer },
             None => newer,
         }
+    }
+
+    /// The encoded merge of two CRDT states. A state from before a collection adds nothing to one from after it.
+    fn merge_crdt(&self, other: &Entry) -> Option<Bytes> {
+        let (ours, theirs) = self.crdt().zip(other.crdt())?;
+        if ours.succeeds(other.version) {
+            return self.value.clone();
+        }
+        if theirs.succeeds(self.version) {
+            return other.value.clone();
+        }
+        Some(ours.merge(theirs).encode())
     }
 
     /// The decoded CRDT state; `None` under LWW.
@@ -102,7 +114,7 @@ impl Entry {
     /// Whether this is a tombstone or a CRDT with no visible value.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        self.value.is_none() || self.crdt().is_some_and(|state| state.visible_values(self.rule).is_empty())
+        self.value.is_none() || self.crdt().is_some_and(|state| state.is_deleted(self.rule))
     }
 
     /// The dot of the write that produced this entry (AP only).

@@ -57,6 +57,8 @@ pub(crate) enum ApError {
     ClockUnconfirmed,
     #[error("the GC fence is {ahead_ms} ms ahead of this node's clock")]
     FenceAhead { ahead_ms: u64 },
+    #[error("node {0} started after the GC fence, so writes of its earlier boots may be in transit")]
+    StartedAfterFence(NodeId),
     #[error("the replica set changed")]
     ReplicasChanged,
     #[error("replica {0} has more than its vector covers, {1}: it has too many gaps")]

@@ -4,7 +4,7 @@ use super::fixture::{ApCluster, delete, with_ack};
 use crate::support::{context, put, wait_until};
 use bytes::Bytes;
 use kvorum_api::{MergeRule, NodeId, ReadLevel, VersionVector, WriteAck, WriteError, limits::SIBLINGS_MAX};
-use kvorum_consensus::{Replicator as _, net::peers::MessageKind};
+use kvorum_consensus::{Replicator as _, metadata::ClusterVersion, net::peers::MessageKind, node::Timing};
 use kvorum_storage::{Condition, Entry, Operation, Outcome, WriteCommand, crdt::CrdtState};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 const SEEDS: u64 = 24;
 const STEPS: usize = 120;
+const GC_GRACE: Duration = Duration::from_secs(5);
 
 fn increment(key: &str, delta: i64) -> WriteCommand {
     let operation = Operation::Increment { key: Bytes::copy_from_slice(key.as_bytes()), delta, return_previous: false };
@@ -31,6 +32,22 @@ fn remove(key: &str, element: &str) -> WriteCommand {
 }
 
 impl ApCluster {
+    async fn with_short_gc_grace(rule: MergeRule, feature_version: u32) -> Self {
+        let mut cluster = ApCluster::empty();
+        cluster.timing = Timing { gc_grace: GC_GRACE, ..Timing::default() };
+        cluster.map.lock().feature_version = ClusterVersion(feature_version);
+        cluster.map.lock().keyspaces.values_mut().for_each(|keyspace| keyspace.merge = rule);
+        cluster.start_all().await;
+        sleep(Duration::from_secs(1)).await;
+        cluster
+    }
+
+    /// How many running replicas have a row for the key, even a deleted one.
+    fn rows_of(&self, key: &str) -> usize {
+        let row = |id: u64| self.replica(id).shard().entry(key.as_bytes()).expect("the in-memory engine does not fail");
+        self.nodes.keys().filter(|id| row(**id).is_some()).count()
+    }
+
     async fn state(&self, id: u64, key: &str, level: ReadLevel) -> CrdtState {
         let found = self.read(id, key, level, context(5_000)).await.expect("the read succeeds");
         found.entry.as_ref().and_then(Entry::crdt).unwrap_or_default()
@@ -221,4 +238,89 @@ async fn counter_sum_is_correct_under_random_faults() {
             "seed {seed}: {sum}, {certain} certain, {unknown} unknown"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_reads_as_many_replicas_as_acknowledge_it() {
+    let cluster = ApCluster::with_merge_rule(MergeRule::Set).await;
+    cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
+    cluster.write(1, put("s", "a", None), WriteAck::One).await.unwrap();
+    cluster.write(2, put("s", "b", None), WriteAck::One).await.unwrap();
+    cluster.network.lose_requests(MessageKind::Read, u32::MAX);
+    let refused = cluster.write(3, remove("s", "a"), WriteAck::Quorum).await.unwrap_err();
+    assert_eq!((refused.effect(), cluster.rows_of("s")), (kvorum_api::Effect::None, 2), "{refused}");
+    cluster.write(3, remove("s", "b"), WriteAck::One).await.unwrap();
+    cluster.network.lose_requests(MessageKind::Read, 0);
+    // Unacknowledged, but it has read all replicas and will spread.
+    cluster.write(3, remove("s", "a"), WriteAck::All).await.unwrap_err();
+    cluster.network.lose_requests(MessageKind::Replicate, 0);
+    cluster.wait_converged().await;
+    assert_eq!(cluster.values(1, "s", ReadLevel::One).await, ["b"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleted_counter_is_collected_once_an_absent_replica_is_back() {
+    let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+    cluster.write(2, increment("n", 100), WriteAck::All).await.unwrap();
+    cluster.write(3, increment("n", 10), WriteAck::All).await.unwrap();
+    cluster.crash(3).await;
+    cluster.write(1, delete("n"), WriteAck::Quorum).await.unwrap();
+    sleep(10 * GC_GRACE).await;
+    assert_eq!(cluster.rows_of("n"), 2, "the absent replica still has the count");
+    cluster.start(3).await;
+    wait_until("the counter is collected", || cluster.rows_of("n") == 0).await;
+    cluster.write(2, increment("n", 1), WriteAck::All).await.unwrap();
+    cluster.wait_converged().await;
+    assert_eq!(cluster.values(3, "n", ReadLevel::One).await, ["1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn values_deleted_before_finalization_are_collected_after_it() {
+    let cluster = ApCluster::with_short_gc_grace(MergeRule::Set, 4).await;
+    cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();
+    cluster.write(2, remove("s", "a"), WriteAck::All).await.unwrap();
+    sleep(10 * GC_GRACE).await;
+    assert_eq!(cluster.rows_of("s"), 3);
+    assert!(!cluster.replica(1).shard().marks().has_crdt_watermark(), "released builds could not read it");
+    cluster.change(|map| map.feature_version = ClusterVersion(5)).await;
+    wait_until("the set is collected", || cluster.rows_of("s") == 0).await;
+}
+
+/// Increments and resets at quorum follow each other, with pauses around the GC grace, so the count is always known.
+#[tokio::test(start_paused = true)]
+async fn counter_is_exact_while_it_is_collected_and_written_again() {
+    let mut collections = 0;
+    for seed in 0..6 {
+        let mut cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut count = None;
+        for _ in 0..60 {
+            let node = rng.random_range(1..=3);
+            let other = node % 3 + 1;
+            let fault = rng.random_range(0..12);
+            match fault {
+                0 => cluster.crash(other).await,
+                1 | 2 => cluster.network.lose_requests(MessageKind::Replicate, 1),
+                _ => {}
+            }
+            if rng.random_bool(0.5) {
+                cluster.write(node, increment("n", 3), WriteAck::Quorum).await.unwrap();
+                count = Some(count.unwrap_or(0) + 3);
+            } else {
+                cluster.write(node, delete("n"), WriteAck::Quorum).await.unwrap();
+                count = None;
+            }
+            cluster.network.lose_requests(MessageKind::Replicate, 0);
+            if fault == 0 {
+                cluster.start(other).await;
+                sleep(Duration::from_secs(2)).await;
+            }
+            sleep(Duration::from_millis(rng.random_range(0..10_000))).await;
+            collections += usize::from(cluster.rows_of("n") == 0);
+            let expected = Vec::from_iter(count.map(|count: i64| count.to_string()));
+            assert_eq!(cluster.values(other, "n", ReadLevel::Quorum).await, expected, "seed {seed}");
+        }
+        cluster.wait_converged().await;
+    }
+    assert!(collections > 10, "{collections}");
 }

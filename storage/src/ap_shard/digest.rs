@@ -12,7 +12,7 @@
 //!
 //! Digests are computed on demand and not stored: version vectors decide whether a full repair is needed.
 
-use super::ApShard;
+use super::{ApShard, DurableMarks};
 use crate::{
     engine::{ColumnFamily, Cursor, Direction},
     entry::{Entry, EntryDigest},
@@ -20,7 +20,7 @@ use crate::{
     keys, planted,
 };
 use bytes::Bytes;
-use kvorum_api::{PlacementRange, Stamp};
+use kvorum_api::PlacementRange;
 use xxhash_rust::xxh3::Xxh3;
 
 /// A range ends after this many bytes of rows, since all of them must be read.
@@ -61,7 +61,7 @@ impl ApShard {
         let mut range = self.spec.range.intersection(range);
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
         let cursor = self.view()?.cursor(ColumnFamily::Data, self.rows(&range), direction);
-        let mut versions = DigestCursor { rows: cursor, gc_watermark: self.marks().gc_watermark, bytes: 0 };
+        let mut versions = DigestCursor { rows: cursor, marks: self.marks(), bytes: 0 };
         let mut rows: Vec<(Bytes, Entry)> = Vec::new();
         while let Some((key, entry)) = versions.next_entry()? {
             if !rows.is_empty() && (rows.len() >= rows_max || versions.bytes > RANGE_BYTES_MAX) {
@@ -131,10 +131,10 @@ impl ApShard {
     }
 
     fn digest_cursor(&self, range: &PlacementRange) -> Result<DigestCursor, StorageError> {
-        let gc_watermark = self.marks().gc_watermark;
+        let marks = self.marks();
         Ok(DigestCursor {
             rows: self.view()?.cursor(ColumnFamily::Data, self.rows(range), Direction::Forward),
-            gc_watermark,
+            marks,
             bytes: 0,
         })
     }
@@ -143,8 +143,8 @@ impl ApShard {
 /// Iterates over keys and their entry digests.
 struct DigestCursor {
     rows: Box<dyn Cursor>,
-    /// Entries that are collectable at this watermark are skipped.
-    gc_watermark: Stamp,
+    /// Entries that are collectable at these watermarks are skipped.
+    marks: DurableMarks,
     /// Bytes read so far.
     bytes: usize,
 }
@@ -161,7 +161,7 @@ impl DigestCursor {
             if planted!("bug-digest-ignores-deletes") && entry.value.is_none() {
                 continue;
             }
-            if entry.gc_due() > self.gc_watermark {
+            if !entry.is_collectable(&self.marks) {
                 return Ok(Some((keys::placement_key(&key), entry)));
             }
         }

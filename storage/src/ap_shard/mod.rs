@@ -219,15 +219,16 @@ impl ApShard {
             let mut losers = Vec::new();
             for (write, position) in record.writes.iter().zip(0..) {
                 let pending = pending.as_mut().map(|pending| (pending, record.principal(position).map(|name| &**name)));
-                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, pending)? {
+                if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, &mut gc_due, pending)? {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
                     let is_concurrent = is_new && by.actor.node == self.spec.node;
                     losers.push(Superseded { position, by: by.stamp, is_concurrent });
                 }
                 state.highest = state.highest.max(write.entry.version.stamp);
-                if write.entry.version.stamp > state.marks.gc_watermark {
-                    gc_due = gc_due.min(write.entry.gc_due());
-                }
+            }
+            if record.marks.has_crdt_watermark() && !state.marks.has_crdt_watermark() {
+                // Older builds did not track deleted CRDT values, so a sweep must look for them.
+                gc_due = Stamp(0);
             }
             // A record's marks apply from the next record on, not to its own writes.
             state.marks.join(record.marks);
@@ -261,11 +262,13 @@ impl ApShard {
     }
 
     /// Merges one write into the batch, where later writes see it. Returns the stored entry's version if that one wins.
+    /// Lowers `gc_due` for the result: two CRDT states with values can merge into one without.
     fn merge_write(
         &self,
         batch: &mut Batch,
         write: &ApWrite,
         gc_watermark: Stamp,
+        gc_due: &mut Stamp,
         pending: Option<(&mut PendingChanges, Option<&str>)>,
     ) -> Result<Option<Version>, StorageError> {
         let key = keys::data_key(self.spec.keyspace, &write.key);
@@ -295,6 +298,7 @@ impl ApShard {
             None if write.entry.version.stamp <= gc_watermark => return Ok(None),
             None => write.entry.clone(),
         };
+        *gc_due = entry.gc_due().min(*gc_due);
         batch.put(ColumnFamily::Data, key, entry.encode());
         if let Some((pending, principal)) = pending {
             pending.push(&write.key, old, &entry, principal);

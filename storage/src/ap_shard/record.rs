@@ -1,8 +1,8 @@
 //! The log record of an AP shard, which is also its replication message.
 //!
 //! ```text
-//!   │ 1 │ flags │ actor (16), number (8)? │ durable marks (5 × 8, in field order)? │ epoch (8)? │
-//!   │ boot (8)?
+//!   │ 1 │ flags │ actor (16), number (8)? │ durable marks (5 × 8, in field order)? │ CRDT watermark (8)? │
+//!   │ epoch (8)? │ boot (8)?
 //!   │ count │ per write: key │ entry as stored │ … │ covered vector │ count, principals? │
 //! ```
 //!
@@ -17,7 +17,7 @@ use crate::{
     error::StorageError,
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, PlacementRange, Stamp, Version, VersionVector};
+use kvorum_api::{Dot, MergeRule, PlacementRange, Stamp, Version, VersionVector};
 use std::sync::Arc;
 
 /// The format of records this build writes.
@@ -28,6 +28,7 @@ const HAS_MARKS: u8 = 2;
 const HAS_EPOCH: u8 = 4;
 const HAS_BOOT: u8 = 8;
 const HAS_PRINCIPALS: u8 = 16;
+const HAS_CRDT_WATERMARK: u8 = 32;
 
 /// The minimum size of a write: two lengths and an entry without expiry and value.
 const WRITE_BYTES_MIN: usize = 4 + 4 + 2 + Version::BYTES;
@@ -54,6 +55,9 @@ pub struct DurableMarks {
     pub last_start: u64,
     /// The last such start count that ended in a clean shutdown, with all acknowledged writes durable.
     pub last_clean_shutdown: u64,
+    /// At most `gc_watermark`. Every replica also has each write that was made without knowing all writes at or below
+    /// this stamp, so a deleted CRDT value there can be collected. 0 before feature version 5.
+    pub crdt_watermark: Stamp,
 }
 
 impl DurableMarks {
@@ -64,6 +68,19 @@ impl DurableMarks {
         self.gc_watermark = self.gc_watermark.max(other.gc_watermark);
         self.last_start = self.last_start.max(other.last_start);
         self.last_clean_shutdown = self.last_clean_shutdown.max(other.last_clean_shutdown);
+        self.crdt_watermark = self.crdt_watermark.max(other.crdt_watermark);
+    }
+
+    /// Whether the shard collects deleted CRDT values.
+    #[must_use]
+    pub fn has_crdt_watermark(&self) -> bool {
+        self.crdt_watermark > Stamp(0)
+    }
+
+    /// The stamp up to which deleted entries of this merge rule can be collected.
+    #[must_use]
+    pub fn watermark_of(&self, rule: MergeRule) -> Stamp {
+        if rule == MergeRule::Lww { self.gc_watermark } else { self.crdt_watermark }
     }
 }
 
@@ -111,10 +128,11 @@ impl ApRecord {
         let writes = self.writes.iter().map(|write| 4 + write.key.len() + 4 + write.entry.encoded_bytes());
         let principals = self.principals.iter().map(|principal| 4 + principal.as_deref().map_or(0, str::len));
         let bytes = writes.chain(principals).sum::<usize>() + self.covered.encoded_bytes();
-        let mut writer = Writer::new(FORMAT, 1 + 24 + 40 + 16 + 4 + 4 + bytes);
+        let mut writer = Writer::new(FORMAT, 1 + 24 + 48 + 16 + 4 + 4 + bytes);
         let has_marks = self.marks != DurableMarks::default();
         let flags = flag(HAS_DOTS, self.first.is_some()) | flag(HAS_MARKS, has_marks);
         let flags = flags | flag(HAS_PRINCIPALS, !self.principals.is_empty());
+        let flags = flags | flag(HAS_CRDT_WATERMARK, self.marks.has_crdt_watermark());
         writer.u8(flags | flag(HAS_EPOCH, self.epoch > 0) | flag(HAS_BOOT, self.boot > 0));
         if let Some(first) = self.first {
             writer.actor(first.actor);
@@ -143,12 +161,16 @@ impl ApRecord {
     /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("merge", bytes, FORMAT)?;
-        let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT | HAS_PRINCIPALS)?;
+        let flags = reader.flags(HAS_DOTS | HAS_MARKS | HAS_EPOCH | HAS_BOOT | HAS_PRINCIPALS | HAS_CRDT_WATERMARK)?;
         let first = match flags & HAS_DOTS != 0 {
             true => Some(Dot { actor: reader.actor()?, number: reader.u64()? }),
             false => None,
         };
-        let marks = if flags & HAS_MARKS != 0 { reader.marks()? } else { DurableMarks::default() };
+        let marks = match (flags & HAS_MARKS != 0, flags & HAS_CRDT_WATERMARK != 0) {
+            (true, has_crdt_watermark) => reader.marks(has_crdt_watermark)?,
+            (false, false) => DurableMarks::default(),
+            (false, true) => return Err(reader.format_error("a CRDT watermark without marks")),
+        };
         let epoch = if flags & HAS_EPOCH != 0 { reader.u64()? } else { 0 };
         let boot = if flags & HAS_BOOT != 0 { reader.u64()? } else { 0 };
         let fields = [(HAS_MARKS, marks != DurableMarks::default()), (HAS_EPOCH, epoch > 0), (HAS_BOOT, boot > 0)];
@@ -192,27 +214,33 @@ impl ApRecord {
 }
 
 impl Writer {
-    /// Five numbers of 8 bytes.
-    pub(super) fn marks(
-        &mut self,
-        DurableMarks { joint_epoch, gc_fence, gc_watermark, last_start, last_clean_shutdown }: DurableMarks,
-    ) {
-        [joint_epoch, gc_fence.0, gc_watermark.0, last_start, last_clean_shutdown]
-            .into_iter()
-            .for_each(|mark| self.u64(mark));
+    /// Five numbers of 8 bytes, and the CRDT watermark if there is one.
+    pub(super) fn marks(&mut self, marks: DurableMarks) {
+        self.u64(marks.joint_epoch);
+        self.u64(marks.gc_fence.0);
+        self.u64(marks.gc_watermark.0);
+        self.u64(marks.last_start);
+        self.u64(marks.last_clean_shutdown);
+        if marks.has_crdt_watermark() {
+            self.u64(marks.crdt_watermark.0);
+        }
     }
 }
 
 impl Reader {
-    pub(super) fn marks(&mut self) -> Result<DurableMarks, StorageError> {
-        let (joint_epoch, gc_fence, gc_watermark) = (self.u64()?, self.stamp()?, self.stamp()?);
-        Ok(DurableMarks {
-            joint_epoch,
-            gc_fence,
-            gc_watermark,
+    pub(super) fn marks(&mut self, has_crdt_watermark: bool) -> Result<DurableMarks, StorageError> {
+        let marks = DurableMarks {
+            joint_epoch: self.u64()?,
+            gc_fence: self.stamp()?,
+            gc_watermark: self.stamp()?,
             last_start: self.u64()?,
             last_clean_shutdown: self.u64()?,
-        })
+            crdt_watermark: if has_crdt_watermark { self.stamp()? } else { Stamp(0) },
+        };
+        if has_crdt_watermark && !marks.has_crdt_watermark() {
+            return Err(self.format_error("a CRDT watermark of 0"));
+        }
+        Ok(marks)
     }
 }
 
@@ -250,11 +278,15 @@ pub(super) mod tests {
     }
 
     pub(in crate::ap_shard) fn any_marks() -> impl Strategy<Value = DurableMarks> {
-        let marks = |(joint_epoch, gc_fence, gc_watermark, last_start, last_clean_shutdown)| {
-            let (gc_fence, gc_watermark) = (Stamp(gc_fence), Stamp(gc_watermark));
-            DurableMarks { joint_epoch, gc_fence, gc_watermark, last_start, last_clean_shutdown }
+        let marks = |(numbers, crdt_watermark): ([u64; 5], Option<u64>)| DurableMarks {
+            joint_epoch: numbers[0],
+            gc_fence: Stamp(numbers[1]),
+            gc_watermark: Stamp(numbers[2]),
+            last_start: numbers[3],
+            last_clean_shutdown: numbers[4],
+            crdt_watermark: Stamp(crdt_watermark.unwrap_or(0)),
         };
-        prop_oneof![Just(DurableMarks::default()), any::<(u64, u64, u64, u64, u64)>().prop_map(marks)]
+        prop_oneof![Just(DurableMarks::default()), any::<([u64; 5], Option<u64>)>().prop_map(marks)]
     }
 
     proptest! {
@@ -323,6 +355,7 @@ pub(super) mod tests {
             gc_watermark: Stamp(3),
             last_start: 4,
             last_clean_shutdown: 5,
+            crdt_watermark: Stamp(1),
         };
         let (sample, copies) =
             (sample().encode(), ApRecord { first: None, marks, epoch: 4, boot: 5, ..with_principal() }.encode());
@@ -366,6 +399,7 @@ pub(super) mod tests {
             gc_watermark: Stamp(3),
             last_start: 5,
             last_clean_shutdown: 6,
+            crdt_watermark: Stamp(0),
         };
         let marked = ApRecord { marks, epoch: 4, boot: 7, ..ApRecord::default() };
         #[rustfmt::skip]
@@ -375,5 +409,14 @@ pub(super) mod tests {
             0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 7,  0, 0, 0, 0,  0, 0,
         ];
         assert_eq!(marked.encode(), fixture);
+    }
+
+    #[test]
+    fn crdt_watermark_golden_bytes() {
+        let marks = DurableMarks { crdt_watermark: Stamp(9), ..DurableMarks::default() };
+        let record = ApRecord { marks, ..ApRecord::default() };
+        let fixture = [&[1, 34][..], &[0; 40], &[0, 0, 0, 0, 0, 0, 0, 9], &[0; 6]].concat();
+        assert_eq!(record.encode(), fixture);
+        assert_eq!(ApRecord::decode(fixture.into()).unwrap(), record);
     }
 }

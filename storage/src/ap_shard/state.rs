@@ -23,6 +23,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 /// The state format this build writes. Format 1 lacks the marks, `gc_due` and the lost-update count.
 const FORMAT: u8 = 2;
+/// The same, with a CRDT watermark after the other marks (feature version 5).
+const FORMAT_CRDT_WATERMARK: u8 = 3;
 
 const NEEDS_FULL_REPAIR: u8 = 1;
 
@@ -95,8 +97,9 @@ impl Default for ApShardState {
 pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
     let range = 1 + 4 + spec.range.start.len() + 4 + spec.range.end.as_ref().map_or(0, Bytes::len);
     let vectors = state.vector.encoded_bytes() + state.logged.encoded_bytes();
-    let capacity = 4 + range + 3 * 8 + 7 * 8 + vectors + 4 + state.hints.len() * PEER_BYTES;
-    let mut writer = Writer::new(FORMAT, capacity);
+    let capacity = 4 + range + 3 * 8 + 8 * 8 + vectors + 4 + state.hints.len() * PEER_BYTES;
+    let format = if state.marks.has_crdt_watermark() { FORMAT_CRDT_WATERMARK } else { FORMAT };
+    let mut writer = Writer::new(format, capacity);
     writer.u32(spec.keyspace.0);
     writer.range(Some(&spec.range));
     writer.u64(spec.node.0);
@@ -119,7 +122,7 @@ pub(super) fn encode(spec: &ApShardSpec, state: &ApShardState) -> Bytes {
 
 /// The reverse of [`encode`].
 pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShardState), StorageError> {
-    let (mut reader, format) = Reader::open_up_to("AP replica state", row, FORMAT)?;
+    let (mut reader, format) = Reader::open_up_to("AP replica state", row, FORMAT_CRDT_WATERMARK)?;
     let keyspace = KeyspaceId(reader.u32()?);
     let Some(range) = reader.range()? else { return Err(reader.format_error("no range")) };
     let node = NodeId(reader.u64()?);
@@ -127,7 +130,7 @@ pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShard
     // Format 1 has no `gc_due`, so assume that there may be garbage.
     let (marks, gc_due, lost_updates) = match format {
         1 => (DurableMarks::default(), Stamp(0), 0),
-        _ => (reader.marks()?, reader.stamp()?, reader.u64()?),
+        _ => (reader.marks(format == FORMAT_CRDT_WATERMARK)?, reader.stamp()?, reader.u64()?),
     };
     let (vector, logged) = (Arc::new(reader.vector()?), Arc::new(reader.vector()?));
     let mut hints = BTreeMap::new();
@@ -177,6 +180,7 @@ mod tests {
                 gc_watermark: Stamp(1),
                 last_start: 5,
                 last_clean_shutdown: 6,
+                crdt_watermark: Stamp(0),
             },
             hints.into(),
         );
@@ -237,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn format_2_golden_bytes() {
+    fn format_2_and_3_golden_bytes() {
         #[rustfmt::skip]
         let marks_due_and_losses = &[
             0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 0, 0, 0, 0, 2,  0, 0, 0, 0, 0, 0, 0, 1,
@@ -246,6 +250,13 @@ mod tests {
         let fixture = [&head(2)[..], marks_due_and_losses, VECTORS_AND_HINTS].concat();
         assert_eq!(encode(&spec(), &state()), fixture);
         assert_eq!(decode(ShardId(1), fixture.into()).unwrap(), (spec(), state()));
+
+        let mut state = state();
+        state.marks.crdt_watermark = Stamp(1);
+        let (marks, rest) = marks_due_and_losses.split_at(40);
+        let fixture = [&head(3)[..], marks, &[0, 0, 0, 0, 0, 0, 0, 1], rest, VECTORS_AND_HINTS].concat();
+        assert_eq!(encode(&spec(), &state), fixture);
+        assert_eq!(decode(ShardId(1), fixture.into()).unwrap(), (spec(), state));
     }
 
     #[test]

@@ -8,12 +8,12 @@
 //!
 //! A sweep goes through the rows in steps. Entries merged during a sweep are tracked separately, so the shard always
 //! knows the lowest watermark at which something can be collected. A shard with nothing to collect starts no GC round.
-//! The `consensus` crate agrees on the watermark.
+//! The `consensus` crate agrees on the watermark. Deleted CRDT values have their own, the CRDT watermark.
 //!
 //! **Invariant.** A collected entry is invisible and at or below the watermark, and its key cannot be resurrected: a
 //! write at or below the watermark to an absent key is ignored.
 
-use super::ApShard;
+use super::{ApShard, DurableMarks};
 use crate::{
     engine::{Batch, ColumnFamily, Direction},
     entry::{Entry, EntryDigest},
@@ -21,7 +21,7 @@ use crate::{
     keys,
 };
 use bytes::Bytes;
-use kvorum_api::{PlacementRange, Stamp};
+use kvorum_api::{MergeRule, PlacementRange, Stamp};
 
 /// The `gc_due` value of a shard or entry with nothing to collect.
 pub const NEVER: Stamp = Stamp(u64::MAX);
@@ -41,15 +41,21 @@ pub struct GcProgress {
 }
 
 impl Entry {
-    /// The GC watermark at which this entry can be collected; [`NEVER`] for a live value. A CRDT is never collected: a
-    /// state started from scratch would lack its record of removed writes.
+    /// The watermark at which this entry can be collected; [`NEVER`] for a live value.
     pub(super) fn gc_due(&self) -> Stamp {
         let stamp = self.version.stamp;
         match (&self.value, self.expires_ms) {
             (None, _) => stamp,
             (Some(_), Some(expires_ms)) => stamp.max(Stamp::from_ms(expires_ms.min(NEVER.ms()))),
+            (Some(_), None) if self.rule != MergeRule::Lww && self.is_deleted() => stamp,
             (Some(_), None) => NEVER,
         }
+    }
+
+    pub(crate) fn is_collectable(&self, marks: &DurableMarks) -> bool {
+        let watermark = marks.watermark_of(self.rule);
+        // The stamp first, which spares decoding a recent CRDT state.
+        self.version.stamp <= watermark && self.gc_due() <= watermark
     }
 }
 
@@ -88,7 +94,7 @@ impl ApShard {
     /// The engine keys of the collectable rows of one step.
     pub(super) fn find_garbage(&self, start: &[u8], rows_max: usize) -> Result<(Vec<Bytes>, GcProgress), StorageError> {
         let range = PlacementRange { start: Bytes::copy_from_slice(start), end: None };
-        let gc_watermark = self.marks().gc_watermark;
+        let marks = self.marks();
         let mut rows = self.view()?.cursor(ColumnFamily::Data, self.rows(&range), Direction::Forward);
         let (mut read, mut bytes, mut garbage) = (0, 0, Vec::new());
         let mut progress = GcProgress { next: None, removed: 0, gc_due: NEVER };
@@ -98,8 +104,9 @@ impl ApShard {
                 break;
             }
             (read, bytes) = (read + 1, bytes + key.len() + row.len());
-            match Entry::decode(row)?.gc_due() {
-                gc_due if gc_due <= gc_watermark => garbage.push(key),
+            let entry = Entry::decode(row)?;
+            match entry.gc_due() {
+                gc_due if gc_due <= marks.watermark_of(entry.rule) => garbage.push(key),
                 gc_due => progress.gc_due = progress.gc_due.min(gc_due),
             }
         }
@@ -109,10 +116,10 @@ impl ApShard {
     /// Deletes collectable rows, unless they were overwritten since they were found.
     pub(super) fn delete_garbage(&self, garbage: &[Bytes]) -> Result<u64, StorageError> {
         let _writer = self.begin_write()?;
-        let (mut batch, mut removed, gc_watermark) = (Batch::new(), 0, self.marks().gc_watermark);
+        let (mut batch, mut removed, marks) = (Batch::new(), 0, self.marks());
         for key in garbage {
             let stored = self.engine.get(ColumnFamily::Data, key)?.map(Entry::decode).transpose()?;
-            if stored.is_some_and(|entry| entry.gc_due() <= gc_watermark) {
+            if stored.is_some_and(|entry| entry.is_collectable(&marks)) {
                 batch.delete(ColumnFamily::Data, key.clone());
                 removed += 1;
             }

@@ -9,6 +9,9 @@
 //! Each actor keeps its running total in its own cell. A reset removes the cells it has seen and records their totals.
 //! An actor that incremented concurrently has a newer cell, from which the recorded total is subtracted.
 //!
+//! Reset records are lost when a deleted counter is collected. So in a shard that collects, an actor whose cell was
+//! reset starts again from zero, and its new cell names its first write: resets of earlier writes do not apply to it.
+//!
 //! **Invariant.** The value is the sum of all increments that no reset has seen. Only its actor writes a cell.
 
 use super::Overflow;
@@ -21,6 +24,8 @@ type Items = BTreeSet<(Dot, Bytes)>;
 
 const CELL: u8 = 1;
 const RESET: u8 = 2;
+/// A cell that names its first write (feature version 5).
+const CELL_SINCE: u8 = 3;
 
 /// The size of one actor's record in a reset.
 const RESET_ENTRY_BYTES: usize = 16 + 8 + 16;
@@ -34,10 +39,18 @@ struct ActorTotal {
     total: i128,
 }
 
+/// An actor's cell.
+#[derive(Clone, Copy, Debug)]
+struct Cell {
+    latest: ActorTotal,
+    /// The number of the first write that the total includes; 0 if it includes all of the actor's.
+    since: u64,
+}
+
 /// The decoded items of a counter.
 #[derive(Debug, Default)]
 struct CounterState {
-    cells: BTreeMap<Actor, ActorTotal>,
+    cells: BTreeMap<Actor, Cell>,
     /// Per actor, the newest total that any reset has seen.
     resets: BTreeMap<Actor, ActorTotal>,
 }
@@ -54,9 +67,11 @@ impl CounterState {
 
     fn read(&mut self, dot: Dot, payload: Bytes) -> Option<()> {
         match *payload.first()? {
-            CELL => {
-                let total = Reader::open("cell", payload, CELL).ok()?.u128().ok()?.cast_signed();
-                self.cells.insert(dot.actor, ActorTotal { number: dot.number, total });
+            kind @ (CELL | CELL_SINCE) => {
+                let mut reader = Reader::open("cell", payload, kind).ok()?;
+                let latest = ActorTotal { number: dot.number, total: reader.u128().ok()?.cast_signed() };
+                let since = if kind == CELL_SINCE { reader.u64().ok()? } else { 0 };
+                self.cells.insert(dot.actor, Cell { latest, since });
             }
             RESET => {
                 let mut reader = Reader::open("reset", payload, RESET).ok()?;
@@ -72,14 +87,33 @@ impl CounterState {
         Some(())
     }
 
-    fn total_of(&self, actor: &Actor) -> i128 {
-        self.cells.get(actor).or(self.resets.get(actor)).map_or(0, |counted| counted.total)
+    /// The total and the first write of the cell that an increment under `dot` adds to.
+    fn cell_before(&self, dot: Dot, restarts: bool) -> (i128, u64) {
+        if let Some(cell) = self.cells.get(&dot.actor) {
+            return (cell.latest.total, cell.since);
+        }
+        let since = if restarts { dot.number } else { 0 };
+        // Writes of one round share a dot, so a reset earlier in this round applies to the new cell too.
+        (self.reset_total(&dot.actor, since), since)
+    }
+
+    /// How much was reset of the actor's cell that begins with the write `since`.
+    fn reset_total(&self, actor: &Actor, since: u64) -> i128 {
+        self.resets.get(actor).filter(|seen| seen.number >= since).map_or(0, |seen| seen.total)
     }
 
     fn sum(&self) -> i128 {
-        let reset = |actor| self.resets.get(actor).map_or(0, |seen: &ActorTotal| seen.total);
-        self.cells.iter().map(|(actor, cell)| cell.total - reset(actor)).sum()
+        self.cells.iter().map(|(actor, cell)| cell.latest.total - self.reset_total(actor, cell.since)).sum()
     }
+}
+
+fn is_cell(payload: &Bytes) -> bool {
+    matches!(payload.first(), Some(&(CELL | CELL_SINCE)))
+}
+
+/// Whether there was an increment since the last reset.
+pub(super) fn has_cells(items: &Items) -> bool {
+    items.iter().any(|(_, payload)| is_cell(payload))
 }
 
 /// The counter's value; `None` if there was no increment since the last reset.
@@ -88,15 +122,19 @@ pub(super) fn value(items: &Items) -> Option<i128> {
     (!state.cells.is_empty()).then(|| state.sum())
 }
 
-/// Adds `delta` to the actor's own cell and returns the counter's new value.
-pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64) -> Result<i64, Overflow> {
+/// Adds `delta` to the actor's own cell and returns the counter's new value. With `restarts`, a new cell does not
+/// continue the total that was reset.
+pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64, restarts: bool) -> Result<i64, Overflow> {
     let state = CounterState::decode(items);
     let sum = state.sum() + i128::from(delta);
     let number = i64::try_from(sum).map_err(|_| Overflow(sum))?;
-    let total = state.total_of(&dot.actor) + i128::from(delta);
-    let mut cell = Writer::new(CELL, 16);
-    cell.u128(total.cast_unsigned());
-    items.retain(|(other, payload)| other.actor != dot.actor || payload.first() != Some(&CELL));
+    let (total, since) = state.cell_before(dot, restarts);
+    let mut cell = Writer::new(if since > 0 { CELL_SINCE } else { CELL }, 24);
+    cell.u128((total + i128::from(delta)).cast_unsigned());
+    if since > 0 {
+        cell.u64(since);
+    }
+    items.retain(|(other, payload)| other.actor != dot.actor || !is_cell(payload));
     items.insert((dot, cell.finish()));
     Ok(number)
 }
@@ -104,7 +142,7 @@ pub(super) fn increment(items: &mut Items, dot: Dot, delta: i64) -> Result<i64, 
 /// Replaces all observed cells with a record of their totals.
 pub(super) fn reset(items: &mut Items, dot: Dot) {
     let CounterState { cells, mut resets } = CounterState::decode(items);
-    resets.extend(cells);
+    resets.extend(cells.into_iter().map(|(actor, cell)| (actor, cell.latest)));
     let mut seen = Writer::new(RESET, 4 + resets.len() * RESET_ENTRY_BYTES);
     seen.count(resets.len());
     for (actor, ActorTotal { number, total }) in resets {

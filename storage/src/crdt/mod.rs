@@ -7,6 +7,7 @@
 //!   merged   1:5 milk   2:4 eggs      node 1 up to 7, node 2 to 4    context has its dot: then it was removed
 //!
 //!   │ 1 │ context with its length │ count │ per item: actor (16), number (8), payload │
+//!   │ 2 │ the same │ collected to (8) │
 //! ```
 //!
 //! Each item is tagged with the [`Dot`] of the write that created it. The three types differ in how a write changes the
@@ -15,8 +16,13 @@
 //! **Invariant.** Two states of a key with the same causal context are equal. This holds because a coordinator builds
 //! each write on all of its own earlier writes to the key, and replicates the whole state.
 //!
+//! **Collection.** A state without visible values is dropped once the shard's CRDT watermark passes it, by each replica
+//! at its own pace. A state that starts afterwards lacks the old context, and names that watermark instead (ADR 017).
+//!
 //! Versions, keys and size limits are handled by the entry and the coordinator.
 
+#[cfg(test)]
+mod collection_tests;
 mod counter;
 #[cfg(test)]
 mod proptests;
@@ -27,13 +33,17 @@ use crate::{
     planted,
 };
 use bytes::Bytes;
-use kvorum_api::{Dot, MergeRule, VersionVector};
+use kvorum_api::{Dot, MergeRule, Stamp, Version, VersionVector};
 use std::collections::BTreeSet;
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The CRDT state format this build writes.
 const FORMAT: u8 = 1;
+/// The format of a state in a shard that collects CRDT values (feature version 5).
+const FORMAT_COLLECTED: u8 = 2;
+
+/// The first CRDT watermark of a shard. It is below every write, and switches the shard to collectable states.
+pub const FIRST_CRDT_WATERMARK: Stamp = Stamp(1);
 
 /// Bytes of an item without its payload.
 const ITEM_OVERHEAD_BYTES: usize = 16 + 8 + 4;
@@ -43,6 +53,8 @@ const ITEM_OVERHEAD_BYTES: usize = 16 + 8 + 4;
 pub struct CrdtState {
     context: VersionVector,
     items: BTreeSet<(Dot, Bytes)>,
+    /// Every write of the key up to this stamp was removed on all replicas. 0 in a shard that does not collect.
+    collected_to: Stamp,
 }
 
 /// An operation on a CRDT value.
@@ -75,6 +87,26 @@ pub enum CrdtOp {
 pub struct Overflow(pub i128);
 
 impl CrdtState {
+    /// The state that a write builds on: `stored`, or an empty one. Read the replica's `crdt_watermark` after the row,
+    /// so that it covers a row that was just collected.
+    #[must_use]
+    pub fn for_write(stored: Option<CrdtState>, crdt_watermark: Stamp) -> CrdtState {
+        let Some(mut state) = stored else {
+            return CrdtState { collected_to: crdt_watermark, ..CrdtState::default() };
+        };
+        state.collected_to = state.collected_to.max(crdt_watermark.min(FIRST_CRDT_WATERMARK));
+        state
+    }
+
+    /// Whether this state started after the key's state of that version was collected.
+    pub(crate) fn succeeds(&self, version: Version) -> bool {
+        self.is_collectable() && version.stamp <= self.collected_to
+    }
+
+    fn is_collectable(&self) -> bool {
+        self.collected_to >= FIRST_CRDT_WATERMARK
+    }
+
     /// The causal context: the key's writes that this state includes.
     #[must_use]
     pub fn context(&self) -> &VersionVector {
@@ -109,7 +141,10 @@ impl CrdtState {
                 self.items.extend(values.into_iter().map(|value| (dot, value)));
             }
             CrdtOp::Remove(element) => self.items.retain(|(_, present)| *present != element),
-            CrdtOp::Increment(delta) => number = Some(counter::increment(&mut self.items, dot, delta)?),
+            CrdtOp::Increment(delta) => {
+                let restarts = self.is_collectable();
+                number = Some(counter::increment(&mut self.items, dot, delta, restarts)?);
+            }
             CrdtOp::Clear => self.items.clear(),
             CrdtOp::Reset => counter::reset(&mut self.items, dot),
         }
@@ -125,6 +160,7 @@ impl CrdtState {
         self.items.retain(|item| keeps_all || other.items.contains(item) || !other.context.has(item.0));
         self.items.extend(other.items.into_iter().filter(|item| keeps_all || !self.context.has(item.0)));
         self.context.join(&other.context);
+        self.collected_to = self.collected_to.max(other.collected_to);
         self
     }
 
@@ -137,6 +173,14 @@ impl CrdtState {
         }
         let values: BTreeSet<&Bytes> = self.items.iter().map(|(_, value)| value).collect();
         values.into_iter().cloned().collect()
+    }
+
+    /// Whether a read finds nothing.
+    pub(crate) fn is_deleted(&self, rule: MergeRule) -> bool {
+        match rule {
+            MergeRule::Counter => !counter::has_cells(&self.items),
+            MergeRule::Lww | MergeRule::Siblings | MergeRule::Set => self.items.is_empty(),
+        }
     }
 
     /// The encoded size of the items.
@@ -153,7 +197,8 @@ impl CrdtState {
 
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 8 + self.context.encoded_bytes() + self.bytes());
+        let format = if self.is_collectable() { FORMAT_COLLECTED } else { FORMAT };
+        let mut writer = Writer::new(format, 16 + self.context.encoded_bytes() + self.bytes());
         writer.count(self.context.encoded_bytes());
         writer.vector(&self.context);
         writer.count(self.items.len());
@@ -161,6 +206,9 @@ impl CrdtState {
             writer.actor(dot.actor);
             writer.u64(dot.number);
             writer.bytes(payload);
+        }
+        if self.is_collectable() {
+            writer.u64(self.collected_to.0);
         }
         writer.finish()
     }
@@ -171,7 +219,7 @@ impl CrdtState {
     /// Unknown format or malformed bytes.
     pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         const WHAT: &str = "CRDT state";
-        let mut reader = Reader::open(WHAT, bytes, FORMAT)?;
+        let (mut reader, format) = Reader::open_up_to(WHAT, bytes, FORMAT_COLLECTED)?;
         let length = reader.count(1)?;
         let context = reader.vector()?;
         if length != context.encoded_bytes() {
@@ -185,8 +233,12 @@ impl CrdtState {
             }
             items.insert(item);
         }
+        let collected_to = if format == FORMAT_COLLECTED { reader.stamp()? } else { Stamp(0) };
+        if format == FORMAT_COLLECTED && collected_to < FIRST_CRDT_WATERMARK {
+            return Err(reader.format_error("a watermark of 0"));
+        }
         reader.end()?;
-        Ok(CrdtState { context, items })
+        Ok(CrdtState { context, items, collected_to })
     }
 
     /// Hashes the causal context of an encoded state, which identifies the state among those of its key.

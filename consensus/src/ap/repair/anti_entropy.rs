@@ -373,8 +373,8 @@ impl Repairer {
             compared += bytes;
         }
         // The peer now has everything below the GC watermark, so it can adopt the watermark.
-        let watermark = self.core.shard.marks().gc_watermark;
-        let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
+        let DurableMarks { gc_watermark, crdt_watermark, .. } = self.core.shard.marks();
+        let marks = DurableMarks { gc_fence: gc_watermark, gc_watermark, crdt_watermark, ..DurableMarks::default() };
         let handover = ApRecord { covered: VersionVector::clone(&covered), marks, boot, ..ApRecord::default() };
         self.send_record(peer, handover).await?;
         Ok(self.core.blocking(move |shard| shard.finish_full_repair(full_repair)).await?)

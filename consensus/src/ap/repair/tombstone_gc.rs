@@ -11,6 +11,10 @@
 //! replica may still hold entries that were deleted since. The watermark also removes expired entries, so a majority of
 //! the nodes must confirm the clock that sets it, and no replica accepts a fence that is ahead of its own clock.
 //!
+//! **CRDT values.** A write that had not seen a removal carries the removed items, whatever its stamp. So a second pass
+//! with the same fence collects the vectors again, which then include all such writes. Once every replica covers those,
+//! F becomes the CRDT watermark (ADR 017).
+//!
 //! **Retiring actors.** Each boot of a node is a new actor with its own counter in the version vectors. Once all writes
 //! of a node's earlier boots are below the watermark and covered everywhere, those counters are dropped.
 //!
@@ -23,20 +27,27 @@ use crate::{
     ap::{
         codec::{GcFenceRequest, GcFenceResponse, ReplyHeader},
         error::ApError,
-        replica_core::{Peer, ReplicaCore},
+        replica_core::{INFLIGHT_ROUNDS_MAX, Peer, ReplicaCore},
     },
     durability::poison_if_fatal,
     metadata::ReplicaState,
     net::{message::MessageKind, transport::Lane},
 };
 use bytes::Bytes;
-use kvorum_api::{NodeId, Stamp, StartCount, VersionVector};
+use kvorum_api::{MergeRule, NodeId, Stamp, StartCount, VersionVector};
 use kvorum_storage::{
     ap_shard::{ApRecord, DurableMarks, NEVER},
+    crdt::FIRST_CRDT_WATERMARK,
     planted,
 };
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,9 +63,24 @@ const STALE_ACTORS_MAX: usize = 8;
 const SWEEP_ROWS: usize = 2_048;
 const SWEEP_STEP_DELAY: Duration = Duration::from_millis(20);
 
+/// The feature version from which deleted CRDT values are collected.
+const CRDT_FEATURE_VERSION_MIN: u32 = 5;
+
+/// Which watermark a round raises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pass {
+    /// The GC watermark.
+    First,
+    /// The CRDT watermark, after the GC watermark has reached the same stamp.
+    Second,
+}
+
 /// A round in progress.
 #[derive(Clone, Debug)]
 struct GcRound {
+    pass: Pass,
+    /// Whether the shard has CRDT values, and the cluster's feature version allows collecting them.
+    collects_crdts: bool,
     epoch: u64,
     stamp: Stamp,
     /// Union of the replicas' version vectors when they set the fence.
@@ -71,6 +97,8 @@ pub(crate) struct TombstoneGc {
     /// Held during a round or a sweep.
     run_lock: tokio::sync::Mutex<()>,
     round: Mutex<Option<GcRound>>,
+    /// Whether a replica missed the last watermark. It gets that of the next round.
+    is_unannounced: AtomicBool,
     /// Earliest time of the next round.
     next: Mutex<Option<Instant>>,
     /// Earliest time of the next round that only retires actors: recent boots cannot be retired yet.
@@ -84,6 +112,7 @@ impl TombstoneGc {
             core,
             run_lock: tokio::sync::Mutex::default(),
             round: Mutex::default(),
+            is_unannounced: AtomicBool::new(false),
             next: Mutex::default(),
             next_retirement: Mutex::default(),
         }
@@ -98,11 +127,8 @@ impl TombstoneGc {
         let me = self.clone();
         self.core.node.tasks.spawn(async move {
             let Ok(_one_at_a_time) = me.run_lock.try_lock() else { return };
-            let outcome = if me.core.shard.gc_due() <= me.core.shard.marks().gc_watermark {
-                me.sweep().await
-            } else {
-                me.raise_watermark().await
-            };
+            let outcome =
+                if me.core.shard.gc_due() <= me.watermark() { me.sweep().await } else { me.raise_watermark().await };
             let pause = match outcome {
                 Ok(()) => Duration::ZERO,
                 Err(why) => {
@@ -116,7 +142,7 @@ impl TombstoneGc {
 
     /// Whether a sweep or a round is due on this replica.
     fn is_due(&self) -> bool {
-        let (due, watermark, now) = (self.core.shard.gc_due(), self.core.shard.marks().gc_watermark, Instant::now());
+        let (due, watermark, now) = (self.core.shard.gc_due(), self.watermark(), Instant::now());
         let is_time = |next: &Mutex<Option<Instant>>| next.lock().is_none_or(|next| next <= now);
         let is_first = || {
             self.core.is_quorum_eligible()
@@ -125,8 +151,33 @@ impl TombstoneGc {
         let stale_actors_max = if self.core.is_async_durable() { 0 } else { STALE_ACTORS_MAX };
         let has_stale_actors =
             || is_time(&self.next_retirement) && self.core.shard.vector().stale_actor_count() > stale_actors_max;
-        let may_rise = || (due <= self.next_watermark() || has_stale_actors()) && is_first();
+        let may_rise = || (self.needs_round(due) || has_stale_actors()) && is_first();
         is_time(&self.next) && (due <= watermark || self.core.node.health.is_clock_confirmed() && may_rise())
+    }
+
+    /// The watermark that applies to this shard's entries.
+    fn watermark(&self) -> Stamp {
+        self.core.shard.marks().watermark_of(self.core.config().ap.rule)
+    }
+
+    fn has_crdts(&self) -> bool {
+        self.core.config().ap.rule != MergeRule::Lww
+    }
+
+    fn collects_crdts(&self) -> bool {
+        self.has_crdts() && self.core.config().settings.feature_version >= CRDT_FEATURE_VERSION_MIN
+    }
+
+    /// Whether a round would let a replica collect something, if this one can at the watermark `due`.
+    fn needs_round(&self, due: Stamp) -> bool {
+        if self.is_unannounced.load(Ordering::Acquire) {
+            return true;
+        }
+        if self.collects_crdts() && !self.core.shard.marks().has_crdt_watermark() {
+            // `due` leaves out what an older build deleted, until the first CRDT watermark causes a sweep.
+            return self.core.shard.highest() > Stamp(0);
+        }
+        (self.collects_crdts() || !self.has_crdts()) && due <= self.next_watermark()
     }
 
     /// The highest watermark allowed now: far enough back that every node's clock has passed it.
@@ -147,8 +198,19 @@ impl TombstoneGc {
         let current = self.round.lock().clone().filter(|round| round.epoch == epoch);
         let round = match current {
             Some(round) => round,
-            None => self.begin_round(epoch, self.next_watermark()).await?,
+            None => self.begin_round(Pass::First, epoch, self.next_watermark()).await?,
         };
+        self.finish_round(&round).await?;
+        if round.pass == Pass::First && round.collects_crdts {
+            let second = self.begin_round(Pass::Second, epoch, round.stamp).await?;
+            self.finish_round(&second).await?;
+        }
+        Ok(())
+    }
+
+    /// Announces the round's watermark if every replica covers what the round requires.
+    async fn finish_round(&self, round: &GcRound) -> Result<(), ApError> {
+        let epoch = round.epoch;
         // Query every replica again, in the same epoch. A replica that joins later receives only the current rows,
         // nothing older.
         let peers = self.core.others();
@@ -171,15 +233,27 @@ impl TombstoneGc {
     }
 
     /// Sets the GC fence on every replica and collects their version vectors.
-    async fn begin_round(&self, epoch: u64, stamp: Stamp) -> Result<GcRound, ApError> {
-        let mut round = GcRound { epoch, stamp, required: VersionVector::new(), retired: VersionVector::new() };
+    async fn begin_round(&self, pass: Pass, epoch: u64, stamp: Stamp) -> Result<GcRound, ApError> {
+        let mut round = GcRound {
+            pass,
+            collects_crdts: self.collects_crdts(),
+            epoch,
+            stamp,
+            required: VersionVector::new(),
+            retired: VersionVector::new(),
+        };
         let mut add_response = |node: NodeId, GcFenceResponse { covers, boot }: GcFenceResponse| {
+            // A crash can leave a write in transit that no vector has. The fence stops it only if it is below.
+            if pass == Pass::Second && boot == StartCount(0) {
+                return Err(ApError::StartedAfterFence(node));
+            }
             round.required.join(&covers);
             round.retired.retire_actors_before(node, boot);
+            Ok(())
         };
-        add_response(self.core.node.me(), self.set_gc_fence(stamp).await?);
+        add_response(self.core.node.me(), self.set_gc_fence(stamp).await?)?;
         for peer in self.core.others() {
-            add_response(peer.1, self.request_gc_fence(peer, epoch, stamp).await?);
+            add_response(peer.1, self.request_gc_fence(peer, epoch, stamp).await?)?;
         }
         *self.round.lock() = Some(round.clone());
         Ok(round)
@@ -193,25 +267,32 @@ impl TombstoneGc {
         Ok(GcFenceResponse::decode(response)?)
     }
 
-    /// Raises the watermark on all replicas. One that misses this gets the next watermark.
-    async fn announce_watermark(
-        &self,
-        GcRound { stamp: watermark, retired, .. }: GcRound,
-        peers: Vec<Peer>,
-    ) -> Result<(), ApError> {
-        let marks = DurableMarks { gc_fence: watermark, gc_watermark: watermark, ..DurableMarks::default() };
-        let record = ApRecord { marks, covered: retired, ..ApRecord::default() };
+    /// Raises the watermark on all replicas. Fails if one missed it.
+    async fn announce_watermark(&self, round: &GcRound, peers: Vec<Peer>) -> Result<(), ApError> {
+        let crdt_watermark = match round.pass {
+            Pass::Second => round.stamp,
+            // Every replica must write collectable states before a second pass begins.
+            Pass::First if round.collects_crdts => FIRST_CRDT_WATERMARK,
+            Pass::First => Stamp(0),
+        };
+        let marks = DurableMarks {
+            gc_fence: round.stamp,
+            gc_watermark: round.stamp,
+            crdt_watermark,
+            ..DurableMarks::default()
+        };
+        let record = ApRecord { marks, covered: round.retired.clone(), ..ApRecord::default() };
         let bytes = record.encode();
         self.core.persist_record(record, bytes.clone()).await?;
+        let mut outcome = Ok(());
         for peer in peers {
-            if let Err(error) =
-                self.core.send(MessageKind::Replicate, Lane::Control, peer, bytes.clone(), RPC_TIMEOUT).await
-            {
-                let (shard, node) = (self.core.shard_id(), peer.1);
-                tracing::debug!(%shard, %node, %error, "could not send the GC watermark");
+            let sent = self.core.send(MessageKind::Replicate, Lane::Control, peer, bytes.clone(), RPC_TIMEOUT).await;
+            if let Err(error) = sent {
+                outcome = Err(ApError::NoResponse(peer.1, error));
             }
         }
-        Ok(())
+        self.is_unannounced.store(outcome.is_err(), Ordering::Release);
+        outcome
     }
 
     pub(crate) async fn handle_gc_fence(&self, payload: Bytes) -> Result<Bytes, ApError> {
@@ -230,6 +311,10 @@ impl TombstoneGc {
     /// Stops accepting newly coordinated writes at or below `stamp`.
     async fn set_gc_fence(&self, stamp: Stamp) -> Result<GcFenceResponse, ApError> {
         self.core.persist_marks(DurableMarks { gc_fence: stamp, ..DurableMarks::default() }).await?;
+        if self.has_crdts() {
+            // The second pass needs every write that is already planned, although the fence has not moved.
+            drop(self.core.rounds.acquire_many(INFLIGHT_ROUNDS_MAX).await?);
+        }
         let covers = self.core.shard.vector();
         if !self.core.shard.is_exact() {
             return Err(ApError::InexactVector(self.core.id, covers));
@@ -241,7 +326,7 @@ impl TombstoneGc {
     /// Scans all rows once and removes the deleted and expired entries below the watermark.
     async fn sweep(&self) -> Result<(), ApError> {
         let (mut next, mut removed, mut due) = (Some(self.core.shard.spec().range.start.clone()), 0, NEVER);
-        let watermark = self.core.shard.marks().gc_watermark;
+        let watermark = self.watermark();
         self.core.blocking(move |shard| shard.begin_sweep()).await;
         while let Some(start) = next.take() {
             let progress = self.core.blocking(move |shard| shard.sweep(&start, SWEEP_ROWS)).await;

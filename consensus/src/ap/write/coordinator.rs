@@ -18,6 +18,7 @@ use super::{
     crdt::{CrdtPlanner, PendingEntries},
     disk_space,
     queue::{QueueHandle, QueuedWrite, WriteQueue, WriteRequest, WriteResults},
+    removal_read,
     waiter::{PlannedWrite, Waiter, write_result},
 };
 use crate::{
@@ -42,7 +43,10 @@ use kvorum_storage::{
     planted,
 };
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, timeout},
+};
 
 /// A replica that has not responded within this time gets a hint.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,12 +79,14 @@ pub(crate) struct WriteCoordinator {
     core: Arc<ReplicaCore>,
     pub(crate) queue: WriteQueue,
     pending_entries: PendingEntries,
+    has_crdts: bool,
 }
 
 impl WriteCoordinator {
     pub(crate) fn new(core: Arc<ReplicaCore>) -> Self {
         let queue = WriteQueue::new(core.node.size_limits.queue_bytes_max);
-        WriteCoordinator { core, queue, pending_entries: PendingEntries::default() }
+        let has_crdts = core.config().ap.rule != MergeRule::Lww;
+        WriteCoordinator { core, queue, pending_entries: PendingEntries::default(), has_crdts }
     }
 
     /// Coordinates the writes of one request.
@@ -104,8 +110,18 @@ impl WriteCoordinator {
             // Only a changelog would keep them.
             commands.iter_mut().for_each(|command| command.principal = None);
         }
-        let request = WriteRequest { commands, ack: context.ack, trace: context.trace.into(), is_rewrite: false };
-        self.enqueue_and_wait(request, context.timeout).await
+        let (ack, trace) = (context.ack, context.trace.into());
+        let mut request = WriteRequest { commands, ack, trace, is_rewrite: false, observed: None };
+        let mut time_left = context.timeout;
+        if self.has_crdts && removal_read::is_needed(&request) {
+            let began = Instant::now();
+            match Box::pin(removal_read::read(&self.core, &request, time_left.min(REPLICATE_TIMEOUT))).await {
+                Ok(observed) => request.observed = Some(Box::new(observed)),
+                Err(error) => return vec![Err(error); request.commands.len()],
+            }
+            time_left = time_left.saturating_sub(began.elapsed());
+        }
+        self.enqueue_and_wait(request, time_left).await
     }
 
     async fn enqueue_and_wait(self: &Arc<Self>, request: WriteRequest, deadline: Duration) -> WriteResults {
@@ -441,7 +457,8 @@ impl WriteCoordinator {
                 .filter(|write_index| superseded.contains(write_index))
                 .filter_map(|index| Some((record.writes.get(index as usize)?, record.principal(index).cloned())));
             let commands = again.map(|(write, principal)| command_of(write, principal, now_ms)).collect();
-            let request = WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true };
+            let request =
+                WriteRequest { commands, ack: waiter.ack, trace: Bytes::new(), is_rewrite: true, observed: None };
             let mut again = self.enqueue_and_wait(request, 2 * REPLICATE_TIMEOUT).await.into_iter();
             let seen = waiter.session_vector(&self.core);
             let results = waiter.writes.into_iter().map(|write| match write {

@@ -1,7 +1,8 @@
 //! Plans CRDT writes (counters, sets, siblings) as a read-modify-write of the key's state.
 //!
-//! The current state is the stored row merged with entries that are logged but not yet applied. A round writes each key
-//! once, with its whole state. CRDT writes merge, so they are never superseded.
+//! The current state is the stored row merged with entries that are logged but not yet applied, and for a removal with
+//! what other replicas have (`removal_read`). A round writes each key once, with its whole state. CRDT writes merge, so
+//! they are never superseded.
 //!
 //! **Invariant.** A write builds on all earlier writes coordinated here for its key, so the state it replicates never
 //! regresses (`kvorum_storage::crdt`).
@@ -9,6 +10,7 @@
 use super::{
     coordinator::{append_error, check_key, next_dot},
     queue::{QueuedWrite, WriteQueue},
+    removal_read::ObservedEntries,
     waiter::{PlannedWrite, Waiter},
 };
 use crate::ap::replica_core::ReplicaCore;
@@ -80,7 +82,7 @@ impl<'a> CrdtPlanner<'a> {
             let mut writes = Vec::with_capacity(request.commands.len());
             let no_space = super::disk_space::rejection(self.core, request.ack);
             for command in request.commands {
-                writes.push(self.plan_one(command, no_space.as_ref()).await);
+                writes.push(self.plan_one(command, request.observed.as_deref(), no_space.as_ref()).await);
             }
             waiters.push(Waiter { ack: request.ack, is_rewrite: request.is_rewrite, writes, responder: answer });
         }
@@ -91,6 +93,7 @@ impl<'a> CrdtPlanner<'a> {
     async fn plan_one(
         &mut self,
         mut command: WriteCommand,
+        observed: Option<&ObservedEntries>,
         no_space: Option<&WriteError>,
     ) -> Result<PlannedWrite, WriteError> {
         let principal = command.principal.take();
@@ -108,9 +111,13 @@ impl<'a> CrdtPlanner<'a> {
         if known.is_none() && self.bytes > RECORD_BYTES_MAX {
             return Err(Refused::Overloaded { limit: "record_bytes_max", max: RECORD_BYTES_MAX as u64 }.into());
         }
-        let held = match known {
-            Some(position) => self.drafts[position].state.clone(),
-            None => self.current_crdt_state(&key).await?,
+        let observed = observed.and_then(|observed| observed.get(&key));
+        let held = match (known.map(|position| &self.drafts[position]), observed) {
+            (Some(draft), None) => draft.state.clone(),
+            (Some(draft), Some(_)) => {
+                self.state_of(Some(Entry::from_crdt(self.rule, draft.version, 0, &draft.state)), observed)
+            }
+            (None, _) => self.state_of(self.current_entry(&key).await?, observed),
         };
         let (mut state, before) = (held.clone(), held.bytes());
         let dot = Dot { number: self.first.number + position as u64, ..self.first };
@@ -139,16 +146,21 @@ impl<'a> CrdtPlanner<'a> {
         Ok(PlannedWrite { index: position as u32, version, dot: dot.number, number })
     }
 
-    /// The key's state, including all writes coordinated here so far.
-    async fn current_crdt_state(&self, key: &Bytes) -> Result<CrdtState, WriteError> {
+    /// The key's entry, including all writes coordinated here so far.
+    async fn current_entry(&self, key: &Bytes) -> Result<Option<Entry>, WriteError> {
         // Check pending entries first: one that is no longer pending is in the rows.
         let pending = self.pending_entries.get(key);
         let row = self.core.get_entry(key.clone()).await.map_err(|error| append_error(self.core, error))?;
-        let entry = match (pending, row) {
-            (Some(pending), Some(row)) => Some(pending.merge(row)),
-            (pending, row) => pending.or(row),
-        };
-        Ok(entry.and_then(|entry| entry.crdt()).unwrap_or_default())
+        Ok(pending.into_iter().chain(row).reduce(Entry::merge))
+    }
+
+    /// The state that a write builds on, from an entry that was just read here and one of other replicas.
+    fn state_of(&self, own: Option<Entry>, observed: Option<&Entry>) -> CrdtState {
+        let marks = self.core.shard.marks();
+        // This replica has every write up to the watermark, and may have collected it.
+        let observed = observed.filter(|entry| entry.version.stamp > marks.gc_watermark);
+        let entry = own.into_iter().chain(observed.cloned()).reduce(Entry::merge);
+        CrdtState::for_write(entry.and_then(|entry| entry.crdt()), marks.crdt_watermark)
     }
 
     /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is

@@ -6,4 +6,5 @@ mod crdt;
 mod disk_space;
 pub(crate) mod lost_updates;
 pub(crate) mod queue;
+mod removal_read;
 mod waiter;

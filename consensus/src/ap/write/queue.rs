@@ -3,6 +3,7 @@
 //! **Invariant.** A request whose caller stopped waiting is dropped. Otherwise it would get a late version and
 //! overwrite what the same client has since written elsewhere.
 
+use super::removal_read::ObservedEntries;
 use bytes::Bytes;
 use kvorum_api::{Refused, WriteAck, WriteError};
 use kvorum_storage::{Operation, WriteCommand};
@@ -26,6 +27,8 @@ pub(crate) struct WriteRequest {
     pub(crate) trace: Bytes,
     /// Whether these are superseded writes being repeated.
     pub(crate) is_rewrite: bool,
+    /// For removals from CRDT values: what other replicas have under their keys.
+    pub(crate) observed: Option<Box<ObservedEntries>>,
 }
 
 /// A queued request and its response channel.
@@ -158,7 +161,13 @@ mod tests {
             let operation = Operation::Put { key, value, ttl_ms: None, condition, return_previous: false };
             WriteCommand { request: None, principal: None, operations: vec![operation] }
         });
-        WriteRequest { commands: commands.collect(), ack: WriteAck::One, trace: Bytes::new(), is_rewrite: false }
+        WriteRequest {
+            commands: commands.collect(),
+            ack: WriteAck::One,
+            trace: Bytes::new(),
+            is_rewrite: false,
+            observed: None,
+        }
     }
 
     #[test]
