@@ -8,11 +8,11 @@
 use super::{
     parse,
     reply::{Error, NOT_AN_INTEGER, Output, Reply, Result},
-    store::{Applied, Commit, GETS_MAX, Store, key_of, only_shard},
+    store::{Applied, Commit, GETS_MAX, Store, key_of, level_of_deletes, only_shard},
 };
 use crate::frontend::router::Keyspace;
 use bytes::Bytes;
-use kvorum_api::{Mode, limits::TXN_OPERATIONS_MAX, proto::operation::Kind};
+use kvorum_api::{Mode, WriteAck, limits::TXN_OPERATIONS_MAX, proto::operation::Kind};
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -173,7 +173,9 @@ async fn write_ap(
             keys.push(delete.key.clone());
         }
     }
-    let found = store.read_each(db, &keys, false).await?;
+    // No level reads one zone, and a count must not make the delete depend on the others.
+    let level = level_of_deletes(keyspace).filter(|_| keyspace.row.write_ack != WriteAck::LocalQuorum);
+    let found = store.read_each_at(db, &keys, level).await?;
     let mut results = store.write_each(db, keyspace, &operations).await;
     for (index, entry) in counted.into_iter().zip(found) {
         results[index].iter_mut().for_each(|applied| applied.has_removed = entry.is_some());

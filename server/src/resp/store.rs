@@ -17,7 +17,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{
-    MergeRule, Mode, ReadLevel, SessionToken, ShardId, Version,
+    MergeRule, Mode, ReadLevel, SessionToken, ShardId, Version, WriteAck,
     frame::{Entry, Failure},
     limits::transfer_time,
     proto::{self, operation::Kind, operation_result::Status, txn_operation},
@@ -84,6 +84,17 @@ pub fn shard_of(keyspace: &Keyspace, key: &Bytes) -> ShardId {
     match keyspace.shards() {
         [only] => only.row.shard,
         _ => keyspace.shard_of(&keyspace.row.sharding.placement_key(key)).row.shard,
+    }
+}
+
+/// The level of a read that finds what to delete: as strong as the deletes. `None` if the keyspace's own level is.
+pub fn level_of_deletes(keyspace: &Keyspace) -> Option<ReadLevel> {
+    let row = &keyspace.row;
+    match (row.mode, row.write_ack, row.read_level) {
+        (Mode::Cp, _, _) => Some(ReadLevel::Linearizable),
+        (Mode::Ap, WriteAck::One, _) | (Mode::Ap, _, ReadLevel::All | ReadLevel::Bounded(_)) => None,
+        (Mode::Ap, WriteAck::LocalQuorum | WriteAck::Quorum, _) => Some(ReadLevel::Quorum),
+        (Mode::Ap, WriteAck::All, _) => Some(ReadLevel::All),
     }
 }
 
@@ -154,10 +165,20 @@ impl Store {
 
     /// Reads each key on its own; linearizably if `is_strict`, else at the keyspace's default level.
     pub async fn read_each(&mut self, db: usize, keys: &[Bytes], is_strict: bool) -> Result<Vec<Option<Entry>>> {
+        self.read_each_at(db, keys, is_strict.then_some(ReadLevel::Linearizable)).await
+    }
+
+    /// Reads each key on its own, at `level` or else at the keyspace's default level.
+    pub async fn read_each_at(
+        &mut self,
+        db: usize,
+        keys: &[Bytes],
+        level: Option<ReadLevel>,
+    ) -> Result<Vec<Option<Entry>>> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for keys in keys.chunks(GETS_MAX) {
             let (started, server) = (Instant::now(), &self.server);
-            let (level, token) = (is_strict.then_some(ReadLevel::Linearizable), self.sessions.get(&db).cloned());
+            let token = self.sessions.get(&db).cloned();
             let found = server.frontend.get_many(&self.caller, (&server.databases[db], keys), level, token).await;
             server.record(Op::Get, keys.len(), started, &found);
             if found.as_ref().is_err_and(|failure| failure.reason == "SESSION_NOT_MET") {

@@ -15,16 +15,17 @@ use crate::{
         glob,
         pipeline::{self, Answer, Write},
         reply::{ELEMENT_BYTES, Error, OK, REPLY_BYTES_MAX, Reply, Result, SYNTAX, shown},
-        store::{Store, shard_of},
+        store::{Store, level_of_deletes, shard_of},
         view,
     },
 };
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
+    ReadLevel,
     frame::Failure,
     limits::TXN_OPERATIONS_MAX,
-    proto::{self, Action},
+    proto::{self, Action, read_level::Kind},
 };
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,10 +90,13 @@ impl Keys {
         let start = glob::literal_prefix(pattern);
         let mut end = start[..start.iter().rposition(|byte| *byte < 0xff).map_or(0, |index| index + 1)].to_vec();
         end.last_mut().into_iter().for_each(|byte| *byte += 1);
-        let keyspace = store.keyspace(db).await?;
-        let (header, start, end) = (store.header(db, &keyspace), start.into(), end.into());
-        let request = proto::ScanRequest { header, start, end, after, limit, ..Default::default() };
-        let request = proto::ScanRequest { keys_only: true, full_scan: true, ..request };
+        let request = proto::ScanRequest { start: start.into(), end: end.into(), after, limit, ..Default::default() };
+        Keys::request(store, db, request).await
+    }
+
+    async fn request(store: &Store, db: usize, request: proto::ScanRequest) -> Result<Self> {
+        let header = store.header(db, &*store.keyspace(db).await?);
+        let request = proto::ScanRequest { header, keys_only: true, full_scan: true, ..request };
         let (started, server) = (Instant::now(), &store.server);
         let pages = server.frontend.scan(store.stream_caller(), request, None).await.map_err(failure_of);
         server.record(Op::Scan, 1, started, &pages);
@@ -226,7 +230,15 @@ pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
 }
 
 async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {
-    let (keyspace, mut keys) = (store.keyspace(db).await?, Keys::all(store, db).await?);
+    let keyspace = store.keyspace(db).await?;
+    let kind = match level_of_deletes(&keyspace) {
+        Some(ReadLevel::Linearizable) => Kind::Linearizable,
+        Some(ReadLevel::All) => Kind::All,
+        Some(_) => Kind::Quorum,
+        None => Kind::Default,
+    };
+    let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
+    let mut keys = Keys::request(store, db, proto::ScanRequest { level, ..Default::default() }).await?;
     let mut next = keys.next().await?;
     while let Some(shard) = next.as_ref().map(|key| shard_of(&keyspace, key)) {
         // Within one shard, a batch needs no transaction.

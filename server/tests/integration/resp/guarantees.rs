@@ -9,6 +9,23 @@ use std::{
 };
 
 #[tokio::test]
+async fn deletes_through_a_returned_replica_find_the_keys_that_it_missed() {
+    let mut cluster = start(3).await;
+    cluster.node(3).stop().await;
+    Redis::connect(&cluster.nodes[0], 2).expect("MSET a 1 b 2 c 3", "+OK");
+    Redis::connect(&cluster.nodes[0], 3).expect("INCRBY hits 5", ":5");
+    // Node 1 has the hints for node 3.
+    cluster.node(1).stop().await;
+    cluster.node(3).start();
+    cluster.node(3).ready().await;
+    Redis::connect(&cluster.nodes[2], 2).expect("DEL a", ":1");
+    for (db, keyspace) in [(2, "ap"), (3, "counters")] {
+        Redis::connect(&cluster.nodes[2], db).expect("FLUSHDB", "+OK");
+        assert_eq!(kvctl(&cluster, &["-k", keyspace, "scan", "--level", "quorum", "-q"]).await.ok().out, "");
+    }
+}
+
+#[tokio::test]
 async fn commands_keep_their_promises_on_every_node() {
     let mut cluster = start(3).await;
     Redis::connect(&cluster.nodes[2], 0).expect("SET shared value", "+OK");
