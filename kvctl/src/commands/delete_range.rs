@@ -37,9 +37,18 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
     if flags.ack.is_some() && !is_ap {
         return Err(Usage(format!("--ack is for ap keyspaces, and {} is cp: leave it out", described.name)).into());
     }
+    let acks_all = match flags.ack {
+        Some(ack) => ack == WriteAck::All,
+        None => described.wish.as_ref().is_some_and(|spec| spec.write_ack == WriteAck::All.as_str()),
+    };
+    let level = match (is_ap, acks_all) {
+        (false, _) => ReadLevel::Linearizable,
+        (true, false) => ReadLevel::Quorum,
+        (true, true) => ReadLevel::All,
+    };
     let deleter = Deleter {
         access: KeyspaceAccess::open(globals)?,
-        level: if is_ap { ReadLevel::Quorum } else { ReadLevel::Linearizable },
+        level,
         has_siblings: keyspace::merge_rule(&described) == Some(MergeRule::Siblings.as_str()),
         ack: flags.ack,
     };

@@ -1,4 +1,5 @@
-//! CRDT keyspaces (counters, sets, siblings) on real nodes: no concurrent update is lost.
+//! CRDT keyspaces (counters, sets, siblings) on real nodes: no concurrent update is lost, deleted values are
+//! collected, and exports can be imported.
 
 use crate::cluster::{
     Cluster,
@@ -7,6 +8,7 @@ use crate::cluster::{
 };
 use kvorum_client::{Client, ClientError, Effect, Options, WriteAck};
 use serde_json::{Value, json};
+use std::fs;
 use tokio::task::JoinSet;
 
 /// Short election timeouts, to keep the tests fast.
@@ -156,7 +158,6 @@ async fn each_merge_rule_rejects_operations_of_the_others() {
         ("siblings", &["incr", "k"], &["merges by siblings", "counter, or a cp keyspace"]),
         ("default", &["set", "add", "k", "a"], &["merges by set"]),
         ("set", &["import", SAMPLE, "--key", "{carrier}"], &["merges by set"]),
-        ("set", &["export"], &["merges by set", "kvctl scan -o json"]),
     ];
     for (keyspace, line, expected) in refusals {
         kvctl(&cluster, &[&["-k", keyspace], *line].concat()).await.refused(expected);
@@ -164,6 +165,61 @@ async fn each_merge_rule_rejects_operations_of_the_others() {
     kvctl(&cluster, &["keyspace", "create", "x", "--merge", "set"]).await.refused(&["--mode ap"]);
     let described = kvctl_json(&cluster, &["keyspace", "describe", "set"]).await;
     assert_eq!(described["wish"]["merge"], "set");
+}
+
+#[tokio::test]
+async fn deleted_counters_are_collected_and_count_from_zero_afterwards() {
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
+    let configuration = cluster.configuration("[leaderless]\ntombstone_retention = \"2s\"\n");
+    let node = cluster.node(1);
+    node.configure(&configuration);
+    node.shell_prefix = "export KV__LOG__FILTER=info,kvorum_consensus::ap=debug".to_owned();
+    node.start();
+    node.ready().await;
+    kvctl(&cluster, &["keyspace", "create", "hits", "--mode", "ap", "--merge", "counter"]).await.ok();
+    for key in ["kept", "page"] {
+        kvctl(&cluster, &["-k", "hits", "incr", key, "7"]).await.ok();
+    }
+    kvctl(&cluster, &["-k", "hits", "del", "page"]).await.ok();
+    wait_until("the counter to be collected", || async { (cluster.nodes[0].log_count("removed=1") > 0).then_some(()) })
+        .await;
+    kvctl(&cluster, &["-k", "hits", "incr", "page", "2"]).await.ok();
+    assert_eq!(kvctl(&cluster, &["-k", "hits", "scan", "-q"]).await.ok().out, "kept\t7\npage\t2\n");
+}
+
+#[tokio::test]
+async fn export_and_import_round_trip_and_a_repeated_import_counts_once() {
+    let cluster = three_nodes().await;
+    let counters = "{\"key\":\"a\",\"value\":\"7\"}\n{\"key\":\"b\",\"value\":\"0\"}\n\
+                    {\"key\":\"c\",\"value\":\"-9223372036854775808\"}\n";
+    let several = "{\"key\":\"a\",\"values\":[\"\",\"x\",\"y\"]}\n{\"key\":\"b\",\"values\":[\"x\"]}\n\
+                   {\"key\":\"c\",\"values_base64\":[\"YQ==\",\"gA==\"]}\n";
+    let path = |name: &str| cluster.root().join(name).to_str().unwrap().to_owned();
+    for (rule, lines) in [("counter", counters), ("set", several), ("siblings", several)] {
+        let (given, other, exported) = (path("given.jsonl"), path("other.jsonl"), path(&format!("{rule}.jsonl.gz")));
+        fs::write(&given, lines).unwrap();
+        fs::write(&other, "{\"key\":\"a\",\"value\":\"3\"}\n{\"key\":\"c\",\"value\":\"5\"}\n").unwrap();
+        kvctl(&cluster, &["-k", rule, "import", &given]).await.ok();
+        kvctl(&cluster, &["-k", rule, "export", &exported]).await.ok();
+        let copy = format!("{rule}-copy");
+        kvctl(&cluster, &["keyspace", "create", &copy, "--mode", "ap", "--merge", rule]).await.ok();
+        kvctl(&cluster, &["-k", &copy, "import", &other]).await.ok();
+        for ack in ["one", "quorum"] {
+            kvctl(&cluster, &["-k", &copy, "import", &exported, "--ack", ack]).await.ok();
+            assert_eq!(kvctl(&cluster, &["-k", &copy, "export", "--level", "all"]).await.ok().out, lines, "{rule}");
+        }
+    }
+
+    let misfits = [
+        ("counter", "{\"key\":\"k\",\"value\":\"1.5\"}", "not a whole number"),
+        ("set", "{\"key\":\"k\",\"value\":\"a\",\"expires_ms\":9000000000000}", "nothing expires"),
+        ("default", "{\"key\":\"k\",\"values\":[\"a\",\"b\"]}", "merges by set or siblings"),
+    ];
+    for (keyspace, line, problem) in misfits {
+        fs::write(path("misfit.jsonl"), line).unwrap();
+        let run = kvctl(&cluster, &["-k", keyspace, "import", &path("misfit.jsonl")]).await;
+        assert!(run.code == 1 && run.err.contains(problem), "{run:?}");
+    }
 }
 
 /// Returns kvctl's JSON output regardless of the exit code.

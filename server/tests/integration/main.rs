@@ -38,6 +38,7 @@ mod query_in_process;
 mod recovery;
 mod replicas;
 mod resp;
+mod returned_replica;
 mod rocks_engine;
 mod rocks_raft;
 mod rocks_shard;

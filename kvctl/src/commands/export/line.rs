@@ -3,9 +3,12 @@
 //! ```text
 //!   {"key":"greeting","value":"hello"}
 //!   {"key_base64":"/wA=","value":"{\"n\":1}","expires_ms":1700000000000}
+//!   {"key":"tags","values":["draft","rust"]}
 //! ```
 //!
 //! **Invariant.** Bytes round-trip exactly: as text if they are UTF-8, else as base64. Equal entries give equal lines.
+//!
+//! A counter is its decimal text. A set and siblings are `values`, all in base64 if one needs it.
 //!
 //! Versions are not exported: an imported entry gets a new one.
 
@@ -22,9 +25,17 @@ pub const LINE_BYTES_MAX: usize = 6 * (limits::VALUE_BYTES_CEILING + limits::KEY
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportedEntry {
     pub key: Bytes,
-    pub value: Bytes,
+    pub values: Values,
     /// Expiry in Unix milliseconds; `None` if it never expires.
     pub expires_ms: Option<u64>,
+}
+
+/// What a key holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Values {
+    One(Bytes),
+    /// The elements of a set, or siblings; at least one.
+    Several(Vec<Bytes>),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -39,14 +50,26 @@ struct Line<'a> {
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
     value_base64: Option<Cow<'a, str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    values: Option<Vec<Cow<'a, str>>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    values_base64: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
 }
 
 /// Appends an entry's line, including the newline.
 pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
     let (key, key_base64) = encode(&entry.key);
-    let (value, value_base64) = encode(&entry.value);
-    let line = Line { key, key_base64, value, value_base64, expires_ms: entry.expires_ms };
+    let mut line = Line { key, key_base64, expires_ms: entry.expires_ms, ..Line::default() };
+    match &entry.values {
+        Values::One(value) => (line.value, line.value_base64) = encode(value),
+        Values::Several(values) => {
+            line.values = values.iter().map(|value| std::str::from_utf8(value).ok().map(Cow::from)).collect();
+            if line.values.is_none() {
+                line.values_base64 = Some(values.iter().map(|value| BASE64_STANDARD.encode(value)).collect());
+            }
+        }
+    }
     serde_json::to_writer(&mut *text, &line).expect("serializing strings into a buffer cannot fail");
     text.push(b'\n');
 }
@@ -54,11 +77,23 @@ pub fn push(text: &mut Vec<u8>, entry: &ExportedEntry) {
 pub fn parse(line: &[u8]) -> Result<ExportedEntry, String> {
     let line: Line<'_> = serde_json::from_slice(line)
         .map_err(|error| format!("no line of an export: {error}; rows of another kind need --key"))?;
-    Ok(ExportedEntry {
-        key: decode("key", line.key, line.key_base64)?,
-        value: decode("value", line.value, line.value_base64)?,
-        expires_ms: line.expires_ms,
-    })
+    let key = decode("key", line.key, line.key_base64)?;
+    let has_value = line.value.is_some() || line.value_base64.is_some();
+    let values = match (line.values, line.values_base64) {
+        (None, None) => Values::One(decode("value", line.value, line.value_base64)?),
+        (Some(texts), None) if !has_value => {
+            Values::Several(texts.into_iter().map(|text| Bytes::from(text.into_owned())).collect())
+        }
+        (None, Some(encoded)) if !has_value => {
+            let decoded = encoded.into_iter().map(|base64| decode("values", None, Some(base64.into())));
+            Values::Several(decoded.collect::<Result<_, _>>()?)
+        }
+        _ => return Err("a line of an export has only one of value, value_base64, values and values_base64".to_owned()),
+    };
+    if values == Values::Several(Vec::new()) {
+        return Err("the list of values is empty: leave the line out".to_owned());
+    }
+    Ok(ExportedEntry { key, values, expires_ms: line.expires_ms })
 }
 
 fn encode(bytes: &[u8]) -> (Option<Cow<'_, str>>, Option<Cow<'_, str>>) {
@@ -86,7 +121,7 @@ mod tests {
 
     fn line(key: &'static [u8], value: &'static [u8], expires_ms: Option<u64>) -> String {
         let mut text = Vec::new();
-        push(&mut text, &ExportedEntry { key: key.into(), value: value.into(), expires_ms });
+        push(&mut text, &ExportedEntry { key: key.into(), values: Values::One(value.into()), expires_ms });
         String::from_utf8(text).unwrap()
     }
 
@@ -100,6 +135,21 @@ mod tests {
     }
 
     #[test]
+    fn several_values_golden_bytes() {
+        let lines = [
+            (vec![Bytes::new(), "b".into()], "{\"key\":\"k\",\"values\":[\"\",\"b\"]}\n"),
+            (vec!["a".into(), vec![0x80].into()], "{\"key\":\"k\",\"values_base64\":[\"YQ==\",\"gA==\"]}\n"),
+        ];
+        for (values, expected) in lines {
+            let entry = ExportedEntry { key: "k".into(), values: Values::Several(values), expires_ms: None };
+            let mut text = Vec::new();
+            push(&mut text, &entry);
+            assert_eq!(text, expected.as_bytes());
+            assert_eq!(parse(&text), Ok(entry));
+        }
+    }
+
+    #[test]
     fn invalid_lines_are_rejected() {
         let lines = [
             r#"{"key":"a"}"#,
@@ -109,6 +159,10 @@ mod tests {
             r#"{"key":1,"value":"b"}"#,
             r#"{"key_base64":"?","value":"b"}"#,
             r#"{"key":"a","value":"b","expires_ms":-1}"#,
+            r#"{"key":"a","values":[]}"#,
+            r#"{"key":"a","value":"b","values":["b"]}"#,
+            r#"{"key":"a","values":["b"],"values_base64":["YQ=="]}"#,
+            r#"{"key":"a","values_base64":["?"]}"#,
             r#"["a","b"]"#,
             "a,b",
         ];
@@ -139,10 +193,10 @@ mod tests {
             expires_ms: Option<u64>,
         ) {
             for value in [Bytes::from(value), Bytes::from(text)] {
-                let entry = ExportedEntry { key: key.clone().into(), value, expires_ms };
+                let entry = ExportedEntry { key: key.clone().into(), values: Values::One(value.clone()), expires_ms };
                 let mut line = Vec::new();
                 push(&mut line, &entry);
-                prop_assert!(line.len() <= 6 * (entry.key.len() + entry.value.len()) + 1_024);
+                prop_assert!(line.len() <= 6 * (entry.key.len() + value.len()) + 1_024);
                 prop_assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1, "one line per entry");
                 prop_assert_eq!(parse(&line).unwrap(), entry);
             }

@@ -9,8 +9,9 @@
 pub mod line;
 pub mod sidecar;
 mod sink;
+mod source;
 
-use super::keyspace::{merge_rule, target};
+use super::keyspace::target;
 use crate::{
     TIMEOUT_LONG,
     args::{Export, Globals, OutputFormat, parse},
@@ -21,12 +22,12 @@ use crate::{
 use anyhow::Context as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget};
-use kvorum_api::MergeRule;
-use kvorum_client::{Client, ScanStream};
-use line::ExportedEntry;
+use kvorum_api::proto::KeyspaceDescription;
+use line::{ExportedEntry, Values};
 use serde_json::json;
 use sidecar::Sidecar;
 use sink::{ExportCheckpoint, PartWriter, Scope, Sink};
+use source::Source;
 use std::{ffi::OsString, fs, process::ExitCode};
 use tokio::time::Instant;
 
@@ -45,37 +46,28 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
         return Err(Usage("stdout carries the lines already: -o json is for an export to a file".to_owned()).into());
     }
     let client = client(globals, TIMEOUT_LONG)?;
-    check_values(&client, &globals.keyspace).await?;
-    let checkpoint = if is_stdout { None } else { Some(load_checkpoint(&client, globals, &export).await?) };
-    let mut scan = client.keyspace(&globals.keyspace).scan();
-    if let Some(level) = globals.level {
-        scan = scan.level(level);
-    }
-    if let Some(prefix) = export.prefix.clone() {
-        scan = scan.prefix(parse::key(prefix));
-    }
-    if let Some(from) = export.from.clone() {
-        scan = scan.start(parse::key(from));
-    }
-    if let Some(to) = export.to.clone() {
-        scan = scan.end(parse::key(to));
-    }
-    if export.full_scan {
-        scan = scan.full_scan();
-    }
+    let keyspace = match target(&client.admin(), &globals.keyspace).await {
+        Ok(keyspace) => keyspace,
+        // The scan reports an unknown keyspace itself.
+        Err(error) if is_stdout && error.is::<Usage>() => KeyspaceDescription::default(),
+        Err(error) => return Err(error),
+    };
+    let checkpoint = if is_stdout { None } else { Some(load_checkpoint(&keyspace, &export)?) };
+    let mut after = None;
     if let Some(last_key) = checkpoint.as_ref().and_then(|checkpoint| checkpoint.last_key.as_ref()) {
         let unreadable =
             || format!("the checkpoint of {} cannot be read: use --overwrite to start over", export.file.display());
-        scan = scan.after(BASE64_STANDARD.decode(last_key).with_context(unreadable)?);
+        after = Some(BASE64_STANDARD.decode(last_key).with_context(unreadable)?.into());
     }
     let started = Instant::now();
     // The file is not touched until the cluster has responded.
-    let stream = scan.without_leased().await?;
+    let mut source = Source::new(&client, globals, &export, &keyspace);
+    source.open(after).await?;
     let mut sink = match checkpoint {
         None => Sink::Stdout(Stdout::new()),
         Some(checkpoint) => Sink::File(Box::new(PartWriter::open(&export.file, sidecar_of(&export), checkpoint)?)),
     };
-    let copied = copy(stream, &mut sink, output, is_stdout).await;
+    let copied = copy(source, &mut sink, output, is_stdout).await;
     let shown = export.file.display();
     let rows = match copied {
         Ok(CopyOutcome::Complete(rows)) => rows,
@@ -101,20 +93,6 @@ pub async fn run(globals: &Globals, output: &Output, export: Export) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// Rejects keyspaces with several values per key, since a line holds one. Counters export as plain numbers.
-async fn check_values(client: &Client, name: &str) -> Result<(), Usage> {
-    // If the lookup fails, the export continues and reports the error itself.
-    let described = client.admin().keyspaces(&[name]).await.unwrap_or_default();
-    let rule = described.iter().find(|keyspace| keyspace.name == name).and_then(merge_rule);
-    match rule.filter(|rule| *rule != MergeRule::Counter.as_str()) {
-        None => Ok(()),
-        Some(rule) => Err(Usage(format!(
-            "{name} merges by {rule}: a key has several values there, and a line of an export has one. `kvctl scan -o json` \
-             prints all of them"
-        ))),
-    }
-}
-
 enum CopyOutcome {
     Complete(u64),
     Interrupted,
@@ -122,7 +100,7 @@ enum CopyOutcome {
 
 /// Copies rows until the scan ends or Ctrl-C.
 async fn copy(
-    mut stream: ScanStream,
+    mut source: Source<'_>,
     sink: &mut Sink,
     output: &Output,
     is_stdout: bool,
@@ -146,10 +124,11 @@ async fn copy(
                 signal.context("cannot listen for Ctrl-C")?;
                 return Ok(CopyOutcome::Interrupted);
             }
-            next = stream.next() => next?,
+            next = source.next() => next?,
         };
         let Some(entry) = next else { break };
-        sink.push(&ExportedEntry { key: entry.key, value: entry.value, expires_ms: entry.expires_ms })?;
+        let values = if entry.values.is_empty() { Values::One(entry.value) } else { Values::Several(entry.values) };
+        sink.push(&ExportedEntry { key: entry.key, values, expires_ms: entry.expires_ms })?;
         rows += 1;
         if rows.is_multiple_of(PROGRESS_EVERY) {
             bar.set_message(format!("{} rows", HumanCount(rows)));
@@ -157,7 +136,7 @@ async fn copy(
         }
     }
     bar.finish_and_clear();
-    if stream.may_have_leased() {
+    if source.may_have_leased() {
         print_stderr(
             "warning: a node runs an older build, so keys with a lease, such as those of locks, were exported too and \
              would stay for ever after an import: upgrade every node",
@@ -171,12 +150,12 @@ fn sidecar_of(export: &Export) -> Sidecar {
 }
 
 /// The checkpoint to start from; an empty one for a new export. Changes nothing.
-async fn load_checkpoint(client: &Client, globals: &Globals, export: &Export) -> anyhow::Result<ExportCheckpoint> {
+fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::Result<ExportCheckpoint> {
     let bound = |key: &Option<OsString>| BASE64_STANDARD.encode(key.clone().map(parse::key).unwrap_or_default());
     let prefix = export.prefix.as_ref().map(|_| format!("{}*", bound(&export.prefix)));
     let scope = Scope {
-        keyspace: globals.keyspace.clone(),
-        keyspace_id: target(&client.admin(), &globals.keyspace).await?.id,
+        keyspace: keyspace.name.clone(),
+        keyspace_id: keyspace.id,
         start: prefix.unwrap_or_else(|| bound(&export.from)),
         end: bound(&export.to),
     };

@@ -186,6 +186,7 @@ impl Sink {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::export::line::Values;
     use flate2::bufread::MultiGzDecoder;
     use std::io::Read as _;
     use tempfile::TempDir;
@@ -196,7 +197,11 @@ mod tests {
     }
 
     fn entry(number: u64) -> ExportedEntry {
-        ExportedEntry { key: format!("{number:08}").into(), value: "v".repeat(50).into(), expires_ms: None }
+        ExportedEntry {
+            key: format!("{number:08}").into(),
+            values: Values::One("v".repeat(50).into()),
+            expires_ms: None,
+        }
     }
 
     /// Writes rows from the checkpoint up to `to`, and finishes the export if `is_complete`.

@@ -156,7 +156,7 @@ pub struct Checksum(Crc);
 impl Checksum {
     pub fn add(&mut self, chunk: &Chunk) {
         for row in &chunk.rows {
-            for part in [&row.key, &row.value] {
+            for part in [&row.key, &row.value].into_iter().chain(&row.values) {
                 self.0.update(&(part.len() as u64).to_be_bytes());
                 self.0.update(part);
             }

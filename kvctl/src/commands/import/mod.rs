@@ -12,6 +12,7 @@
 
 mod checkpoint;
 mod clock;
+mod crdt;
 mod duplicates;
 mod report;
 mod rows;
@@ -35,7 +36,7 @@ use anyhow::Context as _;
 use checkpoint::{Checkpointer, Checksum, ImportPosition, Scope};
 use clock::Clock;
 use indicatif::HumanCount;
-use kvorum_api::proto::KeyspaceDescription;
+use kvorum_api::{MergeRule, proto::KeyspaceDescription};
 use kvorum_client::Client;
 use report::Report;
 use rows::{Chunk, Rows};
@@ -49,7 +50,7 @@ const CHUNKS_WAITING_MAX: usize = 2;
 
 pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::Result<ExitCode> {
     import.errors.iter().try_for_each(|path| overwrite::check("--errors", path, &import.file, b"{\"line\":"))?;
-    let rows = Rows::open(&import)?;
+    let mut rows = Rows::open(&import)?;
     let file_bytes = rows.reader.bytes_total();
     if import.resume && file_bytes.is_none() {
         return Err(Usage("--resume needs a file, which can be read from its beginning".to_owned()).into());
@@ -57,6 +58,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
     let report = Arc::new(Report::start(output, &rows.reader, import.errors.as_deref())?);
     let client = client(globals, TIMEOUT_LONG)?;
     let described = describe(&client, &globals.keyspace).await;
+    rows.set_merge_rule(rule_of(described.as_ref()));
     let (checkpointer, from) = open_checkpointer(globals, &import, file_bytes, described.as_ref())?;
     let context = Arc::new(ImportContext {
         keyspace: client.keyspace(&globals.keyspace),
@@ -65,7 +67,7 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
         checkpointer: checkpointer.clone(),
         clock: Clock::new(client.clone()),
         batch_rows: usize::from(import.batch),
-        mode: write_mode(globals, &import, described.as_ref())?,
+        mode: write_mode(&client, globals, &import, described.as_ref())?,
     });
 
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
@@ -107,14 +109,28 @@ async fn describe(client: &Client, name: &str) -> Option<KeyspaceDescription> {
     found.ok()?.into_iter().find(|keyspace| keyspace.name == name)
 }
 
-/// CP keyspaces take atomic batches. AP keyspaces take single puts, with a choice of acknowledgement level.
-fn write_mode(globals: &Globals, import: &Import, described: Option<&KeyspaceDescription>) -> Result<WriteMode, Usage> {
-    if let Some(rule) = described.and_then(merge_rule) {
+fn rule_of(described: Option<&KeyspaceDescription>) -> MergeRule {
+    let name = described.and_then(merge_rule);
+    MergeRule::ALL.into_iter().find(|rule| Some(rule.as_str()) == name).unwrap_or(MergeRule::Lww)
+}
+
+/// CP keyspaces take atomic batches. AP keyspaces take single writes, with a choice of acknowledgement level.
+fn write_mode(
+    client: &Client,
+    globals: &Globals,
+    import: &Import,
+    described: Option<&KeyspaceDescription>,
+) -> Result<WriteMode, Usage> {
+    let rule = rule_of(described);
+    if rule != MergeRule::Lww && import.key.is_some() {
         return Err(Usage(format!(
-            "{} merges by {rule}, and a file has whole values: import into a keyspace of mode cp, or of mode ap that merges \
-             by lww",
+            "--key: {} merges by {rule}, and takes only the lines of an export: import rows into a keyspace of mode \
+             cp, or of mode ap that merges by lww",
             globals.keyspace
         )));
+    }
+    if rule != MergeRule::Lww {
+        return Ok(WriteMode::crdt(client.keyspace(&globals.keyspace), rule, import.ack));
     }
     match described.map(is_leaderless) {
         Some(false) if import.ack.is_some() => Err(Usage(format!(

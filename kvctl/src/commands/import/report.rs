@@ -96,7 +96,7 @@ impl Report {
 
     /// Counts rows that were stored durably.
     pub fn stored(&self, rows: &[Row]) {
-        let bytes: usize = rows.iter().map(|row| row.key.len() + row.value.len()).sum();
+        let bytes: usize = rows.iter().map(Row::bytes).sum();
         let mut duplicates = self.duplicates.lock();
         rows.iter().for_each(|row| duplicates.add(&row.key));
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);

@@ -8,13 +8,14 @@ use crate::{
     args::Import,
     commands::{
         analytics::{read_error, warn},
-        export::line::{LINE_BYTES_MAX, parse},
+        export::line::{ExportedEntry, LINE_BYTES_MAX, Values, parse},
     },
     exit::Usage,
     output::escaped,
 };
 use bytes::Bytes;
 use kvorum_analytics::reader::{Cells, ColumnType, Format, ReadError, Reader, Record, for_each_field};
+use kvorum_api::MergeRule;
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// Rows of one chunk.
@@ -31,11 +32,26 @@ const SHOWN_CHARS_MAX: usize = 200;
 pub struct Row {
     pub line: u64,
     pub key: Bytes,
+    /// Empty if the row has `values`.
     pub value: Bytes,
+    /// For a keyspace of sets or siblings; else empty.
+    pub values: Vec<Bytes>,
     /// Unix milliseconds at which it goes; `None` = it stays.
     pub expires_ms: Option<u64>,
     /// The chunk it came in.
     pub chunk: u64,
+}
+
+impl Row {
+    /// The size of its key and values.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.len() + self.values.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
+/// The number in a row for a counter.
+pub fn counter_value(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// A row that is not stored.
@@ -78,6 +94,8 @@ struct Encoder {
     /// Each column's `"name":` as JSON, and its type.
     columns: Vec<(String, ColumnType)>,
     nulls: Vec<String>,
+    /// Of the keyspace.
+    rule: MergeRule,
 }
 
 /// The entry that a template means by `wanted`: names match as they are, else without regard to case.
@@ -125,7 +143,13 @@ impl Rows {
         let (types, warnings) = reader.infer_types().map_err(|error| read_error(error, &path, true))?;
         warnings.iter().for_each(|warning| warn(&warning.message));
         let columns = names.into_iter().map(|name| format!("{}:", serde_json::Value::from(name))).zip(types).collect();
-        Ok(Rows { reader, path, encoder: Encoder { template, places, columns, nulls: options.nulls }, error: None })
+        let encoder = Encoder { template, places, columns, nulls: options.nulls, rule: MergeRule::Lww };
+        Ok(Rows { reader, path, encoder, error: None })
+    }
+
+    /// Sets the merge rule that the lines of an export must fit.
+    pub fn set_merge_rule(&mut self, rule: MergeRule) {
+        self.encoder.rule = rule;
     }
 
     /// The next rows; `None` at the end.
@@ -134,7 +158,7 @@ impl Rows {
         while chunk.len() < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX && self.error.is_none() {
             match self.reader.next_record().map(|found| found.map(|(line, record)| self.encoder.row(line, record))) {
                 Ok(Some(Ok(row))) => {
-                    bytes += row.key.len() + row.value.len();
+                    bytes += row.bytes();
                     chunk.rows.push(row);
                 }
                 Ok(Some(Err(bad))) => chunk.bad.push(bad),
@@ -153,26 +177,59 @@ impl Rows {
 impl Encoder {
     fn row(&self, line: u64, record: Record<'_>) -> Result<Row, Bad> {
         let bad = |problem, text: &str| Bad { line, problem, text: text.chars().take(SHOWN_CHARS_MAX).collect() };
-        let row = |key, value, expires_ms| Row { line, key, value, expires_ms, chunk: 0 };
+        let row = |key, value| Row { line, key, value, values: Vec::new(), expires_ms: None, chunk: 0 };
         match (record, &self.template) {
             (Record::Cells(cells), Some(template)) => match self.key_of_cells(template, cells) {
-                Ok(key) => Ok(row(key.into(), self.value_of(cells), None)),
+                Ok(key) => Ok(row(key.into(), self.value_of(cells))),
                 Err(problem) => Err(bad(problem, &cells.iter().collect::<Vec<_>>().join(","))),
             },
             (Record::Object(text), Some(template)) => match key_of_object(template, text) {
-                Ok(key) => Ok(row(key.into(), Bytes::copy_from_slice(text.as_bytes()), None)),
+                Ok(key) => Ok(row(key.into(), Bytes::copy_from_slice(text.as_bytes()))),
                 Err(problem) => Err(bad(problem, text)),
             },
-            (Record::Object(text), None) => match parse(text.as_bytes()) {
-                Ok(entry) => Ok(row(entry.key, entry.value, entry.expires_ms)),
-                Err(problem) => Err(bad(problem, text)),
-            },
+            (Record::Object(text), None) => {
+                let row = parse(text.as_bytes()).and_then(|entry| self.row_of_entry(line, entry));
+                row.map_err(|problem| bad(problem, text))
+            }
             (Record::Ragged { cells, columns, hint, text }, _) => {
                 Err(bad(format!("{cells} fields, the header has {columns}{hint}"), &text))
             }
             (Record::Bad { problem, text }, _) => Err(bad(problem, &text)),
             _ => Err(bad("the row needs --key".to_owned(), "")),
         }
+    }
+
+    /// Fits a line of an export to the keyspace's merge rule.
+    fn row_of_entry(&self, line: u64, entry: ExportedEntry) -> Result<Row, String> {
+        let rule = self.rule;
+        if rule != MergeRule::Lww && entry.expires_ms.is_some() {
+            return Err(format!("the keyspace merges by {rule}, where nothing expires: remove expires_ms"));
+        }
+        let mut row = Row {
+            line,
+            key: entry.key,
+            value: Bytes::new(),
+            values: Vec::new(),
+            expires_ms: entry.expires_ms,
+            chunk: 0,
+        };
+        let takes_several = matches!(rule, MergeRule::Set | MergeRule::Siblings);
+        match entry.values {
+            Values::One(value) if takes_several => row.values = vec![value],
+            Values::One(value) => row.value = value,
+            Values::Several(values) if takes_several => row.values = values,
+            Values::Several(mut values) if values.len() == 1 => row.value = values.remove(0),
+            Values::Several(values) => {
+                return Err(format!(
+                    "the key has {} values: import into a keyspace that merges by set or siblings",
+                    values.len()
+                ));
+            }
+        }
+        if rule == MergeRule::Counter && counter_value(&row.value).is_none() {
+            return Err("the keyspace merges by counter, and the value is not a whole number of 64 bits".to_owned());
+        }
+        Ok(row)
     }
 
     fn key_of_cells(&self, template: &Template, cells: &Cells) -> Result<String, String> {

@@ -6,11 +6,13 @@
 use super::{
     checkpoint::Checkpointer,
     clock::Clock,
+    crdt::CrdtWriter,
     report::Report,
     rows::{Bad, Row},
     shard_grouping::ShardGrouping,
 };
 use futures::future::join_all;
+use kvorum_api::MergeRule;
 use kvorum_client::{ClientError, Cp, Effect, Keyspace, Put, WriteAck};
 use std::{
     collections::BTreeMap,
@@ -48,6 +50,8 @@ pub enum WriteMode {
     Batched,
     /// One put per row, for AP keyspaces, with this acknowledgement level and a concurrency limit.
     Individual(Option<WriteAck>, Semaphore),
+    /// For counters, sets and siblings.
+    Crdt(Box<CrdtWriter>),
 }
 
 impl WriteMode {
@@ -56,6 +60,10 @@ impl WriteMode {
 
     pub fn individual(ack: Option<WriteAck>) -> Self {
         WriteMode::Individual(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
+    }
+
+    pub fn crdt(keyspace: Keyspace<Cp>, rule: MergeRule, ack: Option<WriteAck>) -> Self {
+        WriteMode::Crdt(Box::new(CrdtWriter::new(keyspace, rule, ack, Self::IN_FLIGHT_MAX)))
     }
 }
 
@@ -91,7 +99,7 @@ impl Lanes {
         for row in rows {
             let lane = lane_of(&row.key, self.lanes.len());
             let lane = &mut self.lanes[lane];
-            let row_bytes = row.key.len() + row.value.len();
+            let row_bytes = row.bytes();
             let is_full = lane.waiting.len() >= self.load_rows || lane.bytes + row_bytes > self.load_bytes;
             if is_full && !lane.flush().await {
                 return false;
@@ -123,7 +131,7 @@ impl Lanes {
 }
 
 /// The error to report: an unknown outcome takes precedence over a rejection.
-fn worst(outcomes: impl IntoIterator<Item = Result<(), ClientError>>) -> Result<(), ClientError> {
+pub fn worst(outcomes: impl IntoIterator<Item = Result<(), ClientError>>) -> Result<(), ClientError> {
     let mut worst = Ok(());
     for outcome in outcomes {
         match outcome {
@@ -167,7 +175,7 @@ fn requests(rows: Vec<Row>, batch_rows: usize) -> Vec<Vec<Row>> {
     let mut requests: Vec<Vec<Row>> = Vec::new();
     let mut bytes = 0;
     for row in rows {
-        let row_bytes = row.key.len() + row.value.len();
+        let row_bytes = row.bytes();
         match requests.last_mut().filter(|last| last.len() < batch_rows && bytes + row_bytes <= REQUEST_BYTES_MAX) {
             Some(last) => {
                 bytes += row_bytes;
@@ -235,6 +243,7 @@ impl ImportContext {
             WriteMode::Individual(ack, permits) => {
                 worst(join_all(puts.into_iter().map(|(row, ttl)| self.store_row(row, ttl, *ack, permits))).await)?;
             }
+            WriteMode::Crdt(writer) => worst(join_all(puts.into_iter().map(|(row, _)| writer.store(row))).await)?,
         }
         let is_expired = |row: &&Row| expired.iter().any(|expired| expired.line == row.line);
         let stored: Vec<Row> = rows.iter().filter(|row| !is_expired(row)).cloned().collect();
@@ -276,7 +285,7 @@ fn is_row_error(error: &ClientError) -> bool {
 }
 
 fn rejected_row(row: &Row, error: &ClientError) -> Bad {
-    let text = String::from_utf8_lossy(&row.value).chars().take(200).collect();
+    let text = String::from_utf8_lossy(row.values.first().unwrap_or(&row.value)).chars().take(200).collect();
     Bad { line: row.line, problem: error.to_string(), text }
 }
 
@@ -302,6 +311,7 @@ mod tests {
                 line: line as u64,
                 key: "k".into(),
                 value: vec![0; bytes].into(),
+                values: Vec::new(),
                 expires_ms: None,
                 chunk: 0,
             };
