@@ -1,4 +1,4 @@
-//! A replica that has just returned does not speak for the quorum: removals and exports through it cover what it missed.
+//! A replica that has just returned does not speak for the quorum: removals and exports cover what it missed.
 
 use crate::cluster::{
     Cluster,

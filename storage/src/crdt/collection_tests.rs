@@ -1,7 +1,7 @@
 //! Model test of the collection of deleted CRDT values: replicas that collect read the same as replicas that do not.
 //!
-//! Three replicas of one key write, restart, and receive any earlier state, however late. GC rounds run in steps between
-//! these. Each replica learns of a watermark, and sweeps, at a time of its own.
+//! Three replicas of one key write, restart, and receive any earlier state, however late. GC rounds run in steps
+//! between these. Each replica learns of a watermark, and sweeps, at a time of its own.
 
 use super::{CrdtOp, CrdtState, FIRST_CRDT_WATERMARK};
 use crate::{ap_shard::DurableMarks, entry::Entry};
