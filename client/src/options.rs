@@ -2,6 +2,14 @@
 
 use std::time::Duration;
 
+/// A longer time counts as this: no limit in practice, but one that can be added to an instant.
+const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+
+/// A time from the caller, such as [`Duration::MAX`], in a form from which deadlines can be computed.
+pub(crate) fn finite(time: Duration) -> Duration {
+    time.min(TIME_MAX)
+}
+
 /// How requests are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
@@ -28,6 +36,8 @@ pub enum Routing {
 }
 
 /// How a [`crate::Client`] behaves. Start from [`Options::default`].
+///
+/// [`Duration::MAX`] and [`usize::MAX`] mean no limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Total time of one call over all its attempts, unless the call overrides it. For a scan: the time to its first
@@ -51,7 +61,8 @@ pub struct Options {
     pub traceparent: Option<String>,
     /// How requests are sent.
     pub transport: Transport,
-    /// Maximum operations queued or in flight per node. Further ones fail immediately as throttled.
+    /// Maximum operations queued or in flight per node. Further ones fail immediately as throttled; a bulk call
+    /// waits instead.
     pub in_flight_operations_max: usize,
     /// Maximum bytes of keys and values queued or in flight per node.
     pub in_flight_bytes_max: usize,
@@ -63,6 +74,18 @@ impl Options {
     pub fn transport(mut self, transport: Transport) -> Self {
         self.transport = transport;
         self
+    }
+
+    pub(crate) fn with_finite_times(self) -> Self {
+        Options {
+            timeout: finite(self.timeout),
+            attempt_timeout: finite(self.attempt_timeout),
+            connect_timeout: finite(self.connect_timeout),
+            backoff_min: finite(self.backoff_min),
+            backoff_max: finite(self.backoff_max),
+            avoid: finite(self.avoid),
+            ..self
+        }
     }
 }
 

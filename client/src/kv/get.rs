@@ -10,6 +10,7 @@ use crate::{
     client::Inner,
     error::ClientError,
     failure::Failure,
+    options::finite,
     retry::{
         Attempt, Call, RetryPolicy,
         direct::DirectSender,
@@ -166,7 +167,7 @@ impl Get {
 
     /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.context.timeout = timeout;
+        self.context.timeout = finite(timeout);
         self
     }
 }

@@ -11,7 +11,7 @@ use super::{
     session::{Session, SessionState},
     write::{Batch, Identity, Write, WriteContext},
 };
-use crate::client::Inner;
+use crate::{client::Inner, options::finite};
 use kvorum_api::{ReadLevel, proto};
 use std::{marker::PhantomData, sync::Arc, time::Duration};
 
@@ -71,7 +71,7 @@ impl<M> Keyspace<M> {
     /// Sets the total timeout of each call made through this handle.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = finite(timeout);
         self
     }
 

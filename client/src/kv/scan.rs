@@ -21,6 +21,7 @@ use crate::{
     client::Inner,
     error::ClientError,
     failure::Failure,
+    options::finite,
     retry::{Attempt, Call, RetryPolicy, run, state::RetryState},
     routing::{selector::Route, shard_map::Target},
 };
@@ -103,7 +104,7 @@ impl Scan {
     /// Sets the time allowed for each shard's first message, over all attempts, and between later messages. The scan as
     /// a whole has no time limit.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.context.timeout = timeout;
+        self.context.timeout = finite(timeout);
         self
     }
 

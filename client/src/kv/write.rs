@@ -12,6 +12,7 @@ use crate::{
     client::Inner,
     error::ClientError,
     failure::REQUEST_ID_EXPIRED,
+    options::finite,
     retry::{request_id::RequestId, write_call::WriteCall},
 };
 use bytes::Bytes;
@@ -67,7 +68,7 @@ pub(crate) enum Body {
 impl<O, M> Write<O, M> {
     /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.context.timeout = timeout;
+        self.context.timeout = finite(timeout);
         self
     }
 
@@ -251,7 +252,7 @@ pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, 
 /// The request with its deadline in the `grpc-timeout` header.
 pub(crate) fn with_timeout<T>(message: T, budget: Duration) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(budget);
+    request.set_timeout(finite(budget));
     request
 }
 

@@ -8,6 +8,7 @@ use crate::{
     error::ClientError,
     failure::Failure,
     kv::{get::ReadContext, keyspace::Keyspace, reply::unexpected_response},
+    options::finite,
     retry::Attempt,
     transport::channel::Channel,
 };
@@ -129,7 +130,8 @@ impl Aggregate {
 
     /// Total time over all attempts; the nodes stop working when it is over.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        (self.timeout, self.reading.timeout) = (Some(timeout), timeout);
+        self.reading.timeout = finite(timeout);
+        self.timeout = Some(self.reading.timeout);
         self
     }
 

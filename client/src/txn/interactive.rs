@@ -16,6 +16,7 @@ use crate::{
     Client, Entry, Failure, FailureKind, IntoBytes, Put,
     client::Inner,
     kv::{reply::unexpected_response, write::with_timeout},
+    options::finite,
     retry::{RetryPolicy, state::backoff},
     routing::shard_map::Target,
 };
@@ -197,7 +198,7 @@ impl Reservation {
         let destination = Destination::primary(inner, targets);
         let request = proto::ReserveRequest { keys: keys.to_vec() };
         let send = async |channel, budget| rpc::txn(channel).reserve(with_timeout(request.clone(), budget)).await;
-        let token = destination.call(inner, RetryPolicy::Always, left, send).await?;
+        let token = destination.call(inner, RetryPolicy::Always, finite(left), send).await?;
         Ok(Reservation { token, destination })
     }
 

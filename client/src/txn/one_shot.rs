@@ -8,6 +8,7 @@ use crate::{
         operation::{check_key, check_value},
         write::Identity,
     },
+    options::finite,
     routing::shard_map::Target,
 };
 use futures::future::BoxFuture;
@@ -135,7 +136,7 @@ impl Transaction {
 
     /// Sets the total timeout over all attempts.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = finite(timeout);
         self
     }
 
