@@ -356,6 +356,16 @@ impl Failure {
         self.kind == FailureKind::Denied && !self.is_tls() || self.is(QUOTA_EXCEEDED)
     }
 
+    /// The keyspace is at its size quota. Waiting does not make it smaller.
+    pub(crate) fn is_size_quota(&self) -> bool {
+        self.is(QUOTA_EXCEEDED) && self.limit.as_deref() == Some("bytes_max")
+    }
+
+    /// This client is at one of its in-flight limits for a node.
+    pub(crate) fn is_in_flight_limit(&self) -> bool {
+        self.is(CLIENT_OVERLOADED) && self.limit.as_deref().is_some_and(|limit| limit.starts_with("in_flight_"))
+    }
+
     pub(crate) fn is_tls(&self) -> bool {
         self.is(TLS_FAILED) || self.is(TLS_REQUIRED)
     }

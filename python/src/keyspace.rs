@@ -11,7 +11,7 @@ use crate::{
 };
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::ready};
 use kvorum_client::{
-    Ap, ClientError, Cp, Effect, Scan, Session, Write, WriteAck, Written,
+    Ap, ClientError, Cp, Effect, Put, Scan, Session, Write, WriteAck, Written,
     query::{Aggregate, Value},
     watch::{Change, Event, Start, Watch},
 };
@@ -135,17 +135,24 @@ impl Keyspace {
     }
 
     fn put_many(&self, pairs: Vec<(Data, Data)>, ttl: Option<Seconds>) -> PyResult<Op> {
-        // As in the client's own `put_many`, which takes no options.
-        const IN_FLIGHT_MAX: usize = 512;
-        let (handle, ttl, count) = (self.handle()?.leaderless(), ttl.map(convert::ttl).transpose()?, pairs.len());
-        let put = |(key, value): (Data, Data)| {
-            let put = ttl.into_iter().fold(self.acked(handle.put(&key.0, value.0)), Write::ttl);
-            async move { put.await.err().map(|error| (key, error.effect(), Error::of(&error))) }
-        };
-        let puts = futures::stream::iter(pairs.into_iter().map(put).collect::<Vec<_>>());
-        let failures = puts.buffer_unordered(IN_FLIGHT_MAX).filter_map(ready).collect::<Vec<_>>();
+        let handle = self.handle()?.clone();
+        let ttl = ttl.map(convert::ttl).transpose()?;
+        let ack = self.ack;
+        let count = pairs.len();
+        let mut keys = Vec::with_capacity(count);
+        let mut puts = Vec::with_capacity(count);
+        for (key, value) in pairs {
+            puts.push(ttl.into_iter().fold(Put::new(&key.0, value.0), Put::ttl));
+            keys.push(key);
+        }
         Ok(Op::new(async move {
-            let mut failures = failures.await;
+            let results = handle.put_all(puts, ack).await;
+            let mut failures = Vec::new();
+            for (key, result) in keys.into_iter().zip(results) {
+                if let Err(error) = result {
+                    failures.push((key, error.effect(), Error::of(&error)));
+                }
+            }
             if failures.is_empty() {
                 return Ok(NONE);
             }

@@ -1,5 +1,6 @@
 //! Key-value calls on a keyspace: gets, writes, scans, CRDTs and sessions.
 
+mod bulk;
 pub(crate) mod crdt;
 pub(crate) mod get;
 pub(crate) mod into_bytes;

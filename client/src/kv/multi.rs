@@ -1,24 +1,22 @@
 //! Multi-get and multi-put: one independent request per key, batched into frames per node.
 //!
-//! Results come in request order, and one failure does not affect the others. At most [`CONCURRENCY_MAX`] requests are
-//! in flight.
+//! Results come in request order. The `bulk` module paces the requests.
 
 use super::{
-    get::Get,
+    bulk::{self, BulkRequest, Window, found_no_room},
+    get::{Get, ReadContext},
     into_bytes::IntoBytes,
     keyspace::{Cp, Keyspace},
-    operation::Operation,
+    operation::{Operation, Put},
     reply::{GetReply, Written},
-    write::{Body, start},
+    write::{Body, WriteContext, start},
 };
 use crate::{error::ClientError, retry::direct::DirectSender};
-use futures::{StreamExt as _, future::join_all, stream};
-use kvorum_api::{Refused, proto};
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
+use kvorum_api::{WriteAck, proto};
 use proto::operation::Kind;
 use std::{future::IntoFuture as _, time::Duration};
-
-/// Concurrent requests of one call. Below the default per-node in-flight limit, so one call alone cannot reach it.
-const CONCURRENCY_MAX: usize = 512;
 
 /// How long a multi-get waits for responses in order. Meanwhile a later read that failed is not retried.
 const IN_ORDER_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -39,14 +37,23 @@ impl<M> Keyspace<M> {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<GetReply, ClientError>> {
         let gets: Vec<Get> = keys.into_iter().map(|key| self.get(key)).collect();
+        let Some(first) = gets.first() else { return Vec::new() };
+        let window = Window::of_call(&first.context.inner.options);
+        if gets.len() > window.requests || gets.iter().map(|get| get.key.len()).sum::<usize>() > window.bytes {
+            return Box::pin(bulk::run(&first.context, &gets)).await;
+        }
         let mut replies = Vec::with_capacity(gets.len());
-        for gets in gets.chunks(CONCURRENCY_MAX) {
-            get_together(gets, &mut replies).await;
+        get_together(&gets, &mut replies).await;
+        if replies.iter().any(|reply| reply.as_ref().is_err_and(found_no_room)) {
+            Box::pin(repeat_unsent(gets, &mut replies)).await;
         }
         replies
     }
 
     /// Stores many values, not atomically. Returns one result per pair, in order.
+    ///
+    /// The call paces itself within the client's in-flight limits, and stores the values of one key in the given order.
+    /// Once a shard has answered nothing for one and a half timeouts, its remaining writes fail unsent.
     ///
     /// ```no_run
     /// # async fn example(client: kvorum_client::Client) -> Result<(), kvorum_client::ClientError> {
@@ -60,24 +67,99 @@ impl<M> Keyspace<M> {
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Vec<Result<Written, ClientError>> {
-        let puts: Vec<_> = pairs.into_iter().map(|(key, value)| self.put(key, value)).collect();
-        stream::iter(puts).map(|put| put.into_future()).buffered(CONCURRENCY_MAX).collect().await
+        let puts = pairs.into_iter().map(|(key, value)| Put::new(key, value)).collect();
+        self.put_all(puts, None).await
+    }
+
+    /// For the Python package only: as [`Keyspace::put_many`], with options.
+    #[doc(hidden)]
+    pub async fn put_all(&self, puts: Vec<Put>, ack: Option<WriteAck>) -> Vec<Result<Written, ClientError>> {
+        let context = WriteContext { ack, ..self.write_context() };
+        let writes: Vec<_> =
+            puts.into_iter().map(|put| BulkWrite { context: context.clone(), body: Body::Put(put.0) }).collect();
+        bulk::run(&self.read_context(), &writes).await
     }
 }
 
 impl Keyspace<Cp> {
-    /// Runs many independent operations, each with its own request id and conditions. Returns one result per operation,
-    /// in order. Not atomic; [`Keyspace::batch`] is, within one shard.
+    /// Runs many operations, each with its own request id and conditions. Returns one result per operation, in order.
+    /// Not atomic; [`Keyspace::batch`] is, within one shard.
+    ///
+    /// It is paced as [`Keyspace::put_many`] is. The operations of one key run in the given order; after one with an
+    /// unknown outcome, the rest of them fail unsent.
     pub async fn write_many(
         &self,
         operations: impl IntoIterator<Item = Operation>,
     ) -> Vec<Result<Written, ClientError>> {
-        let bodies: Vec<Result<Body, Refused>> = operations.into_iter().map(body_of).collect();
-        let send = |body: Result<Body, Refused>| {
-            let context = self.write_context();
-            async move { start(context, body?).await }
-        };
-        stream::iter(bodies).map(send).buffered(CONCURRENCY_MAX).collect().await
+        let context = self.write_context();
+        let bodies: Vec<Body> = operations.into_iter().map(body_of).collect();
+        let writes: Vec<_> = bodies.into_iter().map(|body| BulkWrite { context: context.clone(), body }).collect();
+        bulk::run(&self.read_context(), &writes).await
+    }
+}
+
+struct BulkWrite {
+    context: WriteContext,
+    body: Body,
+}
+
+impl BulkRequest for BulkWrite {
+    type Reply = Written;
+    const IS_WRITE: bool = true;
+
+    fn key(&self) -> Bytes {
+        self.body.key()
+    }
+
+    fn bytes(&self) -> usize {
+        self.body.bytes()
+    }
+
+    fn send(&self, timeout: Duration) -> BoxFuture<'static, Result<Written, ClientError>> {
+        let write = start(WriteContext { timeout, ..self.context.clone() }, self.body.clone());
+        let full_timeout = self.context.timeout;
+        Box::pin(async move {
+            let mut result = write.await;
+            // The caller cannot resolve or drop the handle before the whole call has ended.
+            if let Err(ClientError::Unknown(unknown)) = &mut result {
+                unknown.make_expendable(full_timeout);
+            }
+            result
+        })
+    }
+}
+
+impl BulkRequest for Get {
+    type Reply = GetReply;
+    const IS_WRITE: bool = false;
+
+    fn key(&self) -> Bytes {
+        self.key.clone()
+    }
+
+    fn bytes(&self) -> usize {
+        self.key.len()
+    }
+
+    fn send(&self, timeout: Duration) -> BoxFuture<'static, Result<GetReply, ClientError>> {
+        Get::new(ReadContext { timeout, ..self.context.clone() }, self.key.clone()).into_future()
+    }
+}
+
+/// Repeats the reads for which the client's other calls left no room.
+async fn repeat_unsent(gets: Vec<Get>, replies: &mut [Result<GetReply, ClientError>]) {
+    let context = gets[0].context.clone();
+    let mut unsent = Vec::new();
+    let mut places = Vec::new();
+    for (place, get) in gets.into_iter().enumerate() {
+        if replies[place].as_ref().is_err_and(found_no_room) {
+            unsent.push(get);
+            places.push(place);
+        }
+    }
+    let repeated = bulk::run(&context, &unsent).await;
+    for (place, reply) in places.into_iter().zip(repeated) {
+        replies[place] = reply;
     }
 }
 
@@ -106,12 +188,11 @@ async fn get_together(gets: &[Get], replies: &mut Vec<Result<GetReply, ClientErr
     }
 }
 
-fn body_of(operation: Operation) -> Result<Body, Refused> {
+fn body_of(operation: Operation) -> Body {
     match operation.0.kind {
-        Some(Kind::Put(put)) => Ok(Body::Put(put)),
-        Some(Kind::Delete(delete)) => Ok(Body::Delete(delete)),
-        Some(Kind::Increment(increment)) => Ok(Body::Increment(increment)),
-        Some(kind @ (Kind::Add(_) | Kind::Remove(_))) => Ok(Body::Batch(vec![proto::Operation { kind: Some(kind) }])),
-        None => Err(Refused::Malformed { field: "operation", problem: "is empty: use put, delete or add".to_owned() }),
+        Some(Kind::Put(put)) => Body::Put(put),
+        Some(Kind::Delete(delete)) => Body::Delete(delete),
+        Some(Kind::Increment(increment)) => Body::Increment(increment),
+        kind => Body::Batch(vec![proto::Operation { kind }]),
     }
 }

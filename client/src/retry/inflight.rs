@@ -15,6 +15,7 @@
 //!
 //! **Invariant.** A shard keeps a bounded number of outcomes per client and evicts the oldest. So a new write waits
 //! while its shard has [`OUTCOMES_AHEAD_MAX`] writes from the oldest open one on, and a retry always finds its outcome.
+//! If that oldest write is *expendable*, it is abandoned instead, and never resent.
 //!
 //! A ticket is assigned to the shard its write is sent to. When a keyspace's map changes, its tickets are unassigned
 //! until they are resent. Meanwhile they hold back every watermark, since any shard may receive them.
@@ -46,6 +47,8 @@ struct State {
     open: BTreeMap<u64, Assignment>,
     /// Open sequences without a shard.
     unassigned: BTreeSet<u64>,
+    /// Open sequences that are abandoned as soon as a write has to wait for them.
+    expendable: BTreeSet<u64>,
     windows: BTreeMap<ShardId, ShardWindow>,
     window_max: usize,
     /// The highest abandoned sequence per shard, and among unassigned writes.
@@ -131,6 +134,7 @@ impl InflightWrites {
             next: 1,
             open: BTreeMap::new(),
             unassigned: BTreeSet::new(),
+            expendable: BTreeSet::new(),
             windows: BTreeMap::new(),
             window_max,
             abandoned: BTreeMap::new(),
@@ -213,23 +217,32 @@ impl State {
     }
 
     fn release(&mut self, sequence: u64, is_abandoned: bool) {
-        let Some(assignment) = self.open.remove(&sequence) else { return };
+        match self.close(sequence, is_abandoned) {
+            Some(Assignment::Unassigned) => self.advance_all(),
+            Some(Assignment::Shard { shard, .. }) => self.advance(shard),
+            None => {}
+        }
+    }
+
+    /// Closes a sequence without sliding any window. Returns `None` if it was not open.
+    fn close(&mut self, sequence: u64, is_abandoned: bool) -> Option<Assignment> {
+        let assignment = self.open.remove(&sequence)?;
+        self.expendable.remove(&sequence);
         match assignment {
             Assignment::Unassigned => {
                 self.unassigned.remove(&sequence);
                 if is_abandoned {
                     self.abandoned_unassigned = self.abandoned_unassigned.max(sequence);
                 }
-                self.advance_all();
             }
             Assignment::Shard { shard, .. } => {
                 self.windows.entry(shard).or_default().close(sequence);
                 if is_abandoned {
                     self.abandon(shard, sequence);
                 }
-                self.advance(shard);
             }
         }
+        Some(assignment)
     }
 
     fn open(&mut self, assignment: Assignment) -> u64 {
@@ -264,7 +277,11 @@ impl State {
                 return;
             }
             if window.used() >= self.window_max {
-                return;
+                if window.waiting.is_empty() || !self.expendable.contains(&oldest) {
+                    return;
+                }
+                self.close(oldest, true);
+                continue;
             }
             let Some(waiter) = window.waiting.pop_front() else { return };
             if waiter.granted.is_closed() {
@@ -339,6 +356,22 @@ impl Ticket {
             // It held every shard back.
             state.advance_all();
         }
+    }
+
+    /// Lets the write be abandoned as soon as another has to wait for it.
+    pub(crate) fn make_expendable(&self) {
+        let mut state = self.tracker.state.lock();
+        if state.open.contains_key(&self.sequence) {
+            state.expendable.insert(self.sequence);
+            state.advance_all();
+        }
+    }
+
+    /// Ends [`Ticket::make_expendable`] before the write is resent. Returns `false` if it was abandoned.
+    pub(crate) fn reclaim(&self) -> bool {
+        let mut state = self.tracker.state.lock();
+        state.expendable.remove(&self.sequence);
+        state.open.contains_key(&self.sequence)
     }
 
     /// Closes the sequence without abandoning it: its outcome is known, or it can never be applied.

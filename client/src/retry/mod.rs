@@ -188,8 +188,7 @@ pub(crate) fn next_step(failure: &Failure, policy: RetryPolicy) -> RetryStep {
     if failure.is(CLIENT_OVERLOADED) {
         return RetryStep::GiveUp;
     }
-    // Waiting does not make a keyspace smaller.
-    if failure.is(QUOTA_EXCEEDED) && failure.limit.as_deref() == Some("bytes_max") {
+    if failure.is_size_quota() {
         return RetryStep::GiveUp;
     }
     match (failure.retry, &failure.leader) {

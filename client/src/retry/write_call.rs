@@ -133,6 +133,10 @@ impl WriteCall {
         }
     }
 
+    pub(super) fn ticket(&self) -> Option<&Ticket> {
+        self.ticket.get()
+    }
+
     pub(crate) fn complete(&self) {
         self.ticket.get().into_iter().for_each(Ticket::complete);
     }
