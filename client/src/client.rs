@@ -7,6 +7,7 @@ use crate::{
     kv::keyspace::{Cp, Keyspace},
     options::{Options, Routing},
     retry::{hedge::HedgeBudget, inflight::InflightWrites, request_id::CLIENT_BYTES},
+    routing::refresh::Refreshes,
     security::Security,
     transport::{channel::ChannelFactory, pool::ConnectionPool},
     txn::ClientIdPool,
@@ -19,6 +20,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// A client of one cluster. Cheap to clone: clones share connections and request sequence numbers.
+///
+/// It may be used from any tokio runtime, and reconnects when the one that opened a connection has shut down.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -143,6 +146,7 @@ pub(crate) struct Inner {
     pub(crate) client: [u8; CLIENT_BYTES],
     pub(crate) inflight: Arc<InflightWrites>,
     pub(crate) hedge_budget: HedgeBudget,
+    pub(crate) refreshes: Refreshes,
     pub(crate) txn_ids: ClientIdPool,
     /// For jitter, and for the client ids of transactions.
     pub(crate) rng: Mutex<SmallRng>,
@@ -150,6 +154,7 @@ pub(crate) struct Inner {
 
 impl Inner {
     pub(crate) fn new(endpoints: &[String], options: Options, security: &Security) -> Result<Self, ClientError> {
+        let options = options.with_finite_times();
         let channels = ChannelFactory::new(security, options.connect_timeout)?;
         let mut seed = SmallRng::from_os_rng();
         let client: [u8; CLIENT_BYTES] = seed.random();
@@ -160,6 +165,7 @@ impl Inner {
             client,
             inflight,
             hedge_budget: HedgeBudget::default(),
+            refreshes: Refreshes::default(),
             txn_ids: ClientIdPool::default(),
             rng: Mutex::new(seed),
         })

@@ -24,6 +24,7 @@ use crate::{
     error::ClientError,
     failure::Failure,
     kv::write::with_timeout,
+    options::finite,
     retry::{RetryPolicy, RetryStep, next_step, state::RetryState},
     transport::channel::Channel,
 };
@@ -101,7 +102,7 @@ impl Admin {
     /// Sets the total timeout of each call made through this handle.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = finite(timeout);
         self
     }
 
@@ -246,7 +247,7 @@ impl Admin {
         let budget =
             if repeat == RetryPolicy::Always { left().min(self.inner.options.attempt_timeout) } else { left() };
         state.record_send(Instant::now());
-        match timeout(budget, send(node.channel.clone(), budget)).await {
+        match timeout(budget, send(node.channel(), budget)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(Failure::from_status(&status, address)),
             Err(_elapsed) => Err(Failure::no_answer(address, budget)),

@@ -1,4 +1,4 @@
-//! The routing cache: one shard map per keyspace, refreshed only on a mismatch.
+//! The routing cache: one shard map per keyspace, refreshed on a mismatch, and by the `refresh` module.
 //!
 //! - A leader hint, or a response from the leader, updates that shard's leader.
 //! - A hint that names an address without a replica triggers a new handshake.

@@ -26,6 +26,8 @@ pub(crate) struct KeyspaceMap {
     /// The default read level.
     pub(crate) read_level: Option<ReadLevel>,
     pub(crate) revision: u64,
+    /// The revision that the shards are from. A handshake for another keyspace raises only `revision`.
+    pub(crate) shards_revision: u64,
     /// In placement order.
     shards: Vec<ShardEntry>,
 }
@@ -68,6 +70,7 @@ impl KeyspaceMap {
             sharding: Sharding::parse(&keyspace.shard_by).unwrap_or(Sharding::Range),
             read_level: parse_level(&keyspace.read_level),
             revision: known.map_or(revision, |known| known.revision.max(revision)),
+            shards_revision: known.filter(|_| keeps).map_or(revision, |known| known.shards_revision),
             shards,
         }
     }
@@ -120,6 +123,10 @@ impl KeyspaceMap {
     /// The addresses of all replicas.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
         self.shards.iter().flat_map(|entry| entry.replicas.iter())
+    }
+
+    pub(crate) fn shard_count(&self) -> usize {
+        self.shards.len()
     }
 
     pub(crate) fn has_shards(&self) -> bool {

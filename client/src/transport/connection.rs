@@ -10,6 +10,7 @@
 use super::{
     breaker::{Breaker, BreakerFailure},
     channel::{Channel, ChannelFactory},
+    lazy_channel::LazyChannel,
     limiter::InflightLimiter,
     single_flight::{Flight, SingleFlight},
     stream::{Stream, StreamContext},
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 use proto::{kv_client::KvClient, kv_stream_client::KvStreamClient};
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -65,10 +66,10 @@ pub(crate) type Handshake = Flight<HandshakeResult>;
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) address: Address,
-    pub(crate) channel: Channel,
+    channel: LazyChannel,
     endpoint: Endpoint,
     channels: ChannelFactory,
-    scans: OnceLock<Channel>,
+    scans: LazyChannel,
     pub(crate) limiter: Arc<InflightLimiter>,
     /// By the keyspace that they request.
     pub(crate) handshakes: SingleFlight<Option<String>, HandshakeResult>,
@@ -85,11 +86,11 @@ impl Connection {
     pub(crate) fn new(address: Address, endpoint: Endpoint, channels: ChannelFactory, options: &Options) -> Self {
         let endpoint = endpoint.max_frame_size(HTTP2_FRAME_BYTES);
         Connection {
-            channel: channels.open(&address, endpoint.clone()),
+            channel: LazyChannel::default(),
             address,
             endpoint,
             channels,
-            scans: OnceLock::new(),
+            scans: LazyChannel::default(),
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             handshakes: SingleFlight::new(),
             handshake_done: AtomicBool::new(false),
@@ -102,8 +103,12 @@ impl Connection {
         }
     }
 
+    pub(crate) fn channel(&self) -> Channel {
+        self.channel.get(|| self.channels.open(&self.address, self.endpoint.clone()))
+    }
+
     pub(crate) fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
+        KvClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX)
     }
 
     pub(crate) fn scans(&self) -> KvClient<Channel> {
@@ -112,7 +117,7 @@ impl Connection {
 
     /// The connection for streams whose readers may be slow.
     pub(crate) fn bulk_channel(&self) -> Channel {
-        self.scans.get_or_init(|| self.channels.open(&self.address, self.bulk_endpoint())).clone()
+        self.scans.get(|| self.channels.open(&self.address, self.bulk_endpoint()))
     }
 
     /// The watch stream, opened on demand.
@@ -196,6 +201,11 @@ impl Connection {
     pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
         self.reset_handshake();
         self.breaker.lock().record_failure(failure, sent_at, Instant::now());
+        // The fault may be that of another runtime, which owns the channel and is no longer driven.
+        self.scans.forget_if_foreign();
+        if self.channel.forget_if_foreign() {
+            *self.stream.lock() = None;
+        }
     }
 
     pub(crate) fn set_hint(&self, hint: Health) {
@@ -262,7 +272,7 @@ impl Connection {
         if let Some(ready) = self.ready_stream() {
             return Ok(ready);
         }
-        let client = KvStreamClient::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
+        let client = KvStreamClient::new(self.channel()).max_decoding_message_size(REPLY_BYTES_MAX);
         let Ok(opened) = timeout(time_limit, Stream::open(client, self.address.clone(), context)).await else {
             return Err(Failure::no_answer(&self.address, time_limit).before_request());
         };

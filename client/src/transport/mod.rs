@@ -5,6 +5,7 @@ pub(crate) mod breaker;
 pub(crate) mod channel;
 pub(crate) mod connection;
 pub(crate) mod convert;
+pub(crate) mod lazy_channel;
 pub(crate) mod limiter;
 pub(crate) mod pool;
 pub(crate) mod single_flight;

@@ -43,7 +43,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, timeout},
+};
 use tonic::transport::Endpoint;
 
 /// HTTP/2 keep-alive interval and timeout. Without it, a stream cut by a partition would hang for minutes after the
@@ -109,7 +112,7 @@ impl ConnectionPool {
         let context = StreamContext {
             client,
             traceparent,
-            operations_max: options.in_flight_operations_max.max(1),
+            operations_max: options.in_flight_operations_max.clamp(1, Semaphore::MAX_PERMITS),
             clock: Arc::default(),
             inflight: inflight.clone(),
         };
@@ -354,6 +357,17 @@ impl ConnectionPool {
         Ok(())
     }
 
+    /// Fetches a node's map, and applies it if it is newer than the cached one. Leaves the node's breaker alone.
+    pub(crate) async fn refresh_map(&self, address: &str, keyspace: &str) -> Result<(), Failure> {
+        let node = self.node(address)?;
+        let reply = self.handshake(&node, Some(keyspace)).await?;
+        let is_current = self.cache.read(keyspace, |map| map.shards_revision >= reply.map_revision);
+        if is_current == Some(true) && self.cluster().as_ref() == Some(&reply.cluster) {
+            return Ok(());
+        }
+        self.apply_handshake(Arc::unwrap_or_clone(reply), address, Some(keyspace))
+    }
+
     /// Starts a handshake, or joins the one in flight.
     fn handshake(&self, node: &Connection, keyspace: Option<&str>) -> Handshake {
         let time_limit = self.options.connect_timeout;
@@ -397,7 +411,7 @@ impl ConnectionPool {
 
     /// The channel to a node, for the other services.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, Failure> {
-        Ok(self.node(address)?.channel.clone())
+        Ok(self.node(address)?.channel())
     }
 
     /// Counts a timeout or a broken connection against the node's breaker.

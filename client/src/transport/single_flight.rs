@@ -9,13 +9,20 @@ use futures::{
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt};
+use tokio::runtime::{Handle, Id};
 
 /// A run of the operation. It is cancelled when its last clone is dropped.
 pub(crate) type Flight<T> = Shared<BoxFuture<'static, T>>;
 
 /// The unfinished runs of one operation, at most one per key.
 pub(crate) struct SingleFlight<K, T> {
-    running: Mutex<BTreeMap<K, WeakShared<BoxFuture<'static, T>>>>,
+    running: Mutex<BTreeMap<K, Run<T>>>,
+}
+
+struct Run<T> {
+    flight: WeakShared<BoxFuture<'static, T>>,
+    /// Only callers in this runtime join the run: its timers panic once the runtime has shut down.
+    runtime: Option<Id>,
 }
 
 impl<K: Ord, T: Clone> SingleFlight<K, T> {
@@ -29,13 +36,16 @@ impl<K: Ord, T: Clone> SingleFlight<K, T> {
         F: Future<Output = T> + Send + 'static,
     {
         let mut running = self.running.lock();
-        running.retain(|_, flight| flight.upgrade().is_some_and(|flight| flight.peek().is_none()));
-        if let Some(flight) = running.get(&key).and_then(WeakShared::upgrade) {
+        let runtime = Handle::try_current().ok().map(|handle| handle.id());
+        running.retain(|_, run| run.flight.upgrade().is_some_and(|flight| flight.peek().is_none()));
+        if let Some(flight) =
+            running.get(&key).filter(|run| run.runtime == runtime).and_then(|run| run.flight.upgrade())
+        {
             return flight;
         }
         let flight = start().boxed().shared();
         if let Some(weak) = flight.downgrade() {
-            running.insert(key, weak);
+            running.insert(key, Run { flight: weak, runtime });
         }
         flight
     }

@@ -193,7 +193,7 @@ impl Call for CommitCall {
         let (node, (request, was_sent)) = (&*attempt.node.address, self.request(inner));
         let mut request = with_timeout(request, attempt.budget);
         crate::trace::add_to(request.metadata_mut(), &inner.options);
-        let reply = rpc::txn(attempt.node.channel.clone()).transact(request).await;
+        let reply = rpc::txn(attempt.node.channel()).transact(request).await;
         match reply.map(tonic::Response::into_inner).map_err(|status| self.stalls.failure(inner, &status, node)) {
             Ok(reply) if reply.committed && reply.results.len() == self.transaction.operations.len() => Ok(reply),
             Ok(reply) if !reply.committed && reply.failure.is_some() => Ok(reply),

@@ -9,7 +9,7 @@ use crate::{
     admin::ChannelRequest,
     kv::{reply::version_from, write::with_timeout},
     retry::RetryPolicy,
-    routing::shard_map::Target,
+    routing::{refresh::keep_map_fresh, shard_map::Target},
 };
 use bytes::Bytes;
 use kvorum_api::{Effect, Retry, Version, proto};
@@ -217,7 +217,15 @@ impl LeaseKeeper {
     fn start(keyspace: Keyspace<Cp>, (lease, sent): Renewal) -> Self {
         let (sender, valid_until) = watch::channel(valid_until(&lease, sent));
         let mut tasks = JoinSet::new();
-        let renewal = tasks.spawn(keep_alive(keyspace.clone(), (lease.clone(), sent), sender));
+        let context = keyspace.read_context();
+        let renew = Box::pin(keep_alive(keyspace.clone(), (lease.clone(), sent), sender));
+        let renewal = tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = renew => {}
+                () = keep_map_fresh(context.inner, context.keyspace) => {}
+            }
+        });
         LeaseKeeper { keyspace, lease, valid_until, renewal, tasks }
     }
 
@@ -291,7 +299,7 @@ fn valid_until(lease: &Lease, sent: Instant) -> Instant {
 
 /// Returns when the lease is lost.
 async fn keep_alive(keyspace: Keyspace<Cp>, (lease, mut sent): Renewal, valid: watch::Sender<Instant>) {
-    let pause = keyspace.read_context().inner.options.backoff_min;
+    let pause = keyspace.read_context().inner.options.backoff_min.min(lease.ttl / 10);
     // A node that hangs must leave time for another.
     let keyspace = keyspace.with_timeout(lease.ttl / 4);
     loop {

@@ -121,7 +121,7 @@ impl<T: Send, F: ChannelRequest<T, Reply: Send> + Sync> Call for Rpc<'_, T, F> {
     }
 
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<T, Failure> {
-        let reply = (self.send)(attempt.node.channel.clone(), attempt.budget).await;
+        let reply = (self.send)(attempt.node.channel(), attempt.budget).await;
         reply
             .map(tonic::Response::into_inner)
             .map_err(|status| self.stalls.failure(inner, &status, &attempt.node.address))

@@ -57,7 +57,9 @@ impl WatchConnection {
         let connection =
             Arc::new(WatchConnection { address, requests, routes: Mutex::default(), closing: Notify::new() });
         let deliver = connection.clone().deliver(updates.into_inner());
+        let guard = EndOnDrop(connection.clone());
         Ok((connection, async move {
+            let _guard = guard;
             // Without a handle the channel would count as idle, and send no pings.
             let _channel = client;
             deliver.await;
@@ -105,11 +107,24 @@ impl WatchConnection {
             () = self.closing.notified() => Failure::broken(&self.address, "it was closed"),
             failure = forward => failure,
         };
+        self.end(failure);
+    }
+
+    fn end(&self, failure: Failure) {
         self.requests.close_channel();
         let mut routes = self.routes.lock();
-        routes.failure = Some(failure);
-        routes.ended_at = Some(Instant::now());
+        routes.failure.get_or_insert(failure);
+        routes.ended_at.get_or_insert_with(Instant::now);
         routes.subscriptions.clear();
+    }
+}
+
+/// Ends the subscriptions when the task that delivers their updates is dropped, as it is with its runtime.
+struct EndOnDrop(Arc<WatchConnection>);
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        self.0.end(Failure::broken(&self.0.address, "its runtime shut down"));
     }
 }
 

@@ -81,6 +81,12 @@ pub enum Event {
     /// No replica of a shard could be followed for the keyspace handle's timeout. The watch keeps trying and loses
     /// nothing; this repeats while it lasts.
     Stalled(ShardId, Box<Failure>),
+    /// For near caches only: as `Progress`, for one shard.
+    #[doc(hidden)]
+    ShardProgress(ShardId, Instant),
+    /// For near caches only: a shard that was down when the watch began is followed from now on.
+    #[doc(hidden)]
+    ShardStarted(ShardId),
 }
 
 /// What happened to a key.
@@ -188,6 +194,7 @@ pub struct Watch {
     initial: bool,
     previous: bool,
     keys_only: bool,
+    is_by_shard: bool,
 }
 
 impl Watch {
@@ -210,6 +217,12 @@ impl Watch {
     /// Leaves new values out.
     pub fn keys_only(self) -> Self {
         Watch { keys_only: true, ..self }
+    }
+
+    /// Reports progress for each shard too, and starts without the shards that are down, unless all are. Its cursors
+    /// must not be used.
+    pub(crate) fn by_shard(self) -> Self {
+        Watch { is_by_shard: true, ..self }
     }
 }
 
@@ -241,6 +254,7 @@ impl<M> Keyspace<M> {
             initial: false,
             previous: false,
             keys_only: false,
+            is_by_shard: false,
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::{
         get::probe_key,
         reply::{entry_from, unexpected_response},
     },
+    routing::refresh::keep_map_fresh,
 };
 use futures::{
     Stream, StreamExt as _,
@@ -23,14 +24,14 @@ use kvorum_api::{
     proto::{self, watch_event::Kind},
 };
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     fmt,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 /// Bytes of events that may wait in the client for one watch, shared between its shards within the two bounds.
 const BUFFER_BYTES: u32 = 16 << 20;
@@ -43,6 +44,8 @@ type ShardResult = (usize, Result<proto::ShardUpdate, Interruption>);
 /// The events of a watch. It ends only after an error; dropping it cancels the watch.
 pub struct WatchStream {
     shards: SelectAll<BoxStream<'static, ShardResult>>,
+    /// A task, because the map must stay fresh while the stream is not polled.
+    map_refresh: JoinSet<()>,
     cursor: Cursor,
     /// The update whose events are being returned.
     current: Option<Current>,
@@ -51,6 +54,9 @@ pub struct WatchStream {
     marker: Marker,
     /// The newest mark that each shard has confirmed, and the newest that was reported for all.
     confirmed: (Vec<u64>, u64),
+    is_by_shard: bool,
+    /// The shards that were down at the start, until they are followed.
+    unstarted: BTreeSet<usize>,
     shards_in_snapshot: usize,
     is_history_trimmed: bool,
     mode: Mode,
@@ -81,6 +87,10 @@ impl Marker {
     pub fn mark(&self) {
         let mark = self.epoch.elapsed().as_micros() as u64 + 1;
         self.marks.send_modify(|newest| *newest = mark.max(*newest));
+    }
+
+    fn time_of(&self, mark: u64) -> Instant {
+        self.epoch + Duration::from_micros(mark - 1)
     }
 }
 
@@ -118,11 +128,14 @@ impl WatchStream {
         let positions = Arc::new(vec![WatchPosition::default(); followers.len()]);
         let mut stream = WatchStream {
             shards: SelectAll::new(),
+            map_refresh: JoinSet::new(),
             cursor: Cursor { scope: Arc::new(scope), positions },
             current: None,
             notices: VecDeque::new(),
             marker,
             confirmed: (vec![0; followers.len()], 0),
+            is_by_shard: watch.is_by_shard,
+            unstarted: BTreeSet::new(),
             shards_in_snapshot: 0,
             is_history_trimmed: false,
             mode,
@@ -131,6 +144,7 @@ impl WatchStream {
             with_previous: watch.previous,
         };
         stream.subscribe(followers, watch.start == Start::Begin).await?;
+        stream.map_refresh.spawn(keep_map_fresh(watch.reading.inner.clone(), watch.reading.keyspace.clone()));
         Ok(stream)
     }
 
@@ -145,6 +159,7 @@ impl WatchStream {
             }
             (follower, first, was_trimmed)
         };
+        let shard_count = followers.len();
         let (mut opened, mut truncated) =
             (stream::iter(followers).map(subscribe).buffered(OPENING_MAX).enumerate(), None);
         while let Some((shard, (follower, first, was_trimmed))) = opened.next().await {
@@ -154,6 +169,10 @@ impl WatchStream {
                 Err(Interruption::Truncated(oldest)) => {
                     truncated = truncated.or(Some(self.cursor.scope.shards[shard].id));
                     position_of(Some(&oldest))?
+                }
+                Err(Interruption::Unavailable(_)) if self.is_by_shard && self.unstarted.len() + 1 < shard_count => {
+                    self.unstarted.insert(shard);
+                    WatchPosition::default()
                 }
                 Err(interruption) => return Err(self.error_of(shard, interruption)),
             };
@@ -263,9 +282,13 @@ impl WatchStream {
         let (confirmed, reported) = &mut self.confirmed;
         if mark > confirmed[shard] {
             confirmed[shard] = mark;
+            if self.is_by_shard {
+                let id = self.cursor.scope.shards[shard].id;
+                self.notices.push_back(Event::ShardProgress(id, self.marker.time_of(mark)));
+            }
             if let Some(all) = confirmed.iter().min().copied().filter(|all| all > reported) {
                 *reported = all;
-                self.notices.push_back(Event::Progress(self.marker.epoch + Duration::from_micros(all - 1)));
+                self.notices.push_back(Event::Progress(self.marker.time_of(all)));
             }
         }
     }
@@ -283,6 +306,9 @@ impl WatchStream {
                 Some((shard, Ok(update))) => {
                     let end = position_of(update.position.as_ref())?;
                     self.current = Some(Current { shard, events: update.events.into_iter(), end, mark: update.mark });
+                    if self.unstarted.remove(&shard) {
+                        return Poll::Ready(Ok(Some(Event::ShardStarted(self.cursor.scope.shards[shard].id))));
+                    }
                 }
                 Some((shard, Err(Interruption::Unavailable(failure)))) => {
                     self.notices.push_back(Event::Stalled(self.cursor.scope.shards[shard].id, failure));
@@ -301,6 +327,7 @@ impl Stream for WatchStream {
         if event.is_err() {
             self.current = None;
             self.shards.clear();
+            self.map_refresh.abort_all();
         }
         Poll::Ready(event.transpose())
     }
