@@ -7,7 +7,8 @@ use kvorum_api::Version;
 use std::{fmt, time::Duration};
 use tokio::time::Instant;
 
-/// The store behind a [`Cache`](super::Cache). Every call must end within a timeout of its own.
+/// The store behind a [`Cache`](super::Cache). Every call must end within a timeout of its own. A panic
+/// fails the call that it happens in, and ends nothing else.
 ///
 /// Versions are optional. Where given, a larger version of a key must replace a smaller one; they let the cache keep
 /// an entry when the invalidation of that same write, or of an older one, arrives late.
@@ -37,6 +38,29 @@ pub trait Backend: Send + Sync + 'static {
     /// The backend would refuse it.
     fn check(&self, _key: &[u8], _value: Option<&[u8]>) -> Result<(), BackendError> {
         Ok(())
+    }
+
+    /// The partition of a key, in a store whose parts can fail separately, such as shards. The cache then keeps one
+    /// that is down from using up its limits, and accepts [`Invalidation::PartitionProgress`]. Must not block.
+    fn partition(&self, _key: &[u8]) -> Option<u64> {
+        None
+    }
+
+    /// One attempt of write-behind: [`Backend::store`], or without a value [`Backend::delete`]. Implement it to end the
+    /// call within `time_left`, which is what remains of the write's `flush_timeout`.
+    fn write_within(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        ttl: Option<Duration>,
+        _time_left: Duration,
+    ) -> impl Future<Output = Result<Stored, BackendError>> + Send {
+        async move {
+            match value {
+                Some(value) => self.store(key, value, ttl).await,
+                None => self.delete(key).await,
+            }
+        }
     }
 }
 
@@ -90,6 +114,10 @@ pub enum Invalidation {
     Key(Bytes, Option<Version>),
     /// Every write that was acknowledged before this moment has been reported. Answers a mark.
     Progress(Instant),
+    /// As `Progress`, for the keys of one [`Backend::partition`].
+    PartitionProgress(u64, Instant),
+    /// Any key may have changed.
+    All,
 }
 
 /// A stream of invalidations, and the function that sends a progress mark.

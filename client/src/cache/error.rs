@@ -52,8 +52,8 @@ pub enum CacheError {
         /// The error of the last one.
         last: BackendError,
     },
-    /// A task of the cache has ended.
-    #[error("the cache has stopped: it was dropped, its runtime shut down, or its backend panicked")]
+    /// A task of the cache has ended. After a panic in a load, only the readers of that load get this.
+    #[error("a task of the cache has stopped: the cache was dropped, its runtime shut down, or this load panicked")]
     Stopped,
 }
 
@@ -113,6 +113,11 @@ impl BackendError {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.kind == Kind::Unavailable
+    }
+
+    /// Whether it is [`BackendError::refused`].
+    pub(super) fn is_refusal(&self) -> bool {
+        self.kind == Kind::Refused
     }
 
     /// The backend's own error. A near cache's failed request is a [`ClientError`](crate::ClientError).

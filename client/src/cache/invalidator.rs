@@ -1,9 +1,10 @@
 //! The task that applies the backend's invalidations, sends progress marks, and subscribes again after a gap.
 
 use super::{Backend, Invalidation, Subscription, shared::Shared};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use kvorum_api::backoff::Backoff;
 use std::{
+    panic::AssertUnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -49,24 +50,28 @@ impl Activity {
 
 pub(super) async fn run<B: Backend>(shared: Arc<Shared<B>>, mut subscription: Subscription) {
     loop {
-        let Subscription { mut events, mark } = subscription;
-        let apply = async {
-            while let Some(event) = events.next().await {
-                apply(&shared, event);
-                consume_budget().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = send_marks(&shared, mark) => {}
-            () = apply => {}
-        }
-        drop(events);
+        // A panic in the backend's stream or its marks counts as the end of the subscription.
+        drop(AssertUnwindSafe(follow(&shared, subscription)).catch_unwind().await);
         shared.table.clear();
         shared.table.lock().stats.resets += 1;
         subscription = subscribe_again(&shared).await;
         // Entries filled in the gap were served by their age alone. The new marks prove nothing about them.
         shared.table.clear();
+    }
+}
+
+/// Returns when the subscription ends.
+async fn follow<B: Backend>(shared: &Arc<Shared<B>>, Subscription { mut events, mark }: Subscription) {
+    let apply = async {
+        while let Some(event) = events.next().await {
+            apply(shared, event);
+            consume_budget().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = send_marks(shared, mark) => {}
+        () = apply => {}
     }
 }
 
@@ -78,7 +83,9 @@ fn apply<B: Backend>(shared: &Arc<Shared<B>>, event: Invalidation) {
                 shared.refresh(&key);
             }
         }
-        Invalidation::Progress(instant) => shared.table.advance(instant),
+        Invalidation::Progress(instant) => shared.table.advance(None, instant),
+        Invalidation::PartitionProgress(partition, instant) => shared.table.advance(Some(partition), instant),
+        Invalidation::All => shared.table.clear(),
     }
 }
 
@@ -106,9 +113,10 @@ async fn subscribe_again<B: Backend>(shared: &Shared<B>) -> Subscription {
     loop {
         sleep(backoff.next_delay()).await;
         shared.activity.until_read().await;
-        match shared.backend.subscribe().await {
-            Ok(subscription) => return subscription,
-            Err(error) => tracing::warn!(%error, "a cache could not subscribe to invalidations"),
+        match AssertUnwindSafe(async { shared.backend.subscribe().await }).catch_unwind().await {
+            Ok(Ok(subscription)) => return subscription,
+            Ok(Err(error)) => tracing::warn!(%error, "a cache could not subscribe to invalidations"),
+            Err(_panic) => tracing::warn!("a cache could not subscribe to invalidations: its backend panicked"),
         }
     }
 }

@@ -29,13 +29,16 @@ macro_rules! planted {
 
 mod backend;
 mod error;
+mod flush_queue;
 mod invalidator;
 mod near;
 mod options;
+mod progress;
 mod shared;
 mod table;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod write_behind;
 mod write_buffer;
 
@@ -219,7 +222,7 @@ impl<B: Backend> Cache<B> {
     async fn load(&self, key: &[u8], request: Instant, bound: Duration) -> Result<Reply, CacheError> {
         let shared = &self.owner.shared;
         shared.backend.check(key, None)?;
-        let (load, job) = match shared.table.miss(key, request, bound)? {
+        let (load, job) = match shared.table.miss(key, shared.partition(key), request, bound)? {
             Miss::Answered(reply) => {
                 // A loop that reads a pending write would keep the flush task from running.
                 consume_budget().await;
@@ -246,7 +249,7 @@ impl<B: Backend> Cache<B> {
             return Ok(Lookup::Hit(reply));
         }
         shared.backend.check(key, None)?;
-        Ok(shared.table.lookup(key, now, bound))
+        Ok(shared.table.lookup(key, shared.partition(key), now, bound))
     }
 
     /// Stores a value; with write-behind, buffers it.
@@ -254,7 +257,7 @@ impl<B: Backend> Cache<B> {
     /// # Errors
     /// The backend failed, and the key is invalidated; or the buffer stayed full. See [`CacheError::effect`].
     pub async fn put(&self, key: impl IntoBytes, value: impl IntoBytes) -> Result<(), CacheError> {
-        self.write(Write { key: key.into_bytes(), value: Some(value.into_bytes()), ttl: None }).await
+        self.write(key.into_bytes(), Some(value.into_bytes()), None).await
     }
 
     /// As [`Cache::put`], for a value that expires `ttl` after it is stored.
@@ -267,7 +270,7 @@ impl<B: Backend> Cache<B> {
         value: impl IntoBytes,
         ttl: Duration,
     ) -> Result<(), CacheError> {
-        self.write(Write { key: key.into_bytes(), value: Some(value.into_bytes()), ttl: Some(ttl) }).await
+        self.write(key.into_bytes(), Some(value.into_bytes()), Some(ttl)).await
     }
 
     /// Removes a key; with write-behind, buffers its removal.
@@ -275,17 +278,18 @@ impl<B: Backend> Cache<B> {
     /// # Errors
     /// As [`Cache::put`].
     pub async fn delete(&self, key: impl IntoBytes) -> Result<(), CacheError> {
-        self.write(Write { key: key.into_bytes(), value: None, ttl: None }).await
+        self.write(key.into_bytes(), None, None).await
     }
 
-    async fn write(&self, write: Write) -> Result<(), CacheError> {
+    async fn write(&self, key: Bytes, value: Option<Bytes>, ttl: Option<Duration>) -> Result<(), CacheError> {
         let Owner { shared, flusher } = &*self.owner;
-        shared.backend.check(&write.key, write.value.as_deref())?;
+        shared.backend.check(&key, value.as_deref())?;
+        let write = Write { partition: shared.partition(&key), key, value, ttl };
         if let Some(flusher) = flusher {
             return flusher.enqueue(write).await;
         }
         let key = write.key.clone();
-        let written = shared.store(write).await?;
+        let written = shared.store(write, None).await?;
         if self.options().strategy == Strategy::WriteThrough {
             shared.cache_written(written);
         } else if written.was_hot {

@@ -8,6 +8,7 @@ use crate::{
         get::probe_key,
         operation::{check_key, check_value},
     },
+    routing::shard_map::KeyspaceMap,
     watch::{ChangeKind, Event, WatchError},
 };
 use bytes::Bytes;
@@ -25,7 +26,6 @@ pub struct KeyspaceBackend {
     /// Puts, deletes and gets are the same calls in both modes; the mode comes from the map.
     keyspace: Keyspace<Cp>,
     prefix: Bytes,
-    write_timeout: Duration,
 }
 
 impl<M> Keyspace<M> {
@@ -59,8 +59,6 @@ impl<M> Keyspace<M> {
         let backend = KeyspaceBackend {
             keyspace: Keyspace::new(reading.inner, &reading.keyspace).with_timeout(reading.timeout),
             prefix: prefix.into_bytes(),
-            // Within one call the library resolves an unknown outcome under the same request id, which is safe.
-            write_timeout: options.write_behind().map_or(reading.timeout, |options| options.flush_timeout),
         };
         Cache::with_hash_seed(backend, options, hash_seed).await
     }
@@ -98,8 +96,24 @@ impl Backend for KeyspaceBackend {
     }
 
     async fn store(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Stored, BackendError> {
+        self.write_within(key, Some(value), ttl, self.keyspace.read_context().timeout).await
+    }
+
+    async fn delete(&self, key: Bytes) -> Result<Stored, BackendError> {
+        self.write_within(key, None, None, self.keyspace.read_context().timeout).await
+    }
+
+    /// One call gets all the time: within it the library resolves an unknown outcome under the same request id.
+    async fn write_within(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        ttl: Option<Duration>,
+        time_left: Duration,
+    ) -> Result<Stored, BackendError> {
         self.mode().await?;
-        let put = self.keyspace.put(key, value).timeout(self.write_timeout);
+        let Some(value) = value else { return Ok(stored_of(&self.keyspace.delete(key).timeout(time_left).await?)) };
+        let put = self.keyspace.put(key, value).timeout(time_left);
         let put = match ttl {
             // The server counts from a whole millisecond; the entry must not expire there before it does here.
             Some(ttl) => put.ttl(ttl.saturating_add(Duration::from_millis(2))),
@@ -108,17 +122,22 @@ impl Backend for KeyspaceBackend {
         Ok(stored_of(&put.await?))
     }
 
-    async fn delete(&self, key: Bytes) -> Result<Stored, BackendError> {
-        self.mode().await?;
-        Ok(stored_of(&self.keyspace.delete(key).timeout(self.write_timeout).await?))
+    /// The key's shard, if the keyspace has several.
+    fn partition(&self, key: &[u8]) -> Option<u64> {
+        let shard_of = |map: &KeyspaceMap| {
+            let shard = map.shard_of(&map.sharding.placement_key(&Bytes::copy_from_slice(key)))?;
+            (map.shard_count() > 1).then_some(shard.id.0)
+        };
+        self.keyspace.read_context().inner.pool.cache.read(self.keyspace.name(), shard_of)?
     }
 
     async fn subscribe(&self) -> Result<Subscription, BackendError> {
         self.mode().await?;
-        let watch = self.keyspace.watch_prefix(&self.prefix).keys_only().await.map_err(|error| match error {
-            WatchError::Client(error) => error.into(),
-            error => BackendError::unavailable(error),
-        })?;
+        let watch =
+            self.keyspace.watch_prefix(&self.prefix).keys_only().by_shard().await.map_err(|error| match error {
+                WatchError::Client(error) => error.into(),
+                error => BackendError::unavailable(error),
+            })?;
         let marker = watch.marker();
         Ok(Subscription::new(watch.filter_map(|event| ready(invalidation_of(event))), move || marker.mark()))
     }
@@ -161,9 +180,10 @@ impl TryFrom<GetReply> for Record {
 impl From<ClientError> for BackendError {
     fn from(error: ClientError) -> Self {
         let Some(failure) = error.failure().cloned() else { return BackendError::refused(error) };
+        let is_final = failure.retry == Retry::Never || failure.is(UNKNOWN_KEYSPACE) || failure.is_size_quota();
         let classify = match error.effect() {
             Effect::Unknown => BackendError::unknown,
-            Effect::None if failure.retry == Retry::Never || failure.is(UNKNOWN_KEYSPACE) => BackendError::refused,
+            Effect::None if is_final => BackendError::refused,
             Effect::None => BackendError::unavailable,
         };
         classify(ClientError::from(failure))
@@ -188,7 +208,9 @@ fn invalidation_of(event: Result<Event, WatchError>) -> Option<Invalidation> {
         Ok(Event::Change(change)) if change.kind == ChangeKind::Expire => Some(Invalidation::Key(change.key, None)),
         Ok(Event::Change(change)) => Some(Invalidation::Key(change.key, Some(change.version))),
         Ok(Event::Progress(instant)) => Some(Invalidation::Progress(instant)),
-        // A stalled watch loses nothing, and confirms no mark until it has caught up.
+        Ok(Event::ShardProgress(shard, instant)) => Some(Invalidation::PartitionProgress(shard.0, instant)),
+        Ok(Event::ShardStarted(_)) => Some(Invalidation::All),
+        // A stalled shard loses nothing, and confirms no mark until it has caught up.
         Ok(Event::Stalled(..) | Event::SnapshotDone) => None,
         Err(error) => {
             tracing::warn!(%error, "the watch of a near cache ended; its entries are dropped");

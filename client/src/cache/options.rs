@@ -33,7 +33,7 @@ pub struct CacheOptions {
     pub negative_entries: bool,
     /// Whether an invalidated entry is reloaded at once if it had a hit since it was loaded. Default off.
     pub refresh_ahead: bool,
-    /// Loads that may run at once; one more fails. Default 1,024.
+    /// Loads that may run at once; one more fails, unless its shard has less than an even share. Default 1,024.
     pub loads_max: usize,
     /// Progress marks stop this long after the last read. Default 5 s.
     pub idle_after: Duration,
@@ -107,7 +107,8 @@ pub struct WriteBehind {
     pub flush_interval: Duration,
     /// A batch is flushed when it has this many bytes. Default 1 MiB.
     pub flush_bytes: usize,
-    /// Writes of a batch that are sent at once; 1 stores them strictly in order. Default 64.
+    /// Writes that are sent at once. The shards that have writes share it evenly, and each gets at least one. With 1,
+    /// all writes are stored strictly in order, so one that is retried holds back the others. Default 64.
     pub flush_concurrency: usize,
     /// How long a write is retried before it is handed back. Default 30 s.
     pub flush_timeout: Duration,
@@ -165,6 +166,10 @@ impl WriteBehind {
     #[must_use]
     pub fn buffer_timeout(self, buffer_timeout: Duration) -> Self {
         WriteBehind { buffer_timeout, ..self }
+    }
+
+    pub(super) fn is_strictly_ordered(&self) -> bool {
+        self.flush_concurrency == 1
     }
 
     fn check(&self) -> Result<(), CacheError> {

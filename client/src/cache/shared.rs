@@ -4,10 +4,16 @@ use super::{
     Backend, BackendError, Fill, Record, Stored,
     invalidator::Activity,
     table::{LoadJob, Table},
+    usage::Partition,
     write_buffer::Write,
 };
+use futures::FutureExt as _;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::task::JoinSet;
 
 pub(super) struct Shared<B> {
@@ -57,6 +63,11 @@ impl<B: Backend> Shared<B> {
         drop(tasks);
     }
 
+    /// A panic must not end the task that asks.
+    pub(super) fn partition(&self, key: &[u8]) -> Partition {
+        catch_unwind(AssertUnwindSafe(|| self.backend.partition(key))).unwrap_or(None)
+    }
+
     /// Runs a load as a task, so that it outlives a reader that is cancelled.
     pub(super) fn spawn_load(self: &Arc<Self>, LoadJob { fill, result }: LoadJob) {
         let shared = self.clone();
@@ -73,19 +84,25 @@ impl<B: Backend> Shared<B> {
     }
 
     pub(super) fn refresh(self: &Arc<Self>, key: &[u8]) {
-        if let Some(job) = self.table.refresh(key) {
+        if let Some(job) = self.table.refresh(key, self.partition(key)) {
             self.spawn_load(job);
         }
     }
 
-    /// Sends a write, and invalidates what is older.
-    pub(super) async fn store(&self, Write { key, value, ttl }: Write) -> Result<Written, BackendError> {
-        let fill = self.table.begin_write(key.clone());
+    /// Sends a write, and invalidates what is older. `time_left` is given for a buffered write.
+    pub(super) async fn store(&self, write: Write, time_left: Option<Duration>) -> Result<Written, BackendError> {
+        let Write { key, value, ttl, partition } = write;
+        let fill = self.table.begin_write(key.clone(), partition);
         let mut guard = InvalidateOnDrop { table: &self.table, key: Some(&key) };
-        let stored = match value.clone() {
-            Some(value) => self.backend.store(key.clone(), value, ttl).await?,
-            None => self.backend.delete(key.clone()).await?,
+        let call = async {
+            match (value.clone(), time_left) {
+                (value, Some(time_left)) => self.backend.write_within(key.clone(), value, ttl, time_left).await,
+                (Some(value), None) => self.backend.store(key.clone(), value, ttl).await,
+                (None, None) => self.backend.delete(key.clone()).await,
+            }
         };
+        let outcome = AssertUnwindSafe(call).catch_unwind().await;
+        let stored = outcome.map_err(|_panic| BackendError::unknown("the backend panicked during the write"))??;
         let record = match stored {
             Stored::Newest(version) => Some(Record { value, version, ttl }),
             Stored::Unordered => None,

@@ -1,11 +1,16 @@
 //! The entries of a cache, and the fills that race with invalidations.
 //!
 //! **Invariant.** An entry was current when its fill began, and no newer write of its key has been reported since. So
-//! it is also current as of the last progress mark. A key with a pending write has no entry.
+//! it is also current as of the last progress mark of its partition. A key with a pending write has no entry.
 //!
 //! Entries change only under the state lock; a hit does not take it.
 
-use super::{BackendError, CacheError, CacheOptions, Lookup, Record, Reply, Source, Stats, write_buffer::WriteBuffer};
+use super::{
+    BackendError, CacheError, CacheOptions, Lookup, Record, Reply, Source, Stats,
+    progress::{Progress, Slot},
+    usage::{Partition, Usage},
+    write_buffer::WriteBuffer,
+};
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use futures::{FutureExt as _, channel::oneshot, future::Shared};
@@ -38,6 +43,7 @@ struct Entry {
     version: Option<Version>,
     filled_at: u64,
     expires_at: u64,
+    slot: Option<Slot>,
     /// Kept only for refresh-ahead.
     had_hit: Option<Arc<AtomicBool>>,
 }
@@ -100,7 +106,7 @@ pub(super) enum Miss {
 pub(super) struct State {
     fills: BTreeMap<Bytes, Vec<OpenFill>>,
     last_fill_id: u64,
-    running_loads: usize,
+    running_loads: Usage,
     pub(super) buffer: WriteBuffer,
     pub(super) stats: Stats,
 }
@@ -117,8 +123,7 @@ pub(super) struct Table {
     pub(super) options: CacheOptions,
     entries: quick_cache::sync::Cache<Bytes, Entry, EntryWeigher, FixedState>,
     epoch: Instant,
-    /// Every write that was acknowledged before this time has been applied as an invalidation.
-    progress: AtomicU64,
+    progress: Progress,
     hits: HitCounters,
     state: Mutex<State>,
 }
@@ -137,7 +142,7 @@ impl Table {
             options,
             entries: quick_cache::sync::Cache::with_options(sizes, EntryWeigher, hasher, DefaultLifecycle::default()),
             epoch: Instant::now(),
-            progress: AtomicU64::new(0),
+            progress: Progress::new(),
             hits: HitCounters::default(),
             state: Mutex::default(),
         }
@@ -150,9 +155,14 @@ impl Table {
     /// The entry, if it is proven to be less stale than `bound` at `now`.
     #[inline]
     pub(super) fn hit(&self, key: &[u8], now: Instant, bound: Duration) -> Option<Reply> {
-        // Progress first: a mark that is read after the entry may cover an invalidation of that entry.
-        let progress = self.progress.load(Ordering::Acquire);
-        let (entry, now) = (self.entries.get(key)?, self.time_of(now));
+        let (entry, progress) = loop {
+            let before = self.progress.snapshot();
+            let entry = self.entries.get(key)?;
+            if let Some(progress) = self.progress.of_entry(&before, entry.slot) {
+                break (entry, progress);
+            }
+        };
+        let now = self.time_of(now);
         let staleness = Duration::from_nanos(now.saturating_sub(progress.max(entry.filled_at)));
         let staleness = if planted!("bug-cache-ignores-bound") { staleness.min(bound / 2) } else { staleness };
         if staleness >= bound || now >= entry.expires_at {
@@ -167,16 +177,22 @@ impl Table {
     }
 
     /// After a miss: the pending write, or an entry that has arrived meanwhile, or else a fill for the caller.
-    pub(super) fn lookup(self: &Arc<Self>, key: &[u8], now: Instant, bound: Duration) -> Lookup {
+    pub(super) fn lookup(self: &Arc<Self>, key: &[u8], partition: Partition, now: Instant, bound: Duration) -> Lookup {
         let mut state = self.lock();
         match self.answer(&mut state, key, now, bound) {
             Some(reply) => Lookup::Hit(reply),
-            None => Lookup::Miss(self.open_fill(&mut state, Bytes::copy_from_slice(key), None)),
+            None => Lookup::Miss(self.open_fill(&mut state, Bytes::copy_from_slice(key), partition, None)),
         }
     }
 
     /// As [`Table::lookup`], but shares one load between the readers of a key.
-    pub(super) fn miss(self: &Arc<Self>, key: &[u8], now: Instant, bound: Duration) -> Result<Miss, CacheError> {
+    pub(super) fn miss(
+        self: &Arc<Self>,
+        key: &[u8],
+        partition: Partition,
+        now: Instant,
+        bound: Duration,
+    ) -> Result<Miss, CacheError> {
         let mut state = self.lock();
         if let Some(reply) = self.answer(&mut state, key, now, bound) {
             return Ok(Miss::Answered(reply));
@@ -185,26 +201,27 @@ impl Table {
         if let Some(load) = state.newest_load(key).filter(|load| now.saturating_duration_since(load.began) < bound) {
             return Ok(Miss::Loading(load.clone(), None));
         }
-        if state.running_loads >= self.options.loads_max {
-            return Err(CacheError::TooManyLoads(state.running_loads));
+        if !state.running_loads.admits(partition, self.options.loads_max) {
+            return Err(CacheError::TooManyLoads(state.running_loads.total()));
         }
-        let (load, job) = self.open_load(&mut state, Bytes::copy_from_slice(key));
+        let (load, job) = self.open_load(&mut state, Bytes::copy_from_slice(key), partition);
         Ok(Miss::Loading(load, Some(job)))
     }
 
     /// A load that no reader waits for. These leave half of `loads_max` to readers.
-    pub(super) fn refresh(self: &Arc<Self>, key: &[u8]) -> Option<LoadJob> {
+    pub(super) fn refresh(self: &Arc<Self>, key: &[u8], partition: Partition) -> Option<LoadJob> {
         let mut state = self.lock();
-        if state.running_loads >= self.options.loads_max.div_ceil(2) || state.buffer.get(key).is_some() {
+        if !state.running_loads.admits(partition, self.options.loads_max.div_ceil(2)) || state.buffer.get(key).is_some()
+        {
             return None;
         }
         state.stats.refreshes += 1;
-        Some(self.open_load(&mut state, Bytes::copy_from_slice(key)).1)
+        Some(self.open_load(&mut state, Bytes::copy_from_slice(key), partition).1)
     }
 
     /// A fill for the value of a write that is about to be sent.
-    pub(super) fn begin_write(self: &Arc<Self>, key: Bytes) -> Fill {
-        self.open_fill(&mut self.lock(), key, None)
+    pub(super) fn begin_write(self: &Arc<Self>, key: Bytes, partition: Partition) -> Fill {
+        self.open_fill(&mut self.lock(), key, partition, None)
     }
 
     /// Applies a reported write. Returns whether refresh-ahead should reload the key.
@@ -233,8 +250,12 @@ impl Table {
         self.entries.clear();
     }
 
-    pub(super) fn advance(&self, progress: Instant) {
-        self.progress.fetch_max(self.time_of(progress), Ordering::Release);
+    /// Applies a confirmed mark of one partition, or of all keys.
+    pub(super) fn advance(&self, partition: Option<u64>, progress: Instant) {
+        match partition {
+            Some(partition) => self.progress.advance(partition, self.time_of(progress)),
+            None => self.progress.advance_all(self.time_of(progress)),
+        }
     }
 
     pub(super) fn stats(&self) -> Stats {
@@ -268,32 +289,33 @@ impl Table {
         hit
     }
 
-    fn open_load(self: &Arc<Self>, state: &mut State, key: Bytes) -> (Load, LoadJob) {
+    fn open_load(self: &Arc<Self>, state: &mut State, key: Bytes, partition: Partition) -> (Load, LoadJob) {
         let (sender, receiver) = oneshot::channel();
         let load = Load { began: Instant::now(), result: receiver.shared() };
-        state.running_loads += 1;
+        state.running_loads.add(partition, 1);
         state.stats.loads += 1;
-        (load.clone(), LoadJob { fill: self.open_fill(state, key, Some(load)), result: sender })
+        (load.clone(), LoadJob { fill: self.open_fill(state, key, partition, Some(load)), result: sender })
     }
 
-    fn open_fill(self: &Arc<Self>, state: &mut State, key: Bytes, load: Option<Load>) -> Fill {
+    fn open_fill(self: &Arc<Self>, state: &mut State, key: Bytes, partition: Partition, load: Option<Load>) -> Fill {
         state.last_fill_id += 1;
         let (id, is_load) = (state.last_fill_id, load.is_some());
         state.fills.entry(key.clone()).or_default().push(OpenFill { id, floor: Floor::Any, load });
-        Fill { table: self.clone(), key, id, began: Instant::now(), is_load }
+        Fill { table: self.clone(), key, partition, id, began: Instant::now(), is_load }
     }
 
-    fn entry_of(&self, record: &Record, began: Instant) -> Entry {
+    fn entry_of(&self, record: &Record, fill: &Fill) -> Entry {
         // A value may be a slice of a large network buffer, which the byte bound would not count.
         let value = record.value.as_deref().map(Bytes::copy_from_slice);
         // The first clone of a `Bytes` allocates; this keeps that out of the first hit.
         drop(value.clone());
-        let filled_at = self.time_of(began);
+        let filled_at = self.time_of(fill.began);
         Entry {
             value,
             version: record.version,
             filled_at,
             expires_at: record.ttl.map_or(u64::MAX, |ttl| filled_at.saturating_add(nanos(ttl))),
+            slot: self.progress.slot(fill.partition),
             had_hit: self.options.refresh_ahead.then(Arc::default),
         }
     }
@@ -315,6 +337,7 @@ impl State {
 pub struct Fill {
     table: Arc<Table>,
     key: Bytes,
+    partition: Partition,
     id: u64,
     began: Instant,
     is_load: bool,
@@ -336,7 +359,7 @@ impl Fill {
             table.entries.remove_if(&self.key, |entry| entry.filled_at <= table.time_of(self.began));
             return false;
         }
-        let (key, entry) = (Bytes::copy_from_slice(&self.key), table.entry_of(record, self.began));
+        let (key, entry) = (Bytes::copy_from_slice(&self.key), table.entry_of(record, &self));
         let mut state = table.lock();
         let is_current = state.floor_of(&self).is_some_and(|floor| floor.admits(record.version));
         if !(is_current || planted!("bug-stale-fill-kept")) || state.buffer.get(&key).is_some() {
@@ -364,7 +387,9 @@ impl Fill {
 impl Drop for Fill {
     fn drop(&mut self) {
         let mut state = self.table.lock();
-        state.running_loads -= usize::from(self.is_load);
+        if self.is_load {
+            state.running_loads.remove(self.partition, 1);
+        }
         let Some(fills) = state.fills.get_mut(&self.key) else { return };
         fills.retain(|fill| fill.id != self.id);
         if fills.is_empty() {

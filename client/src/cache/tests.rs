@@ -1,13 +1,14 @@
 //! The cache over a scripted backend, in paused time: races, outages and limits.
 
 use super::*;
-use futures::{channel::mpsc, future::join_all};
+use futures::{StreamExt as _, channel::mpsc, future::join_all};
 use kvorum_api::{Effect, Stamp};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::time::{sleep, timeout};
 
 const BOUND: Duration = ms(100);
+const DEAD: u64 = b'd' as u64;
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -29,6 +30,9 @@ struct Script {
     has_no_versions: bool,
     /// Writes are acknowledged, but lose against what is there.
     writes_lose: bool,
+    /// The first byte of a key is its partition. Only `w` confirms marks, and calls for `d` fail slowly.
+    is_partitioned: bool,
+    subscribe_panics: bool,
 }
 
 impl Script {
@@ -98,11 +102,20 @@ impl Scripted {
 impl Backend for Scripted {
     async fn load(&self, key: Bytes) -> Result<Record, BackendError> {
         assert_ne!(key, "panic");
+        if self.partition(&key) == Some(DEAD) {
+            return fail_after(100 * BOUND).await;
+        }
         self.answer(|script| Ok(script.rows.get(&key).cloned().unwrap_or_default())).await
     }
 
     async fn store(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Stored, BackendError> {
         assert_ne!(key, "panic");
+        if key.starts_with(b"busy") {
+            return Err(BackendError::unavailable("busy"));
+        }
+        if self.partition(&key) == Some(DEAD) {
+            return fail_after(100 * BOUND).await;
+        }
         self.write(key, Record::new(Some(value)).ttl(ttl)).await
     }
 
@@ -110,11 +123,30 @@ impl Backend for Scripted {
         self.write(key, Record::new(None)).await
     }
 
+    fn partition(&self, key: &[u8]) -> Option<u64> {
+        self.0.lock().is_partitioned.then(|| key[0].into())
+    }
+
     async fn subscribe(&self) -> Result<Subscription, BackendError> {
+        assert!(!std::mem::take(&mut self.0.lock().subscribe_panics));
         let ((sender, events), backend) = (mpsc::unbounded(), self.clone());
         self.0.lock().events = Some(sender);
-        Ok(Subscription::new(events, move || backend.0.lock().send(Invalidation::Progress(Instant::now()))))
+        let events = events.inspect(|event| assert!(!matches!(event, Invalidation::Key(key, _) if key == "panic")));
+        let mark = move || {
+            let mut script = backend.0.lock();
+            if script.is_partitioned {
+                script.send(Invalidation::PartitionProgress(b'w'.into(), Instant::now()));
+            } else {
+                script.send(Invalidation::Progress(Instant::now()));
+            }
+        };
+        Ok(Subscription::new(events, mark))
     }
+}
+
+async fn fail_after<T>(delay: Duration) -> Result<T, BackendError> {
+    sleep(delay).await;
+    Err(BackendError::unavailable("the partition is down"))
 }
 
 async fn open_with(options: CacheOptions) -> (Scripted, Cache<Scripted>) {
@@ -453,12 +485,81 @@ async fn uncollected_writes_are_reported_without_a_logger() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_of_the_backend_fails_the_flush() {
-    let (_backend, cache) = open(Strategy::WriteBehind(manual())).await;
+async fn panic_in_a_write_fails_only_that_write() {
+    let (backend, cache) = open(Strategy::WriteBehind(manual())).await;
     cache.put("panic", "1").await.unwrap();
+    cache.put("a", "1").await.unwrap();
     assert!(matches!(cache.flush().await, Err(CacheError::Unflushed { count: 1, .. })));
-    assert!(matches!(cache.put("a", "1").await, Err(CacheError::Stopped)));
-    assert_eq!(cache.failed_writes().take().len(), 1);
+    assert_eq!(cache.failed_writes().take()[0].error.effect(), Effect::Unknown);
+    cache.put("b", "1").await.unwrap();
+    cache.flush().await.unwrap();
+    assert_eq!(backend.log(), ["a=1", "b=1"]);
+
+    let (_backend, cache) = open(Strategy::WriteThrough).await;
+    assert_eq!(cache.put("panic", "1").await.unwrap_err().effect(), Effect::Unknown);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cache_subscribes_again_after_panics_in_its_subscription() {
+    let (backend, cache) = open(Strategy::ReadThrough).await;
+    backend.0.lock().subscribe_panics = true;
+    backend.set("panic", "1");
+    for _ in 0..5 {
+        after(BOUND, read(&cache, "a")).await;
+    }
+    assert_eq!(after(10 * BOUND, read(&cache, "a")).await.1, Source::Cache);
+    assert_eq!(cache.stats().resets, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_a_healthy_partition_ignore_the_others() {
+    let (backend, cache) = open_with(CacheOptions::new(Strategy::ReadThrough, BOUND).loads_max(4)).await;
+    backend.0.lock().is_partitioned = true;
+    for number in 0..4 {
+        timeout(ms(1), cache.get(format!("dead{number}"))).await.unwrap_err();
+    }
+    assert!(matches!(cache.get("dead").await, Err(CacheError::TooManyLoads(4))));
+    read(&cache, "well").await;
+    read(&cache, "unconfirmed").await;
+    sleep(10 * BOUND).await;
+    assert_eq!(read(&cache, "well").await.1, Source::Cache);
+    assert_eq!(read(&cache, "unconfirmed").await.1, Source::Backend);
+    backend.0.lock().send(Invalidation::All);
+    assert_eq!(after(ms(1), read(&cache, "well")).await.1, Source::Backend);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_partition_leaves_room_in_the_buffer_and_the_flush() {
+    let options = WriteBehind::default().buffer_bytes_max(100_000).buffer_timeout(BOUND).flush_timeout(100 * BOUND);
+    let (backend, cache) = open(Strategy::WriteBehind(options)).await;
+    backend.0.lock().is_partitioned = true;
+    let began = Instant::now();
+    let mut accepted = 0;
+    while cache.put(format!("dead{accepted}"), "1").await.is_ok() {
+        accepted += 1;
+    }
+    for number in 0..1_000 {
+        cache.put(format!("well{number}"), "1").await.unwrap();
+    }
+    assert_eq!(after(BOUND, async { backend.log().len() }).await, 1_000);
+    assert!(matches!(cache.flush().await, Err(CacheError::Unflushed { count, .. }) if count == accepted));
+    assert!(began.elapsed() < 110 * BOUND, "the writes waited for their timeouts in turn");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_keys_delay_no_others_and_their_later_writes_coalesce() {
+    let (backend, cache) = open(Strategy::WriteBehind(WriteBehind::default().flush_concurrency(2))).await;
+    for round in 0..10 {
+        for key in ["busy1", "busy2", "busy3", "other"] {
+            cache.put(key, round.to_string()).await.unwrap();
+        }
+        assert_eq!(after(BOUND, async { backend.log().len() }).await, round + 1);
+    }
+    assert_eq!(cache.stats().pending_writes, 6);
+    assert_eq!(read(&cache, "busy1").await, from(Source::Pending, "9"));
+    cache.flush().await.unwrap_err();
+    let superseded = cache.failed_writes().take().iter().filter(|write| write.is_superseded).count();
+    assert_eq!((superseded, cache.stats().failed_writes, cache.stats().buffer_bytes), (3, 6, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,20 +1,19 @@
-//! Write-behind: back-pressure on writers, and the task that flushes the buffer batch by batch.
+//! Write-behind: back-pressure on writers, and the task that flushes the buffer.
 
 use super::{
-    Backend, BackendError, CacheError, FailedWrite, WriteBehind, shared::Shared, table::Table, write_buffer::Write,
+    Backend, BackendError, CacheError, FailedWrite, WriteBehind,
+    flush_queue::{FlushQueue, Job, Step},
+    shared::{Shared, Written},
+    table::Table,
+    write_buffer::Write,
 };
-use bytes::Bytes;
-use futures::{StreamExt as _, stream};
-use kvorum_api::backoff::Backoff;
-use parking_lot::Mutex;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use std::{fmt, sync::Arc, time::Duration};
 use tokio::{
     sync::Notify,
     task::coop::consume_budget,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
-
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The wake-ups around the buffer of a table.
 pub(super) struct Flusher {
@@ -26,11 +25,21 @@ pub(super) struct Flusher {
     writes_ended: Notify,
 }
 
-/// Whether the backend still takes the writes of a batch.
-struct BatchHealth {
-    last_success: Instant,
-    /// Set once nothing was stored for `flush_timeout`. The rest of the batch then fails unsent, which bounds a flush.
-    outage: Option<BackendError>,
+/// How the attempt of a job ended.
+enum Outcome {
+    Stored(Written),
+    Retry(BackendError, Duration),
+    Failed(BackendError),
+}
+
+impl Outcome {
+    /// The error, unless the backend stored or refused the write.
+    fn outage(&self) -> Option<BackendError> {
+        match self {
+            Outcome::Retry(error, _) | Outcome::Failed(error) if !error.is_refusal() => Some(error.clone()),
+            _ => None,
+        }
+    }
 }
 
 impl Flusher {
@@ -93,61 +102,108 @@ impl Flusher {
         let guard = CloseOnDrop(self);
         async move {
             let guard = guard;
-            let flusher = &*guard.0;
-            loop {
-                let keys = flusher.next_batch().await;
-                let health = Mutex::new(BatchHealth { last_success: Instant::now(), outage: None });
-                let flush = |key| flusher.flush_key(&shared, key, &health);
-                stream::iter(keys).for_each_concurrent(flusher.options.flush_concurrency, flush).await;
-            }
+            guard.0.flush_for_ever(&shared).await;
         }
     }
 
-    async fn next_batch(&self) -> Vec<Bytes> {
+    async fn flush_for_ever<B: Backend>(&self, shared: &Arc<Shared<B>>) {
+        let mut queue = FlushQueue::new(self.options.flush_concurrency, self.options.flush_timeout);
+        let mut attempts = FuturesUnordered::new();
+        // A write that pauses before a retry leaves its room to others.
+        let mut pauses = FuturesUnordered::new();
         loop {
-            let due = self.table.lock().buffer.due(&self.options);
-            match due {
-                Some(due) if due <= Instant::now() => return self.table.lock().buffer.start_batch(),
-                Some(due) => drop(timeout_at(due, self.due_changed.notified()).await),
-                None => self.due_changed.notified().await,
+            consume_budget().await;
+            let next_batch = self.start_batch_if_due(&mut queue);
+            let mut has_failed_any = false;
+            for step in queue.take_ready(Instant::now()) {
+                match step {
+                    Step::Attempt(job) => attempts.push(self.attempt(shared, job)),
+                    Step::Fail(job, error) => {
+                        self.finish(&mut queue, &job, Some(error));
+                        has_failed_any = true;
+                    }
+                }
+            }
+            // The next write of such a key, or the next batch, may be ready now.
+            if has_failed_any {
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Some(job) = pauses.next() => queue.push(job),
+                Some((job, outcome)) = attempts.next() => {
+                    queue.end_attempt(job.partition, outcome.outage(), Instant::now());
+                    match outcome {
+                        Outcome::Stored(written) => {
+                            self.finish(&mut queue, &job, None);
+                            shared.cache_written(written);
+                        }
+                        Outcome::Retry(_, pause) => pauses.push(after(pause, job)),
+                        Outcome::Failed(error) => {
+                            tracing::warn!(key = ?job.key, %error, "a write-behind write failed");
+                            self.finish(&mut queue, &job, Some(error));
+                        }
+                    }
+                }
+                () = self.until_due(next_batch) => {}
             }
         }
     }
 
-    async fn flush_key<B: Backend>(&self, shared: &Arc<Shared<B>>, key: Bytes, health: &Mutex<BatchHealth>) {
-        let (deadline, mut backoff) = (Instant::now() + self.options.flush_timeout, BACKOFF);
-        let error = loop {
-            if let Some(outage) = &health.lock().outage {
-                break BackendError::unavailable(format!("nothing could be stored within flush_timeout: {outage}"));
-            }
-            let Some(write) = self.table.lock().buffer.set_sent(&key, true) else { return };
-            match shared.store(write).await {
-                Ok(stored) => {
-                    health.lock().last_success = Instant::now();
-                    self.finish(&key, None);
-                    return shared.cache_written(stored);
-                }
-                Err(error) if error.is_retryable() && Instant::now() < deadline => {
-                    self.table.lock().buffer.set_sent(&key, false);
-                    sleep_until(deadline.min(Instant::now() + backoff.next_delay())).await;
-                }
-                Err(error) => {
-                    tracing::warn!(?key, %error, "a write-behind write failed");
-                    let mut health = health.lock();
-                    if health.last_success.elapsed() >= self.options.flush_timeout {
-                        health.outage = Some(error.clone());
-                    }
-                    break error;
-                }
-            }
-        };
-        self.finish(&key, Some(error));
+    /// Returns when the next batch is due, if one is being collected.
+    fn start_batch_if_due(&self, queue: &mut FlushQueue) -> Option<Instant> {
+        let mut state = self.table.lock();
+        let due = state.buffer.due(&self.options)?;
+        if due > Instant::now() {
+            return Some(due);
+        }
+        let (jobs, replacements) = state.buffer.start_batch();
+        state.stats.coalesced_writes += replacements;
+        drop(state);
+        jobs.into_iter().for_each(|job| queue.push(job));
+        self.writes_ended.notify_waiters();
+        None
     }
 
-    fn finish(&self, key: &[u8], error: Option<BackendError>) {
-        self.table.lock().buffer.finish(key, error);
+    async fn until_due(&self, due: Option<Instant>) {
+        match due {
+            Some(due) => drop(timeout_at(due, self.due_changed.notified()).await),
+            None => self.due_changed.notified().await,
+        }
+    }
+
+    async fn attempt<B: Backend>(&self, shared: &Arc<Shared<B>>, mut job: Job) -> (Job, Outcome) {
+        loop {
+            let Some(write) = self.table.lock().buffer.set_sent(&job.key, true) else {
+                return (job, Outcome::Failed(BackendError::refused(CacheError::Stopped)));
+            };
+            let error = match shared.store(write, Some(job.time_left(Instant::now()))).await {
+                Ok(written) => return (job, Outcome::Stored(written)),
+                Err(error) => error,
+            };
+            let Some(pause) = job.pause_after(&error, self.options.flush_timeout, Instant::now()) else {
+                return (job, Outcome::Failed(error));
+            };
+            self.table.lock().buffer.set_sent(&job.key, false);
+            if !self.options.is_strictly_ordered() {
+                return (job, Outcome::Retry(error, pause));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    fn finish(&self, queue: &mut FlushQueue, job: &Job, error: Option<BackendError>) {
+        let next = self.table.lock().buffer.finish(&job.key, error);
+        if let Some(next) = next {
+            queue.push(next);
+        }
         self.writes_ended.notify_waiters();
     }
+}
+
+async fn after(pause: Duration, job: Job) -> Job {
+    sleep(pause).await;
+    job
 }
 
 struct CloseOnDrop(Arc<Flusher>);
