@@ -6,6 +6,7 @@ mod ap_crdt;
 mod backup;
 mod cache;
 mod client_failover;
+mod client_faults;
 mod clocks;
 mod cluster;
 mod compatibility;
