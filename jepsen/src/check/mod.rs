@@ -6,6 +6,7 @@
 //!   checker take one pass each.
 //! - `watch`, `cache` and `aggregate` compare results with the history's writes.
 //! - `txn` looks for cycles among transactions; `bank` and `mutex` check the invariants of transfers and locks.
+//! - `expiry` checks times to live and deletes by the history's own clock.
 //! - `progress` checks that operations succeed within their time limits.
 //! - `report` holds the verdict and findings, which `window` renders as text and `timeline` as HTML.
 //!
@@ -23,6 +24,7 @@ mod changelog;
 pub mod command;
 mod counter;
 mod coverage;
+mod expiry;
 mod hashes;
 mod linearizable;
 mod monotonic;

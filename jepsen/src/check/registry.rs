@@ -1,7 +1,7 @@
 //! The registry of checks by name. To add a check, add an entry here.
 
 use super::{
-    aggregate, bank, cache, changelog, counter, hashes,
+    aggregate, bank, cache, changelog, counter, expiry, hashes,
     linearizable::{Method, linearizable, register},
     monotonic, mutex, progress, receipts,
     report::{InvalidHistory, Options, Report},
@@ -69,6 +69,7 @@ pub const REGISTRY: &[Check] = &[
         about: "every operation succeeds within its value, in milliseconds",
         run: progress::check,
     },
+    Check { name: "expiry", about: "no key goes before its time, and deletes take effect", run: expiry::check },
     Check { name: "hashes", about: "hash: replicas at the same position have the same hash", run: hashes::check },
     Check { name: "versions", about: "versions in receipts name writes and grow with time", run: versions::check },
     Check { name: "receipts", about: "replies deliver the level and the staleness they claim", run: receipts::check },
@@ -130,6 +131,7 @@ pub fn detect(history: &History) -> Option<&'static Check> {
         () if steps().next().is_some() && has("read") && !has("txn") => "long-fork",
         () if steps().next().is_some() => "rw-register",
         () if has("transfer") || (reads_map && history.operations.iter().all(|o| o.name == "read")) => "bank",
+        () if history.operations.iter().any(|o| o.argument.field("ttl_ms").is_some()) && has("write") => "expiry",
         () if has("acquire") => "mutex",
         () if has("aggregate") => "aggregate",
         // The operations do not record which mode a watch had, or that gets went through a cache.
