@@ -180,6 +180,9 @@ impl ShardReader {
                 stamp
             }
             Mode::Ap => {
+                if let Some(why) = self.node.time_doubt() {
+                    return Err(ReadError::ClockSuspect { why }.into());
+                }
                 let stamp = self.node.stamp();
                 if wait(ReadLevel::All, ALL_REPLICAS_TIMEOUT).await.is_err() {
                     wait(ReadLevel::Quorum, BARRIER_TIMEOUT).await?;

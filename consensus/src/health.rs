@@ -5,7 +5,8 @@
 use kvorum_api::NodeId;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::watch;
+use std::time::Duration;
+use tokio::{sync::watch, time::timeout};
 
 /// Shared health state, cheap to check before every proposal.
 #[derive(Debug)]
@@ -25,6 +26,23 @@ impl Default for Health {
     }
 }
 
+/// What the time that a node uses rests on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TimeBasis {
+    /// A majority backs it, or the node is alone and its clock fits the time at which it last ran.
+    #[default]
+    Known,
+    /// The node has just started, and is still comparing clocks.
+    Unchecked,
+    /// Nothing backs it. Unless the clock is also suspect, it is the earliest that the present can be.
+    Estimated,
+}
+
+const UNCHECKED: &str = "this node has just started, and has not compared its clock with the others' yet: retry";
+
+const ESTIMATED: &str = "no majority of the nodes has confirmed this node's clock since it started: start the other \
+                         nodes, or ask one of them";
+
 /// The conditions that degrade a node; `None` where one does not apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthState {
@@ -33,6 +51,8 @@ pub struct HealthState {
     pub poisoned: Option<String>,
     /// The clock is skewed; the node does not lead.
     pub clock_suspect: Option<String>,
+    /// What the time in use rests on.
+    pub time_basis: TimeBasis,
     /// The disk is full. New data is rejected; deletes, reads and votes continue.
     pub disk_full: Option<String>,
     /// Other nodes whose disks are full.
@@ -85,6 +105,55 @@ impl Health {
     /// Sets or clears the clock-skew condition.
     pub fn set_clock_suspect(&self, why: Option<String>) {
         self.change(|causes| causes.clock_suspect = why);
+    }
+
+    /// What the time in use rests on.
+    #[must_use]
+    pub fn time_basis(&self) -> TimeBasis {
+        if self.is_clear() { TimeBasis::Known } else { self.causes.borrow().time_basis }
+    }
+
+    /// Sets the result of [`Health::time_basis`].
+    pub fn set_time_basis(&self, basis: TimeBasis) {
+        self.change(|causes| causes.time_basis = basis);
+    }
+
+    /// Holds a request while a node that has just started compares clocks. It waits for half of `time_limit` at most,
+    /// which leaves the caller time to ask another node.
+    pub async fn wait_for_clock_check(&self, time_limit: Duration) {
+        if self.time_basis() == TimeBasis::Unchecked {
+            // Boxed so that this rare path does not enlarge every request's future.
+            Box::pin(async {
+                let mut causes = self.watch();
+                let checked = causes.wait_for(|causes| causes.time_basis != TimeBasis::Unchecked);
+                drop(timeout(time_limit / 2, checked).await);
+            })
+            .await;
+        }
+    }
+
+    /// Why this node must not judge expiry or coordinate AP writes, if it must not.
+    #[must_use]
+    pub fn clock_refusal(&self) -> Option<String> {
+        if self.is_clear() {
+            return None;
+        }
+        let causes = self.causes.borrow();
+        match causes.time_basis {
+            TimeBasis::Unchecked if causes.clock_suspect.is_none() => Some(UNCHECKED.to_owned()),
+            TimeBasis::Known | TimeBasis::Unchecked | TimeBasis::Estimated => causes.clock_suspect.clone(),
+        }
+    }
+
+    /// Why this node does not know the time, and so must not compute a deadline or a date. A suspect that has taken
+    /// the time from the majority knows it.
+    #[must_use]
+    pub fn time_doubt(&self) -> Option<String> {
+        match self.time_basis() {
+            TimeBasis::Known => None,
+            TimeBasis::Unchecked => Some(self.clock_refusal().unwrap_or_else(|| UNCHECKED.to_owned())),
+            TimeBasis::Estimated => Some(self.clock_refusal().unwrap_or_else(|| ESTIMATED.to_owned())),
+        }
     }
 
     /// Whether a majority of the nodes agrees with this clock now. Whatever removes data by its age must check this: a

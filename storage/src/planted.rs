@@ -139,6 +139,10 @@ pub const COMPILED_IN: &[&str] = &[
     "read-ignores-old-voters",
     #[cfg(feature = "bug-failover-ignores-lease")]
     "failover-ignores-lease",
+    #[cfg(feature = "bug-fast-clock-collects")]
+    "fast-clock-collects",
+    #[cfg(feature = "bug-slow-clock-wins")]
+    "slow-clock-wins",
 ];
 
 /// The active bugs, read once from the environment.

@@ -34,6 +34,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+/// Lets a subscription wait for the first comparison of clocks.
+const SUBSCRIBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// One replica of an AP (leaderless) shard on this node.
 pub struct ApReplica {
     pub(super) core: Arc<ReplicaCore>,
@@ -268,7 +271,8 @@ impl Replicator for ApReplica {
 
     fn subscribe(&self) -> BoxFuture<'_, Result<Subscription, ReadError>> {
         Box::pin(async {
-            self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
+            let context = RequestContext { timeout: SUBSCRIBE_TIMEOUT, ..RequestContext::default() };
+            self.reads.check_may_read_range(ReadLevel::One, &context).await?;
             self.changelog.configure().await.map_err(|error| self.reads.read_error(error))?;
             Subscription::open(self.core.shard.clone(), self.core.node.clone(), self.shard_id(), Mode::Ap).await
         })
@@ -276,6 +280,7 @@ impl Replicator for ApReplica {
 
     fn check_feed(&self) -> Result<(), ReadError> {
         self.reads.check_may_read(ReadLevel::One, &RequestContext::default())?;
+        self.reads.check_clock()?;
         let causes = self.core.node.health.causes();
         if let Some(why) = causes.poisoned {
             return Err(ReadError::Stopped { shard: self.shard_id(), why });

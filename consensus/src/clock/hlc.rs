@@ -14,8 +14,8 @@
 //! stopped clock is harmless: such a stall costs the node its leadership, a failed disk poisons it, and CP versions
 //! increase on their own.
 //!
-//! **Invariant.** Below the ceiling, every stamp is greater than all stamps issued or adopted before. No stamp exceeds
-//! the ceiling.
+//! **Invariant.** Below the ceiling, every stamp is greater than all stamps issued or adopted before, except those that
+//! a wrong clock put into the future ([`Hlc::rewind_if_ahead`]). No stamp exceeds the ceiling.
 
 use crate::env::Clock;
 use kvorum_api::Stamp;
@@ -111,6 +111,21 @@ impl Hlc {
     /// Raises the ceiling to `bound`, which must be durable.
     pub fn extend(&self, bound: Stamp) {
         self.ceiling.fetch_max(bound.0, Ordering::AcqRel);
+    }
+
+    /// Returns to the physical clock if a wrong one, in this boot or an earlier one, left the stamps or their bound in
+    /// the future. Call it only when a majority backs the physical clock. Versions still grow, because every shard
+    /// keeps them above its own highest.
+    pub fn rewind_if_ahead(&self) {
+        let now_ms = self.physical_ms();
+        let ahead_ms = self.highest().max(self.ceiling()).ms().saturating_sub(now_ms);
+        if ahead_ms <= BOUND_AHEAD_MS + 3 * self.offset_max_ms {
+            return;
+        }
+        tracing::warn!(ahead_ms, "the hybrid logical clock is in the future; setting it back");
+        // So little is left below this ceiling that a lower bound is persisted at once.
+        self.ceiling.fetch_min(Stamp::from_ms(now_ms + BOUND_LEFT_MS_MIN - 1).0, Ordering::AcqRel);
+        self.last.fetch_min(Stamp::from_ms(now_ms).0, Ordering::AcqRel);
     }
 
     /// The current ceiling.
@@ -227,5 +242,17 @@ mod tests {
         let bound = hlc.close();
         ms.store(5_000, Ordering::SeqCst);
         assert!(hlc.now() <= bound);
+    }
+
+    #[test]
+    fn only_a_clock_in_the_future_is_rewound() {
+        let (_, clock) = clock(1_000);
+        let crashed = Hlc::bounded(clock.clone(), Stamp::from_ms(1_000 + BOUND_AHEAD_MS), 500);
+        crashed.rewind_if_ahead();
+        assert_eq!(crashed.highest(), Stamp::from_ms(1_000 + BOUND_AHEAD_MS));
+        let corrected = Hlc::bounded(clock, Stamp::from_ms(7_200_000), 500);
+        corrected.rewind_if_ahead();
+        assert_eq!(corrected.now().ms(), 1_000);
+        assert_eq!(corrected.wanted_bound(), Some(Stamp::from_ms(1_000 + BOUND_AHEAD_MS)));
     }
 }

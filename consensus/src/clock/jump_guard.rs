@@ -70,7 +70,14 @@ impl GuardedClock {
     pub fn accept_jump(&self) {
         let mut state = self.state.lock();
         *state = State { ms: self.wall.now_ms(), at: Instant::now(), jumped_at: None };
-        tracing::warn!(now_ms = state.ms, "wall clock jump confirmed by a majority; following it");
+        tracing::info!(now_ms = state.ms, "wall clock confirmed by a majority; following it");
+    }
+
+    /// Continues from `now_ms`, and treats a wall clock that differs from it as one that has jumped.
+    pub fn set(&self, now_ms: u64) {
+        let now = Instant::now();
+        *self.state.lock() = State { ms: now_ms, at: now, jumped_at: Some(now) };
+        tracing::info!(now_ms, wall_ms = self.wall.now_ms(), "ignoring the wall clock until a majority confirms it");
     }
 }
 

@@ -12,7 +12,7 @@ use crate::net::handshake::majority;
 /// The result of comparing this clock with the peers'. Offsets are in milliseconds; positive means ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkewCheck {
-    /// Too few nodes have been sampled.
+    /// Too few nodes have been sampled, and none of them disagrees.
     TooFewSamples,
     /// A majority, including this node, is within the limit. The offset is from the lower median.
     Trusted(i64),
@@ -40,12 +40,12 @@ impl SkewCheck {
 pub fn check_skew(nodes: usize, offsets_ms: &[i64], offset_max_ms: u64) -> SkewCheck {
     let needed = majority(nodes);
     let mut clocks: Vec<i64> = offsets_ms.iter().copied().chain([0]).collect();
-    if clocks.len() < needed {
-        return SkewCheck::TooFewSamples;
-    }
     clocks.sort_unstable();
     let ahead_ms = clocks[(clocks.len() - 1) / 2].saturating_neg();
     let beyond: Vec<i64> = clocks.iter().copied().filter(|offset| offset.unsigned_abs() > offset_max_ms).collect();
+    if clocks.len() < needed && beyond.is_empty() {
+        return SkewCheck::TooFewSamples;
+    }
     if clocks.len() - beyond.len() >= needed {
         return SkewCheck::Trusted(ahead_ms);
     }
@@ -58,13 +58,22 @@ pub fn check_skew(nodes: usize, offsets_ms: &[i64], offset_max_ms: u64) -> SkewC
     SkewCheck::Disputed(nearest.saturating_neg())
 }
 
+/// The median of peers' times that lie within the limit of each other, if those peers are a majority of `nodes`.
+#[must_use]
+pub fn agreed_time_ms(nodes: usize, mut times_ms: Vec<u64>, offset_max_ms: u64) -> Option<u64> {
+    let needed = majority(nodes);
+    times_ms.sort_unstable();
+    let agreeing = times_ms.windows(needed).find(|times_ms| times_ms[needed - 1] - times_ms[0] <= offset_max_ms)?;
+    Some(agreeing[(needed - 1) / 2])
+}
+
 /// What a majority last found of the clock that this process uses, which ignores unconfirmed jumps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClockVerdict {
     /// No majority has judged it since the process started.
     #[default]
     Unknown,
-    /// It was right.
+    /// It was right, or was set to the majority's time.
     Confirmed,
     /// It was this many milliseconds ahead.
     Refuted(i64),
@@ -125,6 +134,7 @@ mod tests {
     fn two_clocks_that_disagree_decide_nothing() {
         assert_eq!(check_skew(3, &[-10_000], 500), SkewCheck::Disputed(10_000));
         assert_eq!(check_skew(3, &[10_000], 500), SkewCheck::Disputed(-10_000));
+        assert_eq!(check_skew(5, &[-10_000], 500), SkewCheck::Disputed(10_000));
         assert_eq!(check_skew(5, &[10_000, 10_000], 500), SkewCheck::Disputed(-10_000));
     }
 
@@ -146,8 +156,16 @@ mod tests {
     #[test]
     fn fewer_than_a_majority_of_samples_gives_no_result() {
         assert_eq!(check_skew(3, &[], 500), SkewCheck::TooFewSamples);
-        assert_eq!(check_skew(5, &[-10_000], 500), SkewCheck::TooFewSamples);
+        assert_eq!(check_skew(5, &[3], 500), SkewCheck::TooFewSamples);
         assert_eq!(check_skew(1, &[], 500), SkewCheck::Trusted(0));
+    }
+
+    #[test]
+    fn only_a_majority_that_agrees_tells_the_time() {
+        assert_eq!(agreed_time_ms(3, vec![1_200, 1_000], 500), Some(1_000));
+        assert_eq!(agreed_time_ms(3, vec![1_000, 9_000], 500), None);
+        assert_eq!(agreed_time_ms(3, vec![1_000], 500), None);
+        assert_eq!(agreed_time_ms(5, vec![1, 9_000, 9_100, 9_200], 500), Some(9_100));
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub struct PeerState {
     pub last_contact: Option<Instant>,
     /// Its clock offset in milliseconds, and when that was measured.
     pub clock: Option<(i64, Instant)>,
+    /// What its wall clock showed at an instant, in Unix milliseconds. Unlike the offset, it outlasts a local jump.
+    pub time: Option<(u64, Instant)>,
     /// Why this node does not talk to it.
     pub refused: Option<String>,
     /// Its last handshake response in this run, and when that arrived.

@@ -216,7 +216,15 @@ impl Peers {
         if round_trip_ms <= CLOCK_OFFSET_MS_MAX || offset_ms.unsigned_abs() > CLOCK_OFFSET_MS_MAX + round_trip_ms {
             peer.clock = Some((offset_ms, Instant::now()));
         }
+        if round_trip_ms <= CLOCK_OFFSET_MS_MAX {
+            peer.time = Some((response.physical_ms, sent.0 + round_trip / 2));
+        }
         Ok(())
+    }
+
+    /// The raw wall clock, in Unix milliseconds.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.wall.now_ms()
     }
 
     /// Decodes and verifies a request.

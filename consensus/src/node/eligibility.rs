@@ -1,22 +1,14 @@
 //! Leader eligibility: a node that is poisoned, draining, or has a suspect clock or a slow or full disk does not lead.
 
-use super::handshakes::HANDSHAKE_INTERVAL;
-use crate::{
-    clock::{
-        jump_guard::GuardedClock,
-        skew::{self, ClockVerdict, SkewCheck},
-    },
-    context::NodeContext,
-    net::peers::PeerState,
-    replicas::ReplicaRegistry,
+use super::{
+    clock_monitor::{CLOCK_AGE_MAX, ClockMonitor},
+    handshakes::HANDSHAKE_INTERVAL,
 };
+use crate::{context::NodeContext, net::peers::PeerState, replicas::ReplicaRegistry};
 use kvorum_api::NodeId;
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
-
-/// Clock samples older than this are ignored by skew detection.
-const CLOCK_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The result of the last leader-eligibility check.
 pub(super) struct Eligibility {
@@ -24,8 +16,6 @@ pub(super) struct Eligibility {
     pub(super) is_eligible: bool,
     /// The value last applied to the replicas.
     pub(super) is_electable: bool,
-    pub(super) clock: SkewCheck,
-    clock_verdict: ClockVerdict,
     pub(super) sync_overdue: Option<String>,
     /// When the disk became full.
     full_since: Option<Instant>,
@@ -34,21 +24,13 @@ pub(super) struct Eligibility {
 /// Decides whether this node may lead.
 pub(super) struct EligibilityMonitor {
     context: Arc<NodeContext>,
-    guarded_clock: Arc<GuardedClock>,
     pub(super) state: Mutex<Eligibility>,
 }
 
 impl EligibilityMonitor {
-    pub(super) fn new(context: Arc<NodeContext>, guarded_clock: Arc<GuardedClock>) -> Self {
-        let state = Eligibility {
-            is_eligible: true,
-            is_electable: true,
-            clock: SkewCheck::TooFewSamples,
-            clock_verdict: ClockVerdict::Unknown,
-            sync_overdue: None,
-            full_since: None,
-        };
-        EligibilityMonitor { context, guarded_clock, state: Mutex::new(state) }
+    pub(super) fn new(context: Arc<NodeContext>) -> Self {
+        let state = Eligibility { is_eligible: true, is_electable: true, sync_overdue: None, full_since: None };
+        EligibilityMonitor { context, state: Mutex::new(state) }
     }
 
     pub(super) fn is_eligible(&self) -> bool {
@@ -56,7 +38,7 @@ impl EligibilityMonitor {
     }
 
     /// Determines whether this node is eligible to lead, and if not, why.
-    pub(super) fn check(&self) {
+    pub(super) fn check(&self, clock: &ClockMonitor) {
         let journal = self.context.env.journal.status();
         if let Some(why) = journal.poisoned {
             self.context.health.poison(format!("journal: {why}"));
@@ -65,7 +47,6 @@ impl EligibilityMonitor {
             self.context.health.poison(format!("engine: {error}"));
         }
         let timing = self.context.timing;
-        self.check_clock();
         // A node whose sync takes longer than a lease must not lead.
         let pending = Duration::from_micros(journal.sync_pending_us);
         let sync_overdue =
@@ -90,35 +71,13 @@ impl EligibilityMonitor {
         };
         let is_eligible = causes.poisoned.is_none()
             && causes.clock_suspect.is_none()
+            && clock.is_time_known()
             && !causes.draining
             && sync_overdue.is_none()
             && full_since.is_none_or(|since| !self.has_peer_with_space(since));
         let mut eligibility = self.state.lock();
         eligibility.sync_overdue = sync_overdue;
         eligibility.is_eligible = is_eligible;
-    }
-
-    /// Compares the clock with the peers' latest samples, and publishes the result in the node's health.
-    pub(super) fn check_clock(&self) {
-        let offset_max_ms = self.context.timing.clock_offset_max.as_millis() as u64;
-        let nodes = self.context.peers.quorum_nodes().len() + 1;
-        let check_skew = |after| skew::check_skew(nodes, &self.clock_offsets_ms(after), offset_max_ms);
-        // Held throughout, so that an older result cannot replace a newer one.
-        let mut eligibility = self.state.lock();
-        // Adopt a clock jump only if peer samples taken after it confirm the new time.
-        if let Some(jumped_at) = self.guarded_clock.jumped_at()
-            && matches!(check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
-        {
-            self.guarded_clock.accept_jump();
-        }
-        let check = check_skew(None);
-        let has_jumped = self.guarded_clock.jumped_at().is_some();
-        let verdict = eligibility.clock_verdict.after(check, has_jumped);
-        eligibility.clock = check;
-        eligibility.clock_verdict = verdict;
-        let is_confirmed = verdict == ClockVerdict::Confirmed && matches!(check, SkewCheck::Trusted(_));
-        self.context.health.set_clock_confirmed(is_confirmed);
-        self.context.health.set_clock_suspect(verdict.suspicion(check, has_jumped, offset_max_ms));
     }
 
     /// Applies the result of the eligibility check to the groups. A separate task, because leader transfers are slow
@@ -148,19 +107,5 @@ impl EligibilityMonitor {
             .filter_map(|seen| seen.hello.as_ref())
             .filter(|(hello, _)| !hello.is_disk_full && !hello.is_poisoned)
             .any(|(_, at)| at.elapsed() <= CLOCK_AGE_MAX && *at >= full_since + HANDSHAKE_INTERVAL)
-    }
-
-    /// Peer clock offsets measured within [`CLOCK_AGE_MAX`], and later than `after` if given.
-    fn clock_offsets_ms(&self, after: Option<Instant>) -> Vec<i64> {
-        let now = Instant::now();
-        let fresh = |measured: Instant| {
-            now.duration_since(measured) <= CLOCK_AGE_MAX && after.is_none_or(|after| measured > after)
-        };
-        let seen = self.context.peers.peer_states();
-        seen.values()
-            .filter_map(|seen| seen.clock)
-            .filter(|(_, at)| fresh(*at))
-            .map(|(offset_ms, _)| offset_ms)
-            .collect()
     }
 }

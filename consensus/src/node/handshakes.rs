@@ -84,7 +84,7 @@ pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
                 let result = this.context.peers.handshake(peer, &mine, HANDSHAKE_TIMEOUT).await;
                 this.handshakes.end(peer, result.err().map(|error| format!("node {peer}: {error}")));
                 // First, so that a node that boots with a wrong clock never acts on it.
-                this.eligibility.check_clock();
+                this.clock.check();
                 this.context.peers.admit_if_known();
             });
         }

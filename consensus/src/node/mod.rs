@@ -18,6 +18,7 @@
 //! **Invariant.** A replica votes and appends only after a majority of the cluster (this node included) has confirmed
 //! the node's identity during this boot. Nothing here is fenced by an epoch.
 
+mod clock_monitor;
 mod dispatch;
 mod eligibility;
 mod handshakes;
@@ -27,12 +28,14 @@ mod tasks;
 
 use crate::{
     clock::{
+        boot::BootClock,
         hlc::{BOUND_AHEAD_MS, Hlc},
         jump_guard::GuardedClock,
     },
     context::NodeContext,
-    env::Env,
+    env::{Clock, Env},
     hard_state::HardStateWriter,
+    health::TimeBasis,
     metadata::{
         BootstrapConfig, ClusterMap, MetadataCommand, MetadataError, MetadataReply, MetadataService, RecoveryId,
     },
@@ -50,11 +53,12 @@ use crate::{
     worker::Workers,
 };
 use bytes::Bytes;
+use clock_monitor::ClockMonitor;
 use eligibility::EligibilityMonitor;
 use futures::future::join_all;
 use handshakes::HandshakeTracker;
 use kvorum_api::{AdminError, ClusterId, GroupId, NodeId, ShardId, Stamp, StartCount};
-use kvorum_storage::StorageError;
+use kvorum_storage::{StorageError, planted};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -102,6 +106,7 @@ pub struct Node {
     context: Arc<NodeContext>,
     static_shards: Vec<ShardConfig>,
     hard_state: Arc<HardStateWriter>,
+    clock: ClockMonitor,
     eligibility: EligibilityMonitor,
     replicas: Arc<ReplicaRegistry>,
     metadata: Arc<MetadataService>,
@@ -132,6 +137,12 @@ impl Node {
         // Peers are sent the raw wall clock; everything else uses the jump-guarded one.
         let wall_env = env.clone();
         let guarded_clock = GuardedClock::new(env.clock.clone(), offset_max_ms);
+        let boot_clock = BootClock::of(env.clock.now_ms(), hard_state.at_start().bound, offset_max_ms);
+        if let BootClock::Ahead { last_ms } = boot_clock
+            && !planted!("bug-fast-clock-collects")
+        {
+            guarded_clock.set(last_ms);
+        }
         let env = Env { clock: guarded_clock.as_clock(), ..env };
         let hlc = Arc::new(Hlc::bounded(env.clock.clone(), hard_state.at_start().bound, offset_max_ms));
         let me =
@@ -146,7 +157,8 @@ impl Node {
         let hard_state = Arc::new(hard_state);
         Ok(Arc::new(Node {
             static_shards: config.shards,
-            eligibility: EligibilityMonitor::new(Arc::clone(&context), guarded_clock),
+            clock: ClockMonitor::new(Arc::clone(&context), guarded_clock, boot_clock),
+            eligibility: EligibilityMonitor::new(Arc::clone(&context)),
             reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
             transactions: Transactions::new(&context, &replicas, &metadata),
             context,
@@ -167,9 +179,12 @@ impl Node {
         // Must come first: journal batches that an aborted start wrote before this would be attributed to the previous
         // boot.
         self.hard_state.persist_boot(&self.context.peers).await?;
+        // A cluster of one node confirms its clock here.
+        self.clock.check();
         self.wait_for_clock().await;
         self.hard_state.persist_if_due(&self.context.hlc, &self.context.peers).await?;
         self.reconciler.open(&self.static_shards).await?;
+        self.clock.mark_open();
         self.context.peers.admit_if_known();
         // Only now: a node that cannot start for lack of space must say so and exit.
         self.context.env.engine.set_wait_for_space(true);
@@ -341,6 +356,21 @@ impl Node {
         self.context.health.set_disk_full(why);
     }
 
+    /// The time that this node uses: its wall clock without the errors that it has noticed.
+    pub fn clock(&self) -> Clock {
+        self.context.env.clock.clone()
+    }
+
+    /// See [`crate::health::Health::time_doubt`].
+    pub fn time_doubt(&self) -> Option<String> {
+        self.context.health.time_doubt()
+    }
+
+    /// See [`crate::health::Health::wait_for_clock_check`].
+    pub async fn wait_for_clock_check(&self, time_limit: Duration) {
+        self.context.health.wait_for_clock_check(time_limit).await;
+    }
+
     /// See [`crate::health::Health::is_clock_confirmed`].
     pub fn is_clock_confirmed(&self) -> bool {
         self.context.health.is_clock_confirmed()
@@ -357,11 +387,14 @@ impl Node {
     }
 
     pub fn status(&self) -> NodeStatus {
+        let clock_offset_ms = self.clock.ahead_ms();
         let eligibility = self.eligibility.state.lock();
         let causes = self.context.health.causes();
+        let is_unconfirmed = causes.time_basis == TimeBasis::Estimated && causes.clock_suspect.is_none();
         let degraded = [
             causes.poisoned.map(|why| format!("poisoned: {why}")),
             causes.clock_suspect.map(|why| format!("clock_suspect: {why}")),
+            self.time_doubt().filter(|_| is_unconfirmed).map(|why| format!("clock_unconfirmed: {why}")),
             causes.disk_full.map(|why| format!("disk_full: {why}")),
             eligibility.sync_overdue.as_ref().map(|why| format!("sync_overdue: {why}")),
             causes.draining.then(|| "draining".to_owned()),
@@ -387,7 +420,7 @@ impl Node {
             replicas,
             peers: peers.collect(),
             workers: self.workers.status(),
-            clock_offset_ms: eligibility.clock.ahead_ms(),
+            clock_offset_ms,
             refused: self.context.peers.rejection(),
         }
     }

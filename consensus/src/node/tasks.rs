@@ -53,7 +53,8 @@ pub(super) fn start_all(node: &Arc<Node>) {
         Ok(persisted?)
     });
     start(node, "watch", 100, |node| async move {
-        node.eligibility.check();
+        node.clock.check();
+        node.eligibility.check(&node.clock);
         Ok(())
     });
     start(node, "fitness", 100, |node| async move {

@@ -130,7 +130,7 @@ impl<'a> Coordinator<'a> {
         let silence_ms = silences.min().unwrap_or_default().saturating_sub(SETTLE_TIME).as_millis() as u64;
         let window = Window {
             from_ms: whole_until_ms.saturating_sub(skew_ms),
-            to_ms: (self.context.hlc.physical_ms() + skew_ms).saturating_sub(silence_ms),
+            to_ms: (self.latest_ms() + skew_ms).saturating_sub(silence_ms),
         };
         let ask = |node: NodeId| async move {
             let reply = self.send(node, RecoveryRequest::Traces(window)).await.ok()?;
@@ -165,7 +165,8 @@ impl<'a> Coordinator<'a> {
                 gone.join(", ")
             )));
         }
-        let id = RecoveryId { stamp: self.context.hlc.now(), node: self.context.me() };
+        let stamp = self.context.hlc.now().max(kvorum_api::Stamp::from_ms(self.latest_ms()));
+        let id = RecoveryId { stamp, node: self.context.me() };
         let reports = self.fence_on_survivors(id, lost, &plan.survivors).await?;
         self.sync_newest_map(&reports).await?;
         let map = self.metadata.map();
@@ -241,6 +242,11 @@ impl<'a> Coordinator<'a> {
             }
         }
         Ok((reports, blockers))
+    }
+
+    /// An upper bound of the present. A survivor that was down for long has no majority to tell it the time.
+    fn latest_ms(&self) -> u64 {
+        self.context.hlc.physical_ms().max(self.context.peers.wall_ms())
     }
 
     /// Has each survivor fence the lost nodes, in id order.

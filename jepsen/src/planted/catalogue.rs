@@ -75,6 +75,8 @@ pub const CATALOGUE: &[Bug] = &[
     },
     Bug { name: "read-ignores-old-voters", what: "a read in joint consensus counts only the new voters" },
     Bug { name: "failover-ignores-lease", what: "a refused connection ends a promise that a lease relies on" },
+    Bug { name: "fast-clock-collects", what: "a node that boots hours ahead sets the GC watermark by its own clock" },
+    Bug { name: "slow-clock-wins", what: "of two clocks that disagree, the slower counts as right" },
 ];
 
 /// The bugs that are compiled in, in catalogue order.

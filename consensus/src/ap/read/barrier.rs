@@ -24,7 +24,7 @@ pub(crate) async fn read_barrier(
     level: ReadLevel,
     context: &RequestContext,
 ) -> Result<Receipt, ReadError> {
-    reads.check_may_read(level, context)?;
+    reads.check_may_read_range(level, context).await?;
     let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),

@@ -130,6 +130,7 @@ impl ReadCoordinator {
         level: ReadLevel,
         context: RequestContext,
     ) -> Result<ReadResult, ReadError> {
+        self.core.node.health.wait_for_clock_check(context.timeout).await;
         self.check_may_read(level, &context)?;
         let deadline = Instant::now() + context.timeout;
         let requirement = match level {
@@ -170,6 +171,25 @@ impl ReadCoordinator {
         }
     }
 
+    /// Only a node that may judge expiry reads a range, or an entry with a time to live.
+    pub(super) fn check_clock(&self) -> Result<(), ReadError> {
+        match self.core.node.health.clock_refusal() {
+            Some(why) => Err(ReadError::ClockSuspect { why }),
+            None => Ok(()),
+        }
+    }
+
+    /// The checks before a scan, a barrier or a subscription.
+    pub(super) async fn check_may_read_range(
+        &self,
+        level: ReadLevel,
+        context: &RequestContext,
+    ) -> Result<(), ReadError> {
+        self.core.node.health.wait_for_clock_check(context.timeout).await;
+        self.check_may_read(level, context)?;
+        self.check_clock()
+    }
+
     /// The writes of this shard that the session has seen.
     fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
         let (shard, incarnation) = (self.core.shard_id(), self.core.config().incarnation);
@@ -190,14 +210,17 @@ impl ReadCoordinator {
         let entry = self.core.get_entry(key).await.map_err(|error| self.read_error(error))?;
         // Read after the entry, so it covers the entry and possibly more.
         let seen = session_vector(&self.core, &self.core.shard.seen(), entry.as_ref());
-        Ok(self.result(entry, level, seen))
+        self.result(entry, level, seen)
     }
 
-    fn result(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> ReadResult {
+    fn result(&self, entry: Option<Entry>, level: ReadLevel, seen: VersionVector) -> Result<ReadResult, ReadError> {
+        if entry.as_ref().is_some_and(|entry| entry.expires_ms.is_some()) {
+            self.check_clock()?;
+        }
         let version = entry.as_ref().map(|entry| entry.version);
         let now_ms = self.core.node.hlc.physical_ms();
         let entry = entry.filter(|entry| entry.value.is_some() && !entry.is_expired_at(now_ms));
-        ReadResult { receipt: self.receipt(level, version.filter(|_| entry.is_some()), seen), entry }
+        Ok(ReadResult { receipt: self.receipt(level, version.filter(|_| entry.is_some()), seen), entry })
     }
 
     fn receipt(&self, level: ReadLevel, version: Option<Version>, seen: VersionVector) -> Receipt {
@@ -288,7 +311,7 @@ impl ReadCoordinator {
             }
         }
         drop(responses);
-        let result = self.result(resolver.entry, level, resolver.shows);
+        let result = self.result(resolver.entry, level, resolver.shows)?;
         // Every replica responded after this read began.
         let asks_all = matches!(level, ReadLevel::All | ReadLevel::Bounded(_));
         let staleness = asks_all.then(|| began.elapsed());

@@ -35,6 +35,11 @@ pub(crate) async fn read_many(
     let count = keys.len();
     let read = async {
         reads.check_may_read(level, &context)?;
+        if reads.check_clock().is_err() {
+            // Keys without a time to live can still be read.
+            reads.core.node.health.wait_for_clock_check(context.timeout).await;
+            return Ok(MultiGetResult::PerKey(read_each(reads, keys, level, &context).await));
+        }
         let needed: fn(usize) -> usize = match level {
             ReadLevel::One => return read_all_local(reads, keys, level).await,
             ReadLevel::Session => {

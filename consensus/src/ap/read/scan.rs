@@ -68,7 +68,7 @@ pub(crate) async fn scan_range(
     level: ReadLevel,
     context: RequestContext,
 ) -> Result<Box<dyn Rows>, ReadError> {
-    reads.check_may_read(level, &context)?;
+    reads.check_may_read_range(level, &context).await?;
     let needed: fn(usize) -> usize = match level {
         ReadLevel::One => return scan_local(reads, range, level).await,
         ReadLevel::Session => {

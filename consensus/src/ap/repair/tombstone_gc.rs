@@ -302,7 +302,8 @@ impl TombstoneGc {
             return Err(ApError::EpochMismatch { replica: self.core.id, known, requested: epoch });
         }
         let ahead_ms = stamp.ms().saturating_sub(self.core.node.hlc.physical_ms());
-        if ahead_ms > self.core.node.timing.clock_offset_max.as_millis() as u64 {
+        if ahead_ms > self.core.node.timing.clock_offset_max.as_millis() as u64 && !planted!("bug-fast-clock-collects")
+        {
             return Err(ApError::FenceAhead { ahead_ms });
         }
         Ok(self.set_gc_fence(stamp).await?.encode())

@@ -36,7 +36,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Actor, Dot, Effect, MergeRule, Refused, ReplicaId, StartCount, Version, WriteError};
+use kvorum_api::{Actor, Dot, Effect, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError};
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
@@ -95,6 +95,7 @@ impl WriteCoordinator {
         mut commands: Vec<WriteCommand>,
         context: RequestContext,
     ) -> WriteResults {
+        self.core.node.health.wait_for_clock_check(context.timeout).await;
         if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
         }
@@ -161,7 +162,7 @@ impl WriteCoordinator {
                 return Err(WriteError::Poisoned { why, effect: Effect::None });
             }
             // With a skewed clock, its writes could wrongly win or lose against later writes from other nodes.
-            if let Some(why) = causes.clock_suspect {
+            if let Some(why) = self.core.node.health.clock_refusal() {
                 return Err(WriteError::ClockSuspect { why });
             }
         }
@@ -257,12 +258,18 @@ impl WriteCoordinator {
 
     /// Builds the record of an LWW round, and a waiter for each request.
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
+        let time_doubt = self.core.node.health.time_doubt();
         let (first, now_ms) = (next_dot(&self.core), self.core.node.hlc.physical_ms());
         let actor = first.actor;
         let (mut stamp, mut record) = (self.core.next_stamp(), ApRecord { first: Some(first), ..ApRecord::default() });
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
             let no_space = disk_space::rejection(&self.core, request.ack);
             let planned = request.commands.into_iter().map(|mut command| {
+                if let Some(why) = &time_doubt
+                    && self.needs_time(&command, request.ack)
+                {
+                    return Err(WriteError::ClockSuspect { why: why.clone() });
+                }
                 let principal = command.principal.take();
                 let ApWrite { key, entry } = self.write_of(command, now_ms, no_space.as_ref())?;
                 let (write_index, version) = (record.writes.len() as u32, Version { stamp, actor });
@@ -276,6 +283,17 @@ impl WriteCoordinator {
         });
         let waiters = waiters.collect();
         (record, waiters)
+    }
+
+    /// Whether a time that is too early would undo the write: its key would expire early, or a delete that meets no
+    /// quorum would lose to a value that this replica has missed.
+    fn needs_time(&self, command: &WriteCommand, ack: WriteAck) -> bool {
+        let is_ordered_by_clock = !matches!(ack, WriteAck::Quorum | WriteAck::All) && !self.core.others().is_empty();
+        command.operations.iter().any(|operation| match operation {
+            Operation::Put { ttl_ms, .. } => ttl_ms.is_some(),
+            Operation::Delete { .. } => is_ordered_by_clock,
+            Operation::Increment { .. } => false,
+        })
     }
 
     /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
