@@ -100,6 +100,7 @@ impl Server {
             seed: random_number()? as u64,
         };
         let node = Node::start(env.clone(), node_config(&config, &startup)?).await.map_err(Fatal::of)?;
+        let env = Env { clock: node.clock(), ..env };
         let local_node = node.clone();
         let router = Router::new(identity.node, Arc::new(move |shard| local_node.replicator(shard)));
         router.update(&node.map());

@@ -157,6 +157,9 @@ impl AuthService {
     ) -> Result<proto::CreateTokenReply, AuthError> {
         let (metadata, extensions, request) = request.into_parts();
         let (access, caller) = (&self.0.access, caller(&self.0.access, &extensions));
+        if let Some(why) = self.0.node.time_doubt() {
+            return Err(AdminError::Unavailable { why, effect: kvorum_api::Effect::None }.into());
+        }
         let ((id, text), now_ms) = (token::generate()?, access.now_ms());
         let row = |session: &Session<'_>, rules: &Rules| -> Result<Token, AuthError> {
             let mut row = new_token(session, rules, &request, now_ms)?;

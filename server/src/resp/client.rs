@@ -177,6 +177,9 @@ impl Client {
             },
             ("del" | "unlink", _) if args.len() <= 1 + TXN_OPERATIONS_MAX => Step::Write(delete(&args[1..])),
             ("set" | "setex" | "psetex" | "mset" | "msetex", Handler::Write(run)) => {
+                if let Err(error) = self.store.check_time(|| commands::uses_unix_time(spec.name, &args)) {
+                    return Step::Done(Err(error));
+                }
                 let nothing = Stored::new();
                 let mut view = View::new((self.db, self.store.server.databases.len()), self.store.now_ms(), &nothing);
                 let (result, now_ms) = (run(&mut view, &args), view.now_ms);

@@ -131,6 +131,22 @@ impl Store {
         self.server.frontend.access.now_ms() as i64
     }
 
+    /// The time by which entries that a shard returned count as expired. A node that does not know the time leaves
+    /// that to the shard.
+    pub fn expired_until_ms(&self) -> i64 {
+        if self.server.frontend.node.time_doubt().is_none() { self.now_ms() } else { 0 }
+    }
+
+    /// Refuses work that `needs_time`, if this node does not know the time.
+    pub fn check_time(&self, needs_time: impl FnOnce() -> bool) -> Result<()> {
+        match self.server.frontend.node.time_doubt() {
+            Some(why) if needs_time() => {
+                Err(Error { code: "TRYAGAIN", message: format!("clock_suspect: {why}").into() })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     pub fn timeout(&self) -> Duration {
         self.server.frontend.limits.request_timeout_default
     }
@@ -207,7 +223,9 @@ impl Store {
     /// A CP shard drops an entry up to a second late, and Redis clients count on the millisecond.
     fn without_expired(&self, mut entries: Vec<Option<Entry>>) -> Vec<Option<Entry>> {
         for entry in &mut entries {
-            entry.take_if(|entry| entry.expires_ms.is_some_and(|expires_ms| expires_ms as i64 <= self.now_ms()));
+            entry.take_if(|entry| {
+                entry.expires_ms.is_some_and(|expires_ms| expires_ms as i64 <= self.expired_until_ms())
+            });
         }
         entries
     }

@@ -4,7 +4,7 @@
 //! are evaluated on a snapshot.
 
 use super::{
-    commands::{Handler, Spec},
+    commands::{Handler, Spec, uses_unix_time},
     reply::{Error, REPLY_BYTES_MAX, REPLY_TOO_LARGE, Reply, Result},
     store::{Commit, Store},
     view::{self, Key, Stored, Value, View},
@@ -112,6 +112,10 @@ impl Transaction<'_> {
     }
 
     fn evaluate(&self, store: &Store, stored: &Stored) -> Result<Evaluation> {
+        store.check_time(|| {
+            let has_expiry = stored.values().flatten().any(|entry| entry.expires_ms.is_some());
+            has_expiry || self.commands.iter().any(|(spec, args)| uses_unix_time(spec.name, args))
+        })?;
         let mut view = View::new((self.db, store.server.databases.len()), store.now_ms(), stored);
         let (mut replies, mut bytes) = (Vec::with_capacity(self.commands.len()), 0);
         for (spec, args) in self.commands {

@@ -1,26 +1,68 @@
 //! One node boots with a clock that is hours wrong: no data is lost.
 
 use crate::cluster::{
-    Cluster,
-    program::{kvctl, kvctl_at},
+    Cluster, http,
+    program::{Run, kvctl, kvctl_at, kvctl_json},
     wait_until,
 };
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
 const KEYS: usize = 12;
 
-fn reboot_with_offset(cluster: &mut Cluster, id: u64, offset: &str) {
-    let configuration = cluster.configuration(&format!("[fault]\nclock_offset = \"{offset}\"\n"));
+pub fn reboot_with_offset(cluster: &mut Cluster, id: u64, offset: &str) {
+    reboot_with(cluster, id, offset, "");
+}
+
+/// Restarts a node with a clock offset, and with `extra` in its configuration.
+pub fn reboot_with(cluster: &mut Cluster, id: u64, offset: &str, extra: &str) {
+    let configuration = cluster.configuration(&format!("{extra}\n[fault]\nclock_offset = \"{offset}\"\n"));
     let node = cluster.node(id);
-    node.kill();
+    if node.is_running() {
+        node.kill();
+    }
     node.configure(&configuration);
     node.start();
 }
 
+async fn is_degraded(cluster: &Cluster, id: u64, cause: &str) -> bool {
+    let status = cluster.nodes[id as usize - 1].try_status().await;
+    status.is_some_and(|status| status.degraded.iter().any(|why| why.starts_with(cause)))
+}
+
 async fn is_suspect(cluster: &Cluster, id: u64) -> bool {
-    let status = cluster.nodes[id as usize - 1].status().await;
-    status.degraded.iter().any(|why| why.starts_with("clock_suspect"))
+    is_degraded(cluster, id, "clock_suspect").await
+}
+
+pub async fn wait_until_degraded(cluster: &Cluster, id: u64, cause: &str) {
+    wait_until(cause, || async { is_degraded(cluster, id, cause).await.then_some(()) }).await;
+}
+
+/// Runs kvctl in the keyspace `logins`, with one node as its only endpoint.
+async fn through(cluster: &Cluster, id: u64, arguments: &[&str]) -> Run {
+    let endpoint = cluster.nodes[id as usize - 1].address();
+    kvctl_at(&[endpoint], &[&["-k", "logins"], arguments].concat()).await
+}
+
+async fn value_through(cluster: &Cluster, id: u64, key: &str, level: &str) -> String {
+    through(cluster, id, &["-o", "raw", "get", key, "--level", level]).await.ok().out.trim().to_owned()
+}
+
+/// Three nodes with the AP keyspace `logins`, in which `alice` has an hour to live.
+async fn cluster_with_login() -> Cluster {
+    let cluster = Cluster::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "logins", "--mode", "ap"]).await.ok();
+    kvctl(&cluster, &["-k", "logins", "put", "alice", "token", "--ttl", "1h", "--ack", "all"]).await.ok();
+    cluster
+}
+
+/// Waits until a node writes with a version, and asserts that it is not from the future.
+async fn assert_writes_in_the_present(cluster: &Cluster, id: u64, keyspace: &str) {
+    let node = &cluster.nodes[id as usize - 1];
+    let put = || async { node.kv().put(crate::cluster::calls::put_in(keyspace, "probe", "1")).await.ok() };
+    let version = wait_until("a write", put).await.into_inner().results[0].version.unwrap();
+    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    assert!(kvorum_api::Stamp(version.stamp).ms() < now_ms + 10_000, "{version:?} at {now_ms}");
 }
 
 #[tokio::test]
@@ -67,4 +109,110 @@ async fn slow_clock_is_not_trusted_when_another_node_stops() {
     let healthy = [cluster.nodes[0].address()];
     let read = kvctl_at(&healthy, &["-k", "logins", "-o", "raw", "get", "alice", "--level", "quorum"]).await.ok();
     assert_eq!(read.out.trim(), "token");
+}
+
+#[tokio::test]
+async fn node_that_boots_ahead_hides_no_key_and_is_not_ready() {
+    let mut cluster = cluster_with_login().await;
+    reboot_with_offset(&mut cluster, 1, "2h");
+    // From the moment that it accepts a connection, and by gRPC without routing.
+    let get = || async { cluster.nodes[0].kv().get(crate::cluster::calls::get_from("logins", "alice")).await.ok() };
+    assert!(wait_until("a read", get).await.into_inner().entry.is_some());
+    wait_until_degraded(&cluster, 1, "clock_suspect").await;
+    let (code, why) = http(cluster.nodes[0].ports.admin, "/readyz").unwrap();
+    assert!(code == 503 && why.contains("clock_suspect"), "{code} {why}");
+
+    for level in ["one", "quorum", "all"] {
+        assert_eq!(value_through(&cluster, 1, "alice", level).await, "token");
+        assert!(through(&cluster, 1, &["scan", "--level", level]).await.ok().out.contains("alice"));
+    }
+    let counted = through(&cluster, 1, &["query", "SELECT count(*) FROM logins", "--as", "csv"]).await.ok();
+    assert_eq!(counted.out.lines().last(), Some("1"));
+    let backup = cluster.root().join("backup").display().to_string();
+    through(&cluster, 1, &["backup", "create", &backup]).await.ok();
+    through(&cluster, 2, &["backup", "restore", &backup, "--as", "copy"]).await.ok();
+    kvctl(&cluster, &["-k", "copy", "get", "alice", "--level", "quorum"]).await.ok();
+}
+
+#[tokio::test]
+async fn backup_through_a_fast_clock_does_not_stay_the_newest() {
+    let mut cluster = cluster_with_login().await;
+    let backup = cluster.root().join("backup").display().to_string();
+    reboot_with_offset(&mut cluster, 1, "2h");
+    wait_until_degraded(&cluster, 1, "clock_suspect").await;
+    through(&cluster, 1, &["backup", "create", &backup]).await.ok();
+    reboot_with_offset(&mut cluster, 1, "0ms");
+    cluster.node(1).ready().await;
+    assert_writes_in_the_present(&cluster, 1, "logins").await;
+    through(&cluster, 1, &["put", "alice", "new"]).await.ok();
+    through(&cluster, 1, &["backup", "create", &backup]).await.ok();
+    through(&cluster, 1, &["backup", "restore", &backup, "--as", "copy"]).await.ok();
+    let restored = kvctl(&cluster, &["-k", "copy", "-o", "raw", "get", "alice", "--level", "quorum"]).await.ok();
+    assert_eq!(restored.out.trim(), "new");
+}
+
+#[tokio::test]
+async fn lone_replica_with_a_fast_clock_serves_one_and_leaves_no_future_versions() {
+    let mut cluster = cluster_with_login().await;
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    reboot_with_offset(&mut cluster, 3, "2h");
+    wait_until_degraded(&cluster, 3, "clock_unconfirmed").await;
+    assert_eq!(value_through(&cluster, 3, "alice", "one").await, "token");
+    for key in ["changed", "removed"] {
+        through(&cluster, 3, &["put", key, "alone", "--ack", "one"]).await.ok();
+    }
+    let refused =
+        through(&cluster, 3, &["put", "bob", "token", "--ttl", "1h", "--ack", "one", "--timeout", "1s"]).await;
+    assert!(refused.code != 0 && refused.err.contains("clock"), "{refused:?}");
+
+    cluster.node(3).kill();
+    cluster.node(1).start();
+    cluster.node(2).start();
+    cluster.node(1).ready().await;
+    cluster.node(2).ready().await;
+    through(&cluster, 1, &["put", "changed", "later"]).await.ok();
+    through(&cluster, 1, &["del", "removed"]).await.ok();
+    reboot_with_offset(&mut cluster, 3, "0ms");
+    cluster.node(3).ready().await;
+    assert_eq!(value_through(&cluster, 3, "changed", "all").await, "later");
+    assert_eq!(through(&cluster, 3, &["get", "removed", "--level", "all"]).await.code, 3);
+    assert_writes_in_the_present(&cluster, 3, "logins").await;
+}
+
+/// So small an error passes for a restart, and the node's HLC follows it until the others refute it.
+#[tokio::test]
+async fn two_clocks_that_disagree_are_both_suspect_until_a_majority_decides() {
+    let mut cluster = cluster_with_login().await;
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    reboot_with_offset(&mut cluster, 3, "2m");
+    cluster.node(1).start();
+    for id in [1, 3] {
+        wait_until_degraded(&cluster, id, "clock_suspect").await;
+    }
+    let report = kvctl(&cluster, &["doctor"]).await.out;
+    for node in ["node 1", "node 3"] {
+        assert!(report.lines().any(|line| line.contains("clock_skew") && line.contains(node)), "{report}");
+    }
+    let refused = through(&cluster, 3, &["get", "alice", "--level", "one", "--timeout", "1s"]).await;
+    assert!(refused.code != 0 && refused.err.contains("clock"), "{refused:?}");
+
+    reboot_with_offset(&mut cluster, 3, "0ms");
+    cluster.node(3).ready().await;
+    assert_writes_in_the_present(&cluster, 3, "logins").await;
+}
+
+#[tokio::test]
+async fn single_node_expires_keys_after_a_long_stop() {
+    let mut cluster = Cluster::start(1).await;
+    kvctl(&cluster, &["keyspace", "create", "logins", "--mode", "ap"]).await.ok();
+    for keyspace in ["logins", "default"] {
+        kvctl_json(&cluster, &["-k", keyspace, "put", "alice", "token", "--ttl", "1h"]).await;
+    }
+    reboot_with_offset(&mut cluster, 1, "2h");
+    cluster.node(1).ready().await;
+    for keyspace in ["logins", "default"] {
+        assert_eq!(kvctl(&cluster, &["-k", keyspace, "get", "alice"]).await.code, 3, "{keyspace}");
+    }
 }

@@ -152,8 +152,8 @@ async fn node_of_another_cluster_is_rejected_with_the_cluster_id() {
 /// A node whose clock is 10 s ahead neither leads nor accepts writes, but still replicates.
 #[tokio::test]
 async fn node_with_skewed_clock_is_suspect_and_never_leads() {
-    let shifted = |id: u64| if id == 3 { "[fault]\nclock_offset = \"10s\"\n".to_owned() } else { String::new() };
-    let mut cluster = Cluster::start_with(3, shifted).await;
+    let mut cluster = Cluster::start(3).await;
+    crate::clocks::reboot_with_offset(&mut cluster, 3, "10s");
     let status = wait_until("the clock to be reported as suspect", || async {
         let status = cluster.nodes[2].try_status().await?;
         status.degraded.iter().any(|why| why.starts_with("clock_suspect")).then_some(status)

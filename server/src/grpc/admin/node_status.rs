@@ -52,8 +52,11 @@ impl AdminContext {
         if self.frontend.access.is_stale() {
             reasons.push("its users and roles are not confirmed by the metadata group".to_owned());
         }
-        let blocks_readiness = |why: &&String| why.starts_with("poisoned") || why.starts_with("cut_off");
+        let blocks_readiness = |why: &&String| ["poisoned", "cut_off", "clock_"].iter().any(|it| why.starts_with(it));
         reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
+        if !status.degraded.iter().any(|why| why.starts_with("clock_")) {
+            reasons.extend(self.frontend.node.time_doubt());
+        }
         if !self.frontend.router.table().map.is_bootstrapped() {
             reasons.push("the cluster is not bootstrapped yet: its map is not known".to_owned());
         }

@@ -50,6 +50,17 @@ impl BackupService {
         AdminService::new(self.0.clone())
     }
 
+    /// The time for a backup or a restore, in Unix milliseconds. A node that does not know it refuses, and the caller
+    /// asks another.
+    async fn now_ms(&self) -> Result<u64, Status> {
+        let node = &self.frontend().node;
+        node.wait_for_clock_check(MAP_TIMEOUT).await;
+        match node.time_doubt() {
+            Some(why) => Err(error::read_error(&ReadError::ClockSuspect { why })),
+            None => Ok(node.stamp().ms()),
+        }
+    }
+
     /// The routing table of the newest map.
     async fn newest_table(&self) -> Result<Arc<RoutingTable>, Status> {
         let Frontend { node, router, .. } = self.frontend();
@@ -107,10 +118,11 @@ impl proto::backup_server::Backup for BackupService {
 
     async fn catalog(&self, _: Request<proto::BackupCatalogRequest>) -> Reply<proto::BackupCatalog> {
         let table = self.newest_table().await?;
+        let time_ms = self.now_ms().await?;
         let keyspaces = table.keyspaces().filter(|keyspace| !keyspace.row.options.is_restoring);
         Ok(Response::new(proto::BackupCatalog {
             cluster: self.frontend().cluster.to_string(),
-            time_ms: self.frontend().node.stamp().ms(),
+            time_ms,
             active_nodes: table.map.nodes.values().filter(|node| node.state == NodeState::Active).count() as u32,
             keyspaces: keyspaces.map(|keyspace| keyspace_entry(&table, keyspace)).collect(),
             access: table.map.access.values().cloned().collect(),
@@ -144,7 +156,7 @@ impl proto::backup_server::Backup for BackupService {
     async fn record(&self, request: Request<proto::BackupTimes>) -> Reply<proto::BackupTimes> {
         self.newest_table().await?;
         let (metadata, _, request) = request.into_parts();
-        let now_ms = self.frontend().node.stamp().ms();
+        let now_ms = self.now_ms().await?;
         // A time in the future would hide missing backups until then.
         let times = request.time_ms.iter().map(|(id, time_ms)| (KeyspaceId(*id), now_ms.min(*time_ms))).collect();
         to_response(self.admin().change(&metadata, MetadataCommand::RecordBackup(times)).await.map(|_| request))
@@ -182,6 +194,7 @@ impl proto::backup_server::Backup for BackupService {
         let (frontend, (metadata, _, request)) = (self.frontend(), request.into_parts());
         let (shard, bytes) = (ShardId(request.shard), request.encoded_len());
         let (keyspace, route) = self.find(shard).await?;
+        let now_ms = self.now_ms().await?;
         let admit = || {
             if frontend.is_draining() {
                 return Err(Refused::Draining);
@@ -190,7 +203,7 @@ impl proto::backup_server::Backup for BackupService {
                 let problem = "is not of a keyspace that is being restored".to_owned();
                 return Err(Refused::Malformed { field: "shard", problem });
             }
-            let (permit, now_ms) = (frontend.admit(bytes)?, frontend.node.stamp().ms());
+            let permit = frontend.admit(bytes)?;
             let rows = request.rows.into_iter().map(|row| convert::restored_row(row, (&keyspace, &route), now_ms));
             let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
             Ok((permit, rows, deadline::unary(&metadata, &frontend.limits, bytes)?.shard))

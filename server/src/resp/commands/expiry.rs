@@ -23,6 +23,12 @@ fn unix_ms(name: &str, time: i64, now_ms: i64) -> Option<i64> {
     ms.checked_add(if name.ends_with("at") { 0 } else { now_ms })
 }
 
+/// Whether a command takes or returns a Unix time, which only a node that knows the time can convert.
+pub fn uses_unix_time(name: &str, args: &[Bytes]) -> bool {
+    let is_option = |arg: &Bytes| arg.eq_ignore_ascii_case(b"exat") || arg.eq_ignore_ascii_case(b"pxat");
+    matches!(name, "expireat" | "pexpireat" | "time") || args.iter().skip(2).any(is_option)
+}
+
 fn invalid_time(command: &str) -> Error {
     Error::new(format!("invalid expire time in '{command}' command"))
 }

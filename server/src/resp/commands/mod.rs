@@ -9,6 +9,7 @@ mod scan;
 mod server;
 mod strings;
 
+pub use expiry::uses_unix_time;
 pub use scan::Cursors;
 
 use super::{

@@ -196,3 +196,21 @@ fn increments_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64
     assert_eq!(BTreeSet::from_iter(&sums).len(), sums.len(), "two increments returned the same sum");
     assert!((acknowledged..=acknowledged + unknown.load(Ordering::Relaxed)).contains(&total), "{acknowledged} {total}");
 }
+
+#[tokio::test]
+async fn node_with_a_fast_clock_keeps_times_to_live() {
+    let mut cluster = super::start(3).await;
+    for db in [0, 2] {
+        Redis::connect(&cluster.nodes[1], db).expect("SET old 1 EX 3600", "+OK");
+    }
+    crate::clocks::reboot_with(&mut cluster, 1, "2h", super::DATABASES);
+    crate::clocks::wait_until_degraded(&cluster, 1, "clock_suspect").await;
+    for db in [0, 2] {
+        let mut redis = Redis::connect(&cluster.nodes[0], db);
+        redis.wait_for("TTL old", ":35");
+        redis.expect("GET old", "$1 1");
+        redis.expect("KEYS *", "*1 $3 old");
+        redis.wait_for("SET new 1 EX 600", "+OK");
+        Redis::connect(&cluster.nodes[1], db).wait_for("TTL new", ":59");
+    }
+}
