@@ -6,6 +6,7 @@ use kvorum_jepsen::{
     sim::{
         replay::{self, LENGTH, Options},
         report::Report,
+        scenario::Scenario,
     },
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -123,4 +124,19 @@ fn seeds_exercise_every_transaction_workload() {
         }
     }
     panic!("nothing to check in {missing:?}");
+}
+
+/// Nodes boot with wrong clocks in some seeds, and the expiry check has reads to verify there.
+#[test]
+fn seeds_with_a_wrong_clock_pass_the_expiry_check() {
+    let options = Options { length: Duration::from_secs(12), prints: false };
+    let mut checked = 0;
+    for seed in (1..).filter(|seed| Scenario::new(*seed).wrong_clock.is_some()).take(3) {
+        let report = replay::run(seed, options);
+        assert!(report.violations.is_empty() || HAS_BUG, "{report}\nreplay: {}", replay::command(seed, options));
+        let (_, records) = report.histories.into_iter().find(|(file, _)| *file == "expiry.jsonl").unwrap();
+        let history = History::from_records(records).unwrap();
+        checked += (check::find("expiry").unwrap().run)(&history, &check::Options::default()).unwrap().coverage.checked;
+    }
+    assert!(checked > 50, "{checked} reads checked");
 }

@@ -18,6 +18,7 @@ compile_error!("the simulation seeds tokio's RNG: build with --cfg tokio_unstabl
 pub mod actors;
 pub mod command;
 pub mod env;
+mod expiry;
 pub mod feed;
 pub mod history;
 pub mod invariants;

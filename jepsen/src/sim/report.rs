@@ -2,8 +2,8 @@
 //!
 //! A run that exercised too little is marked as vacuous.
 
-use super::{feed, trace::TraceHash, txn};
-use crate::history::Record;
+use super::{expiry, feed, trace::TraceHash, txn};
+use crate::history::{Record, RecordKind};
 use std::{fmt, time::Duration};
 
 /// The result of one run.
@@ -59,6 +59,9 @@ impl fmt::Display for Report {
                 0 => {}
                 answered => write!(f, ", {answered} of {what}")?,
             }
+        }
+        if let Some((_, history)) = self.histories.iter().find(|(file, _)| *file == expiry::FILE) {
+            write!(f, ", {} of expiry", history.iter().filter(|record| record.kind == RecordKind::Ok).count())?;
         }
         write!(f, ", {} resyncs, {crashes} crashes, {hibernations} groups closed and {wakeups} opened", self.resyncs)?;
         if self.idle_waits > 0 {

@@ -22,6 +22,7 @@ use super::{
         network::{Boot, Link, Network},
         rng::SimRng,
     },
+    expiry::ExpiryWorkload,
     feed,
     history::{self, Completion},
     invariants::{
@@ -93,6 +94,7 @@ pub struct World {
     /// The feed and transaction workloads while they run, and then their histories.
     pub(super) feed: Vec<feed::Running>,
     pub(super) feed_histories: Vec<(&'static str, Vec<crate::history::Record>)>,
+    pub(super) expiry: Option<ExpiryWorkload>,
 }
 
 impl World {
@@ -122,6 +124,7 @@ impl World {
             started_at: began,
             feed: Vec::new(),
             feed_histories: Vec::new(),
+            expiry: None,
         }
     }
 
@@ -132,7 +135,7 @@ impl World {
         let membership = self.scenario.membership.as_ref();
         let nodes: Vec<NodeId> =
             (1..=membership.map_or(self.scenario.nodes, MembershipScenario::total_nodes)).map(NodeId).collect();
-        let schedule = schedule_faults(self.seed, membership, &nodes, length);
+        let schedule = schedule_faults(self.seed, membership, self.scenario.wrong_clock, &nodes, length);
         self.trace.event(format_args!("seed {} for {length:?}: {}; {schedule}", self.seed, self.scenario));
         let scenario = format!("{}; {schedule}", self.scenario);
         for (at, fault) in &schedule.steps {
@@ -228,6 +231,7 @@ impl World {
         clients.spawn(AdminActor::new(self.seed, ctx.clone()).run());
         ap_client::spawn_clients(&mut clients, self.seed, ctx);
         self.feed = feed::start(&mut clients, self.seed, ctx);
+        self.expiry = ExpiryWorkload::start(&mut clients, self.seed, ctx);
         let began = Instant::now();
         self.network.stall_transactions(self.scenario.txn.as_ref().map_or(0, |txn| txn.stalled_per_mille));
         for (at, fault) in schedule.steps {

@@ -28,7 +28,7 @@ use tokio::{
 const WORKLOAD_PER_MILLE: u32 = 250;
 const CLIENTS: u64 = 4;
 /// The hash-sharded CP keyspace that every world has.
-const CP_KEYSPACE: &str = "orders";
+pub(super) const CP_KEYSPACE: &str = "orders";
 
 /// A workload that a world may run.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 //! - A dot or a version identifies exactly one write of one key.
 //! - If a version vector covers a write, the replica holds that write or a newer one.
 //! - A row never goes back to an older version, even after a power loss.
-//! - Only keys deleted below the GC watermark disappear.
+//! - Only keys deleted or expired below the GC watermark disappear.
 //!
 //! A replica's log, vector and rows are read at the same instant. Observations are kept across restarts.
 
@@ -118,11 +118,12 @@ impl DotChecker {
         }
     }
 
-    /// Whether a key with this version may be garbage-collected: this or a later version is a delete at or below the GC
-    /// watermark.
+    /// Whether a key with this version may be garbage-collected: this or a later version is a delete or has expired, at
+    /// or below the GC watermark.
     fn may_be_collected(&self, key: &Bytes, version: Version, watermark: Stamp) -> bool {
         let since = self.entries.range(version..).take_while(|(version, _)| version.stamp <= watermark);
-        since.into_iter().any(|(_, (deleted, entry))| deleted == key && entry.value.is_none())
+        let is_gone = |entry: &Entry| entry.value.is_none() || entry.is_expired_at(watermark.ms());
+        since.into_iter().any(|(_, (deleted, entry))| deleted == key && is_gone(entry))
     }
 
     fn check_rows(

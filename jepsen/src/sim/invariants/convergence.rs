@@ -16,6 +16,7 @@ use crate::sim::{
         cp_client::{Client, WorkloadContext},
         keyspace_admin::DroppedReplica,
     },
+    expiry,
     history::{Key, Record, violations},
     verdict,
     world::{CONVERGE_TIMEOUT, World},
@@ -58,6 +59,7 @@ impl World {
         ctx.ledger.lock().dropping.retain(|keyspace| !map.keyspaces.contains_key(keyspace));
         last.touch_every_shard(&map).await;
         self.finish_feed().await;
+        self.finish_expiry().await;
         let final_reads = self.read_all_keys(ctx, &map, &mut last).await;
         let history = ctx.history.lock().clone();
         for violation in
@@ -97,6 +99,15 @@ impl World {
             self.feed_histories.push((file, history));
             violations.into_iter().for_each(|violation| self.report_violation(violation));
             self.check_invariants();
+        }
+    }
+
+    async fn finish_expiry(&mut self) {
+        let Some(workload) = self.expiry.take() else { return };
+        let mut violations = Vec::new();
+        self.feed_histories.push((expiry::FILE, workload.finish(&mut violations).await));
+        for violation in violations {
+            self.report_violation(violation);
         }
     }
 

@@ -1,10 +1,8 @@
 //! Scenario parameters of the AP keyspace.
 //!
-//! **Invariant.** They use their own random stream, so they do not affect the rest of the scenario.
-//!
 //! **Invariant.** Its parameters use their own random stream, so they do not affect the rest of the scenario.
 //!
-//! Expiry and multiple shards are not simulated: every shard's replicas behave the same.
+//! Multiple shards are not simulated: every shard's replicas behave the same.
 
 use super::membership::MembershipScenario;
 use crate::sim::env::rng::SimRng;

@@ -9,6 +9,7 @@
 use super::{
     faults::{CutId, Fault, Links, around, between},
     membership::MembershipScenario,
+    wrong_clock::WrongClock,
 };
 use crate::sim::env::{
     disk::{DiskOp, Store},
@@ -94,12 +95,16 @@ const FIRST_TARGETED_CUT: CutId = 1_000_000;
 pub fn schedule_faults(
     seed: u64,
     membership: Option<&MembershipScenario>,
+    wrong_clock: Option<WrongClock>,
     nodes: &[NodeId],
     length: Duration,
 ) -> FaultSchedule {
     let mut rng = SimRng::new(seed, "faults");
     let share = *rng.pick(&[150, 300, 500]);
     let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.hits(share)).collect();
+    if wrong_clock.is_some() {
+        kinds.retain(|kind| !matches!(kind, Kind::Clock | Kind::ClockDrift));
+    }
     if kinds.is_empty() {
         kinds.push(Kind::CrashOne);
     }
@@ -119,6 +124,9 @@ pub fn schedule_faults(
     builder
         .steps
         .extend(membership.into_iter().flat_map(|membership| membership.steps(seed, length, FIRST_TARGETED_CUT)));
+    if let Some(wrong_clock) = wrong_clock {
+        builder.steps.extend(wrong_clock.steps(seed, nodes, length));
+    }
     FaultSchedule { kinds, interval_ms_max, steps: builder.finish(length) }
 }
 
@@ -334,8 +342,8 @@ mod tests {
     fn schedule_is_repeatable_and_heals_all_faults() {
         for seed in 0..50 {
             let length = Duration::from_secs(20);
-            let first = schedule_faults(seed, None, &NODES, length);
-            assert_eq!(first, schedule_faults(seed, None, &NODES, length));
+            let first = schedule_faults(seed, None, None, &NODES, length);
+            assert_eq!(first, schedule_faults(seed, None, None, &NODES, length));
             for node in NODES {
                 let newest = first.steps.iter().rev().find_map(|(_, fault)| match fault {
                     Fault::Crash(crashed) if *crashed == node => Some(false),
@@ -357,7 +365,7 @@ mod tests {
     #[test]
     fn every_partition_shape_is_generated() {
         let schedules: Vec<FaultSchedule> =
-            (0..50).map(|seed| schedule_faults(seed, None, &NODES, Duration::from_secs(20))).collect();
+            (0..50).map(|seed| schedule_faults(seed, None, None, &NODES, Duration::from_secs(20))).collect();
         let faults = || schedules.iter().flat_map(|schedule| &schedule.steps).map(|(_, fault)| fault);
         let cuts: Vec<&Links> =
             faults().filter_map(|fault| if let Fault::Cut(_, links) = fault { Some(links) } else { None }).collect();
@@ -372,7 +380,7 @@ mod tests {
     fn every_five_node_partition_shape_is_generated() {
         let nodes: Vec<NodeId> = (1..=5).map(NodeId).collect();
         let schedules: Vec<FaultSchedule> =
-            (0..100).map(|seed| schedule_faults(seed, None, &nodes, Duration::from_secs(20))).collect();
+            (0..100).map(|seed| schedule_faults(seed, None, None, &nodes, Duration::from_secs(20))).collect();
         let cuts = schedules.iter().flat_map(|schedule| &schedule.steps).filter_map(|(_, fault)| match fault {
             Fault::Cut(_, links) => Some(links),
             _ => None,

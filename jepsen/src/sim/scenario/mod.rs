@@ -9,6 +9,7 @@ pub mod fault_schedule;
 pub mod faults;
 pub mod high_load;
 pub mod membership;
+pub mod wrong_clock;
 
 use super::{
     env::{machine::timing_at, rng::SimRng},
@@ -26,6 +27,7 @@ use kvorum_consensus::{
 use kvorum_storage::{command::ChangeImages, journal::JournalOptions};
 use membership::MembershipScenario;
 use std::{fmt, time::Duration};
+use wrong_clock::WrongClock;
 
 /// First letters of keys. Range split points lie between them.
 pub const LETTERS: [char; 3] = ['b', 'm', 't'];
@@ -52,6 +54,8 @@ pub struct Scenario {
     pub feed: Vec<&'static feed::Spec>,
     /// The transaction workloads, if any.
     pub txn: Option<TxnScenario>,
+    /// The node that boots with a wrong clock, if any.
+    pub wrong_clock: Option<WrongClock>,
     /// High-load parameters, if any.
     pub high_load: Option<HighLoad>,
     /// Number of CP clients.
@@ -103,6 +107,7 @@ impl Scenario {
             registers: high_load.map_or(2, |_| high_load::REGISTERS),
             feed: feed::draw(seed, leaderless.as_ref().is_some_and(|scenario| scenario.interval_ms.is_none())),
             txn: TxnScenario::new(seed),
+            wrong_clock: WrongClock::new(seed, membership.as_ref(), leaderless.as_ref(), nodes),
             leaderless,
             membership,
             changelog_readers: changelog_rng.within(1..4),
@@ -203,6 +208,9 @@ impl fmt::Display for Scenario {
         }
         if let Some(leaderless) = &self.leaderless {
             write!(f, ", {leaderless}")?;
+        }
+        if let Some(wrong_clock) = &self.wrong_clock {
+            write!(f, ", {wrong_clock}")?;
         }
         self.workloads().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
         if let Some(txn) = &self.txn {
