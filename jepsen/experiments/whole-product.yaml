@@ -1,7 +1,8 @@
 name: whole-product
 about: >
-  Features and events, both drawn at random, meet one at a time. A majority stays healthy, so every request, watch and
-  lock waiter must get on in time, and no replica that is up to date may be sent a snapshot.
+  Features and events, both drawn at random, meet one at a time. While a majority is healthy, every request, watch and
+  lock waiter must get on in time. No replica that is up to date may be sent a snapshot, and no wrong clock may cost a
+  key or a removal.
 nodes: 4
 seconds: 60
 warm_up: 3s
@@ -11,6 +12,7 @@ draw: 5
 workloads:
   - {workload: progress, rate: 30, always: true}
   - {workload: register, clients: 3, rate: 20, always: true}
+  - {workload: expiry, rate: 30, always: true}
   - {workload: retry, clients: 3, rate: 15}
   - {workload: scan, clients: 2, rate: 10}
   - {workload: sessions, clients: 3, rate: 15}
@@ -39,6 +41,8 @@ faults:
   - {fault: move, target: replica, every: 1s, hold: 2s}
   - {fault: move, target: lead, every: 1s, hold: 1s}
   - {fault: drain, every: 1s, hold: 4s..8s}
+  - {fault: clock-boot, target: one, every: 2s, hold: 12s..15s}
+  - {fault: clock-boot, target: pair, every: 3s, hold: 10s..14s}
   - {fault: drop-keyspace, every: 1s, hold: 1s..3s}
   - {fault: backup-restore, every: 1s, hold: 1s}
   - {fault: export-import, every: 1s, hold: 1s}

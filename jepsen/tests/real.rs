@@ -131,6 +131,20 @@ fn events_of_the_whole_product_take_effect_and_every_client_gets_on() {
 }
 
 #[test]
+fn node_that_boots_with_a_wrong_clock_costs_no_key_and_no_removal() {
+    let Some(_kvd) = kvd() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let experiment = "name: clocks\nabout: x\nseconds: 8\nwarm_up: 2s\nquiet: 1s\ndraw: 1\n\
+                      workloads: [{workload: expiry, rate: 60}]\nfaults:\n\
+                      - {fault: clock-boot, target: one, every: 1s, hold: 3s}\n\
+                      - {fault: clock-boot, target: pair, every: 1s, hold: 3s}\n";
+    fs::write(home.path().join("clocks.yaml"), experiment).unwrap();
+    let output = jepsen(home.path(), &["run", "clocks.yaml", "--seed", "1", "--out", "run"]);
+    assert_eq!(output.status.code(), Some(0), "{}\n{}", text(&output.stdout), text(&output.stderr));
+    assert_eq!(result_of(&home.path().join("run"))["faults"].as_array().unwrap().len(), 2);
+}
+
+#[test]
 fn one_way_partition_in_namespaces_drops_packets_and_passes() {
     let Some(_kvd) = kvd() else { return };
     if let Err(refused) = Host::here().ip() {

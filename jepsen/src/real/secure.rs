@@ -12,6 +12,7 @@ use super::{
     node::Node,
 };
 use crate::workload::{
+    expiry::{AP_EXPIRY, EXPIRY},
     feed::{AP_FEED, FEED},
     progress::{AP_PROGRESS, PROGRESS},
     txn::{TXN_HASH, TXN_RANGE},
@@ -172,8 +173,21 @@ impl Secure {
         let options = Options { timeout: NODE_TIMEOUT, ..Options::default() };
         let client = Client::new_secure(endpoints, options, self.admin.clone())?;
         let auth = client.auth().with_timeout(NODE_TIMEOUT);
-        let keyspaces =
-            [ORDERED, SPREAD, CARTS, TAGS, LIKES, FEED, AP_FEED, TXN_RANGE, TXN_HASH, PROGRESS, AP_PROGRESS];
+        let keyspaces = [
+            ORDERED,
+            SPREAD,
+            CARTS,
+            TAGS,
+            LIKES,
+            FEED,
+            AP_FEED,
+            TXN_RANGE,
+            TXN_HASH,
+            PROGRESS,
+            AP_PROGRESS,
+            EXPIRY,
+            AP_EXPIRY,
+        ];
         let grants = keyspaces.map(|name| [grant(Action::Read, name, ""), grant(Action::Write, name, "")]).concat();
         auth.enable().await?;
         auth.add_role(USER).await?;

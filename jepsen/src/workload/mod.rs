@@ -12,9 +12,11 @@ mod bounded;
 mod caller;
 mod cas_register;
 mod conditional_put;
+pub mod expiry;
 pub mod feed;
 mod increment;
 mod keys;
+mod keyspace_pair;
 pub mod progress;
 mod recorder;
 mod register;
@@ -246,6 +248,13 @@ pub const KINDS: &[WorkloadKind] = &[
         checks: &["progress"],
         clients: 6,
         make: || Box::new(progress::Progress::default()),
+    },
+    WorkloadKind {
+        name: "expiry",
+        about: "writes with a time to live, deletes and reads, in CP and AP, judged by the harness's own clock",
+        checks: &["expiry"],
+        clients: 4,
+        make: || Box::new(expiry::Expiry::default()),
     },
     WorkloadKind {
         name: "http-register",

@@ -3,14 +3,13 @@
 //! Its clients are set up as an application's: they know every node and keep the library's defaults. The limits hold
 //! only while a majority is healthy, so it belongs in experiments with one fault on one node at a time.
 
-use super::{Call, CallError, Caller, Workload};
+use super::{Call, CallError, Caller, Workload, keyspace_pair::create_keyspace_pair};
 use crate::history::Value;
 use anyhow::Result;
 use futures::{StreamExt as _, future::BoxFuture};
-use kvorum_api::{Effect, ReadLevel, Version};
+use kvorum_api::{Effect, Version};
 use kvorum_client::{
     Client,
-    admin::KeyspaceSpec,
     txn::TxnError,
     watch::{Event, WatchStream},
 };
@@ -35,7 +34,6 @@ const LOCK_TTL: Duration = Duration::from_secs(5);
 /// Allows for the lease of a waiter or holder that was cut off.
 const LOCK_MAX: Duration = REQUEST_MAX.saturating_add(LOCK_TTL);
 
-const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEYS: u32 = 12;
 
 /// The progress workload.
@@ -161,23 +159,7 @@ impl Application {
 
 impl Workload for Progress {
     fn prepare<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
-            for (name, mode, level) in [(PROGRESS, "cp", ReadLevel::Linearizable), (AP_PROGRESS, "ap", ReadLevel::All)]
-            {
-                let spec = KeyspaceSpec {
-                    mode: mode.to_owned(),
-                    shard_by: "hash".to_owned(),
-                    shards: 4,
-                    changes: "keys".to_owned(),
-                    ..KeyspaceSpec::default()
-                };
-                admin.create_keyspace(name, spec).await?;
-                // Waits until every shard serves.
-                caller.keyspace(name).aggregate("count()").level(level).timeout(CREATE_TIMEOUT).await?;
-            }
-            Ok(())
-        })
+        Box::pin(create_keyspace_pair(caller, PROGRESS, AP_PROGRESS))
     }
 
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
