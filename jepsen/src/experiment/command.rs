@@ -125,6 +125,9 @@ fn judge(request: &Request, mut data: RunData) -> Result<RunSummary> {
     let verdict = evaluation.verdict;
     let mut text = format!("{}: {} (seed {})", request.experiment.name, verdict.as_str().to_uppercase(), request.seed);
     text.push_str(if request.experiment.faults.is_empty() { ", without any fault\n" } else { "\n" });
+    if !evaluation.not_drawn.is_empty() {
+        let _ = writeln!(text, "  not drawn by this seed: {}", evaluation.not_drawn.join(", "));
+    }
     if let Some(rotations) = &data.rotations {
         let _ = writeln!(text, "  secure: {rotations}");
     }

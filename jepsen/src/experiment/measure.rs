@@ -30,17 +30,22 @@ impl Window {
     }
 
     /// A latency percentile of the operations that `counts` selects. One that failed never got its answer, however
-    /// soon it gave up, so its latency is infinite.
+    /// soon it gave up, so its latency is infinite. It also stands for those that its client could not start meanwhile,
+    /// or a long outage would yield too few samples to show (coordinated omission).
     #[must_use]
     pub fn latency_ms(&self, percentile: usize, counts: impl Fn(&Sample) -> bool) -> Option<f64> {
-        let mut latencies_ms = Vec::new();
+        let mut latencies_ns = Vec::new();
+        let mut failed = 0;
         for sample in self.samples.iter().filter(|sample| counts(sample)) {
-            let took_ms = (sample.ended_ns - sample.invoked_ns) as f64 / 1e6;
-            latencies_ms.push(if sample.is_ok() { took_ms } else { f64::INFINITY });
+            if sample.is_ok() {
+                latencies_ns.push(sample.ended_ns - sample.invoked_ns);
+            } else {
+                failed += sample.slots as usize;
+            }
         }
-        latencies_ms.sort_by(f64::total_cmp);
-        let index = (latencies_ms.len() * percentile).div_ceil(100).saturating_sub(1);
-        latencies_ms.get(index).copied()
+        latencies_ns.sort_unstable();
+        let index = ((latencies_ns.len() + failed) * percentile).div_ceil(100).checked_sub(1)?;
+        Some(latencies_ns.get(index).map_or(f64::INFINITY, |latency_ns| *latency_ns as f64 / 1e6))
     }
 
     /// Share of operations that did not succeed.
@@ -102,7 +107,14 @@ mod tests {
     use super::*;
 
     fn sample(invoked_ms: u64, ended_ms: u64, kind: RecordKind, is_write: bool) -> Sample {
-        Sample { invoked_ns: invoked_ms * 1_000_000, ended_ns: ended_ms * 1_000_000, kind, is_write, shard: Some(1) }
+        Sample {
+            invoked_ns: invoked_ms * 1_000_000,
+            ended_ns: ended_ms * 1_000_000,
+            kind,
+            is_write,
+            shard: Some(1),
+            slots: 1,
+        }
     }
 
     #[test]
@@ -134,5 +146,14 @@ mod tests {
         assert_eq!(recovery_ms(&samples, 100 * 1_000_000, &[2]), None);
         assert_eq!(recovery_ms(&samples, 500 * 1_000_000, &[1]), None);
         assert!(has_writes(&samples, &[2, 1]) && !has_writes(&samples, &[2]) && !has_writes(&samples, &[]));
+    }
+
+    #[test]
+    fn failed_operation_stands_for_those_that_it_held_up() {
+        let mut samples = vec![sample(0, 1, RecordKind::Ok, true); 500];
+        samples.push(sample(0, 2_000, RecordKind::Info, true));
+        assert_eq!(Window::of(&samples, 0, u64::MAX).latency_ms(99, |_| true), Some(1.0));
+        samples[500].slots = 33;
+        assert_eq!(Window::of(&samples, 0, u64::MAX).latency_ms(99, |_| true), Some(f64::INFINITY));
     }
 }

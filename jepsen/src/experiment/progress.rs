@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn progress_line_summarizes_a_window() {
-        let sample = Sample { invoked_ns: 0, ended_ns: 7_000_000, kind: RecordKind::Ok, is_write: true, shard: None };
+        let sample =
+            Sample { invoked_ns: 0, ended_ns: 7_000_000, kind: RecordKind::Ok, is_write: true, shard: None, slots: 1 };
         let window = Window { samples: vec![sample, Sample { kind: RecordKind::Info, ..sample }], ..Window::default() };
         assert_eq!(describe(&window), "1 answered, 0 failed, 1 unknown, p99 7 ms");
         assert_eq!(describe(&Window::default()), "0 answered, 0 failed, 0 unknown");

@@ -29,6 +29,7 @@ pub fn to_json(request: &Request, data: &RunData, evaluation: &Evaluation) -> Js
         "replay": request.replay,
         "verdict": evaluation.verdict.as_str(),
         "has_faults": !experiment.faults.is_empty(),
+        "not_drawn": evaluation.not_drawn,
         "reasons": reasons,
         "nodes": experiment.nodes,
         "seconds": experiment.length.as_secs(),

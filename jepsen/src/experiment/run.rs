@@ -355,7 +355,8 @@ impl Clients {
                 1 => "history.jsonl".to_owned(),
                 _ => format!("history-{}.jsonl", load.name),
             };
-            let recorder = Arc::new(Recorder::create(&cluster.path().join(name), begun)?);
+            let recorder =
+                Arc::new(Recorder::create(&cluster.path().join(name), begun)?.with_interval(load.interval()));
             let config = CallerConfig {
                 endpoints: cluster.endpoints(),
                 adapters: cluster.adapters(),
@@ -400,7 +401,7 @@ impl Clients {
 
     fn start(&mut self, is_idle: &watch::Sender<bool>) {
         for group in &mut self.groups {
-            let interval = Duration::from_secs_f64(group.load.clients as f64 / group.load.rate);
+            let interval = group.load.interval();
             for caller in group.others.drain(..) {
                 let (workload, is_over) = (group.workload.clone(), self.is_over.subscribe());
                 self.tasks.spawn(client_loop(workload, caller, interval, is_over, is_idle.subscribe()));

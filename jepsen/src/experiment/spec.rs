@@ -59,6 +59,14 @@ pub struct Load {
     pub is_always: bool,
 }
 
+impl Load {
+    /// The mean time between two operations of one client.
+    #[must_use]
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs_f64(self.clients as f64 / self.rate)
+    }
+}
+
 /// A validated experiment.
 #[derive(Clone)]
 pub struct Experiment {

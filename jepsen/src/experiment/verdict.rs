@@ -54,6 +54,8 @@ pub struct Evaluation {
     pub verdict: Verdict,
     /// Why it is not ok.
     pub reasons: Vec<(Verdict, String)>,
+    /// The faults of a drawn experiment that this seed left out, and about which the verdict says nothing.
+    pub not_drawn: Vec<String>,
     pub checked: Vec<CheckedHistory>,
     /// Steady state before and after the faults, and the hypothesis.
     pub claims: [Vec<ClaimResult>; 3],
@@ -88,7 +90,13 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
     ];
     add_claim_verdicts(&claims, &mut reasons);
     let names: Vec<String> = experiment.faults.iter().map(|fault| fault.plan.name()).collect();
+    let mut not_drawn = Vec::new();
     if experiment.draw.is_some() {
+        for (index, name) in names.iter().enumerate() {
+            if data.events.iter().all(|event| event.fault != index) {
+                not_drawn.push(name.clone());
+            }
+        }
         reasons.extend(ineffective_attempts(&names, &data.attempts));
     } else {
         reasons.extend(ineffective_faults(&names, &data.attempts));
@@ -99,7 +107,7 @@ pub fn evaluate(experiment: &Experiment, data: &mut RunData) -> Result<Evaluatio
         reasons.push((Verdict::Vacuous, format!("a kind of rotation never took effect: {rotations}")));
     }
     let verdict = reasons.iter().map(|(verdict, _)| *verdict).max().unwrap_or(Verdict::Ok);
-    Ok(Evaluation { verdict, reasons, checked, claims })
+    Ok(Evaluation { verdict, reasons, not_drawn, checked, claims })
 }
 
 /// Crashes that no injected fault justifies.
@@ -216,7 +224,14 @@ mod tests {
             seen: Value::Nil,
             shards: shards.to_vec(),
         };
-        let write = |ended_ns| Sample { invoked_ns: 0, ended_ns, kind: RecordKind::Ok, is_write: true, shard: Some(1) };
+        let write = |ended_ns| Sample {
+            invoked_ns: 0,
+            ended_ns,
+            kind: RecordKind::Ok,
+            is_write: true,
+            shard: Some(1),
+            slots: 1,
+        };
         let samples = [write(9_000_000_000)];
         let had_impact = |shards, struck_s| harmless_losses(&[attempt(shards, struck_s)], &samples).is_empty();
         assert!(had_impact(&[1, 2], 10));

@@ -10,6 +10,7 @@ use std::{
     fs::File,
     io::{BufWriter, Write},
     path::{Path, PathBuf},
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -22,6 +23,8 @@ pub struct Sample {
     pub is_write: bool,
     /// Which shard acknowledged it.
     pub shard: Option<u64>,
+    /// How many operations its client was meant to start meanwhile; at least 1.
+    pub slots: u64,
 }
 
 impl Sample {
@@ -43,6 +46,8 @@ struct RecorderState {
 pub struct Recorder {
     begun: Instant,
     path: PathBuf,
+    /// The mean time between two operations of one client.
+    interval: Duration,
     state: Mutex<RecorderState>,
 }
 
@@ -61,7 +66,13 @@ impl Recorder {
 
     fn new(file: Box<dyn Write + Send>, path: PathBuf, begun: Instant) -> Self {
         let state = RecorderState { file, records: Vec::new(), samples: Vec::new(), failure: None };
-        Recorder { begun, path, state: Mutex::new(state) }
+        Recorder { begun, path, interval: Duration::MAX, state: Mutex::new(state) }
+    }
+
+    /// Sets the mean time between two operations of one client.
+    #[must_use]
+    pub fn with_interval(self, interval: Duration) -> Self {
+        Recorder { interval, ..self }
     }
 
     #[must_use]
@@ -77,7 +88,10 @@ impl Recorder {
     /// Appends an operation's completion. One without an error is sampled as a success, even if it changed nothing.
     pub fn end(&self, record: Record, invoked_ns: u64, is_write: bool, shard: Option<u64>) {
         let kind = if record.error.is_none() { RecordKind::Ok } else { record.kind };
-        self.put(record, |ended_ns| Some(Sample { invoked_ns, ended_ns, kind, is_write, shard }));
+        self.put(record, |ended_ns| {
+            let slots = Duration::from_nanos(ended_ns - invoked_ns).div_duration_f64(self.interval) as u64;
+            Some(Sample { invoked_ns, ended_ns, kind, is_write, shard, slots: slots.max(1) })
+        });
     }
 
     fn put(&self, record: Record, sample: impl FnOnce(u64) -> Option<Sample>) -> u64 {

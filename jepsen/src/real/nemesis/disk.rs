@@ -76,25 +76,24 @@ impl DiskFault {
             Some("journal") => Part::Journal as u64,
             Some("engine") => Part::Engine as u64,
             Some(other) => {
-                bail!(
-                    "faults: {}: {}",
-                    spec.fault,
-                    names::unknown("part", other, ["journal", "engine", "all"].into_iter())
-                )
+                bail!("{}: {}", spec.fault, names::unknown("part", other, ["journal", "engine", "all"].into_iter()))
             }
         };
         let delay = match (kind, &spec.delay) {
             (DiskFaultKind::SlowSync, None) => {
-                bail!("faults: slow-sync: delay is missing: without it the fault does nothing")
+                bail!("slow-sync: delay is missing: without it the fault does nothing")
             }
             (DiskFaultKind::SlowSync, Some(delay)) => {
                 let range = units::duration_range(delay)?;
+                if range.end().is_zero() {
+                    bail!("slow-sync: a delay of 0s does nothing: write a longer one");
+                }
                 rng.random_range(range)
             }
             _ => Duration::ZERO,
         };
         if spec.times == Some(0) {
-            bail!("faults: {}: times: 0: it does nothing", spec.fault);
+            bail!("{}: times: 0: it does nothing", spec.fault);
         }
         let target = target.to_owned();
         Ok(DiskFault { kind, target, parts, times: spec.times, delay, rng, targets: Vec::new() })

@@ -30,11 +30,11 @@ impl DegradeLinks {
     pub fn new(spec: &NemesisSpec, target: &str, rng: SmallRng) -> Result<Self> {
         let read = |field: &Option<String>, name: &str| match field {
             None => Ok(Duration::ZERO),
-            Some(text) => units::duration(text).with_context(|| format!("faults: degrade-links: {name}")),
+            Some(text) => units::duration(text).with_context(|| format!("degrade-links: {name}")),
         };
         let share = |field: Option<f64>, name: &str| match field.unwrap_or_default() {
             percent if (0.0..=100.0).contains(&percent) => Ok(percent),
-            percent => bail!("faults: degrade-links: {name} is {percent}: write 0 to 100"),
+            percent => bail!("degrade-links: {name} is {percent}: write 0 to 100"),
         };
         let faults = LinkFaults {
             delay: read(&spec.delay, "delay")?,
@@ -44,13 +44,13 @@ impl DegradeLinks {
             reorder_percent: share(spec.reorder_percent, "reorder_percent")?,
             bandwidth_mbit: match spec.bandwidth_mbit {
                 Some(mbit) if !(0.01..=100_000.0).contains(&mbit) => {
-                    bail!("faults: degrade-links: bandwidth_mbit is {mbit}: write 0.01 to 100000")
+                    bail!("degrade-links: bandwidth_mbit is {mbit}: write 0.01 to 100000")
                 }
                 mbit => mbit.unwrap_or_default(),
             },
         };
         if faults == LinkFaults::default() {
-            bail!("faults: degrade-links without delay, jitter, bandwidth_mbit or any percent does nothing");
+            bail!("degrade-links without delay, jitter, bandwidth_mbit or any percent does nothing");
         }
         let (links, before) = (Vec::new(), NetworkStats::default());
         Ok(DegradeLinks { target: target.to_owned(), rng, faults, links, before })

@@ -9,7 +9,7 @@ use crate::real::{
 use anyhow::{Result, anyhow, bail};
 use futures::future::BoxFuture;
 use kvorum_api::proto::{FinalizeUpgradeRequest, UpgradeStatusRequest};
-use std::{path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 use tokio::time::sleep;
 
 /// How long clients work with each mix of versions.
@@ -25,7 +25,7 @@ impl Nemesis for Upgrade {
             if nodes.iter().any(|number| cluster.node(*number).program.is_some()) {
                 return Ok(Outcome::Skipped("the cluster is upgraded already".to_owned()));
             }
-            if cluster.kvd() == new {
+            if fs::read(cluster.kvd())? == fs::read(&new)? {
                 return Ok(Outcome::Skipped("the nodes already run this kvd: name an older one with --kvd".to_owned()));
             }
             let status = admin_client::call(cluster, NODE_TIMEOUT, async |mut admin| {
