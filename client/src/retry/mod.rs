@@ -366,7 +366,8 @@ async fn try_node<C: Call>(
         let text = "the deadline passed before the request was sent".to_owned();
         return Err(Failure::not_sent(DEADLINE_EXCEEDED, text, Some(address)));
     }
-    let _permit = node.limiter.acquire(call.bytes(), address).await?;
+    let limiter = if may_forward { &node.forward_limiter } else { &node.limiter };
+    let _permit = limiter.acquire(call.bytes(), address).await?;
     let now = Instant::now();
     let elapsed = now.saturating_duration_since(*state.first_sent.get_or_insert(now));
     state.record_send(now);

@@ -71,6 +71,8 @@ pub(crate) struct Connection {
     channels: ChannelFactory,
     scans: LazyChannel,
     pub(crate) limiter: Arc<InflightLimiter>,
+    /// Requests that the node forwards may be waiting for a dead one, and must not crowd out those that it serves.
+    pub(crate) forward_limiter: Arc<InflightLimiter>,
     /// By the keyspace that they request.
     pub(crate) handshakes: SingleFlight<Option<String>, HandshakeResult>,
     handshake_done: AtomicBool,
@@ -92,6 +94,7 @@ impl Connection {
             channels,
             scans: LazyChannel::default(),
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
+            forward_limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             handshakes: SingleFlight::new(),
             handshake_done: AtomicBool::new(false),
             breaker: Mutex::new(Breaker::new(options.avoid, options.connect_timeout, options.slow)),
