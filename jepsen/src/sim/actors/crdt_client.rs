@@ -1,6 +1,9 @@
 //! Simulated clients of the CRDT keyspace. Each adds unique elements and never retries.
 //!
-//! **Invariant.** A client removes only elements that it has read.
+//! Some keys of sets and counters take turns: each is written briefly, deleted, and left alone for long enough to be
+//! collected.
+//!
+//! **Invariant.** A client removes single elements only if it has read them.
 
 use super::{
     cp_client::{Client, WorkloadContext},
@@ -26,6 +29,11 @@ const FIRST_ID: u64 = 201;
 
 const CLIENTS: u64 = 2;
 const KEYS: u64 = 3;
+
+/// The keys that take turns, the length of a turn, and its part before the deletes.
+const ROTATING_KEYS: u64 = 4;
+const TURN_MS: u64 = 1_500;
+const TURN_WRITES_MS: u64 = 900;
 
 /// A client of the CRDT keyspace.
 pub struct CrdtClient {
@@ -64,12 +72,20 @@ impl CrdtClient {
 
     fn next_op(&mut self) -> (Bytes, CrdtInvocation) {
         let rng = &mut self.client.rng;
-        let name = Bytes::from(format!("t{}", rng.within(0..KEYS)));
+        let elapsed_ms = self.client.ctx.began.elapsed().as_millis() as u64;
+        let is_rotating = self.rule != MergeRule::Siblings && rng.hits(400);
+        let name = Bytes::from(match is_rotating {
+            true => format!("r{}", elapsed_ms / TURN_MS % ROTATING_KEYS),
+            false => format!("t{}", rng.within(0..KEYS)),
+        });
         let ack = *rng.pick(&WriteAck::ALL);
         let element = Bytes::from(format!("c{}-{}", self.client.id, self.client.sequence));
         let level = *rng.pick(&[ReadLevel::One, ReadLevel::Quorum, ReadLevel::Quorum, ReadLevel::All]);
         if rng.within(0..5) < 2 {
             return (name, CrdtInvocation::Read(level));
+        }
+        if is_rotating && elapsed_ms % TURN_MS >= TURN_WRITES_MS {
+            return (name, CrdtInvocation::Clear(ack));
         }
         let op = match (self.rule, &self.seen) {
             (MergeRule::Counter, _) => CrdtInvocation::Count(1 + rng.within(0..9) as i64, ack),
@@ -167,6 +183,7 @@ impl CrdtClient {
             CrdtInvocation::Remove(element, ack) => {
                 (Operation::Delete { key, condition: Condition::Value(element.clone()), return_previous }, *ack)
             }
+            CrdtInvocation::Clear(ack) => (Operation::Delete { key, condition, return_previous }, *ack),
             CrdtInvocation::Count(delta, ack) => (Operation::Increment { key, delta: *delta, return_previous }, *ack),
             CrdtInvocation::Read(_) => return None,
         })

@@ -3,6 +3,7 @@
 //! - An acknowledged element is present at the end, unless a client that may have seen it removed it.
 //! - With the same exception, a quorum read returns every element acknowledged by a quorum before the read began.
 //! - An element whose write was definitely rejected never appears.
+//! - An element that a quorum acknowledged is gone for good once a later removal is acknowledged by a quorum.
 //!
 //! A counter shows only the sum of its increments, which must lie between the sum of those that must be included and
 //! the sum of those that may be. The checks are pure and return one message per violation.
@@ -18,6 +19,8 @@ pub enum CrdtInvocation {
     Add(Bytes, BTreeSet<Bytes>, WriteAck),
     /// Removes an element from a set.
     Remove(Bytes, WriteAck),
+    /// Deletes a set or a counter.
+    Clear(WriteAck),
     /// Increments a counter.
     Count(i64, WriteAck),
     Read(ReadLevel),
@@ -50,9 +53,10 @@ pub struct CrdtOpRecord {
 impl CrdtOpRecord {
     fn ack(&self) -> Option<WriteAck> {
         match &self.op {
-            CrdtInvocation::Add(_, _, ack) | CrdtInvocation::Remove(_, ack) | CrdtInvocation::Count(_, ack) => {
-                Some(*ack)
-            }
+            CrdtInvocation::Add(_, _, ack)
+            | CrdtInvocation::Remove(_, ack)
+            | CrdtInvocation::Clear(ack)
+            | CrdtInvocation::Count(_, ack) => Some(*ack),
             CrdtInvocation::Read(_) => None,
         }
     }
@@ -61,6 +65,27 @@ impl CrdtOpRecord {
     fn must_survive(&self, had_replica_loss: bool) -> bool {
         let is_quorum = self.ack().is_some_and(|ack| ack >= WriteAck::Quorum);
         self.result == CrdtCompletion::Written && (is_quorum || !had_replica_loss)
+    }
+
+    /// Whether this removes what `write` adds, provided that it has seen it.
+    fn targets(&self, write: &CrdtOpRecord) -> bool {
+        match (&self.op, &write.op) {
+            (CrdtInvocation::Remove(removed, _), CrdtInvocation::Add(element, ..)) => removed == element,
+            (CrdtInvocation::Clear(_), _) => true,
+            _ => false,
+        }
+    }
+
+    /// Whether this may have removed what `write` added. A removal without an answer may run at any later time.
+    fn may_cancel(&self, write: &CrdtOpRecord) -> bool {
+        let may_have_seen = self.result == CrdtCompletion::Unknown || write.ticks.0 < self.ticks.1;
+        self.targets(write) && self.result != CrdtCompletion::Nothing && may_have_seen
+    }
+
+    /// Whether this must have removed what `write` added.
+    fn must_cancel(&self, write: &CrdtOpRecord) -> bool {
+        let has_quorum = |it: &CrdtOpRecord| it.result == CrdtCompletion::Written && it.ack() >= Some(WriteAck::Quorum);
+        self.targets(write) && has_quorum(self) && has_quorum(write) && write.ticks.1 < self.ticks.0
     }
 
     /// Whether `read` must reflect this write.
@@ -112,25 +137,36 @@ fn check_value(
     shown: &BTreeSet<Bytes>,
     is_required: &dyn Fn(&CrdtOpRecord) -> bool,
 ) -> Vec<String> {
+    let is_removal = |it: &&CrdtOpRecord| matches!(it.op, CrdtInvocation::Remove(..) | CrdtInvocation::Clear(_));
+    let removals: Vec<&CrdtOpRecord> = records.iter().copied().filter(is_removal).collect();
+    let may_be_removed = |write: &CrdtOpRecord| removals.iter().any(|removal| removal.may_cancel(write));
+    let must_be_removed =
+        |write: &CrdtOpRecord| removals.iter().any(|removal| is_required(removal) && removal.must_cancel(write));
     if rule == MergeRule::Counter {
         let sum = |is_in: &dyn Fn(&CrdtOpRecord) -> bool| {
             let counted = records.iter().filter(|record| is_in(record)).filter_map(|record| match record.op {
                 CrdtInvocation::Count(delta, _) => Some(delta),
-                CrdtInvocation::Add(..) | CrdtInvocation::Remove(..) | CrdtInvocation::Read(_) => None,
+                CrdtInvocation::Add(..)
+                | CrdtInvocation::Remove(..)
+                | CrdtInvocation::Clear(_)
+                | CrdtInvocation::Read(_) => None,
             });
             counted.sum::<i64>()
         };
         let shown = shown.first().and_then(|shown| std::str::from_utf8(shown).ok()?.parse().ok()).unwrap_or(0);
-        let (least, most) = (sum(is_required), sum(&|record| record.result != CrdtCompletion::Nothing));
+        let least = sum(&|record| is_required(record) && !may_be_removed(record));
+        let most = sum(&|record| record.result != CrdtCompletion::Nothing && !must_be_removed(record));
         let is_wrong = !(least..=most).contains(&shown);
         return is_wrong.then(|| format!("{shown} is counted, and {least} to {most} were")).into_iter().collect();
     }
-    // A client that removed or replaced an element may have seen it.
-    let is_removed = |element: &Bytes| {
+    // A client that replaced an element may have seen it.
+    let is_replaced = |element: &Bytes| {
         records.iter().filter(|record| record.result != CrdtCompletion::Nothing).any(|record| match &record.op {
             CrdtInvocation::Add(_, seen, _) => seen.contains(element),
-            CrdtInvocation::Remove(removed, _) => removed == element,
-            CrdtInvocation::Count(..) | CrdtInvocation::Read(_) => false,
+            CrdtInvocation::Remove(..)
+            | CrdtInvocation::Clear(_)
+            | CrdtInvocation::Count(..)
+            | CrdtInvocation::Read(_) => false,
         })
     };
     let mut found = Vec::new();
@@ -141,8 +177,11 @@ fn check_value(
             let back = seen.intersection(shown).map(|back| String::from_utf8_lossy(back));
             found.extend(back.map(|back| format!("{back} was replaced by {text} and is there again")));
         }
-        if is_required(record) && !shown.contains(element) && !is_removed(element) {
+        if is_required(record) && !shown.contains(element) && !is_replaced(element) && !may_be_removed(record) {
             found.push(format!("{text} was added and is missing"));
+        }
+        if shown.contains(element) && must_be_removed(record) {
+            found.push(format!("{text} was removed and is there"));
         }
         if record.result == CrdtCompletion::Nothing && shown.contains(element) {
             found.push(format!("{text} was refused with proof and is there"));
@@ -225,6 +264,21 @@ mod tests {
         ];
         let violation_count = |end| violation_count(MergeRule::Counter, &counts, &[end]);
         assert_eq!(["1", "2", "7", "8"].map(violation_count), [1, 0, 0, 1]);
+    }
+
+    #[test]
+    fn acknowledged_removal_covers_earlier_quorum_writes() {
+        let written = |at, op| record(at, op, CrdtCompletion::Written);
+        let removed = |op| [add(1, "a", &[], CrdtCompletion::Written), written(3, op)];
+        let removals =
+            [CrdtInvocation::Remove("a".into(), ACK), CrdtInvocation::Clear(ACK), CrdtInvocation::Clear(WriteAck::One)];
+        assert_eq!(removals.map(|op| violation_count(MergeRule::Set, &removed(op), &["a"])), [1, 1, 0]);
+        let reset = [
+            written(1, CrdtInvocation::Count(100, ACK)),
+            written(3, CrdtInvocation::Clear(ACK)),
+            written(5, CrdtInvocation::Count(2, ACK)),
+        ];
+        assert_eq!(["0", "2", "102"].map(|end| violation_count(MergeRule::Counter, &reset, &[end])), [1, 0, 1]);
     }
 
     #[test]
