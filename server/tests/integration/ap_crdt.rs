@@ -170,10 +170,11 @@ async fn each_merge_rule_rejects_operations_of_the_others() {
 #[tokio::test]
 async fn deleted_counters_are_collected_and_count_from_zero_afterwards() {
     let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 1);
-    let configuration = cluster.configuration("[leaderless]\ntombstone_retention = \"2s\"\n");
+    let configuration = cluster.configuration("");
     let node = cluster.node(1);
     node.configure(&configuration);
-    node.shell_prefix = "export KV__LOG__FILTER=info,kvorum_consensus::ap=debug".to_owned();
+    node.tombstone_retention = "2s";
+    node.shell_prefix = "export KV__LOG__FILTER=warn,kvorum_consensus::ap=debug".to_owned();
     node.start();
     node.ready().await;
     kvctl(&cluster, &["keyspace", "create", "hits", "--mode", "ap", "--merge", "counter"]).await.ok();
