@@ -2,7 +2,8 @@
 //!
 //! Time is that of the history, so no node's clock has a say. A `write` has the value `{value, ttl_ms, ack}` with a
 //! `value` that is unique for its key, and a `delete` has `{ack}`; `ttl_ms` and `ack` are optional. A `read` returns
-//! the value or nil. Without `ack` and `level`, an operation counts as one at a quorum.
+//! the value or nil. Without `ack` and `level`, an operation counts as one at a quorum. A write with
+//! `may_be_late` need not expire in time: a lone replica may have taken its deadline from a fast clock.
 //!
 //! **Invariant.** A read must reflect an update only if their replicas overlap. An indeterminate update can explain
 //! every later read of its key, so a workload should move on to fresh keys.
@@ -149,6 +150,9 @@ fn check_present(read: &Operation, updates: &[Update<'_>], required: &[&Update<'
         let what = format!("{} is without effect: the older {} was read afterwards", later.operation, read.result);
         return Some(Finding::new(key, what, &[write.operation.id, later.operation.id, read.id]));
     }
+    if matches!(write.operation.argument.field("may_be_late"), Some(Value::Bool(true))) {
+        return None;
+    }
     let due_ns = write.operation.completed_ns()?.saturating_add(write.ttl_ns?);
     if read.invoked_ns <= due_ns.saturating_add(LATE_NS) {
         return None;
@@ -180,6 +184,13 @@ mod tests {
         assert_eq!(verdict(&[WRITE, "3-4 c2 delete:k - ?", "10-11 c1 read:k - null"]), "");
         assert!(verdict(&[WRITE, "3-4 c2 delete:k - fail", "10-11 c1 read:k - null"]).contains("before its time"));
         assert!(verdict(&[WRITE, "100-101 c1 read:k - 1"]).contains("did not expire"));
+    }
+
+    #[test]
+    fn write_that_may_be_late_must_not_be_early() {
+        let write = r#"1-2 c1 write:k {"value":1,"ttl_ms":60000,"may_be_late":true} ok"#;
+        assert_eq!(verdict(&[write, "100-101 c1 read:k - 1"]), "");
+        assert!(verdict(&[write, "10-11 c1 read:k - null"]).contains("before its time"));
     }
 
     #[test]

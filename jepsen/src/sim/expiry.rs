@@ -140,7 +140,9 @@ impl ExpiryClient {
         let keyspace = if mode == Mode::Ap { self.ap_keyspace } else { self.cp_keyspace };
         let key = Key { keyspace, name: Bytes::from(format!("e{number}")) };
         let Some(target) = self.client.pick_target(&key, false).await else { return false };
-        let invocation = request.invocation(Process::Client(self.process)).with_key(&key.to_string());
+        let is_wrong_clock = self.client.ctx.scenario.wrong_clock.is_some_and(|wrong| wrong.node == target.node);
+        let may_be_late = mode == Mode::Ap && is_wrong_clock;
+        let invocation = request.invocation(Process::Client(self.process), may_be_late).with_key(&key.to_string());
         self.recorder.write(invocation.clone());
         let (node, boot) = (target.node, target.boot.clone());
         let sent = tokio::select! {
@@ -165,7 +167,7 @@ impl ExpiryClient {
 }
 
 impl Request {
-    fn invocation(&self, process: Process) -> Record {
+    fn invocation(&self, process: Process, may_be_late: bool) -> Record {
         let record = |name| Record::new(0, process, RecordKind::Invoke, name);
         let with_ack = |ack: &WriteAck| BTreeMap::from([("ack".to_owned(), Value::Text(ack.to_string()))]);
         match self {
@@ -173,6 +175,7 @@ impl Request {
                 let mut fields = with_ack(ack);
                 fields.insert("value".to_owned(), Value::Text(value.clone()));
                 fields.insert("ttl_ms".to_owned(), ttl_ms.map_or(Value::Nil, |ttl_ms| Value::Int(ttl_ms as i64)));
+                fields.insert("may_be_late".to_owned(), Value::Bool(may_be_late));
                 record("write").with_value(Value::Map(fields))
             }
             Request::Delete { ack } => record("delete").with_value(Value::Map(with_ack(ack))),

@@ -72,6 +72,7 @@ async fn update(caller: &mut Caller, keyspace: Keyspace<Cp>, key: String) {
     let ttl_ms = *TTLS_MS.choose(&mut caller.rng).expect("not empty");
     fields.insert("value".to_owned(), Value::Int(value));
     fields.insert("ttl_ms".to_owned(), ttl_ms.map_or(Value::Nil, |ttl_ms| Value::Int(ttl_ms.into())));
+    fields.insert("may_be_late".to_owned(), Value::Bool(ap_ack == Some(WriteAck::One)));
     let put = match ap_ack {
         Some(ack) => run_write(put(&keyspace.leaderless(), &key, value, ttl_ms).ack(ack)).boxed(),
         None => run_write(put(&keyspace, &key, value, ttl_ms)).boxed(),
