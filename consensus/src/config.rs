@@ -126,6 +126,8 @@ pub struct Timing {
     pub election_max: Duration,
     /// A node whose clock is further off than this neither leads nor coordinates.
     pub clock_offset_max: Duration,
+    /// Whether the wall clock at boot is believed however long the node was stopped.
+    pub trusts_clock_at_boot: bool,
     /// A group that is idle for this long hibernates; 0 = never.
     pub hibernate_after: Duration,
     /// How long a busy group may delay appends to a follower outside its quorum; 0 = no delay.
@@ -143,6 +145,7 @@ impl Default for Timing {
             election_min: Duration::from_millis(1_000),
             election_max: Duration::from_millis(1_500),
             clock_offset_max: Duration::from_millis(kvorum_api::limits::CLOCK_OFFSET_MS_MAX),
+            trusts_clock_at_boot: false,
             hibernate_after: Duration::from_secs(10),
             lazy_follower_delay_max: Duration::from_millis(40),
             cross_shard_batch_delay_max: Duration::from_millis(25),

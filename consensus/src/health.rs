@@ -41,7 +41,8 @@ pub enum TimeBasis {
 const UNCHECKED: &str = "this node has just started, and has not compared its clock with the others' yet: retry";
 
 const ESTIMATED: &str = "no majority of the nodes has confirmed this node's clock since it started: start the other \
-                         nodes, or ask one of them";
+                         nodes or ask one of them, or check this clock and restart with \
+                         node.trust_clock_at_boot = true";
 
 /// The conditions that degrade a node; `None` where one does not apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -154,6 +155,13 @@ impl Health {
             TimeBasis::Unchecked => Some(self.clock_refusal().unwrap_or_else(|| UNCHECKED.to_owned())),
             TimeBasis::Estimated => Some(self.clock_refusal().unwrap_or_else(|| ESTIMATED.to_owned())),
         }
+    }
+
+    /// Whether the node serves by the earliest time that the present can be: nothing backs its clock, and nothing
+    /// contradicts it.
+    #[must_use]
+    pub fn is_time_estimated(&self) -> bool {
+        self.time_basis() == TimeBasis::Estimated && self.clock_refusal().is_none()
     }
 
     /// Whether a majority of the nodes agrees with this clock now. Whatever removes data by its age must check this: a

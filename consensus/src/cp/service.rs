@@ -10,6 +10,7 @@ use super::{
     types::Metrics,
     write::queue::AppliedCommand,
 };
+use crate::context::NodeContext;
 use crate::replicator::{
     MultiGetResult, ReadResult, ReplicaStatus, Replicator, RequestContext, Role, Rows, WriteResult, get_each,
     scan::{ShardRows, row_pages, to_read_error},
@@ -22,7 +23,7 @@ use kvorum_api::{
 use kvorum_storage::{
     CpShard, Outcome, StorageError, WriteCommand,
     command::{Command, RequestExpiry},
-    cp_shard::{GetResult, Lookup, ScanRange},
+    cp_shard::{GetResult, Lookup, ScanRange, ShardState},
     txn::Footprint,
 };
 use openraft::ServerState;
@@ -65,7 +66,7 @@ fn to_write_result(
     AppliedCommand { outcome, position }: AppliedCommand,
 ) -> Result<WriteResult, WriteError> {
     let Outcome::Written { results, .. } = &outcome else {
-        return Err(reject_outcome(group.core.shard_id(), &outcome));
+        return Err(reject_outcome(group, &outcome));
     };
     let version = results.iter().filter_map(|result| result.version).max();
     let receipt = Receipt { durable_replicas: group.core.majority(), ..receipt(group, position, version, None) };
@@ -73,7 +74,13 @@ fn to_write_result(
 }
 
 /// The error for a write or a transaction command that was not evaluated.
-pub(crate) fn reject_outcome(shard: ShardId, outcome: &Outcome) -> WriteError {
+pub(crate) fn reject_outcome(group: &Group, outcome: &Outcome) -> WriteError {
+    let shard = group.core.shard_id();
+    if matches!(outcome, Outcome::RequestIdExpired { why: RequestExpiry::TooOld })
+        && let Some(why) = log_ahead_reason(&group.core.context, shard, &group.core.store.shard.state())
+    {
+        return WriteError::RequestIdExpired { why };
+    }
     let why = match outcome {
         Outcome::RequestIdExpired { why: RequestExpiry::TooOld } => "it was first sent before the deduplication window",
         Outcome::RequestIdExpired { why: RequestExpiry::BelowWatermark } => {
@@ -89,6 +96,19 @@ pub(crate) fn reject_outcome(shard: ShardId, outcome: &Outcome) -> WriteError {
         }
     };
     WriteError::RequestIdExpired { why: why.to_owned() }
+}
+
+/// Why a shard refuses even new request ids, if a fast clock has left its logged time that far in the future.
+pub(crate) fn log_ahead_reason(context: &NodeContext, shard: ShardId, state: &ShardState) -> Option<String> {
+    let wait_ms = state.request_horizon_ms.saturating_sub(context.hlc.physical_ms());
+    if wait_ms == 0 || !context.health.is_clock_confirmed() {
+        return None;
+    }
+    Some(format!(
+        "shard {shard} was written while the clock was ahead, and its logged time cannot go back: it refuses \
+         transactions and writes with a request id for another {} min",
+        wait_ms.div_ceil(60_000)
+    ))
 }
 
 /// Reads a key from the cache, or else on the blocking pool.

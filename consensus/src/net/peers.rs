@@ -157,6 +157,11 @@ impl Peers {
         }));
     }
 
+    /// The raw wall clock, in Unix milliseconds.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.wall.now_ms()
+    }
+
     /// The other nodes that count towards a majority.
     pub fn quorum_nodes(&self) -> BTreeSet<NodeId> {
         self.table.lock().quorum_nodes()
@@ -220,11 +225,6 @@ impl Peers {
             peer.time = Some((response.physical_ms, sent.0 + round_trip / 2));
         }
         Ok(())
-    }
-
-    /// The raw wall clock, in Unix milliseconds.
-    pub(crate) fn wall_ms(&self) -> u64 {
-        self.wall.now_ms()
     }
 
     /// Decodes and verifies a request.

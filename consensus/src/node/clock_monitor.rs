@@ -36,10 +36,17 @@ struct State {
     opened_at: Option<Instant>,
 }
 
+impl State {
+    fn is_starting(&self) -> bool {
+        self.opened_at.is_none_or(|at| at.elapsed() < FIRST_COMPARISON_TIMEOUT)
+    }
+}
+
 /// Judges this node's clock.
 pub(super) struct ClockMonitor {
     context: Arc<NodeContext>,
     guarded_clock: Arc<GuardedClock>,
+    boot: BootClock,
     state: Mutex<State>,
 }
 
@@ -49,10 +56,10 @@ impl ClockMonitor {
             check: SkewCheck::TooFewSamples,
             verdict: ClockVerdict::Unknown,
             was_confirmed: false,
-            is_time_known: boot == BootClock::Plausible,
+            is_time_known: matches!(boot, BootClock::First | BootClock::Plausible),
             opened_at: None,
         };
-        ClockMonitor { context, guarded_clock, state: Mutex::new(state) }
+        ClockMonitor { context, guarded_clock, boot, state: Mutex::new(state) }
     }
 
     /// How far the wall clock is ahead of the peers', if known.
@@ -74,18 +81,25 @@ impl ClockMonitor {
     pub(super) fn check(&self) {
         // Held throughout, so that an older result cannot replace a newer one.
         let mut state = self.state.lock();
+        let nodes = self.nodes(&state);
         // Adopt a clock jump only if peer samples taken after it confirm the new time.
         if let Some(jumped_at) = self.guarded_clock.jumped_at()
-            && matches!(self.check_skew(Some(jumped_at)), SkewCheck::Trusted(_))
+            && matches!(self.check_skew(nodes, Some(jumped_at)), SkewCheck::Trusted(_))
         {
             self.guarded_clock.accept_jump();
         }
-        let check = self.check_skew(None);
+        let mut check = self.check_skew(nodes, None);
+        // Nothing else limits the error of a first boot, so the dispute outlasts the peer. Any other node goes on as a
+        // lone replica, since it may be the one that is right.
+        if self.boot == BootClock::First && state.verdict == ClockVerdict::Unknown && check == SkewCheck::TooFewSamples
+        {
+            check = self.last_dispute().unwrap_or(check);
+        }
         if !state.was_confirmed
             && matches!(check, SkewCheck::Suspect(_))
             && !planted!("bug-fast-clock-collects")
             && !planted!("bug-slow-clock-wins")
-            && let Some(now_ms) = self.majority_time_ms()
+            && let Some(now_ms) = self.majority_time_ms(nodes)
         {
             self.guarded_clock.set(now_ms);
             state.verdict = ClockVerdict::Confirmed;
@@ -111,11 +125,10 @@ impl ClockMonitor {
 
     fn basis(&self, state: &State, is_suspect: bool) -> TimeBasis {
         let hlc = &self.context.hlc;
-        let is_starting = state.opened_at.is_none_or(|at| at.elapsed() < FIRST_COMPARISON_TIMEOUT);
         let is_uncompared = state.verdict == ClockVerdict::Unknown && !is_suspect;
         // Stamps follow a time that was set forward only once a new bound is durable.
         let has_old_stamps = hlc.ceiling().ms() < hlc.physical_ms();
-        if is_starting && (is_uncompared || has_old_stamps) {
+        if state.is_starting() && (is_uncompared || has_old_stamps) {
             TimeBasis::Unchecked
         } else if !state.is_time_known || has_old_stamps && self.context.health.time_basis() != TimeBasis::Known {
             TimeBasis::Estimated
@@ -125,29 +138,48 @@ impl ClockMonitor {
     }
 
     /// Checks the wall clock against the recent samples that are later than `after`.
-    fn check_skew(&self, after: Option<Instant>) -> SkewCheck {
+    fn check_skew(&self, nodes: usize, after: Option<Instant>) -> SkewCheck {
         let is_usable = |at: Instant| at.elapsed() <= CLOCK_AGE_MAX && after.is_none_or(|after| at > after);
         let samples = self.context.peers.peer_states().into_values().filter_map(|peer| peer.clock);
         let offsets_ms: Vec<i64> = samples.filter(|(_, at)| is_usable(*at)).map(|(offset_ms, _)| offset_ms).collect();
-        match skew::check_skew(self.nodes(), &offsets_ms, self.offset_max_ms()) {
+        match skew::check_skew(nodes, &offsets_ms, self.offset_max_ms()) {
             SkewCheck::Disputed(ahead_ms) if ahead_ms < 0 && planted!("bug-slow-clock-wins") => SkewCheck::Trusted(0),
             check => check,
         }
     }
 
+    /// The dispute with a peer whose latest sample, however old, disagrees.
+    fn last_dispute(&self) -> Option<SkewCheck> {
+        let mut samples = self.context.peers.peer_states().into_values().filter_map(|peer| peer.clock);
+        let (offset_ms, _) = samples.find(|(offset_ms, _)| offset_ms.unsigned_abs() > self.offset_max_ms())?;
+        Some(SkewCheck::Disputed(offset_ms.saturating_neg()))
+    }
+
     /// The present time, if the peers that agree on it are a majority of the nodes.
-    fn majority_time_ms(&self) -> Option<u64> {
+    fn majority_time_ms(&self, nodes: usize) -> Option<u64> {
         let mut times_ms = Vec::new();
         for (time_ms, at) in self.context.peers.peer_states().into_values().filter_map(|peer| peer.time) {
             if at.elapsed() <= CLOCK_AGE_MAX {
                 times_ms.push(time_ms.saturating_add(at.elapsed().as_millis() as u64));
             }
         }
-        skew::agreed_time_ms(self.nodes(), times_ms, self.offset_max_ms())
+        skew::agreed_time_ms(nodes, times_ms, self.offset_max_ms())
     }
 
-    fn nodes(&self) -> usize {
-        self.context.peers.quorum_nodes().len() + 1
+    /// The number of nodes whose majority decides: this one, those that hold replicas, and the others that respond.
+    fn nodes(&self, state: &State) -> usize {
+        let peers = self.context.peers.peer_states();
+        let mut others = self.context.peers.quorum_nodes();
+        for (node, peer) in &peers {
+            if peer.clock.is_some_and(|(_, at)| at.elapsed() <= CLOCK_AGE_MAX) {
+                others.insert(*node);
+            }
+        }
+        // The only holder is no majority by itself until the other members have had time to respond.
+        if others.is_empty() && state.verdict == ClockVerdict::Unknown && state.is_starting() {
+            return peers.len() + 1;
+        }
+        others.len() + 1
     }
 
     fn offset_max_ms(&self) -> u64 {

@@ -33,9 +33,9 @@ use crate::{
         jump_guard::GuardedClock,
     },
     context::NodeContext,
+    cp::service::log_ahead_reason,
     env::{Clock, Env},
     hard_state::HardStateWriter,
-    health::TimeBasis,
     metadata::{
         BootstrapConfig, ClusterMap, MetadataCommand, MetadataError, MetadataReply, MetadataService, RecoveryId,
     },
@@ -47,7 +47,7 @@ use crate::{
     },
     recovery::{Coordinator, RecoveryPlan},
     replicas::{CpReplica, ReadyReport, Reconciler, ReplicaRegistry},
-    replicator::Replicator,
+    replicator::{ReplicaStatus, Replicator},
     span::{Kind, Span},
     txn::Transactions,
     worker::Workers,
@@ -137,7 +137,11 @@ impl Node {
         // Peers are sent the raw wall clock; everything else uses the jump-guarded one.
         let wall_env = env.clone();
         let guarded_clock = GuardedClock::new(env.clock.clone(), offset_max_ms);
-        let boot_clock = BootClock::of(env.clock.now_ms(), hard_state.at_start().bound, offset_max_ms);
+        let boot_clock = if config.timing.trusts_clock_at_boot {
+            BootClock::Plausible
+        } else {
+            BootClock::of(env.clock.now_ms(), hard_state.at_start().bound, offset_max_ms)
+        };
         if let BootClock::Ahead { last_ms } = boot_clock
             && !planted!("bug-fast-clock-collects")
         {
@@ -366,6 +370,11 @@ impl Node {
         self.context.health.time_doubt()
     }
 
+    /// See [`crate::health::Health::is_time_estimated`].
+    pub fn is_time_estimated(&self) -> bool {
+        self.context.health.is_time_estimated()
+    }
+
     /// See [`crate::health::Health::wait_for_clock_check`].
     pub async fn wait_for_clock_check(&self, time_limit: Duration) {
         self.context.health.wait_for_clock_check(time_limit).await;
@@ -390,7 +399,7 @@ impl Node {
         let clock_offset_ms = self.clock.ahead_ms();
         let eligibility = self.eligibility.state.lock();
         let causes = self.context.health.causes();
-        let is_unconfirmed = causes.time_basis == TimeBasis::Estimated && causes.clock_suspect.is_none();
+        let is_unconfirmed = self.is_time_estimated();
         let degraded = [
             causes.poisoned.map(|why| format!("poisoned: {why}")),
             causes.clock_suspect.map(|why| format!("clock_suspect: {why}")),
@@ -401,6 +410,7 @@ impl Node {
             self.check_cut_off(),
         ];
         let mut replicas: Vec<_> = self.replicas.all().iter().map(|replica| replica.status()).collect();
+        let log_ahead = self.check_log_ahead(&replicas);
         replicas.extend(self.replicas.ap_replicas().iter().map(|replica| replica.status()));
         let blocked = replicas.iter().filter_map(|replica| {
             Some(format!("held_up: shard {}: {}", replica.shard, replica.blocked_reason.as_ref()?))
@@ -416,13 +426,20 @@ impl Node {
             refused: seen.refused,
         });
         NodeStatus {
-            degraded: degraded.into_iter().flatten().chain(blocked).chain(differs).collect(),
+            degraded: degraded.into_iter().flatten().chain(log_ahead).chain(blocked).chain(differs).collect(),
             replicas,
             peers: peers.collect(),
             workers: self.workers.status(),
             clock_offset_ms,
             refused: self.context.peers.rejection(),
         }
+    }
+
+    /// The `log_ahead` degraded state, for the CP shard whose logged time is furthest in the future.
+    fn check_log_ahead(&self, replicas: &[ReplicaStatus]) -> Option<String> {
+        let replica = replicas.iter().max_by_key(|replica| replica.state.request_horizon_ms)?;
+        let why = log_ahead_reason(&self.context, replica.shard, &replica.state)?;
+        Some(format!("log_ahead: {why}"))
     }
 
     /// The `check_cut_off` degraded state, if this node cannot reach a majority of nodes.

@@ -81,7 +81,7 @@ impl Participant {
                         Ok(self.list(replica.shard()))
                     }
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
-                    other => Err(reject_outcome(shard, &other).into()),
+                    other => Err(reject_outcome(&active.group, &other).into()),
                 }
             }
             Call::Read(part) => {

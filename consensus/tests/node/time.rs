@@ -3,7 +3,7 @@
 use super::{context, get, put, role};
 use crate::support::{self, BEGIN_MS, SHARD, Setup, TestCluster, wait_until};
 use kvorum_api::{ReadLevel, Stamp};
-use kvorum_consensus::replicator::Role;
+use kvorum_consensus::{Node, replicator::Role};
 use std::{sync::atomic::Ordering, time::Duration};
 use tokio::time::sleep;
 
@@ -64,6 +64,23 @@ async fn isolated_node_is_not_clock_suspect() {
     cluster.network.cut(&[3]);
     wait_until("the condition clears", || !is_suspect()).await;
     assert_eq!(node.status().clock_offset_ms, None);
+}
+
+/// No earlier boot limits the error of its clock.
+#[tokio::test(start_paused = true)]
+async fn dispute_at_the_first_boot_lasts_until_a_majority_decides() {
+    let mut cluster = TestCluster::new(Setup::Static);
+    cluster.machines[&3].ahead_ms.store(7_200_000, Ordering::SeqCst);
+    let node = cluster.start(1).await;
+    let fast = cluster.start(3).await;
+    let is_suspect = |node: &Node| node.status().degraded.iter().any(|why| why.starts_with("clock_suspect"));
+    wait_until("the dispute", || is_suspect(&node) && is_suspect(&fast)).await;
+    cluster.network.cut(&[3]);
+    sleep(Duration::from_secs(15)).await;
+    assert!(is_suspect(&node) && is_suspect(&fast));
+    cluster.start(2).await;
+    wait_until("a majority confirms node 1", || !is_suspect(&node)).await;
+    assert!(is_suspect(&fast));
 }
 
 /// This holds for stamps from clients and from peers.

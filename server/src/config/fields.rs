@@ -137,6 +137,9 @@ pub const FIELDS: &[Field] = &[
     field("node", "insecure", Kind::Flag, Some("false"),
         "allow unencrypted connections on non-loopback addresses: from clients, and from peers until the upgrade to \
          feature version 4 is finalized; logs a warning at each start"),
+    field("node", "trust_clock_at_boot", Kind::Flag, Some("false"),
+        "believe the wall clock at boot however long the node was stopped, so that it takes all writes before a \
+         majority confirms the clock; a wrong clock can then lose data"),
     field("node", "advertise_client", Kind::Text, Some(""),
         "`host:port` at which clients reach this node; defaults to its entry in `[[cluster.nodes]]`, else \
          `listen_client`"),

@@ -92,6 +92,8 @@ pub struct Node {
     pub listen_redis: Option<SocketAddr>,
     /// Whether addresses other than loopback are allowed without encryption.
     pub insecure: bool,
+    /// Whether the wall clock at boot is believed however long the node was stopped.
+    pub trust_clock_at_boot: bool,
     /// The address for clients, if it differs from the listen address.
     pub advertise_client: Option<String>,
     /// The address for peers, if it differs from the listen address.
@@ -487,6 +489,7 @@ fn node(read: &Reader<'_>) -> Result<Node, ConfigError> {
         listen_http: read.optional_address("node", "listen_http")?,
         listen_redis: read.optional_address("node", "listen_redis")?,
         insecure: read.flag("node", "insecure"),
+        trust_clock_at_boot: read.flag("node", "trust_clock_at_boot"),
         advertise_client: read.host("node", "advertise_client")?,
         advertise_peer: read.host("node", "advertise_peer")?,
         zone: read.text("node", "zone").to_owned(),

@@ -43,7 +43,7 @@ impl Frontend {
     /// # Errors
     /// It was refused or not acknowledged; the failure states the effect.
     pub async fn write(&self, caller: &Caller, write: Write, timeout: Timeout) -> Result<proto::WriteReply, Failure> {
-        let refused = |error| error::refusal(&error);
+        let refused = |error| self.refusal(&error);
         let (mut header, options) = RequestHeader::from_proto(write.header).map_err(refused)?;
         let mut id = write.request_id.as_ref().map(from_proto::request_id).transpose().map_err(refused)?;
         let operations = write.operations.iter().cloned().map(from_proto::operation);
@@ -115,7 +115,7 @@ impl Frontend {
         request: proto::GetRequest,
         timeout: Timeout,
     ) -> Result<proto::GetReply, Failure> {
-        let refused = |error| error::refusal(&error);
+        let refused = |error| self.refusal(&error);
         let bytes = request.encoded_len();
         let (header, options) = RequestHeader::from_proto(request.header).map_err(refused)?;
         let session = caller.session()?;

@@ -23,13 +23,15 @@ use crate::{
     config::Limits,
     frontend::forward::Forwarder,
     gossip::{GossipState, Rank},
+    grpc::error,
     observability::requests::Telemetry,
 };
 use admission::{Admission, Permit};
 use bytes::Bytes;
 use convert::from_proto;
 use kvorum_api::{
-    ClusterId, KeyspaceId, NodeId, Refused, SessionToken, Stamp, WriteAck, error::LeaderHint, limits, proto,
+    ClusterId, KeyspaceId, Mode, NodeId, ReadError, Refused, SessionToken, Stamp, WriteAck, error::LeaderHint,
+    frame::Failure, limits, proto,
 };
 use kvorum_consensus::{
     Node, RequestContext,
@@ -178,6 +180,11 @@ impl Frontend {
             self.table_for(&request.keyspace, bytes, *remaining).await?;
             *remaining = remaining.saturating_sub(started.elapsed());
         }
+        if self.node.time_doubt().is_some() && self.node.observe(request.stamp).is_err() {
+            let started = Instant::now();
+            self.node.wait_for_clock_check(*remaining).await;
+            *remaining = remaining.saturating_sub(started.elapsed());
+        }
         self.resolve(request)
     }
 
@@ -185,7 +192,7 @@ impl Frontend {
     ///
     /// # Errors
     /// The header is invalid, the keyspace is unknown, or the node is draining.
-    pub fn resolve(&self, request: RequestHeader) -> Result<ResolvedRequest, Refused> {
+    pub fn resolve(&self, mut request: RequestHeader) -> Result<ResolvedRequest, Refused> {
         if request.trace.len() > limits::TRACEPARENT_BYTES_MAX {
             return Err(Refused::OverLimit {
                 field: "header.traceparent",
@@ -195,11 +202,52 @@ impl Frontend {
                 fix: "a W3C trace context has 55 bytes",
             });
         }
-        self.observe(request.stamp)?;
+        match self.observe(request.stamp) {
+            Err(Refused::StampAhead { .. }) if self.may_ignore_stamp(&request) => request.stamp = Stamp::default(),
+            observed => observed?,
+        }
         let table = self.router.table();
         let keyspace = table.keyspace(&request.keyspace)?.clone();
         let session = session(&request.session_token, &table, &keyspace)?;
         Ok(ResolvedRequest { table, keyspace, stamp: request.stamp, trace: request.trace, session })
+    }
+
+    /// A lone replica's estimate of the time is behind a correct stamp, and it must still serve AP keyspaces. Only a
+    /// session is promised that its writes follow what it has seen.
+    fn may_ignore_stamp(&self, request: &RequestHeader) -> bool {
+        let table = self.router.table();
+        let Ok(keyspace) = table.keyspace(&request.keyspace) else { return false };
+        if keyspace.row.mode != Mode::Ap || !self.node.is_time_estimated() {
+            return false;
+        }
+        match session(&request.session_token, &table, keyspace) {
+            Ok(Some(token)) => self.node.observe(token.stamp).is_ok(),
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+
+    /// Refuses work that needs this node's stamp to be the present time, such as making a request id.
+    ///
+    /// # Errors
+    /// `CLOCK_SUSPECT`, if this node does not know the time.
+    pub fn check_time(&self) -> Result<(), Failure> {
+        match self.node.time_doubt() {
+            Some(why) => Err(error::read_failure(&ReadError::ClockSuspect { why }, None)),
+            None => Ok(()),
+        }
+    }
+
+    /// The failure of a refused request. A node that does not know the time cannot judge a stamp, so it sends the
+    /// client elsewhere.
+    #[must_use]
+    pub fn refusal(&self, refused: &Refused) -> Failure {
+        if matches!(refused, Refused::StampAhead { .. })
+            && let Err(failure) = self.check_time()
+        {
+            return failure;
+        }
+        error::refusal(refused)
     }
 
     /// Advances the hybrid logical clock to a client's stamp; 0 means the client has none yet.

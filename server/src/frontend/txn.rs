@@ -71,6 +71,9 @@ impl<'a> TxnCall<'a> {
         let mut id = id.transpose().map_err(refused)?;
         id.iter_mut().for_each(|id| id.client = self.session.bind_client_of(id.client, reveals_value));
         let stamp = Stamp(request.stamp).max(id.map(|id| id.first_sent).unwrap_or_default());
+        // The coordinator's stamp becomes the age of the transaction in every shard.
+        self.frontend.node.wait_for_clock_check(self.timeout).await;
+        self.frontend.check_time()?;
         self.frontend.observe(stamp).map_err(refused)?;
         let reservation = request.reservation.map(|token| self.reservation(token)).transpose()?;
         let keyspace = requested.first().map(|(keyspace, _)| keyspace.clone()).unwrap_or_default();

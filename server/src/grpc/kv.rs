@@ -16,7 +16,7 @@ use crate::{
     },
 };
 use kvorum_api::{
-    ReadError, Stamp,
+    Mode, ReadError, Refused, Stamp,
     proto::{self, operation::Kind},
 };
 use kvorum_client::forward::SKIP_LEASED;
@@ -81,20 +81,37 @@ impl KvService {
         &self,
         session: &Session<'_>,
         request: &proto::HandshakeRequest,
+        time_limit: Timeout,
     ) -> Result<proto::HandshakeReply, ReadError> {
-        self.frontend.observe(Stamp(request.stamp))?;
+        let node = &self.frontend.node;
+        node.wait_for_clock_check(time_limit.unwrap_or(self.frontend.limits.request_timeout_default)).await;
+        let time_doubt = node.time_doubt();
+        let has_later_stamp = match self.frontend.observe(Stamp(request.stamp)) {
+            Ok(()) => false,
+            // This node cannot judge the stamp, and the client keeps the later of the two.
+            Err(Refused::StampAhead { .. }) if time_doubt.is_some() => true,
+            Err(refused) => return Err(refused.into()),
+        };
         let mut table = self.frontend.router.table();
         if let Some(unknown) = request.keyspaces.iter().find(|name| session.sees(name) && table.keyspace(name).is_err())
         {
             let timeout = self.frontend.limits.request_timeout_default;
             table = self.frontend.table_for(unknown, request.encoded_len(), timeout).await?;
         }
+        // The client would date its request ids by this node's stamp. AP keyspaces take none.
+        let is_cp = |name: &String| session.sees(name) && table.keyspace(name).is_ok_and(|it| it.row.mode == Mode::Cp);
+        if let Some(why) = time_doubt
+            && !has_later_stamp
+            && request.keyspaces.iter().any(is_cp)
+        {
+            return Err(ReadError::ClockSuspect { why });
+        }
         let mut keyspaces = describe::keyspaces(&table, &request.keyspaces);
         keyspaces.retain(|keyspace| session.sees(&keyspace.name));
         Ok(proto::HandshakeReply {
             cluster: self.frontend.cluster.to_string(),
             node: self.frontend.id.0,
-            stamp: self.frontend.node.stamp().0,
+            stamp: node.stamp().0,
             keyspaces,
             build: crate::BUILD.to_owned(),
             nodes: describe::nodes(&table),
@@ -126,7 +143,8 @@ impl proto::kv_server::Kv for KvService {
     ) -> Result<Response<proto::HandshakeReply>, Status> {
         let started = Instant::now();
         let caller = caller(&self.frontend.access, request.extensions());
-        let result = self.try_handshake(&caller.session()?, request.get_ref()).await;
+        let time_limit = timeout(request.metadata())?;
+        let result = self.try_handshake(&caller.session()?, request.get_ref(), time_limit).await;
         let result = result.map_err(|error| error::read_error(&error));
         self.metrics.record_unary(Op::Handshake, started, &result);
         result.map(Response::new)

@@ -109,7 +109,7 @@ pub async fn open(
 ) -> Result<ScanStream, Status> {
     caller.session()?.open_stream(need_of(&request), (Resource::Scans, 1))?;
     let (mut producer, time_limit) =
-        plan(frontend, request, timeout).await.map_err(|refused| error::refused(&refused))?;
+        plan(frontend, request, timeout).await.map_err(|refused| error::to_status(frontend.refusal(&refused)))?;
     // In an AP keyspace an entry's number is no lease.
     producer.skips_leased = skips_leased && producer.resolved.keyspace.row.mode == Mode::Cp;
     if producer.epoch > 0 {

@@ -175,6 +175,11 @@ impl Server {
             request.authenticate().await?;
         }
         let _held = request.read_body(body).await?;
+        if head.headers.contains_key("idempotency-key") {
+            // Its request id is dated by this node.
+            let frontend = request.frontend();
+            frontend.node.wait_for_clock_check(frontend.limits.request_timeout_default).await;
+        }
         // Only the most frequent routes are left unboxed, to keep this future small.
         match route.handler {
             Handler::Get => keys::get(&request).await,

@@ -232,6 +232,9 @@ impl<'a> Request<'a> {
             1..=IDEMPOTENCY_KEY_BYTES_MAX => Ok(text.to_owned()),
             _ => Err(format!("write 1 to {IDEMPOTENCY_KEY_BYTES_MAX} characters, such as a random UUID")),
         })?;
+        if key.is_some() {
+            self.frontend().check_time()?;
+        }
         Ok(key.map(|key| {
             let hash = Sha256::new().chain_update(format!("{}\n{key}\n", self.route.call));
             let client = Bytes::copy_from_slice(&hash.chain_update(operations.encode_to_vec()).finalize()[..16]);

@@ -113,6 +113,7 @@ impl Client {
 
     /// Executes a command, or adds it to the run. [`Client::finish_run`] must follow before the connection waits.
     pub async fn execute(&mut self, args: Vec<Bytes>) {
+        self.store.server.frontend.node.wait_for_clock_check(self.store.timeout()).await;
         let step = match commands::look_up(&args) {
             Ok(spec) => self.plan(spec, args),
             Err(error) => Step::Done(Err(self.refuse(&args[0], error))),

@@ -282,6 +282,8 @@ impl Store {
             proto::Operation { kind: Some(kind) }
         };
         let operations = writes.into_iter().map(operation).collect();
+        // The request id is dated by this node.
+        self.server.frontend.check_time()?;
         // Without an id, the forwarder adds its own and can batch the write with those of other connections.
         let id = (!self.remote_shards.remove(&shard)).then(|| self.server.take_request_id());
         let reply = self.write_with_retries(&keyspace.row.name, id.as_ref(), operations).await;

@@ -114,7 +114,11 @@ impl Transaction<'_> {
     fn evaluate(&self, store: &Store, stored: &Stored) -> Result<Evaluation> {
         store.check_time(|| {
             let has_expiry = stored.values().flatten().any(|entry| entry.expires_ms.is_some());
-            has_expiry || self.commands.iter().any(|(spec, args)| uses_unix_time(spec.name, args))
+            self.commands.iter().any(|(spec, args)| {
+                // A write stores the expiry that it keeps as a new time to live.
+                let uses_expiry = spec.is_write() || matches!(spec.name, "ttl" | "pttl");
+                (has_expiry && uses_expiry) || uses_unix_time(spec.name, args)
+            })
         })?;
         let mut view = View::new((self.db, store.server.databases.len()), store.now_ms(), stored);
         let (mut replies, mut bytes) = (Vec::with_capacity(self.commands.len()), 0);

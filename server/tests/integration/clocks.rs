@@ -1,10 +1,11 @@
 //! One node boots with a clock that is hours wrong: no data is lost.
 
 use crate::cluster::{
-    Cluster, http,
+    Cluster, calls, http,
     program::{Run, kvctl, kvctl_at, kvctl_json},
     wait_until,
 };
+use kvorum_api::{Stamp, proto};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
@@ -23,6 +24,21 @@ pub fn reboot_with(cluster: &mut Cluster, id: u64, offset: &str, extra: &str) {
     }
     node.configure(&configuration);
     node.start();
+}
+
+fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
+/// Stops nodes 1 and 2, and restarts node 3 with a clock that does not fit its last run.
+pub async fn reboot_alone(cluster: &mut Cluster, offset: &str, extra: &str) {
+    for id in [1, 2] {
+        if cluster.node(id).is_running() {
+            cluster.node(id).kill();
+        }
+    }
+    reboot_with(cluster, 3, offset, extra);
+    wait_until_degraded(cluster, 3, "clock_unconfirmed").await;
 }
 
 async fn is_degraded(cluster: &Cluster, id: u64, cause: &str) -> bool {
@@ -59,10 +75,10 @@ async fn cluster_with_login() -> Cluster {
 /// Waits until a node writes with a version, and asserts that it is not from the future.
 async fn assert_writes_in_the_present(cluster: &Cluster, id: u64, keyspace: &str) {
     let node = &cluster.nodes[id as usize - 1];
-    let put = || async { node.kv().put(crate::cluster::calls::put_in(keyspace, "probe", "1")).await.ok() };
+    let put = || async { node.kv().put(calls::put_in(keyspace, "probe", "1")).await.ok() };
     let version = wait_until("a write", put).await.into_inner().results[0].version.unwrap();
-    let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    assert!(kvorum_api::Stamp(version.stamp).ms() < now_ms + 10_000, "{version:?} at {now_ms}");
+    let now_ms = now_ms();
+    assert!(Stamp(version.stamp).ms() < now_ms + 10_000, "{version:?} at {now_ms}");
 }
 
 #[tokio::test]
@@ -116,7 +132,7 @@ async fn node_that_boots_ahead_hides_no_key_and_is_not_ready() {
     let mut cluster = cluster_with_login().await;
     reboot_with_offset(&mut cluster, 1, "2h");
     // From the moment that it accepts a connection, and by gRPC without routing.
-    let get = || async { cluster.nodes[0].kv().get(crate::cluster::calls::get_from("logins", "alice")).await.ok() };
+    let get = || async { cluster.nodes[0].kv().get(calls::get_from("logins", "alice")).await.ok() };
     assert!(wait_until("a read", get).await.into_inner().entry.is_some());
     wait_until_degraded(&cluster, 1, "clock_suspect").await;
     let (code, why) = http(cluster.nodes[0].ports.admin, "/readyz").unwrap();
@@ -154,17 +170,11 @@ async fn backup_through_a_fast_clock_does_not_stay_the_newest() {
 #[tokio::test]
 async fn lone_replica_with_a_fast_clock_serves_one_and_leaves_no_future_versions() {
     let mut cluster = cluster_with_login().await;
-    cluster.node(1).kill();
-    cluster.node(2).kill();
-    reboot_with_offset(&mut cluster, 3, "2h");
-    wait_until_degraded(&cluster, 3, "clock_unconfirmed").await;
+    reboot_alone(&mut cluster, "2h", "").await;
     assert_eq!(value_through(&cluster, 3, "alice", "one").await, "token");
     for key in ["changed", "removed"] {
         through(&cluster, 3, &["put", key, "alone", "--ack", "one"]).await.ok();
     }
-    let refused =
-        through(&cluster, 3, &["put", "bob", "token", "--ttl", "1h", "--ack", "one", "--timeout", "1s"]).await;
-    assert!(refused.code != 0 && refused.err.contains("clock"), "{refused:?}");
 
     cluster.node(3).kill();
     cluster.node(1).start();
@@ -215,4 +225,155 @@ async fn single_node_expires_keys_after_a_long_stop() {
     for keyspace in ["logins", "default"] {
         assert_eq!(kvctl(&cluster, &["-k", keyspace, "get", "alice"]).await.code, 3, "{keyspace}");
     }
+}
+
+/// To a node, a stop of two hours is the same as a clock that is two hours ahead.
+#[tokio::test]
+async fn lone_replica_takes_a_time_to_live_unless_its_clock_is_behind() {
+    let mut cluster = cluster_with_login().await;
+    let put = ["put", "bob", "token", "--ttl", "1h", "--ack", "one"];
+    reboot_alone(&mut cluster, "-2h", "").await;
+    let refused = through(&cluster, 3, &[&put[..], &["--timeout", "2s"]].concat()).await;
+    assert!(refused.code != 0 && refused.err.contains("clock"), "{refused:?}");
+    reboot_alone(&mut cluster, "2h", "").await;
+    through(&cluster, 3, &put).await.ok();
+
+    for id in [1, 2] {
+        reboot_with_offset(&mut cluster, id, "2h");
+    }
+    for id in [1, 2, 3] {
+        cluster.node(id).ready().await;
+    }
+    assert_eq!(value_through(&cluster, 1, "bob", "all").await, "token");
+    assert_eq!(through(&cluster, 1, &["get", "alice", "--level", "all"]).await.code, 3);
+}
+
+#[tokio::test]
+async fn lone_replica_deletes_once_the_operator_trusts_its_clock() {
+    let mut cluster = cluster_with_login().await;
+    reboot_alone(&mut cluster, "10m", "").await;
+    let refused = through(&cluster, 3, &["del", "alice", "--ack", "one", "--timeout", "2s"]).await;
+    assert!(refused.code != 0 && refused.err.contains("node.trust_clock_at_boot"), "{refused:?}");
+
+    let configuration = cluster.configuration("[fault]\nclock_offset = \"10m\"\n");
+    cluster.node(3).kill();
+    cluster.node(3).configure(&format!("trust_clock_at_boot = true\n{configuration}"));
+    cluster.node(3).start();
+    wait_until("the node", || cluster.nodes[2].try_status()).await;
+    through(&cluster, 3, &["del", "alice", "--ack", "one"]).await.ok();
+    assert_eq!(through(&cluster, 3, &["get", "alice", "--level", "one"]).await.code, 3);
+}
+
+#[tokio::test]
+async fn node_that_does_not_know_the_time_judges_no_stamp() {
+    let mut cluster = cluster_with_login().await;
+    reboot_alone(&mut cluster, "2h", "").await;
+    let mut kv = cluster.nodes[2].kv();
+    let stamp = Stamp::from_ms(now_ms() + 7_200_000).0;
+    let put = |keyspace: &str, ack: &str| {
+        let keyspace = keyspace.to_owned();
+        let header = proto::RequestHeader { keyspace, stamp, write_ack: ack.to_owned(), ..Default::default() };
+        proto::PutRequest { header: Some(header), ..calls::put("bob", "token") }
+    };
+    kv.put(put("logins", "one")).await.unwrap();
+    assert_eq!(calls::refusal(kv.put(put("default", "")).await).reason, "CLOCK_SUSPECT");
+
+    let handshake = |keyspace: &str, stamp| proto::HandshakeRequest { stamp, keyspaces: vec![keyspace.to_owned()] };
+    kv.handshake(handshake("logins", 0)).await.unwrap();
+    kv.handshake(handshake("default", stamp)).await.unwrap();
+    assert_eq!(calls::refusal(kv.handshake(handshake("default", 0)).await).reason, "CLOCK_SUSPECT");
+}
+
+#[tokio::test]
+async fn node_that_returns_after_a_long_stop_accepts_a_correct_stamp_at_once() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.node(3).kill();
+    for id in [1, 2] {
+        reboot_with_offset(&mut cluster, id, "2h");
+    }
+    cluster.node(1).ready().await;
+    cluster.node(2).ready().await;
+    reboot_with_offset(&mut cluster, 3, "2h");
+    let put = || async {
+        let stamp = Stamp::from_ms(now_ms() + 7_200_000).0;
+        let header = proto::RequestHeader { keyspace: "default".to_owned(), stamp, ..Default::default() };
+        let request = proto::PutRequest { header: Some(header), ..calls::put("bob", "token") };
+        let result = cluster.nodes[2].kv().put(request).await;
+        if let Err(status) = &result {
+            assert_ne!(status.code(), tonic::Code::InvalidArgument, "{status:?}");
+        }
+        result.ok()
+    };
+    wait_until("a write", put).await;
+}
+
+#[tokio::test]
+async fn joined_node_without_replicas_disputes_a_wrong_clock() {
+    let mut cluster = Cluster::start(1).await;
+    kvctl(&cluster, &["put", "alice", "token", "--ttl", "1h"]).await.ok();
+    cluster.join().await;
+    for offset in ["2h", "0ms"] {
+        // Without the list of initial members, which the joined node is not one of.
+        let joined = cluster.nodes.pop().unwrap();
+        reboot_with_offset(&mut cluster, 1, offset);
+        cluster.nodes.push(joined);
+        if offset == "2h" {
+            wait_until_degraded(&cluster, 1, "clock_suspect").await;
+        }
+    }
+    cluster.node(1).ready().await;
+    kvctl(&cluster, &["get", "alice"]).await.ok();
+}
+
+#[tokio::test]
+async fn sole_voter_expires_nothing_by_an_unconfirmed_clock() {
+    let mut cluster = Cluster::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "solo", "--replicas", "1"]).await.ok();
+    kvctl(&cluster, &["-k", "solo", "put", "alice", "token", "--ttl", "220s"]).await.ok();
+    let mut holder = 0_u64;
+    for id in [1, 2, 3] {
+        if cluster.node(id).status().await.replicas.iter().any(|replica| replica.keyspace == "solo") {
+            holder = id;
+        }
+        cluster.node(id).kill();
+    }
+    reboot_with_offset(&mut cluster, holder, "4m");
+    wait_until("the node", || cluster.nodes[holder as usize - 1].try_status()).await;
+    // Long enough for an election and a round of expiry.
+    sleep(Duration::from_secs(6)).await;
+    cluster.node(holder).kill();
+    for id in [1, 2, 3] {
+        reboot_with_offset(&mut cluster, id, "0ms");
+    }
+    cluster.node(holder).ready().await;
+    kvctl(&cluster, &["-k", "solo", "get", "alice"]).await.ok();
+}
+
+#[tokio::test]
+async fn single_node_names_the_fast_clock_that_its_log_remembers() {
+    let mut cluster = Cluster::start(1).await;
+    reboot_with_offset(&mut cluster, 1, "2h");
+    cluster.node(1).ready().await;
+    kvctl(&cluster, &["put", "alice", "token"]).await.ok();
+    reboot_with_offset(&mut cluster, 1, "0ms");
+    cluster.node(1).ready().await;
+    let refused = kvctl(&cluster, &["put", "alice", "new"]).await;
+    assert!(refused.code != 0 && refused.err.contains("while the clock was ahead"), "{refused:?}");
+    let report = kvctl(&cluster, &["doctor"]).await.out;
+    assert!(report.lines().any(|line| line.contains("clock_skew") && line.contains("log_ahead")), "{report}");
+}
+
+/// To kvctl, a cluster that is two hours behind is the same as its own clock being two hours ahead.
+#[tokio::test]
+async fn prune_keeps_what_is_recent_by_the_cluster_clock() {
+    let mut cluster = Cluster::start_with(1, |_| "[fault]\nclock_offset = \"-2h\"\n".to_owned()).await;
+    let backup = cluster.root().join("backup").display().to_string();
+    for value in ["old", "new"] {
+        kvctl(&cluster, &["put", "alice", value]).await.ok();
+        kvctl(&cluster, &["backup", "create", &backup]).await.ok();
+    }
+    let prune = ["backup", "prune", &backup, "--keep", "1h"];
+    assert_eq!(kvctl_json(&cluster, &prune).await["deleted"].as_array().unwrap().len(), 0);
+    cluster.node(1).kill();
+    assert_eq!(kvctl_json(&cluster, &prune).await["deleted"].as_array().unwrap().len(), 1);
 }

@@ -259,19 +259,21 @@ impl WriteCoordinator {
     /// Builds the record of an LWW round, and a waiter for each request.
     fn plan(&self, queued: Vec<QueuedWrite>) -> (ApRecord, Vec<Waiter>) {
         let time_doubt = self.core.node.health.time_doubt();
-        let (first, now_ms) = (next_dot(&self.core), self.core.node.hlc.physical_ms());
+        let later_wall_ms = if time_doubt.is_some() { self.later_wall_ms() } else { None };
+        let ttl_start_ms = later_wall_ms.unwrap_or_else(|| self.core.node.hlc.physical_ms());
+        let first = next_dot(&self.core);
         let actor = first.actor;
         let (mut stamp, mut record) = (self.core.next_stamp(), ApRecord { first: Some(first), ..ApRecord::default() });
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
             let no_space = disk_space::rejection(&self.core, request.ack);
             let planned = request.commands.into_iter().map(|mut command| {
                 if let Some(why) = &time_doubt
-                    && self.needs_time(&command, request.ack)
+                    && self.needs_time(&command, request.ack, later_wall_ms.is_some())
                 {
                     return Err(WriteError::ClockSuspect { why: why.clone() });
                 }
                 let principal = command.principal.take();
-                let ApWrite { key, entry } = self.write_of(command, now_ms, no_space.as_ref())?;
+                let ApWrite { key, entry } = self.write_of(command, ttl_start_ms, no_space.as_ref())?;
                 let (write_index, version) = (record.writes.len() as u32, Version { stamp, actor });
                 stamp = stamp.next();
                 let number = first.number + u64::from(write_index);
@@ -285,12 +287,22 @@ impl WriteCoordinator {
         (record, waiters)
     }
 
+    /// The wall clock, if it is ahead of the estimated time. A deadline taken from it is right after a long stop, and
+    /// late if the clock is fast.
+    fn later_wall_ms(&self) -> Option<u64> {
+        let node = &self.core.node;
+        let wall_ms = node.peers.wall_ms();
+        let estimated_ms = node.hlc.physical_ms().max(node.hlc.highest().ms());
+        let is_ahead = wall_ms > estimated_ms + node.timing.clock_offset_max.as_millis() as u64;
+        (is_ahead && node.health.is_time_estimated()).then_some(wall_ms)
+    }
+
     /// Whether a time that is too early would undo the write: its key would expire early, or a delete that meets no
     /// quorum would lose to a value that this replica has missed.
-    fn needs_time(&self, command: &WriteCommand, ack: WriteAck) -> bool {
+    fn needs_time(&self, command: &WriteCommand, ack: WriteAck, has_ttl_start: bool) -> bool {
         let is_ordered_by_clock = !matches!(ack, WriteAck::Quorum | WriteAck::All) && !self.core.others().is_empty();
         command.operations.iter().any(|operation| match operation {
-            Operation::Put { ttl_ms, .. } => ttl_ms.is_some(),
+            Operation::Put { ttl_ms, .. } => ttl_ms.is_some() && !has_ttl_start,
             Operation::Delete { .. } => is_ordered_by_clock,
             Operation::Increment { .. } => false,
         })

@@ -91,6 +91,10 @@ impl WritePath {
             self.queue.wake();
             return;
         }
+        // A sole voter leads without having met another node, and what it logs cannot be undone.
+        if !self.core.context.health.is_clock_confirmed() && self.core.majority() == 1 {
+            return;
+        }
         let Ok(_guard) = self.expiring.try_lock() else { return };
         for _ in 0..EXPIRES_MAX {
             let now_ms = self.core.context.hlc.physical_ms();

@@ -153,7 +153,7 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
     let open = || -> Result<_, Failure> {
         let session = caller.session()?;
         session.check_sees(&header.keyspace)?;
-        Ok((session, frontend.resolve(header).map_err(|why| error::refusal(&why))?))
+        Ok((session, frontend.resolve(header).map_err(|why| frontend.refusal(&why))?))
     };
     let (session, mut resolved) = match open() {
         Ok(opened) => opened,
@@ -224,7 +224,7 @@ impl Frame<'_> {
     /// call to its shard's batch.
     fn prepare(&self, call: Call, batches: &mut ShardBatches) -> Result<Option<Work>, Failure> {
         if !self.stamps_valid {
-            self.frontend.observe(first_sent(&call)).map_err(|refused| error::refusal(&refused))?;
+            self.frontend.observe(first_sent(&call)).map_err(|refused| self.frontend.refusal(&refused))?;
         }
         let keyspace = &self.resolved.keyspace.row;
         match &call.body {

@@ -5,6 +5,14 @@ use crate::cluster::{Cluster, program::kvctl};
 use serde_json::json;
 
 #[tokio::test]
+async fn node_that_does_not_know_the_time_dates_no_idempotency_key() {
+    let mut cluster = Cluster::start(3).await;
+    crate::clocks::reboot_alone(&mut cluster, "2h", "").await;
+    let curl = Curl::of(&cluster.nodes[2]).header("Idempotency-Key", "k");
+    curl.put(&format!("{KEYS}/once"), "v").fails(503, "CLOCK_SUSPECT");
+}
+
+#[tokio::test]
 async fn every_node_serves_every_route() {
     let mut cluster = Cluster::start(3).await;
     let nodes = [0, 1, 2].map(|index| Curl::of(&cluster.nodes[index]));

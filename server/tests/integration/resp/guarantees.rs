@@ -214,3 +214,17 @@ async fn node_with_a_fast_clock_keeps_times_to_live() {
         Redis::connect(&cluster.nodes[1], db).wait_for("TTL new", ":59");
     }
 }
+
+#[tokio::test]
+async fn lone_replica_refuses_only_commands_that_need_the_time() {
+    let mut cluster = super::start(3).await;
+    kvctl(&cluster, &["keyspace", "create", "lone", "--mode", "ap", "--read-level", "one"]).await.ok();
+    kvctl(&cluster, &["-k", "lone", "put", "old", "1", "--ttl", "1h", "--ack", "all"]).await.ok();
+    let databases = super::DATABASES.replace(r#""single"]"#, r#""lone"]"#);
+    crate::clocks::reboot_alone(&mut cluster, "2h", &databases).await;
+    let mut redis = Redis::connect(&cluster.nodes[2], 5);
+    redis.expect("MGET old", "*1 $1 1");
+    redis.expect("EXISTS old", ":1");
+    redis.expect("TTL old", "-TRYAGAIN clock_suspect");
+    Redis::connect(&cluster.nodes[2], 0).expect("SET new 1", "-TRYAGAIN clock_suspect");
+}
