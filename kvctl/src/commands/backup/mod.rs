@@ -49,7 +49,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
         }
         Backup::List(location) => inspect::list(&open(location)?, output).await,
         Backup::Verify(verify) => inspect::verify(&open(&verify.location)?, output, verify.id.as_deref()).await,
-        Backup::Prune(prune) => prune::command(&open(&prune.location)?, output, prune).await,
+        Backup::Prune(prune) => prune::command(globals, &open(&prune.location)?, output, prune).await,
         Backup::Restore(restore) => {
             let (cluster, destination) = (Cluster::new(globals, timeout)?, open(&restore.location)?);
             Box::pin(restore::restore((&cluster, &destination), output, restore, only.as_deref())).await

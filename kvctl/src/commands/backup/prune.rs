@@ -9,7 +9,7 @@ use super::{
     manifest::{finished_path, unfinished_path},
 };
 use crate::{
-    args::{OutputFormat, PruneBackups},
+    args::{Globals, OutputFormat, PruneBackups},
     output::Output,
 };
 use object_store::{ObjectStoreExt as _, path::Path};
@@ -23,8 +23,17 @@ use std::{
 /// Another clock's reading may be this old, and coarse, without holding back a deletion.
 const CLOCK_LAG_MS_MAX: u64 = 60_000;
 
-pub async fn command(destination: &Destination, output: &Output, args: &PruneBackups) -> anyhow::Result<ExitCode> {
-    let work = Box::pin(prune(destination, args.keep, None, args.dry_run));
+/// Pruning needs no cluster, so it waits only this long for one.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub async fn command(
+    globals: &Globals,
+    destination: &Destination,
+    output: &Output,
+    args: &PruneBackups,
+) -> anyhow::Result<ExitCode> {
+    let cluster_ms = Box::pin(cluster_time_ms(globals)).await;
+    let work = Box::pin(prune(destination, args.keep, cluster_ms, args.dry_run));
     let ids = if args.dry_run { work.await? } else { locked(destination, output, work).await? };
     match output.format {
         OutputFormat::Json => output.json(&json!({ "deleted": ids, "dry_run": args.dry_run }))?,
@@ -35,6 +44,13 @@ pub async fn command(destination: &Destination, output: &Output, args: &PruneBac
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The cluster's time, if a node responds.
+async fn cluster_time_ms(globals: &Globals) -> Option<u64> {
+    let client = crate::client(globals, CLUSTER_TIMEOUT).ok()?;
+    let stamp = tokio::time::timeout(CLUSTER_TIMEOUT, client.stamp()).await.ok()?.ok()?;
+    Some(stamp.ms())
 }
 
 /// Returns the ids of what it deletes. The caller holds the lock. A backup must be old by every clock at hand: this
