@@ -12,7 +12,7 @@ use super::{
 };
 use crate::frontend::router::Keyspace;
 use bytes::Bytes;
-use kvorum_api::{Mode, WriteAck, limits::TXN_OPERATIONS_MAX, proto::operation::Kind};
+use kvorum_api::{Mode, limits::TXN_OPERATIONS_MAX, proto::operation::Kind};
 use std::{collections::BTreeSet, ops::Range};
 
 const WRITE_BYTES_MAX: usize = 1 << 20;
@@ -173,9 +173,12 @@ async fn write_ap(
             keys.push(delete.key.clone());
         }
     }
-    // No level reads one zone, and a count must not make the delete depend on the others.
-    let level = level_of_deletes(keyspace).filter(|_| keyspace.row.write_ack != WriteAck::LocalQuorum);
-    let found = store.read_each_at(db, &keys, level).await?;
+    let level = level_of_deletes(keyspace);
+    let found = match store.read_each_at(db, &keys, level).await {
+        // A full replica refuses read repair but takes deletes, and the count must not stop them.
+        Err(error) if error.is_try_again() && level.is_some() => store.read_each_at(db, &keys, None).await?,
+        found => found?,
+    };
     let mut results = store.write_each(db, keyspace, &operations).await;
     for (index, entry) in counted.into_iter().zip(found) {
         results[index].iter_mut().for_each(|applied| applied.has_removed = entry.is_some());

@@ -66,6 +66,10 @@ impl Error {
         self.code == "UNKNOWN"
     }
 
+    pub fn is_try_again(&self) -> bool {
+        self.code == "TRYAGAIN"
+    }
+
     /// Whether the request itself is at fault, so that a part of it alone may succeed.
     pub fn is_refusal(&self) -> bool {
         matches!(self.code, "ERR" | "NOPERM")

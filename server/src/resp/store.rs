@@ -87,13 +87,15 @@ pub fn shard_of(keyspace: &Keyspace, key: &Bytes) -> ShardId {
     }
 }
 
-/// The level of a read that finds what to delete: as strong as the deletes. `None` if the keyspace's own level is.
+/// The level of a read that finds what to delete: as strong as the deletes. `None` for the keyspace's own level.
 pub fn level_of_deletes(keyspace: &Keyspace) -> Option<ReadLevel> {
     let row = &keyspace.row;
     match (row.mode, row.write_ack, row.read_level) {
         (Mode::Cp, _, _) => Some(ReadLevel::Linearizable),
         (Mode::Ap, WriteAck::One, _) | (Mode::Ap, _, ReadLevel::All | ReadLevel::Bounded(_)) => None,
-        (Mode::Ap, WriteAck::LocalQuorum | WriteAck::Quorum, _) => Some(ReadLevel::Quorum),
+        // No level reads one zone, and the read must not make the deletes depend on the other zones.
+        (Mode::Ap, WriteAck::LocalQuorum, _) => None,
+        (Mode::Ap, WriteAck::Quorum, _) => Some(ReadLevel::Quorum),
         (Mode::Ap, WriteAck::All, _) => Some(ReadLevel::All),
     }
 }

@@ -231,12 +231,25 @@ pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
 
 async fn delete_all(store: &mut Store, db: usize, has_deleted: &mut bool) -> Result<()> {
     let keyspace = store.keyspace(db).await?;
-    let kind = match level_of_deletes(&keyspace) {
-        Some(ReadLevel::Linearizable) => Kind::Linearizable,
-        Some(ReadLevel::All) => Kind::All,
-        Some(_) => Kind::Quorum,
-        None => Kind::Default,
+    let (kind, weaker) = match level_of_deletes(&keyspace) {
+        Some(ReadLevel::Linearizable) => return delete_found(store, db, Kind::Linearizable, has_deleted).await,
+        None => return delete_found(store, db, Kind::Default, has_deleted).await,
+        Some(ReadLevel::All) => (Kind::All, Kind::Quorum),
+        Some(_) => (Kind::Quorum, Kind::One),
     };
+    match delete_found(store, db, kind, has_deleted).await {
+        Err(error) if error.is_try_again() => {}
+        outcome => return outcome,
+    }
+    // A full replica refuses the read repair of a value, but not of a tombstone. So the scan can succeed once the keys
+    // that fewer replicas list are deleted, and only then is the keyspace known to be empty.
+    delete_found(store, db, weaker, has_deleted).await?;
+    delete_found(store, db, kind, has_deleted).await
+}
+
+/// Deletes the keys that a scan at the level `kind` finds.
+async fn delete_found(store: &mut Store, db: usize, kind: Kind, has_deleted: &mut bool) -> Result<()> {
+    let keyspace = store.keyspace(db).await?;
     let level = Some(proto::ReadLevel { kind: kind.into(), staleness_ms_max: 0 });
     let mut keys = Keys::request(store, db, proto::ScanRequest { level, ..Default::default() }).await?;
     let mut next = keys.next().await?;

@@ -1,7 +1,10 @@
 //! What Valkey cannot be the model for: concurrency, failures, shards, AP keyspaces and Kvorum's limits.
 
-use super::{Redis, start, strings};
-use crate::cluster::{Cluster, program::kvctl};
+use super::{DATABASES, Redis, start, strings};
+use crate::{
+    cluster::{Cluster, program::kvctl},
+    one_full_disk::FreeSpace,
+};
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -23,6 +26,46 @@ async fn deletes_through_a_returned_replica_find_the_keys_that_it_missed() {
         Redis::connect(&cluster.nodes[2], db).expect("FLUSHDB", "+OK");
         assert_eq!(kvctl(&cluster, &["-k", keyspace, "scan", "--level", "quorum", "-q"]).await.ok().out, "");
     }
+}
+
+#[tokio::test]
+async fn deletes_continue_when_the_quorum_needs_a_full_replica() {
+    let space = FreeSpace::plenty();
+    let mut cluster = Cluster::start_with(3, |id| format!("{}{DATABASES}", space.configuration(id))).await;
+    space.fill(&cluster.nodes[2], 1_000).await;
+    Redis::connect(&cluster.nodes[1], 2).wait_for("MSET a 1 b 2 c 3", "+OK");
+    cluster.node(1).stop().await;
+    // The full replica lacks the keys, so it cannot list them.
+    Redis::connect(&cluster.nodes[2], 2).expect("FLUSHDB", "-");
+    let mut redis = Redis::connect(&cluster.nodes[1], 2);
+    redis.expect("DEL a", ":1");
+    redis.expect("FLUSHDB", "+OK");
+    assert_eq!(kvctl(&cluster, &["-k", "ap", "scan", "--level", "quorum", "-q"]).await.ok().out, "");
+}
+
+#[tokio::test]
+async fn local_quorum_deletes_need_no_other_zone() {
+    let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);
+    let zonal = "[redis]\ndatabases = [\"zonal\"]\n\
+                 [[keyspaces]]\nname = \"zonal\"\nmode = \"ap\"\nwrite_ack = \"local_quorum\"\n";
+    let mut configuration = cluster.configuration(zonal);
+    for id in 1..=3 {
+        configuration = configuration.replace(&format!("\nid = {id}\n"), &format!("\nid = {id}\nzone = \"z{id}\"\n"));
+    }
+    for node in &mut cluster.nodes {
+        node.configure(&format!("zone = \"z{}\"\n{configuration}", node.id));
+        node.start();
+    }
+    for node in &mut cluster.nodes {
+        node.ready().await;
+    }
+    let mut redis = Redis::connect(&cluster.nodes[0], 0);
+    redis.wait_for("MSET a 1 b 2", "+OK");
+    cluster.node(2).kill();
+    cluster.node(3).kill();
+    redis.expect("DEL a", ":1");
+    redis.expect("FLUSHDB", "+OK");
+    redis.expect("DBSIZE", ":0");
 }
 
 #[tokio::test]
