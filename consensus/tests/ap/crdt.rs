@@ -276,6 +276,27 @@ async fn deleted_counter_is_collected_once_an_absent_replica_is_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn missed_crdt_watermark_arrives_with_the_next_first_pass() {
+    let cluster = ApCluster::with_short_gc_grace(MergeRule::Counter, 5).await;
+    let marks = |id: u64| cluster.replica(id).shard().marks();
+    cluster.write(1, increment("n", 1), WriteAck::All).await.unwrap();
+    cluster.write(1, delete("n"), WriteAck::All).await.unwrap();
+    let deleted = cluster.replica(1).shard().highest();
+    // Leaves time to act between the two passes of a round.
+    cluster.network.delay(1, 3, Duration::from_millis(100));
+    wait_until("the first pass", || marks(3).gc_watermark >= deleted).await;
+    cluster.network.lose_requests(MessageKind::Replicate, u32::MAX);
+    wait_until("the second pass", || marks(1).crdt_watermark >= deleted).await;
+    sleep(Duration::from_secs(1)).await;
+    let missed = marks(1).crdt_watermark;
+    assert!(marks(3).crdt_watermark < missed);
+    cluster.network.lose_requests(MessageKind::Replicate, 0);
+    wait_until("the next first pass", || marks(3).gc_watermark > missed).await;
+    assert_eq!(marks(3).crdt_watermark, missed);
+    wait_until("the counter is collected", || cluster.rows_of("n") == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn values_deleted_before_finalization_are_collected_after_it() {
     let cluster = ApCluster::with_short_gc_grace(MergeRule::Set, 4).await;
     cluster.write(1, put("s", "a", None), WriteAck::All).await.unwrap();

@@ -271,8 +271,9 @@ impl TombstoneGc {
     async fn announce_watermark(&self, round: &GcRound, peers: Vec<Peer>) -> Result<(), ApError> {
         let crdt_watermark = match round.pass {
             Pass::Second => round.stamp,
-            // Every replica must write collectable states before a second pass begins.
-            Pass::First if round.collects_crdts => FIRST_CRDT_WATERMARK,
+            // Every replica must write collectable states before a second pass begins. One that missed the last CRDT
+            // watermark gets it here, since that pass may fail: it covers all that this replica had at that time.
+            Pass::First if round.collects_crdts => self.core.shard.marks().crdt_watermark.max(FIRST_CRDT_WATERMARK),
             Pass::First => Stamp(0),
         };
         let marks = DurableMarks {
