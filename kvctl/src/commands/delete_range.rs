@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvorum_api::MergeRule;
-use kvorum_client::{ClientError, ReadLevel, WriteAck};
+use kvorum_client::{ClientError, Effect, Failure, FailureKind, ReadLevel, WriteAck};
 use serde_json::json;
 use std::{ffi::OsString, process::ExitCode};
 
@@ -23,10 +23,17 @@ const CONCURRENT_DELETES_MAX: usize = 256;
 
 struct Deleter {
     access: KeyspaceAccess,
-    /// Sees every write that was acknowledged before the command started.
-    level: ReadLevel,
+    /// Prefix, start and end.
+    bounds: [Bytes; 3],
+    full_scan: bool,
+    is_dry_run: bool,
+    lists_keys: bool,
     has_siblings: bool,
     ack: Option<WriteAck>,
+    /// The keys that were deleted, or found by a dry run.
+    count: u64,
+    /// The last key of the last page that is done.
+    after: Option<Bytes>,
 }
 
 pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::Result<ExitCode> {
@@ -37,38 +44,30 @@ pub async fn run(globals: &Globals, output: &Output, flags: Delete) -> anyhow::R
     if flags.ack.is_some() && !is_ap {
         return Err(Usage(format!("--ack is for ap keyspaces, and {} is cp: leave it out", described.name)).into());
     }
-    let acks_all = match flags.ack {
-        Some(ack) => ack == WriteAck::All,
-        None => described.wish.as_ref().is_some_and(|spec| spec.write_ack == WriteAck::All.as_str()),
-    };
-    let level = match (is_ap, acks_all) {
-        (false, _) => ReadLevel::Linearizable,
-        (true, false) => ReadLevel::Quorum,
-        (true, true) => ReadLevel::All,
-    };
-    let deleter = Deleter {
+    let rule = keyspace::merge_rule(&described);
+    let has_siblings = rule == Some(MergeRule::Siblings.as_str());
+    // A delete of siblings names what it removes.
+    let ack =
+        if rule.is_some() && !has_siblings { Some(keyspace::removal_ack(&described, flags.ack)) } else { flags.ack };
+    let mut deleter = Deleter {
         access: KeyspaceAccess::open(globals)?,
-        level,
-        has_siblings: keyspace::merge_rule(&described) == Some(MergeRule::Siblings.as_str()),
-        ack: flags.ack,
+        bounds,
+        full_scan: range.full_scan,
+        is_dry_run: range.dry_run,
+        lists_keys: range.dry_run && output.format != OutputFormat::Json,
+        has_siblings,
+        ack,
+        count: 0,
+        after: None,
     };
-    let (mut count, mut after, mut stdout) = (0_u64, None, Stdout::new());
-    loop {
-        let page = deleter.page(&bounds, range.full_scan, after).await;
-        let page = if count == 0 { page? } else { page.with_context(|| progress(count, range.dry_run))? };
-        after = page.last().cloned();
-        if range.dry_run && output.format != OutputFormat::Json {
-            page.iter().try_for_each(|key| stdout.line(&escaped(key)))?;
-        } else if !range.dry_run {
-            deleter.delete_all(&page).await.with_context(|| progress(count, false))?;
-        }
-        count += page.len() as u64;
-        if (page.len() as u64) < PAGE_KEYS {
-            break;
-        }
+    if !is_ap {
+        deleter.pass(ReadLevel::Linearizable).await?;
+    } else if keyspace::effective_ack(&described, flags.ack) == WriteAck::All {
+        deleter.pass_at_all().await?;
+    } else {
+        deleter.pass_at_quorum().await?;
     }
-    stdout.flush()?;
-    drop(stdout);
+    let count = deleter.count;
     deleter.access.save_session()?;
     let keys = if count == 1 { "key" } else { "keys" };
     match (output.format, range.dry_run) {
@@ -104,19 +103,69 @@ fn progress(count: u64, is_dry_run: bool) -> String {
     }
 }
 
+/// The failure, if a request had no effect because replicas were unavailable.
+fn unavailable(outcome: &anyhow::Result<()>) -> Option<&Failure> {
+    let failure = outcome.as_ref().err()?.downcast_ref::<ClientError>()?.failure()?;
+    (failure.kind == FailureKind::Unavailable && failure.effect == Effect::None).then_some(failure)
+}
+
 impl Deleter {
-    async fn page(
-        &self,
-        [prefix, start, end]: &[Bytes; 3],
-        full_scan: bool,
-        after: Option<Bytes>,
-    ) -> Result<Vec<Bytes>, ClientError> {
-        let mut scan = self.access.scan().level(self.level).keys_only().limit(PAGE_KEYS);
+    /// A full replica that has missed a write takes deletes, but fails a read of all replicas.
+    async fn pass_at_all(&mut self) -> anyhow::Result<()> {
+        let outcome = self.pass(ReadLevel::All).await;
+        if unavailable(&outcome).is_none() {
+            return outcome;
+        }
+        print_stderr(
+            "warning: a replica is down or its disk is full, so a quorum lists the keys: a key that no quorum has may \
+             remain",
+        );
+        self.pass_at_quorum().await
+    }
+
+    /// A full replica refuses the read repair of a value, but not of a tombstone. So a quorum that needs it can confirm
+    /// the range once the keys that one replica lists are deleted.
+    async fn pass_at_quorum(&mut self) -> anyhow::Result<()> {
+        let outcome = self.pass(ReadLevel::Quorum).await;
+        // The reason is the same as without a quorum, when nothing may be deleted.
+        let is_unrepaired = unavailable(&outcome).is_some_and(|failure| failure.message.contains("read repair"));
+        if !is_unrepaired || self.is_dry_run {
+            return outcome;
+        }
+        let confirmed = self.after.clone();
+        self.pass(ReadLevel::One).await?;
+        self.after = confirmed;
+        self.pass(ReadLevel::Quorum).await.context("keys may remain: give --endpoints only a node that has disk space")
+    }
+
+    /// Deletes or lists the rest of the range, as a scan at `level` finds it.
+    async fn pass(&mut self, level: ReadLevel) -> anyhow::Result<()> {
+        let mut stdout = Stdout::new();
+        loop {
+            let page = self.page(level).await;
+            let page =
+                if self.count == 0 { page? } else { page.with_context(|| progress(self.count, self.is_dry_run))? };
+            if self.lists_keys {
+                page.iter().try_for_each(|key| stdout.line(&escaped(key)))?;
+            } else if !self.is_dry_run {
+                self.delete_all(&page, level).await.with_context(|| progress(self.count, false))?;
+            }
+            self.count += page.len() as u64;
+            if (page.len() as u64) < PAGE_KEYS {
+                return stdout.flush();
+            }
+            self.after = page.last().cloned();
+        }
+    }
+
+    async fn page(&self, level: ReadLevel) -> Result<Vec<Bytes>, ClientError> {
+        let [prefix, start, end] = &self.bounds;
+        let mut scan = self.access.scan().level(level).keys_only().limit(PAGE_KEYS);
         scan = if prefix.is_empty() { scan.start(start.clone()).end(end.clone()) } else { scan.prefix(prefix.clone()) };
-        if full_scan {
+        if self.full_scan {
             scan = scan.full_scan();
         }
-        if let Some(after) = after {
+        if let Some(after) = self.after.clone() {
             scan = scan.after(after);
         }
         let (mut rows, mut keys) = (scan.await?, Vec::new());
@@ -126,8 +175,9 @@ impl Deleter {
         Ok(keys)
     }
 
-    async fn delete_all(&self, keys: &[Bytes]) -> Result<(), ClientError> {
-        let mut deletes = stream::iter(keys).map(|key| self.delete(key)).buffer_unordered(CONCURRENT_DELETES_MAX);
+    async fn delete_all(&self, keys: &[Bytes], level: ReadLevel) -> Result<(), ClientError> {
+        let mut deletes =
+            stream::iter(keys).map(|key| self.delete(key, level)).buffer_unordered(CONCURRENT_DELETES_MAX);
         while let Some(deleted) = deletes.next().await {
             // Without the request id: it is the command that is repeated, not one delete.
             deleted.map_err(|error| error.failure().cloned().map_or(error, ClientError::from))?;
@@ -135,11 +185,9 @@ impl Deleter {
         Ok(())
     }
 
-    async fn delete(&self, key: &Bytes) -> Result<(), ClientError> {
+    async fn delete(&self, key: &Bytes, level: ReadLevel) -> Result<(), ClientError> {
         let write = match (self.has_siblings, self.ack) {
-            (true, _) => {
-                self.access.siblings().delete(key.clone(), self.access.get(key).level(self.level).await?.context)
-            }
+            (true, _) => self.access.siblings().delete(key.clone(), self.access.get(key).level(level).await?.context),
             (false, Some(_)) => self.access.leaderless().delete(key.clone()),
             (false, None) => return self.access.delete(key.clone()).await.map(drop),
         };

@@ -223,6 +223,49 @@ async fn export_and_import_round_trip_and_a_repeated_import_counts_once() {
     }
 }
 
+#[tokio::test]
+async fn counter_import_needs_all_replicas_unless_a_quorum_is_requested() {
+    let mut cluster = three_nodes().await;
+    let file = cluster.root().join("counts.jsonl").to_str().unwrap().to_owned();
+    fs::write(&file, json!({ "key": "a", "value": "7" }).to_string()).unwrap();
+    cluster.node(3).stop().await;
+    let refused = kvctl(&cluster, &["-k", "counter", "import", &file, "--timeout", "5s"]).await;
+    assert!(refused.code == 6 && refused.err.contains("--ack quorum"), "{refused:?}");
+    assert!(values(&cluster, "counter", "a").await.is_empty());
+    let allowed = kvctl(&cluster, &["-k", "counter", "import", &file, "--ack", "quorum"]).await.ok();
+    assert!(allowed.err.contains("warning: a replica does not answer"), "{allowed:?}");
+    assert_eq!(values(&cluster, "counter", "a").await, ["7"]);
+}
+
+#[tokio::test]
+async fn imported_line_above_a_limit_changes_nothing() {
+    let cluster = Cluster::start(1).await;
+    let file = cluster.root().join("line.jsonl").to_str().unwrap().to_owned();
+    let import = async |keyspace: &str, values: &[String]| {
+        fs::write(&file, json!({ "key": "k", "values": values }).to_string()).unwrap();
+        kvctl(&cluster, &["-k", keyspace, "import", &file]).await
+    };
+    // With 28 bytes for each value, these are exactly at the limit.
+    let largest = vec!["a".repeat(2_020), "b".repeat(2_020)];
+    let too_large = vec!["c".repeat(2_020), "d".repeat(2_021)];
+    let too_many: Vec<String> = (0..65).map(|number| format!("v{number}")).collect();
+    for rule in ["set", "siblings"] {
+        let create = ["keyspace", "create", rule, "--mode", "ap", "--merge", rule, "--value-bytes-max", "4KiB"];
+        kvctl(&cluster, &create).await.ok();
+        import(rule, &largest).await.ok();
+    }
+    let cases = [
+        ("set", &too_large, "value_bytes_max"),
+        ("siblings", &too_large, "value_bytes_max"),
+        ("siblings", &too_many, "siblings_max"),
+    ];
+    for (keyspace, line, limit) in cases {
+        let rejected = import(keyspace, line).await;
+        assert!(rejected.code == 1 && rejected.err.contains(limit), "{rejected:?}");
+        assert_eq!(values(&cluster, keyspace, "k").await, largest, "{keyspace}");
+    }
+}
+
 /// Returns kvctl's JSON output regardless of the exit code.
 async fn kvctl_json_unchecked(cluster: &Cluster, arguments: &[&str]) -> Value {
     let run: Run = kvctl(cluster, &[arguments, &["-o", "json"]].concat()).await;

@@ -145,6 +145,26 @@ async fn ap_requests_through_a_full_node_are_served_elsewhere() {
 }
 
 #[tokio::test]
+async fn prefix_deletes_continue_when_a_full_replica_lacks_the_keys() {
+    let (mut cluster, space) = start().await;
+    kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap"]).await.ok();
+    space.fill(node(&cluster, 3), 1_000).await;
+    let with_space = [node(&cluster, 2).address()];
+    let run = async |line: &str| {
+        let arguments: Vec<&str> = line.split(' ').collect();
+        crate::cluster::program::kvctl_at(&with_space, &arguments).await.ok()
+    };
+    for key in ["a1", "a2", "b1", "b2"] {
+        run(&format!("-k carts put {key} 1")).await;
+    }
+    let at_all = run("-k carts del --prefix a --ack all").await;
+    assert!(at_all.out == "deleted 2 keys\n" && at_all.err.contains("warning: a replica"), "{at_all:?}");
+    cluster.node(1).stop().await;
+    assert_eq!(run("-k carts del --prefix b").await.out, "deleted 2 keys\n");
+    assert_eq!(run("-k carts scan --level quorum -q").await.out, "");
+}
+
+#[tokio::test]
 async fn full_follower_catches_up_when_rows_are_deleted() {
     let space = FreeSpace::plenty();
     let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);

@@ -1,13 +1,13 @@
 //! Imports a row into a counter, a set or siblings: reads the key, and writes the difference.
 //!
 //! **Invariant.** Afterwards the key has the row's value, as after a put. A key that has it already is not written, so
-//! a repeated import counts once.
+//! a repeated import counts once. A row above the limits of a key is rejected before its first write.
 
 use super::rows::{Row, counter_value};
-use crate::{TIMEOUT_DEFAULT, exit::print_stderr};
+use crate::{TIMEOUT_DEFAULT, commands::keyspace::removal_ack, exit::print_stderr};
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::MergeRule;
+use kvorum_api::{MergeRule, Refused, limits::SIBLINGS_MAX, proto::KeyspaceDescription};
 use kvorum_client::{Ap, ClientError, Cp, FailureKind, GetReply, Keyspace, ReadLevel, Write, WriteAck};
 use std::{
     collections::BTreeSet,
@@ -16,11 +16,16 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
+/// What an element or a sibling counts towards `value_bytes_max`, besides its own bytes.
+const ITEM_OVERHEAD_BYTES: usize = 28;
+
 /// Writes rows to a keyspace whose merge rule is not last-writer-wins.
 pub struct CrdtWriter {
     keyspace: Keyspace<Cp>,
     rule: MergeRule,
     ack: Option<WriteAck>,
+    removal_ack: WriteAck,
+    value_bytes_max: u64,
     /// One for each request in flight.
     permits: Semaphore,
     /// Whether a read of all replicas has failed, so that a quorum must do.
@@ -28,9 +33,21 @@ pub struct CrdtWriter {
 }
 
 impl CrdtWriter {
-    pub fn new(keyspace: Keyspace<Cp>, rule: MergeRule, ack: Option<WriteAck>, in_flight_max: usize) -> Self {
-        let permits = Semaphore::new(in_flight_max);
-        CrdtWriter { keyspace, rule, ack, permits, is_replica_down: AtomicBool::new(false) }
+    pub fn new(
+        keyspace: Keyspace<Cp>,
+        described: &KeyspaceDescription,
+        ack: Option<WriteAck>,
+        in_flight_max: usize,
+    ) -> Self {
+        CrdtWriter {
+            keyspace,
+            rule: super::rule_of(Some(described)),
+            ack,
+            removal_ack: removal_ack(described, ack),
+            value_bytes_max: described.wish.as_ref().map_or(u64::MAX, |spec| spec.value_bytes_max),
+            permits: Semaphore::new(in_flight_max),
+            is_replica_down: AtomicBool::new(false),
+        }
     }
 
     pub async fn store(&self, row: &Row) -> Result<(), ClientError> {
@@ -43,18 +60,46 @@ impl CrdtWriter {
         if wanted == present {
             return Ok(());
         }
+        // A set above the limit may still shrink.
+        if self.rule == MergeRule::Siblings || !wanted.is_subset(&present) {
+            self.check_limits(&wanted)?;
+        }
         if self.rule == MergeRule::Siblings {
             // Puts with one context replace what was read, and not each other.
             let siblings = self.keyspace.siblings();
             let put = |value: &Bytes| siblings.put(row.key.clone(), value.clone(), stored.context.clone());
-            return self.send_all(wanted.into_iter().map(put).collect()).await;
+            return self.send_all(wanted.into_iter().map(put).collect(), self.ack).await;
         }
         // Removals first, which make room within the size limit.
         let sets = self.keyspace.sets();
         let removals = present.difference(&wanted).map(|element| sets.remove(row.key.clone(), Bytes::clone(element)));
-        self.send_all(removals.collect()).await?;
+        self.send_all(removals.collect(), Some(self.removal_ack)).await?;
         let additions = wanted.difference(&present).map(|element| sets.add(row.key.clone(), Bytes::clone(element)));
-        self.send_all(additions.collect()).await
+        self.send_all(additions.collect(), self.ack).await
+    }
+
+    /// Merges can take a key above the limits that writes must keep, so an export can have such a line.
+    fn check_limits(&self, values: &BTreeSet<&Bytes>) -> Result<(), Refused> {
+        if self.rule == MergeRule::Siblings && values.len() > SIBLINGS_MAX {
+            return Err(Refused::OverLimit {
+                field: "siblings",
+                actual: values.len() as u64,
+                limit: "siblings_max",
+                max: SIBLINGS_MAX as u64,
+                fix: "merge the values of the line",
+            });
+        }
+        let bytes: usize = values.iter().map(|value| ITEM_OVERHEAD_BYTES + value.len()).sum();
+        if bytes as u64 > self.value_bytes_max {
+            return Err(Refused::OverLimit {
+                field: "value",
+                actual: bytes as u64,
+                limit: "value_bytes_max",
+                max: self.value_bytes_max,
+                fix: "raise the keyspace's value_bytes_max, or spread the values over more keys",
+            });
+        }
+        Ok(())
     }
 
     async fn store_counter(&self, row: &Row, stored: &GetReply) -> Result<(), ClientError> {
@@ -64,7 +109,7 @@ impl CrdtWriter {
         let mut exists = stored.entry.is_some();
         while missing != 0 || !exists {
             let delta = i64::try_from(missing).unwrap_or(if missing < 0 { i64::MIN } else { i64::MAX });
-            self.send(self.keyspace.counters().increment(row.key.clone(), delta)).await?;
+            self.send(self.keyspace.counters().increment(row.key.clone(), delta), self.ack).await?;
             missing -= i128::from(delta);
             exists = true;
         }
@@ -74,6 +119,10 @@ impl CrdtWriter {
     /// Reads all replicas if it can: an earlier import may have left a write on only one.
     async fn read(&self, key: &Bytes) -> Result<GetReply, ClientError> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        // Increments that the read misses would count twice, so only `--ack` allows a quorum.
+        if self.rule == MergeRule::Counter && self.ack.is_none_or(|ack| ack == WriteAck::All) {
+            return self.keyspace.get(key.clone()).level(ReadLevel::All).await.map_err(explain_missing_replica);
+        }
         if !self.is_replica_down.load(Ordering::Relaxed) {
             match self.keyspace.get(key.clone()).level(ReadLevel::All).timeout(TIMEOUT_DEFAULT).await {
                 Err(error) if error.failure().is_some_and(|failure| failure.kind == FailureKind::Unavailable) => {}
@@ -89,25 +138,37 @@ impl CrdtWriter {
         self.keyspace.get(key.clone()).level(ReadLevel::Quorum).await
     }
 
-    async fn send_all<O, T>(&self, writes: Vec<Write<O, Ap>>) -> Result<(), ClientError>
+    async fn send_all<O, T>(&self, writes: Vec<Write<O, Ap>>, ack: Option<WriteAck>) -> Result<(), ClientError>
     where
         Write<O, Ap>: IntoFuture<Output = Result<T, ClientError>>,
     {
         let mut sends = Vec::with_capacity(writes.len());
         for write in writes {
-            sends.push(self.send(write));
+            sends.push(self.send(write, ack));
         }
         super::workers::worst(join_all(sends).await)
     }
 
-    async fn send<O, T>(&self, mut write: Write<O, Ap>) -> Result<(), ClientError>
+    async fn send<O, T>(&self, mut write: Write<O, Ap>, ack: Option<WriteAck>) -> Result<(), ClientError>
     where
         Write<O, Ap>: IntoFuture<Output = Result<T, ClientError>>,
     {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        if let Some(ack) = self.ack {
+        if let Some(ack) = ack {
             write = write.ack(ack);
         }
         write.await.map(drop)
     }
+}
+
+fn explain_missing_replica(error: ClientError) -> ClientError {
+    let Some(mut failure) = error.failure().filter(|failure| failure.kind == FailureKind::Unavailable).cloned() else {
+        return error;
+    };
+    failure.message = format!(
+        "an import of counters reads all replicas, because increments that only one has would count twice. Repeat it \
+         when all are up and have disk space, or accept that risk with --ack quorum: {}",
+        failure.message
+    );
+    failure.into()
 }

@@ -129,8 +129,8 @@ fn write_mode(
             globals.keyspace
         )));
     }
-    if rule != MergeRule::Lww {
-        return Ok(WriteMode::crdt(client.keyspace(&globals.keyspace), rule, import.ack));
+    if let Some(described) = described.filter(|_| rule != MergeRule::Lww) {
+        return Ok(WriteMode::crdt(client.keyspace(&globals.keyspace), described, import.ack));
     }
     match described.map(is_leaderless) {
         Some(false) if import.ack.is_some() => Err(Usage(format!(

@@ -12,7 +12,7 @@ use super::{
     shard_grouping::ShardGrouping,
 };
 use futures::future::join_all;
-use kvorum_api::MergeRule;
+use kvorum_api::proto::KeyspaceDescription;
 use kvorum_client::{ClientError, Cp, Effect, Keyspace, Put, WriteAck};
 use std::{
     collections::BTreeMap,
@@ -62,8 +62,8 @@ impl WriteMode {
         WriteMode::Individual(ack, Semaphore::new(Self::IN_FLIGHT_MAX))
     }
 
-    pub fn crdt(keyspace: Keyspace<Cp>, rule: MergeRule, ack: Option<WriteAck>) -> Self {
-        WriteMode::Crdt(Box::new(CrdtWriter::new(keyspace, rule, ack, Self::IN_FLIGHT_MAX)))
+    pub fn crdt(keyspace: Keyspace<Cp>, described: &KeyspaceDescription, ack: Option<WriteAck>) -> Self {
+        WriteMode::Crdt(Box::new(CrdtWriter::new(keyspace, described, ack, Self::IN_FLIGHT_MAX)))
     }
 }
 

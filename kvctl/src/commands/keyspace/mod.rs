@@ -16,7 +16,7 @@ use crate::{
 };
 use anyhow::Context as _;
 pub use describe::{keyspace_json, range_text, shards_table};
-use kvorum_api::{MergeRule, Mode, proto::KeyspaceDescription};
+use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,
     admin::{Admin, KeyspaceOptions, KeyspaceSpec},
@@ -45,6 +45,18 @@ pub fn is_leaderless(keyspace: &KeyspaceDescription) -> bool {
 /// The keyspace's merge rule, unless it is last-writer-wins. Import and export treat other rules specially.
 pub fn merge_rule(keyspace: &KeyspaceDescription) -> Option<&str> {
     keyspace.wish.as_ref().map(|spec| spec.merge.as_str()).filter(|rule| !["", MergeRule::Lww.as_str()].contains(rule))
+}
+
+/// The level at which an AP write is acknowledged: `--ack`, or else the keyspace's.
+pub fn effective_ack(keyspace: &KeyspaceDescription, flag: Option<WriteAck>) -> WriteAck {
+    let own = keyspace.wish.as_ref().and_then(|spec| WriteAck::parse(&spec.write_ack));
+    flag.or(own).unwrap_or_default()
+}
+
+/// The level for removing set elements or counts that a quorum read found. A removal cancels only what the replicas
+/// that must acknowledge it have seen.
+pub fn removal_ack(keyspace: &KeyspaceDescription, flag: Option<WriteAck>) -> WriteAck {
+    effective_ack(keyspace, flag).max(WriteAck::Quorum)
 }
 
 /// Looks up a keyspace by name.
@@ -178,4 +190,26 @@ async fn capabilities(globals: &Globals, output: &Output) -> anyhow::Result<Exit
     let rows = rows.into_iter().map(|row| [row.feature, row.cp, row.ap]);
     output.line(&table(["FEATURE", "CP", "AP"], rows))?;
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvorum_api::proto;
+
+    #[test]
+    fn removals_are_acknowledged_by_at_least_a_quorum() {
+        let cases = [
+            ("one", None, WriteAck::Quorum),
+            ("local_quorum", None, WriteAck::Quorum),
+            ("all", None, WriteAck::All),
+            ("all", Some(WriteAck::One), WriteAck::Quorum),
+            ("one", Some(WriteAck::All), WriteAck::All),
+        ];
+        for (own, flag, expected) in cases {
+            let spec = proto::KeyspaceSpec { write_ack: own.to_owned(), ..Default::default() };
+            let keyspace = KeyspaceDescription { wish: Some(spec), ..Default::default() };
+            assert_eq!(removal_ack(&keyspace, flag), expected, "{own}, {flag:?}");
+        }
+    }
 }
