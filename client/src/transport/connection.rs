@@ -10,7 +10,7 @@
 use super::{
     breaker::{Breaker, BreakerFailure},
     channel::{Channel, ChannelFactory},
-    lazy_channel::LazyChannel,
+    lazy_channel::{LazyChannel, is_foreign},
     limiter::InflightLimiter,
     single_flight::{Flight, SingleFlight},
     stream::{Stream, StreamContext},
@@ -129,6 +129,8 @@ impl Connection {
         options: &Options,
         tasks: &Tasks,
     ) -> Result<Arc<WatchConnection>, Failure> {
+        // An earlier caller may have given up before its subscribe timed out, as a lock waiter does.
+        self.end_stuck_watches(options);
         if let Some(open) = self.open_watches() {
             return Ok(open);
         }
@@ -136,6 +138,14 @@ impl Connection {
             self.clone().connect_watches(self.open_watch_channel(options), tasks.clone(), options.attempt_timeout)
         });
         opening.await
+    }
+
+    /// Ends the watch stream if it belongs to another runtime that seems to be idle. Its watches subscribe again.
+    pub(crate) fn end_stuck_watches(&self, options: &Options) {
+        if let Some(open) = self.open_watches() {
+            // Less than the timeout of a subscribe, which also covers the opening of the stream.
+            open.end_if_stuck(options.attempt_timeout / 2);
+        }
     }
 
     fn open_watches(&self) -> Option<Arc<WatchConnection>> {
@@ -204,11 +214,10 @@ impl Connection {
     pub(crate) fn record_failure(&self, failure: BreakerFailure, sent_at: Instant) {
         self.reset_handshake();
         self.breaker.lock().record_failure(failure, sent_at, Instant::now());
-        // The fault may be that of another runtime, which owns the channel and is no longer driven.
+        // The fault may be that of another runtime, which owns the channel or the stream and is no longer driven.
         self.scans.forget_if_foreign();
-        if self.channel.forget_if_foreign() {
-            *self.stream.lock() = None;
-        }
+        let was_channel_foreign = self.channel.forget_if_foreign();
+        self.stream.lock().take_if(|stream| was_channel_foreign || is_foreign(stream.runtime));
     }
 
     pub(crate) fn set_hint(&self, hint: Health) {

@@ -39,7 +39,11 @@ impl LazyChannel {
 
     /// Forgets the channel if it belongs to another runtime than the caller's. Returns whether it did.
     pub(crate) fn forget_if_foreign(&self) -> bool {
-        let Ok(current) = Handle::try_current() else { return false };
-        self.0.lock().take_if(|known| known.runtime != current.id()).is_some()
+        self.0.lock().take_if(|known| is_foreign(known.runtime)).is_some()
     }
+}
+
+/// Whether the caller runs in another runtime than this one.
+pub(crate) fn is_foreign(runtime: Id) -> bool {
+    Handle::try_current().is_ok_and(|current| current.id() != runtime)
 }

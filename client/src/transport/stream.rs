@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use proto::{StreamFrame, kv_stream_client::KvStreamClient};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{
+    runtime::{Handle, Id},
     sync::{mpsc, oneshot},
     task::yield_now,
     time::Instant,
@@ -51,6 +52,8 @@ pub(crate) struct StreamContext {
 pub(crate) struct Stream {
     calls: mpsc::Sender<QueuedCall>,
     last_response: Arc<Mutex<Instant>>,
+    /// The runtime of its task, which need not be that of its channel.
+    pub(super) runtime: Id,
 }
 
 /// The stream's I/O loop, to be spawned as a task.
@@ -99,7 +102,7 @@ impl Stream {
             next_id: 1,
             sweep_at: SWEEP_AT_MIN,
         };
-        Ok((Stream { calls: sender, last_response }, task))
+        Ok((Stream { calls: sender, last_response, runtime: Handle::current().id() }, task))
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -3,15 +3,22 @@
 //! The queues here have no limit of their own: a node sends a subscription no more than its window, so one watch that
 //! is not read never blocks the others.
 
-use crate::{failure::Failure, transport::channel::Channel};
+use crate::{
+    failure::Failure,
+    transport::{channel::Channel, lazy_channel::is_foreign},
+};
 use futures::{
     StreamExt as _,
     channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded},
 };
 use kvorum_api::proto::{self, follow_request::Kind, shard_watch_client::ShardWatchClient};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc};
-use tokio::{sync::Notify, time::Instant};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    runtime::{Handle, Id},
+    sync::Notify,
+    time::Instant,
+};
 use tonic::Streaming;
 
 /// Bytes of one update: a batch of the largest size with its previous values.
@@ -23,6 +30,8 @@ pub(crate) struct WatchConnection {
     requests: UnboundedSender<proto::FollowRequest>,
     routes: Mutex<Routes>,
     closing: Notify,
+    /// The runtime that delivers the updates.
+    runtime: Id,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +41,8 @@ struct Routes {
     /// Why the stream has ended.
     failure: Option<Failure>,
     ended_at: Option<Instant>,
+    /// The time of the first subscribe since the last update.
+    unanswered_since: Option<Instant>,
 }
 
 /// One subscription; dropping it cancels it.
@@ -54,8 +65,9 @@ impl WatchConnection {
         let (requests, outgoing) = unbounded();
         let mut client = ShardWatchClient::new(channel).max_decoding_message_size(UPDATE_BYTES_MAX);
         let updates = client.follow(outgoing).await.map_err(|status| Failure::from_status(&status, &address))?;
+        let runtime = Handle::current().id();
         let connection =
-            Arc::new(WatchConnection { address, requests, routes: Mutex::default(), closing: Notify::new() });
+            Arc::new(WatchConnection { address, requests, routes: Mutex::default(), closing: Notify::new(), runtime });
         let deliver = connection.clone().deliver(updates.into_inner());
         let guard = EndOnDrop(connection.clone());
         Ok((connection, async move {
@@ -74,9 +86,20 @@ impl WatchConnection {
         self.closing.notify_one();
     }
 
+    /// Ends the stream if it belongs to another runtime, and has delivered nothing for `time_limit` after a subscribe.
+    /// A runtime that is not driven sends no pings either, so nothing else would end it.
+    pub(crate) fn end_if_stuck(&self, time_limit: Duration) {
+        let is_silent = self.routes.lock().unanswered_since.is_some_and(|since| since.elapsed() >= time_limit);
+        if is_silent && is_foreign(self.runtime) {
+            self.end(Failure::broken(&self.address, "its runtime delivers nothing"));
+            self.close();
+        }
+    }
+
     pub(super) fn subscribe(self: Arc<Self>, request: proto::ShardSubscribe) -> Subscription {
         let (sender, updates) = unbounded();
         let mut routes = self.routes.lock();
+        routes.unanswered_since.get_or_insert_with(Instant::now);
         routes.next_id += 1;
         let (id, window_bytes) = (routes.next_id, request.window_bytes.into());
         if routes.failure.is_none() {
@@ -93,7 +116,9 @@ impl WatchConnection {
             loop {
                 match updates.message().await {
                     Ok(Some(update)) => {
-                        if let Some(subscription) = self.routes.lock().subscriptions.get(&update.id) {
+                        let mut routes = self.routes.lock();
+                        routes.unanswered_since = None;
+                        if let Some(subscription) = routes.subscriptions.get(&update.id) {
                             let _ = subscription.unbounded_send(update);
                         }
                     }

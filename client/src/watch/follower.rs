@@ -181,7 +181,10 @@ impl Follower {
         };
         let (update, subscription) = timeout(within, subscribed)
             .await
-            .unwrap_or_else(|_| Err(Failure::call_timed_out(address, within)))
+            .unwrap_or_else(|_elapsed| {
+                node.end_stuck_watches(&inner.options);
+                Err(Failure::call_timed_out(address, within))
+            })
             .map_err(classify)?;
         if !update.truncated {
             // The newest mark may have been lost with the last subscription.

@@ -166,10 +166,46 @@ async fn client_outlives_the_runtime_of_its_first_calls() {
         let (mut watch, idle_runtime) = spawn_blocking(first_calls).await.unwrap();
         keyspace.put("a", "2").await.unwrap();
         assert_eq!(keyspace.scan().await.unwrap().next().await.unwrap().unwrap().value, "2");
-        spawn_blocking(move || drop(idle_runtime)).await.unwrap();
+        let mut later_watch = keyspace.watch("b").await.unwrap();
         writer.put("b", "1").await.unwrap();
+        until_changed(&mut later_watch, "b").await;
         until_changed(&mut watch, "b").await;
+        spawn_blocking(move || drop(idle_runtime)).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn client_replaces_a_stream_whose_runtime_is_idle() {
+    let (cluster, _) = start(1, KeyspaceSpec::default()).await;
+    let options = Options { timeout: WAIT_TIMEOUT, ..Options::default() };
+    // The channel belongs to this runtime, and the stream to the one that makes the first get.
+    let keyspace = Client::connect(cluster.endpoints(), options).await.unwrap().keyspace("app");
+    let first = keyspace.clone();
+    let first_get = move || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { first.get("a").await.unwrap() });
+        runtime
+    };
+    let idle_runtime = spawn_blocking(first_get).await.unwrap();
+    let written = keyspace.put("a", "1").await;
+    idle_runtime.shutdown_background();
+    written.unwrap();
+}
+
+#[tokio::test]
+async fn watch_connection_of_an_idle_runtime_is_replaced_for_callers_that_give_up_early() {
+    let (_cluster, keyspace) = start(1, KeyspaceSpec::default()).await;
+    keyspace.put("a", "1").await.unwrap();
+    let first = keyspace.clone();
+    let first_watch = move || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { drop(first.watch("a").await.unwrap()) });
+        runtime
+    };
+    let idle_runtime = spawn_blocking(first_watch).await.unwrap();
+    let time_limit = Options::default().attempt_timeout / 4;
+    wait_until("a watch", || async { timeout(time_limit, keyspace.watch("a")).await.ok()?.ok() }).await;
+    idle_runtime.shutdown_background();
 }
 
 fn options_with(time: Duration, size: usize) -> [Options; 9] {
