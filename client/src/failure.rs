@@ -40,6 +40,9 @@ pub(crate) const UNKNOWN_KEYSPACE: &str = "UNKNOWN_KEYSPACE";
 /// The caller's request rate or the keyspace's size is at its quota.
 pub(crate) const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 
+/// Too few replicas have space for the write.
+pub(crate) const DISK_FULL: &str = "DISK_FULL";
+
 /// The node accepts only TLS.
 const TLS_REQUIRED: &str = "TLS_REQUIRED";
 
@@ -418,7 +421,7 @@ fn kind_of(code: Code, reason: &str, effect: Effect, retry: Retry) -> FailureKin
     match code {
         Code::PermissionDenied | Code::Unauthenticated => FailureKind::Denied,
         // Slowing down does not free disk space.
-        Code::ResourceExhausted if retry != Retry::Never && reason != "DISK_FULL" => FailureKind::Throttled,
+        Code::ResourceExhausted if retry != Retry::Never && reason != DISK_FULL => FailureKind::Throttled,
         Code::Aborted | Code::AlreadyExists => FailureKind::Conflict,
         _ if retry == Retry::Never && effect == Effect::None => FailureKind::Request,
         _ => FailureKind::Unavailable,

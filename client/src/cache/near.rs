@@ -7,7 +7,9 @@ use crate::{
     kv::{
         get::probe_key,
         operation::{check_key, check_value},
+        write::WriteContext,
     },
+    options::finite,
     routing::shard_map::KeyspaceMap,
     watch::{ChangeKind, Event, WatchError},
 };
@@ -87,6 +89,29 @@ impl KeyspaceBackend {
             None => Err(BackendError::unavailable(format!("the shards of {name} are not known"))),
         }
     }
+
+    /// A put, or without a value a delete.
+    async fn write(
+        &self,
+        key: Bytes,
+        value: Option<Bytes>,
+        ttl: Option<Duration>,
+        context: WriteContext,
+    ) -> Result<Stored, BackendError> {
+        self.mode().await?;
+        let Some(value) = value else {
+            let mut delete = self.keyspace.delete(key);
+            delete.context = context;
+            return Ok(stored_of(&delete.await?));
+        };
+        let mut put = self.keyspace.put(key, value);
+        put.context = context;
+        if let Some(ttl) = ttl {
+            // The server counts from a whole millisecond; the entry must not expire there before it does here.
+            put = put.ttl(ttl.saturating_add(Duration::from_millis(2)));
+        }
+        Ok(stored_of(&put.await?))
+    }
 }
 
 impl Backend for KeyspaceBackend {
@@ -96,14 +121,15 @@ impl Backend for KeyspaceBackend {
     }
 
     async fn store(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Stored, BackendError> {
-        self.write_within(key, Some(value), ttl, self.keyspace.read_context().timeout).await
+        self.write(key, Some(value), ttl, self.keyspace.write_context()).await
     }
 
     async fn delete(&self, key: Bytes) -> Result<Stored, BackendError> {
-        self.write_within(key, None, None, self.keyspace.read_context().timeout).await
+        self.write(key, None, None, self.keyspace.write_context()).await
     }
 
-    /// One call gets all the time: within it the library resolves an unknown outcome under the same request id.
+    /// One call gets all the time: within it the library resolves an unknown outcome under the same request id. A
+    /// full disk ends it at once, so that the write leaves its place to the deletes that make room.
     async fn write_within(
         &self,
         key: Bytes,
@@ -111,15 +137,9 @@ impl Backend for KeyspaceBackend {
         ttl: Option<Duration>,
         time_left: Duration,
     ) -> Result<Stored, BackendError> {
-        self.mode().await?;
-        let Some(value) = value else { return Ok(stored_of(&self.keyspace.delete(key).timeout(time_left).await?)) };
-        let put = self.keyspace.put(key, value).timeout(time_left);
-        let put = match ttl {
-            // The server counts from a whole millisecond; the entry must not expire there before it does here.
-            Some(ttl) => put.ttl(ttl.saturating_add(Duration::from_millis(2))),
-            None => put,
-        };
-        Ok(stored_of(&put.await?))
+        let timeout = finite(time_left);
+        let context = WriteContext { timeout, waits_for_disk_space: false, ..self.keyspace.write_context() };
+        self.write(key, value, ttl, context).await
     }
 
     /// The key's shard, if the keyspace has several.

@@ -176,6 +176,7 @@ impl<M> Keyspace<M> {
             timeout: self.timeout,
             identity: Identity::Fresh,
             ack: None,
+            waits_for_disk_space: true,
             session: self.session.clone(),
             implicit_session: self.implicit_session.clone(),
         }

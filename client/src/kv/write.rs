@@ -39,6 +39,8 @@ pub(crate) struct WriteContext {
     pub(crate) identity: Identity,
     /// `None` uses the keyspace's default.
     pub(crate) ack: Option<WriteAck>,
+    /// `false` ends the write at the first `DISK_FULL`, for a caller that retries by itself.
+    pub(crate) waits_for_disk_space: bool,
     pub(crate) session: Option<Arc<SessionState>>,
     /// The handle's own session, used when the keyspace's default level is `session`.
     pub(crate) implicit_session: Arc<SessionState>,

@@ -20,7 +20,8 @@ pub(crate) mod write_call;
 use crate::{
     client::Inner,
     failure::{
-        CLIENT_OVERLOADED, DEADLINE_EXCEEDED, Failure, QUOTA_EXCEEDED, STALE_EPOCH, STAMP_AHEAD, UNKNOWN_KEYSPACE,
+        CLIENT_OVERLOADED, DEADLINE_EXCEEDED, DISK_FULL, Failure, QUOTA_EXCEEDED, STALE_EPOCH, STAMP_AHEAD,
+        UNKNOWN_KEYSPACE,
     },
     kv::reply::unexpected_response,
     routing::{
@@ -93,6 +94,11 @@ pub(crate) trait Call: Sync {
     /// How many times [`crate::Options::attempt_timeout`] the next attempt gets.
     fn attempt_scale(&self) -> u32 {
         1
+    }
+
+    /// Whether a write that a full disk refuses is retried until its deadline.
+    fn waits_for_disk_space(&self) -> bool {
+        true
     }
 
     /// The route of an attempt: `known`, or else the cached one. A write with a ticket always uses the cached one,
@@ -289,6 +295,10 @@ async fn run_rounds<C: Call>(
         };
         tracing::debug!(node = &*address, reason = failure.reason, "attempt failed");
         state.record_failure(&inner.pool, &address, started_at, &failure, call.retry_policy());
+        // A write whose outcome is unknown goes on, because only this call can resolve it.
+        if failure.is(DISK_FULL) && !call.waits_for_disk_space() && state.indeterminate.is_none() {
+            return Err(state.into_failure(time_limit, false));
+        }
         if failure.breaker_failure().is_some() && needs_forwarding(inner, call) {
             inner.pool.prefer_reached(&mut state.round);
         }

@@ -204,6 +204,10 @@ impl Call for WriteCall {
         }
     }
 
+    fn waits_for_disk_space(&self) -> bool {
+        self.context.waits_for_disk_space
+    }
+
     fn ack(&self) -> Option<WriteAck> {
         self.context.ack
     }

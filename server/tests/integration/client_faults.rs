@@ -113,6 +113,36 @@ async fn write_behind_hands_back_puts_over_the_quota_and_stores_the_delete() {
 }
 
 #[tokio::test]
+async fn write_behind_stores_the_delete_behind_puts_that_wait_for_disk_space() {
+    let directory = tempfile::tempdir().unwrap();
+    let free = directory.path().join("free");
+    std::fs::write(&free, "100000000000").unwrap();
+    let config = format!("{CONFIG}[fault]\ndisk_free_from = \"{}\"\n", free.display());
+    let cluster = Cluster::start_with(1, |_| config.clone()).await;
+    let client = client_of(cluster.endpoints());
+    client.admin().create_keyspace("app", KeyspaceSpec::default()).await.unwrap();
+    let keyspace = client.keyspace("app");
+    keyspace.put("old", "x").await.unwrap();
+    let cache = write_behind(&keyspace, WriteBehind::default().flush_timeout(10 * WAIT_TIMEOUT)).await;
+
+    std::fs::write(&free, "1000").unwrap();
+    let is_full = || async {
+        let error = keyspace.put("more", "x").timeout(BOUND).await.err()?;
+        (error.failure()?.reason == "DISK_FULL").then_some(())
+    };
+    wait_until("the full disk", is_full).await;
+    for number in 0..100 {
+        cache.put(format!("more{number}"), "x").await.unwrap();
+    }
+    cache.delete("old").await.unwrap();
+    wait_until("the delete", || async { keyspace.get("old").await.unwrap().entry.is_none().then_some(()) }).await;
+
+    std::fs::write(&free, "100000000000").unwrap();
+    timeout(WAIT_TIMEOUT, cache.flush()).await.unwrap().unwrap();
+    assert_eq!(keyspace.get("more99").await.unwrap().values(), ["x"]);
+}
+
+#[tokio::test]
 async fn bulk_call_ends_while_the_node_is_paused_and_its_results_block_nothing() {
     let (mut cluster, keyspace) = start(1, KeyspaceSpec::default()).await;
     keyspace.put("warm", "x").await.unwrap();
