@@ -1,6 +1,8 @@
 //! The scheduler of a bulk call: runs its requests within the client's in-flight limits, in one queue per shard.
 //!
-//! The shards that have requests left share the call's window evenly, so a shard that is down delays only its own.
+//! The shards that have requests left share the call's window evenly, so a shard that is down delays only its own. A
+//! window can be too small for all shards, so they take turns. If the whole call stalls, every shard that has not
+//! failed gets one request beyond the window: trying them one by one would take a timeout for each.
 //!
 //! **Invariant.** The writes of one key are sent one after another. None is sent after one whose outcome is unknown,
 //! because that one could still be applied later.
@@ -17,6 +19,7 @@ use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use kvorum_api::{Effect, Retry, ShardId, backoff::Backoff};
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Bound::{Excluded, Included, Unbounded},
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -101,6 +104,10 @@ impl Progress {
         }
     }
 
+    fn has_stalled_for(&self, time: Duration) -> bool {
+        self.stall.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+    }
+
     /// The timeout of the next request, or the failure with which it ends unsent. After a timeout without an answer,
     /// the next requests get half of another, so that an outage slightly longer than the timeout does not fail them.
     fn time_limit(&self, timeout: Duration) -> Result<Duration, Failure> {
@@ -116,6 +123,9 @@ impl Progress {
 }
 
 fn is_transient(failure: &Failure) -> bool {
+    if failure.effect == Effect::Unknown {
+        return true;
+    }
     matches!(failure.kind, FailureKind::Unavailable | FailureKind::Throttled) && !failure.is_size_quota()
 }
 
@@ -142,6 +152,8 @@ struct Scheduler<'a, R: BulkRequest> {
     successors: Vec<Option<usize>>,
     /// The queue `None` is for requests whose shard is not known.
     queues: BTreeMap<Option<ShardId>, ShardQueue>,
+    /// The queue that started a request last. The next turn begins after it.
+    last_served: Option<ShardId>,
     is_routed: bool,
     in_flight: Window,
     progress: Progress,
@@ -211,6 +223,7 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
             requests,
             successors,
             queues: BTreeMap::from([(None, unrouted)]),
+            last_served: None,
             is_routed: false,
             in_flight: Window::default(),
             progress: Progress::default(),
@@ -241,25 +254,36 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
             share.requests = share.requests.min(UNROUTED_REQUESTS_MAX);
         }
         let timeout = self.context.timeout;
+        let is_call_stalled = self.progress.has_stalled_for(timeout / 2);
         let mut started = Vec::new();
         let mut unsent = Vec::new();
-        for (shard, queue) in &mut self.queues {
-            while let Some(&index) = queue.waiting.front() {
-                let bytes = self.requests[index].bytes();
-                if !queue.in_flight.has_room(bytes, share) || !self.in_flight.has_room(bytes, window) {
-                    break;
-                }
-                queue.waiting.pop_front();
-                let time_limit = match (queue.progress.time_limit(timeout), self.progress.time_limit(timeout)) {
-                    (Ok(of_shard), Ok(of_call)) => of_shard.min(of_call),
-                    (Err(failure), _) | (_, Err(failure)) => {
-                        unsent.push((index, failure));
-                        continue;
+        for range in [(Excluded(self.last_served), Unbounded), (Unbounded, Included(self.last_served))] {
+            for (shard, queue) in self.queues.range_mut(range) {
+                while let Some(&index) = queue.waiting.front() {
+                    let bytes = self.requests[index].bytes();
+                    let has_failed = queue.progress.stall.is_some();
+                    let is_probe = is_call_stalled && !has_failed && queue.in_flight.requests == 0;
+                    let has_room = queue.in_flight.has_room(bytes, share) && self.in_flight.has_room(bytes, window);
+                    if !has_room && !is_probe {
+                        break;
                     }
-                };
-                queue.in_flight.add(bytes);
-                self.in_flight.add(bytes);
-                started.push(Started { index, shard: *shard, at: Instant::now(), time_limit });
+                    let time_limit = match (queue.progress.time_limit(timeout), self.progress.time_limit(timeout)) {
+                        (Ok(of_shard), Ok(of_call)) => of_shard.min(of_call),
+                        (Ok(_), Err(_)) if is_probe => timeout / 2,
+                        // Its requests in flight will show whether this shard answers.
+                        (Ok(_), Err(_)) if !has_failed => break,
+                        (Err(failure), _) | (_, Err(failure)) => {
+                            queue.waiting.pop_front();
+                            unsent.push((index, failure));
+                            continue;
+                        }
+                    };
+                    queue.waiting.pop_front();
+                    queue.in_flight.add(bytes);
+                    self.in_flight.add(bytes);
+                    self.last_served = *shard;
+                    started.push(Started { index, shard: *shard, at: Instant::now(), time_limit });
+                }
             }
         }
         for (index, failure) in unsent {
@@ -294,5 +318,23 @@ impl<'a, R: BulkRequest> Scheduler<'a, R> {
             self.results[index] = Some(Err(failure.clone().into()));
             next = self.successors[index];
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_is_no_progress_whatever_its_kind() {
+        let stalls = |effect| {
+            let failure = Failure::not_sent("LEADERSHIP_LOST", String::new(), None);
+            let error = ClientError::from(Failure { kind: FailureKind::Conflict, effect, ..failure });
+            let mut progress = Progress::default();
+            progress.record(Instant::now(), Some(&error));
+            progress.has_stalled_for(Duration::ZERO)
+        };
+        assert!(stalls(Effect::Unknown));
+        assert!(!stalls(Effect::None));
     }
 }

@@ -105,3 +105,34 @@ async fn silent_shard_fails_only_its_own_requests_and_soon() {
     }
     assert!(written[2_999].as_ref().is_err_and(|error| error.to_string().starts_with("not sent")));
 }
+
+/// A call's window then holds one value of 1,000 bytes.
+fn window_of_one() -> Options {
+    Options { timeout: DEADLINE, in_flight_bytes_max: 3_900, ..Options::default() }
+}
+
+#[tokio::test]
+async fn silent_shards_that_fill_the_window_fail_no_healthy_key() {
+    let cuts = [Bytes::from_static(b"h"), Bytes::from_static(b"p")];
+    let fake = Fake::sharded(2, Sharding::Range, PlacementRange::cut(&cuts));
+    fake.world.lock().leaders = [(1, 1), (2, 1), (3, 0)].into();
+    fake.world.lock().frozen.insert(1);
+    let orders = orders_of(&fake, window_of_one());
+    let all = [keys("dead", 20), keys("lost", 20), keys("well", 20)].concat();
+    let written = timeout(LONG_TIMEOUT, orders.put_many(all.iter().map(|key| (key, vec![7; 1_000])))).await.unwrap();
+    for (key, written) in all.iter().zip(written) {
+        assert_eq!(written.is_ok(), key.starts_with("well"), "{key}: {written:?}");
+    }
+}
+
+/// Shard after shard, each with its own timeout, would take more than a minute.
+#[tokio::test]
+async fn call_with_more_silent_shards_than_its_window_ends_soon() {
+    let fake = Fake::sharded(1, Sharding::Hash, PlacementRange::of_hashes(128));
+    let orders = orders_of(&fake, window_of_one());
+    orders.put("warm", "x").timeout(LONG_TIMEOUT).await.unwrap();
+    fake.world.lock().frozen.insert(0);
+    let all = keys("k", 1_000);
+    let written = timeout(LONG_TIMEOUT, orders.put_many(all.iter().map(|key| (key, vec![7; 1_000])))).await.unwrap();
+    assert!(written.iter().all(Result::is_err));
+}
