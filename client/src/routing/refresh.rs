@@ -11,7 +11,11 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    runtime::{Handle, Id},
+    task::{AbortHandle, JoinSet},
+    time::{Instant, sleep},
+};
 
 /// A large map costs more to send, so the interval grows by its minimum for each this many shards.
 const SHARDS_PER_INTERVAL: usize = 64;
@@ -21,21 +25,66 @@ const INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// What the refreshes of one client share, so that many watches cost no more than one.
 #[derive(Debug, Default)]
 pub(crate) struct Refreshes {
-    /// When the last one began, by keyspace.
-    began: Mutex<BTreeMap<Arc<str>, Instant>>,
-    /// The nodes that did not answer their last one, and are asked last.
+    /// By keyspace.
+    last: Mutex<BTreeMap<Arc<str>, LastRefresh>>,
+    /// The nodes that did not answer their last one, and are asked last unless it is their turn.
     silent: Mutex<BTreeSet<Address>>,
 }
 
+#[derive(Debug)]
+struct LastRefresh {
+    began: Instant,
+    turn: usize,
+}
+
 impl Refreshes {
-    fn try_begin(&self, keyspace: &Arc<str>, interval: Duration) -> bool {
-        let mut began = self.began.lock();
-        if began.get(keyspace).is_some_and(|last| last.elapsed() < interval) {
-            return false;
+    /// The addresses to ask, in order, or `None` if no refresh is due. Each address is first in turn, because a node
+    /// that is cut off from the others still answers, with an old map.
+    fn try_begin(&self, keyspace: &Arc<str>, interval: Duration, mut addresses: Vec<Address>) -> Option<Vec<Address>> {
+        let mut last = self.last.lock();
+        let turn = match last.get(keyspace) {
+            Some(refresh) if refresh.began.elapsed() < interval => return None,
+            Some(refresh) => refresh.turn + 1,
+            None => 0,
+        };
+        // A keyspace that is refreshed at the longest interval must keep its turn.
+        last.retain(|_, refresh| refresh.began.elapsed() < 4 * INTERVAL_MAX);
+        last.insert(keyspace.clone(), LastRefresh { began: Instant::now(), turn });
+        drop(last);
+        let first = turn.checked_rem(addresses.len())?;
+        addresses.rotate_left(first);
+        let silent = self.silent.lock();
+        addresses[1..].sort_by_key(|address| silent.contains(address));
+        Some(addresses)
+    }
+}
+
+/// Runs [`keep_map_fresh`] until it is dropped, for an owner that may move between runtimes.
+pub(crate) struct MapRefresher {
+    inner: Arc<Inner>,
+    keyspace: Arc<str>,
+    /// One task in each runtime that has used the owner, since any of them may end or go idle.
+    running: Vec<(Id, AbortHandle)>,
+    tasks: JoinSet<()>,
+}
+
+impl MapRefresher {
+    pub(crate) fn start(inner: Arc<Inner>, keyspace: Arc<str>) -> Self {
+        let mut refresher = MapRefresher { inner, keyspace, running: Vec::new(), tasks: JoinSet::new() };
+        refresher.ensure_running();
+        refresher
+    }
+
+    /// Spawns a task in the caller's runtime, unless one runs there. That check takes no lock.
+    pub(crate) fn ensure_running(&mut self) {
+        let Ok(current) = Handle::try_current() else { return };
+        self.running.retain(|(_, task)| !task.is_finished());
+        if self.running.iter().any(|(runtime, _)| *runtime == current.id()) {
+            return;
         }
-        began.retain(|_, last| last.elapsed() < INTERVAL_MAX);
-        began.insert(keyspace.clone(), Instant::now());
-        true
+        while self.tasks.try_join_next().is_some() {}
+        let task = self.tasks.spawn(keep_map_fresh(self.inner.clone(), self.keyspace.clone()));
+        self.running.push((current.id(), task));
     }
 }
 
@@ -45,16 +94,14 @@ pub(crate) async fn keep_map_fresh(inner: Arc<Inner>, keyspace: Arc<str>) {
         let shards = inner.pool.cache.read(&keyspace, KeyspaceMap::shard_count).unwrap_or(1);
         let interval = INTERVAL_MAX.min(INTERVAL_MIN * shards.div_ceil(SHARDS_PER_INTERVAL) as u32);
         sleep(interval).await;
-        if inner.refreshes.try_begin(&keyspace, interval) {
-            Box::pin(refresh(&inner, &keyspace)).await;
+        if let Some(addresses) = inner.refreshes.try_begin(&keyspace, interval, inner.pool.routable_addresses()) {
+            Box::pin(refresh(&inner, &keyspace, addresses)).await;
         }
     }
 }
 
-async fn refresh(inner: &Inner, keyspace: &str) {
+async fn refresh(inner: &Inner, keyspace: &str, addresses: Vec<Address>) {
     let silent = &inner.refreshes.silent;
-    let mut addresses = inner.pool.routable_addresses();
-    addresses.sort_by_cached_key(|address| silent.lock().contains(address));
     for address in addresses {
         match inner.pool.refresh_map(&address, keyspace).await {
             Ok(()) => {
@@ -64,5 +111,26 @@ async fn refresh(inner: &Inner, keyspace: &str) {
             Err(failure) if failure.is_access_refusal() => return,
             Err(_) => drop(silent.lock().insert(address)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_node_is_asked_first_in_turn_for_every_keyspace() {
+        let refreshes = Refreshes::default();
+        refreshes.silent.lock().insert(Address::from("b"));
+        let begin = |keyspace: &str, interval| {
+            let addresses = ["a", "b", "c"].map(Address::from).to_vec();
+            refreshes.try_begin(&Arc::from(keyspace), interval, addresses).map(|order| order.join(""))
+        };
+        for expected in ["acb", "bca", "cab", "acb"] {
+            for keyspace in ["x", "y", "z"] {
+                assert_eq!(begin(keyspace, Duration::ZERO).as_deref(), Some(expected));
+            }
+        }
+        assert_eq!(begin("x", Duration::MAX), None);
     }
 }

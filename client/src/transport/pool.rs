@@ -63,6 +63,8 @@ struct PoolState {
     nodes: BTreeMap<Address, Arc<Connection>>,
     /// The cluster's members and their advertised addresses.
     members: BTreeMap<NodeId, Address>,
+    /// The newest map revision that `members` has been updated from.
+    members_revision: u64,
     routing: Routing,
 }
 
@@ -124,6 +126,7 @@ impl ConnectionPool {
                 cluster: None,
                 nodes: BTreeMap::new(),
                 members: BTreeMap::new(),
+                members_revision: 0,
                 routing: Routing::default(),
             }),
             context: Arc::new(context),
@@ -598,8 +601,14 @@ impl ConnectionPool {
             return Err(Failure::not_sent("WRONG_CLUSTER", text, Some(address)));
         }
         known.cluster = Some(reply.cluster);
-        let named = reply.nodes.iter().filter(|node| !node.address.is_empty());
-        known.members.extend(named.map(|node| (NodeId(node.id), Address::from(node.address.as_str()))));
+        let is_stale = reply.map_revision < known.members_revision;
+        known.members_revision = known.members_revision.max(reply.map_revision);
+        for node in reply.nodes.iter().filter(|node| !node.address.is_empty()) {
+            // An older map may give the address that a node has left.
+            if !is_stale || !known.members.contains_key(&NodeId(node.id)) {
+                known.members.insert(NodeId(node.id), Address::from(node.address.as_str()));
+            }
+        }
         drop(known);
         self.cache.update(&reply.keyspaces, reply.map_revision, requested);
         self.observe(Stamp(reply.stamp));
@@ -643,5 +652,21 @@ mod tests {
             let refused = address_of(bad).unwrap_err().to_string();
             assert!(refused.contains("is not host:port"), "{bad:?}: {refused}");
         }
+    }
+
+    #[tokio::test]
+    async fn older_map_does_not_replace_the_address_of_a_member() {
+        let client = crate::Client::new(["127.0.0.1:1"], Options::default()).unwrap();
+        let pool = &client.inner.pool;
+        let apply = |map_revision, address: &str| {
+            let nodes = vec![proto::Node { id: 2, address: address.to_owned(), ..Default::default() }];
+            let reply = proto::HandshakeReply { nodes, map_revision, ..Default::default() };
+            pool.apply_handshake(reply, "127.0.0.1:1", None).unwrap();
+        };
+        apply(9, "127.0.0.1:9");
+        apply(7, "127.0.0.1:7");
+        assert!(pool.is_member("127.0.0.1:9") && !pool.is_member("127.0.0.1:7"));
+        apply(10, "127.0.0.1:10");
+        assert!(pool.is_member("127.0.0.1:10") && !pool.is_member("127.0.0.1:9"));
     }
 }

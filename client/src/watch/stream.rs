@@ -13,7 +13,7 @@ use crate::{
         get::probe_key,
         reply::{entry_from, unexpected_response},
     },
-    routing::refresh::keep_map_fresh,
+    routing::refresh::MapRefresher,
 };
 use futures::{
     Stream, StreamExt as _,
@@ -31,7 +31,7 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio::{sync::watch, time::Instant};
 
 /// Bytes of events that may wait in the client for one watch, shared between its shards within the two bounds.
 const BUFFER_BYTES: u32 = 16 << 20;
@@ -44,8 +44,8 @@ type ShardResult = (usize, Result<proto::ShardUpdate, Interruption>);
 /// The events of a watch. It ends only after an error; dropping it cancels the watch.
 pub struct WatchStream {
     shards: SelectAll<BoxStream<'static, ShardResult>>,
-    /// A task, because the map must stay fresh while the stream is not polled.
-    map_refresh: JoinSet<()>,
+    /// A task, because the map must stay fresh while the stream is not polled. `None` after an error.
+    map_refresh: Option<MapRefresher>,
     cursor: Cursor,
     /// The update whose events are being returned.
     current: Option<Current>,
@@ -128,7 +128,7 @@ impl WatchStream {
         let positions = Arc::new(vec![WatchPosition::default(); followers.len()]);
         let mut stream = WatchStream {
             shards: SelectAll::new(),
-            map_refresh: JoinSet::new(),
+            map_refresh: None,
             cursor: Cursor { scope: Arc::new(scope), positions },
             current: None,
             notices: VecDeque::new(),
@@ -144,7 +144,7 @@ impl WatchStream {
             with_previous: watch.previous,
         };
         stream.subscribe(followers, watch.start == Start::Begin).await?;
-        stream.map_refresh.spawn(keep_map_fresh(watch.reading.inner.clone(), watch.reading.keyspace.clone()));
+        stream.map_refresh = Some(MapRefresher::start(watch.reading.inner.clone(), watch.reading.keyspace.clone()));
         Ok(stream)
     }
 
@@ -323,11 +323,14 @@ impl Stream for WatchStream {
     type Item = Result<Event, WatchError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(map_refresh) = &mut self.map_refresh {
+            map_refresh.ensure_running();
+        }
         let event = ready!(self.poll_event(context));
         if event.is_err() {
             self.current = None;
             self.shards.clear();
-            self.map_refresh.abort_all();
+            self.map_refresh = None;
         }
         Poll::Ready(event.transpose())
     }

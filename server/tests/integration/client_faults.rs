@@ -165,6 +165,14 @@ async fn watch_cache_and_lease_outlive_the_replacement_of_all_nodes() {
     let mut watch = handle().watch_prefix("").await.unwrap();
     let cache = handle().near_cache(CacheOptions::new(Strategy::ReadThrough, BOUND)).await.unwrap();
     let lock = handle().lock("lock").ttl(Duration::from_secs(15)).await.unwrap();
+    let of_other_runtime = handle();
+    let open_and_shut_down = move || {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { of_other_runtime.watch_prefix("").await.unwrap() })
+    };
+    let mut moved_watch = spawn_blocking(open_and_shut_down).await.unwrap();
+    handle().put("before", "1").await.unwrap();
+    until_changed(&mut moved_watch, "before").await;
 
     let successor = cluster.join().await;
     kvctl(&cluster, &["node", "drain", "1", "--wait", "--timeout", "60s"]).await.ok();
@@ -174,6 +182,7 @@ async fn watch_cache_and_lease_outlive_the_replacement_of_all_nodes() {
 
     client_of(vec![cluster.node(successor).address()]).keyspace("app").put("after", "1").await.unwrap();
     until_changed(&mut watch, "after").await;
+    until_changed(&mut moved_watch, "after").await;
     until_proven_by_marks(&cache, "after").await;
     assert!(lock.keeper().extended_beyond(lock.keeper().valid_until()).await.is_some());
 }
