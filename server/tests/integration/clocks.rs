@@ -132,7 +132,8 @@ async fn node_that_boots_ahead_hides_no_key_and_is_not_ready() {
     let mut cluster = cluster_with_login().await;
     reboot_with_offset(&mut cluster, 1, "2h");
     // From the moment that it accepts a connection, and by gRPC without routing.
-    let get = || async { cluster.nodes[0].kv().get(calls::get_from("logins", "alice")).await.ok() };
+    let request = proto::GetRequest { header: calls::header_of("logins"), ..calls::get("alice") };
+    let get = || async { cluster.nodes[0].kv().get(request.clone()).await.ok() };
     assert!(wait_until("a read", get).await.into_inner().entry.is_some());
     wait_until_degraded(&cluster, 1, "clock_suspect").await;
     let (code, why) = http(cluster.nodes[0].ports.admin, "/readyz").unwrap();
