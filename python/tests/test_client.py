@@ -76,6 +76,36 @@ def test_bad_arguments_are_refused(client: Client, store: Keyspace) -> None:
     assert store.get("bad") is None
 
 
+def test_extreme_options_work_or_raise(endpoints: list[str], client: Client, create: Create) -> None:
+    """A panic would raise `PanicException`, which is no `Exception`."""
+    keyspace = create()
+    timed: list[Callable[[float], object]] = [
+        lambda time: kvorum.connect(endpoints, timeout=time).keyspace(keyspace.name).put("k", ""),
+        lambda time: client.keyspace(keyspace.name, timeout=time).put_many({"k": ""}),
+        lambda time: client.keyspace(keyspace.name, level=f"bounded:{time:.0f}h").get("k"),
+        lambda time: client.transact(lambda txn: txn.put(keyspace, "k", ""), timeout=time),
+        lambda time: keyspace.put_many({"k": ""}, ttl=time),
+        lambda time: keyspace.lock("ttl", ttl=time),
+        lambda time: keyspace.lock(f"wait {time}", wait=time),
+        lambda time: keyspace.near_cache(time),
+    ]
+    sized: list[Callable[[int], object]] = [
+        lambda size: list(keyspace.scan(limit=size)),
+        lambda size: keyspace.near_cache(1, bytes_max=size).get("k"),
+        lambda size: client.transact(lambda txn: txn.put(keyspace, "k", ""), attempts_max=size),
+    ]
+    for call_with_time in timed:
+        for seconds in [-1, 0, 99 * 365 * 86_400, 2.0**63, float("inf"), float("nan")]:
+            with contextlib.suppress(TypeError, ValueError, kvorum.KvorumError):
+                call_with_time(seconds)
+    for call_with_size in sized:
+        for size in [-1, 0, 2**32 - 1, 2**64 - 1, 2**64]:
+            with contextlib.suppress(ValueError, OverflowError, kvorum.KvorumError):
+                call_with_size(size)
+    keyspace.put("k", "usable")
+    assert keyspace.get("k") == b"usable"
+
+
 def test_many_keys_and_scans(client: Client, store: Keyspace) -> None:
     values = {f"many/{number:04}".encode(): b'{"n": %d}' % number for number in range(700)}
     store.put_many(values)
