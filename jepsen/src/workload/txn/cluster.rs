@@ -59,7 +59,7 @@ fn outcome<T>(result: Result<T, impl Into<TxnError>>) -> Outcome<T> {
     match result.map_err(Into::into) {
         Ok(value) => Ok(Some(value)),
         Err(TxnError::NotCommitted(_) | TxnError::Client(ClientError::NotApplied(_))) => Ok(None),
-        Err(TxnError::LockLost | TxnError::LockBusy) => Ok(None),
+        Err(TxnError::LockLost | TxnError::LockBusy | TxnError::Conflict { .. }) => Ok(None),
         Err(error)
             if error.effect() == Effect::None && error.failure().is_some_and(|it| it.reason == "LEASE_NOT_FOUND") =>
         {
