@@ -6,12 +6,12 @@
 use super::{
     LeaseId, LeaseKeeper, TxnError,
     lease::LEASE_NOT_FOUND,
-    lock_queue::{Claim, Held, Queue, is_transient, next_change},
+    lock_queue::{Claim, Held, Queue, Survey, is_transient, next_change},
 };
 use crate::{Cp, Failure, IntoBytes, Keyspace, failure::DEADLINE_EXCEEDED, retry::state::backoff, watch::WatchStream};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{Refused, Version};
+use kvorum_api::{Refused, Stamp, Version};
 use rand::Rng as _;
 use std::{future::pending, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
@@ -84,7 +84,7 @@ impl LockRequest {
         if self.queue.name.is_empty() {
             return Err(Refused::Malformed { field: "name", problem: "is empty: name the lock".to_owned() }.into());
         }
-        let mut acquisition = Acquisition { request: &self, started: Instant::now(), pauses: 0 };
+        let mut acquisition = Acquisition { request: &self, started: Instant::now(), pauses: 0, first_survey: None };
         let mut lease = None;
         let limit = self.wait.max(self.queue.keyspace.read_context().timeout).saturating_add(OVERRUN);
         let outcome = tokio::select! {
@@ -137,6 +137,8 @@ struct Acquisition<'a> {
     request: &'a LockRequest,
     started: Instant,
     pauses: u32,
+    /// The first survey, and the cluster's time before it.
+    first_survey: Option<(Survey, Stamp)>,
 }
 
 impl Acquisition<'_> {
@@ -170,6 +172,7 @@ impl Acquisition<'_> {
         let LockRequest { queue, value, .. } = self.request;
         let mut may_have_claim = false;
         let ticket = loop {
+            let now = queue.client().inner.pool.stamp();
             let survey = match queue.survey().await {
                 Ok(survey) => survey,
                 Err(error) => {
@@ -177,7 +180,9 @@ impl Acquisition<'_> {
                     continue;
                 }
             };
-            if survey.live.is_some() {
+            let in_use = survey.ticket_in_use(self.first_survey);
+            self.first_survey.get_or_insert((survey, now));
+            if let Some(in_use) = in_use {
                 if self.left().is_zero() {
                     return Err(TxnError::LockBusy);
                 }
@@ -185,7 +190,7 @@ impl Acquisition<'_> {
                 if may_have_claim {
                     return Ok(None);
                 }
-                match queue.enqueue(&survey, value, lease).await? {
+                match queue.enqueue(&survey, in_use, value, lease).await? {
                     Some(ticket) => break ticket,
                     None => continue,
                 }

@@ -71,6 +71,14 @@ impl Survey {
     fn last_ticket(&self) -> u64 {
         self.next.value.max(self.holder.value)
     }
+
+    /// A ticket from which the numbers go on, if others are using the lock: a live one, or one that a rival has taken
+    /// from the clock since `earlier`. A client that is slower than the holders may never see a live ticket.
+    pub(super) fn ticket_in_use(&self, earlier: Option<(Survey, Stamp)>) -> Option<u64> {
+        let next = self.next.value;
+        let is_new = |(survey, at): (Survey, Stamp)| next > survey.next.value && next >= microseconds(at);
+        if self.live.is_none() && earlier.is_some_and(is_new) { Some(next) } else { self.live }
+    }
 }
 
 /// A ticket that holds the lock, and the version of its queue key.
@@ -228,10 +236,11 @@ impl Queue {
         }
     }
 
-    /// Takes the next ticket behind the live one of `survey`; `None` if that has gone meanwhile.
+    /// Takes the next ticket after `in_use`; `None` if the numbers may have started again meanwhile.
     pub(super) async fn enqueue(
         &self,
         survey: &Survey,
+        in_use: u64,
         value: &Bytes,
         lease: LeaseId,
     ) -> Result<Option<u64>, TxnError> {
@@ -239,9 +248,9 @@ impl Queue {
         let take = |txn: Txn| async move {
             *taken.lock() = None;
             let next = self.number("next", txn.get(&self.keyspace, self.key("next")).await?.as_ref())?;
-            // While a ticket of the survey exists, no later client has started the numbers again from the clock.
-            let Some(live) = survey.live else { return Ok(()) };
-            if txn.get(&self.keyspace, self.ticket_key(live)).await?.is_none() {
+            // The ticket itself may be gone, or a client that is slower than the holders would never get one. But if
+            // `next` has fallen below it too, a later client may have started the numbers again from the clock.
+            if next < in_use && txn.get(&self.keyspace, self.ticket_key(in_use)).await?.is_none() {
                 return Ok(());
             }
             let mut ticket = next.max(survey.last_ticket()) + 1;

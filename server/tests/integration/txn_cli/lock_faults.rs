@@ -79,6 +79,38 @@ async fn abandoned_tickets_delay_neither_a_newcomer_nor_the_end_of_its_wait() {
 }
 
 #[tokio::test]
+async fn client_that_is_slower_than_the_holders_gets_its_turn() {
+    let (_cluster, client) = start(1).await;
+    let data = client.keyspace("data");
+    let highest = std::cell::Cell::new(0);
+    let fast = async {
+        loop {
+            let lock = data.lock("job").await.unwrap();
+            assert!(lock.token() > highest.replace(lock.token()));
+            lock.release().await.unwrap();
+        }
+    };
+    let slow = async {
+        for _ in 0..3 {
+            let mut acquire = data.lock("job").into_future();
+            // Each of its round trips takes as long as several turns of the other.
+            let lock = loop {
+                sleep(Duration::from_millis(100)).await;
+                if let std::task::Poll::Ready(lock) = futures::poll!(&mut acquire) {
+                    break lock.unwrap();
+                }
+            };
+            assert!(lock.token() > highest.replace(lock.token()));
+            lock.release().await.unwrap();
+        }
+    };
+    tokio::select! {
+        () = fast => {}
+        ended = timeout(WAIT_TIMEOUT, slow) => ended.expect("the slow client starves"),
+    }
+}
+
+#[tokio::test]
 async fn clients_without_claims_and_with_them_share_one_queue() {
     let (_cluster, client) = start(1).await;
     let data = client.keyspace("data");
