@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** A dead node costs callers one timeout; it is then skipped until a background probe succeeds. The
 //! cooldown doubles with every opening, up to a limit, until an operation succeeds. A node that another node names as
-//! leader is probed after the base cooldown.
+//! leader is probed at once, and from then on after the base cooldown.
 //!
 //! Slow responses do not open the breaker, because only the leader can serve a shard. They only move the node to the
 //! end of the candidates ([`Health::Slow`]).
@@ -166,9 +166,11 @@ impl Breaker {
     }
 
     /// Another node named this one as leader: shortens the wait to the base cooldown. A node that leads nothing gets no
-    /// requests, so its earlier openings would otherwise never be reset.
+    /// requests, so its earlier openings would otherwise never be reset. The first opening gets no wait at all: one
+    /// call with a very short timeout causes it too, and must not keep all others from a healthy leader.
     pub(crate) fn record_leader_hint(&mut self, now: Instant) {
-        let base_expiry = self.last_failure.map_or(now, |failed| failed + self.cooldown);
+        let wait = if self.openings > 1 { self.cooldown } else { Duration::ZERO };
+        let base_expiry = self.last_failure.map_or(now, |failed| failed + wait);
         if let State::Open { until } = &mut self.state {
             *until = (*until).min(base_expiry.max(now));
         }

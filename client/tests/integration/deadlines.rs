@@ -108,3 +108,13 @@ async fn call_left_unpolled_while_connecting_blocks_no_other_call() {
         assert_eq!(fake.world.lock().handshakes, 1);
     }
 }
+
+#[tokio::test]
+async fn call_with_a_short_timeout_keeps_no_other_call_from_the_leader() {
+    let fake = Fake::start(2);
+    let orders = orders_of(&fake, Transport::Stream);
+    orders.put("a", "1").await.unwrap();
+    fake.fault(0, Fault::Hang);
+    orders.get("a").timeout(DEADLINE / 8).await.unwrap_err();
+    orders.put("a", "2").timeout(DEADLINE).await.unwrap();
+}

@@ -163,7 +163,7 @@ async fn hung_node_does_not_use_up_the_deadline() {
     assert_eq!(fake.value("n").as_deref(), Some("1"));
 }
 
-/// A hung leader is tried once. The client then polls the followers until they elect another.
+/// A hung leader is tried once, and probed once. The client then polls the followers until they elect another.
 #[tokio::test]
 async fn hung_leader_is_skipped_despite_leader_hints() {
     let fake = Fake::start(3);
@@ -179,7 +179,7 @@ async fn hung_leader_is_skipped_despite_leader_hints() {
     }
     world.lock().leader = Some(2);
     put.join_next().await.unwrap().unwrap().unwrap();
-    assert_eq!(world.lock().frozen_requests, [0]);
+    assert!(matches!(world.lock().frozen_requests[..], [0] | [0, 0]));
 }
 
 #[tokio::test]
