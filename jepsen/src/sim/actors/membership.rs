@@ -289,7 +289,10 @@ impl World {
             self.check_invariants();
             let Some(map) = self.observer.newest_map().cloned() else { return };
             let drained = |row: &&NodeRow| row.state == NodeState::Draining;
-            let active = map.nodes.values().filter(|row| row.state == NodeState::Active).count();
+            // A lost machine is active in the map until it is removed, which needs enough other nodes.
+            let is_usable = |node| self.machines.contains_key(node) && !self.members.has_lost_data(*node);
+            let active =
+                map.nodes.values().filter(|row| row.state == NodeState::Active && is_usable(&row.node)).count();
             let most = map.keyspaces.values().map(|row| row.replicas as usize).max().unwrap_or(0);
             let Some(node) = map.nodes.values().find(drained).map(|row| row.node) else { return };
             if active >= most.max(3) && !is_forced {
