@@ -359,7 +359,8 @@ impl Fill {
             table.entries.remove_if(&self.key, |entry| entry.filled_at <= table.time_of(self.began));
             return false;
         }
-        let (key, entry) = (Bytes::copy_from_slice(&self.key), table.entry_of(record, &self));
+        let key = Bytes::copy_from_slice(&self.key);
+        let entry = table.entry_of(record, &self);
         let mut state = table.lock();
         let is_current = state.floor_of(&self).is_some_and(|floor| floor.admits(record.version));
         if !(is_current || planted!("bug-stale-fill-kept")) || state.buffer.get(&key).is_some() {

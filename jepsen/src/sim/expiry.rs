@@ -144,14 +144,16 @@ impl ExpiryClient {
         let may_be_late = mode == Mode::Ap && is_wrong_clock;
         let invocation = request.invocation(Process::Client(self.process), may_be_late).with_key(&key.to_string());
         self.recorder.write(invocation.clone());
-        let (node, boot) = (target.node, target.boot.clone());
+        let node = target.node;
+        let boot = target.boot.clone();
         let sent = tokio::select! {
             biased;
             () = boot.ended() => Err(Effect::Unknown),
             sent = request.send(target) => sent,
         };
         let outcome = if self.client.response_arrives(node, &boot).await { sent } else { Err(Effect::Unknown) };
-        let (name, argument) = (&invocation.operation, &invocation.value);
+        let name = &invocation.operation;
+        let argument = &invocation.value;
         self.client.ctx.trace.event(format_args!("expiry: {name} {argument} of {key} at node {node}: {outcome:?}"));
         let (kind, value) = match outcome {
             Ok(value) => (RecordKind::Ok, value),

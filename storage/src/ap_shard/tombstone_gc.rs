@@ -116,7 +116,9 @@ impl ApShard {
     /// Deletes collectable rows, unless they were overwritten since they were found.
     pub(super) fn delete_garbage(&self, garbage: &[Bytes]) -> Result<u64, StorageError> {
         let _writer = self.begin_write()?;
-        let (mut batch, mut removed, marks) = (Batch::new(), 0, self.marks());
+        let mut batch = Batch::new();
+        let mut removed = 0;
+        let marks = self.marks();
         for key in garbage {
             let stored = self.engine.get(ColumnFamily::Data, key)?.map(Entry::decode).transpose()?;
             if stored.is_some_and(|entry| entry.is_collectable(&marks)) {

@@ -142,7 +142,9 @@ impl TombstoneGc {
 
     /// Whether a sweep or a round is due on this replica.
     fn is_due(&self) -> bool {
-        let (due, watermark, now) = (self.core.shard.gc_due(), self.watermark(), Instant::now());
+        let due = self.core.shard.gc_due();
+        let watermark = self.watermark();
+        let now = Instant::now();
         let is_time = |next: &Mutex<Option<Instant>>| next.lock().is_none_or(|next| next <= now);
         let is_first = || {
             self.core.is_quorum_eligible()

@@ -111,7 +111,8 @@ impl WriteCoordinator {
             // Only a changelog would keep them.
             commands.iter_mut().for_each(|command| command.principal = None);
         }
-        let (ack, trace) = (context.ack, context.trace.into());
+        let ack = context.ack;
+        let trace = context.trace.into();
         let mut request = WriteRequest { commands, ack, trace, is_rewrite: false, observed: None };
         let mut time_left = context.timeout;
         if self.has_crdts && removal_read::is_needed(&request) {

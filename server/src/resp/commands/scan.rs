@@ -100,7 +100,8 @@ impl Keys {
         let (started, server) = (Instant::now(), &store.server);
         let pages = server.frontend.scan(store.stream_caller(), request, None).await.map_err(failure_of);
         server.record(Op::Scan, 1, started, &pages);
-        let (page, now_ms) = (Vec::new().into_iter(), store.expired_until_ms() as u64);
+        let page = Vec::new().into_iter();
+        let now_ms = store.expired_until_ms() as u64;
         Ok(Keys { pages: pages?, page, now_ms, rows: 0, last: Bytes::new() })
     }
 
