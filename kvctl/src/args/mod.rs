@@ -14,11 +14,12 @@ pub(crate) mod parse;
 mod reading;
 mod recover;
 mod repair;
+mod restore;
 pub(crate) mod security;
 
 use crate::commands::lock::{Elect, LockArgs};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
-pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups, RestoreBackup};
+pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
@@ -32,6 +33,7 @@ pub use operator::{
 pub use reading::Reading;
 pub use recover::{Execute, Recover};
 pub use repair::{Repair, RepairStart, RepairStatus};
+pub use restore::RestoreBackup;
 use security::{Auth, CREDENTIAL_FLAGS, Context, Token};
 use std::{path::PathBuf, time::Duration};
 

@@ -1,0 +1,32 @@
+//! Arguments of `kvctl backup restore`.
+
+use super::{BackupLocation, parse};
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub struct RestoreBackup {
+    #[command(flatten)]
+    pub location: BackupLocation,
+    /// Restore the keyspace under this name
+    #[arg(long = "as", value_name = "NAME")]
+    pub name: Option<String>,
+    /// Restore the data as of this time, such as 2026-03-01T14:05:09Z [default: the newest]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub at: Option<u64>,
+    /// Restore this backup [default: the newest]
+    #[arg(long = "backup", value_name = "ID")]
+    pub id: Option<String>,
+    /// Replicas of each shard [default: as in the backup, or as many as the cluster allows]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub replicas: Option<u32>,
+    /// Bytes of rows to write per second at most [default: no limit]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    pub rate: Option<u64>,
+}
+
+/// Unix milliseconds.
+fn time(text: &str) -> Result<u64, String> {
+    let time = chrono::DateTime::parse_from_rfc3339(text).ok();
+    time.and_then(|time| time.timestamp_millis().try_into().ok())
+        .ok_or_else(|| "write a time with its zone, such as 2026-03-01T14:05:09Z or 2026-03-01T15:05:09.5+01:00".into())
+}
