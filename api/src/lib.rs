@@ -20,6 +20,7 @@ pub mod ids;
 pub mod level;
 pub mod limits;
 pub mod merge;
+mod permission;
 pub mod placement;
 pub mod receipt;
 mod row_cache;
@@ -34,6 +35,7 @@ pub use ids::{Actor, ClusterId, GroupId, KeyspaceId, NodeId, OperatorId, Replica
 pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;
 pub use merge::MergeRule;
+pub use permission::Permission;
 pub use placement::{PlacementRange, Sharding};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;

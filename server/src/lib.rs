@@ -28,6 +28,7 @@ pub mod config;
 pub mod connection;
 mod cpu_idle;
 pub mod datadir;
+mod descriptors;
 mod flight;
 pub mod frontend;
 pub mod gossip;

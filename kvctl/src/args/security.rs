@@ -152,6 +152,8 @@ pub enum Action {
     Write,
     /// Manage; includes read and write
     Admin,
+    /// See the cluster's health, but no key or value; only on the cluster
+    Monitor,
 }
 
 #[derive(Debug, Args)]

@@ -3,6 +3,7 @@
 use super::{
     Access, Denial, Need, Session, Share,
     audit::Event,
+    detail::quoted,
     policy::{Policy, Principal},
     rows::digest_id,
     token,
@@ -47,7 +48,7 @@ pub struct Caller {
     connection: u64,
     remote: Option<SocketAddr>,
     /// The name of the call, such as `Kv/Put`.
-    pub(super) call: &'static str,
+    pub call: &'static str,
     /// What its open stream relies on.
     pub(super) held: Mutex<(Vec<Grant>, Option<Share>)>,
 }
@@ -156,8 +157,8 @@ impl Caller {
                     }
                     None => {
                         return Err(Denial::Unauthenticated(format!(
-                            "the client certificate is for {:?}, who is not a user: add it with `kvctl auth user add`",
-                            certificate.name
+                            "the client certificate is for {}, who is not a user: add it with `kvctl auth user add`",
+                            quoted(&certificate.name)
                         )));
                     }
                 };

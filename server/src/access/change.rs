@@ -3,16 +3,17 @@
 //! **Invariant.** While access control is on, some user has the admin grant on the cluster.
 
 use super::{
-    grant::Need,
+    grant::{Need, is_monitor},
     rows::{Rules, Token, User},
 };
 use crate::config::KEYSPACE_NAME_BYTES_MAX;
 use bytes::Bytes;
 use kvorum_api::{
-    AdminError,
+    AdminError, Permission,
     limits::KEY_BYTES_MAX,
-    proto::{Action, Grant, RoleDescription, UserDescription, change_auth_request::Change},
+    proto::{Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
+use kvorum_consensus::metadata::ClusterVersion;
 use prost::Message as _;
 use std::collections::BTreeMap;
 
@@ -33,6 +34,9 @@ const SCOPE_BYTES_MAX: usize = 2 << 10;
 const RULES_BYTES_MAX: usize = 32 << 20;
 /// Expired rows that one change removes.
 const PURGE_MAX: usize = 128;
+
+/// From this feature version on, every node knows the monitor grant.
+const MONITOR_FEATURE_VERSION: ClusterVersion = ClusterVersion(5);
 
 pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> AdminError {
     AdminError::Invalid { field, problem: problem.into() }
@@ -75,9 +79,12 @@ fn check_keyspace_name(name: &str) -> Result<(), AdminError> {
 /// There are too many, or one has no action, a bad keyspace name, or a prefix where none applies.
 pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
     check_count("grants in a role or token", grants.len(), LIST_MAX)?;
-    grants.iter().try_for_each(|grant| match (grant.action(), grant.prefix.len()) {
-        (Action::Unspecified, _) => Err(invalid("action", "is missing: write read, write or admin")),
-        (Action::Admin, 1..) => Err(invalid("prefix", "does not apply to admin: grant read and write on it")),
+    grants.iter().try_for_each(|grant| match (Permission::of(grant), grant.prefix.len()) {
+        (None, _) => Err(invalid("action", "is missing: write read, write, admin or monitor")),
+        (Some(Permission::Monitor), bytes) if bytes > 0 || !grant.keyspace.is_empty() => {
+            Err(invalid("action", "monitor applies to the whole cluster: leave out the keyspace and the prefix"))
+        }
+        (Some(Permission::Admin), 1..) => Err(invalid("prefix", "does not apply to admin: grant read and write on it")),
         (_, 1..) if grant.keyspace.is_empty() => Err(invalid("prefix", "needs a keyspace: name one")),
         (_, bytes) if bytes > KEY_BYTES_MAX => Err(invalid("prefix", format!("use at most {KEY_BYTES_MAX} bytes"))),
         _ => check_keyspace_name(&grant.keyspace),
@@ -95,20 +102,42 @@ pub fn check_size(rows: &BTreeMap<u128, Bytes>, edits: &[(u128, Option<Bytes>)])
     if added > removed { check_count("bytes of users, roles and tokens", total, RULES_BYTES_MAX) } else { Ok(()) }
 }
 
+/// Refuses to store a monitor grant while a node may not know it.
+///
+/// # Errors
+/// The upgrade is not finalized.
+pub fn check_feature_version(version: ClusterVersion, before: &Rules, after: &Rules) -> Result<(), AdminError> {
+    if version >= MONITOR_FEATURE_VERSION || after.monitor_grants() <= before.monitor_grants() {
+        return Ok(());
+    }
+    let problem = format!(
+        "the monitor grant needs feature version {}, and the cluster is at {}: upgrade every node, then run `kvctl \
+         cluster upgrade finalize`",
+        MONITOR_FEATURE_VERSION.0, version.0
+    );
+    Err(invalid("request", problem))
+}
+
 impl Rules {
+    fn monitor_grants(&self) -> usize {
+        let of_roles = self.roles.values().flat_map(|role| &role.grants);
+        let of_tokens = self.tokens.values().flat_map(|token| &token.description.scope);
+        of_roles.chain(of_tokens).filter(|grant| is_monitor(grant)).count()
+    }
+
     /// The grants of a user's roles; none for an unknown user.
     #[must_use]
     pub fn grants_of(&self, user: &str) -> Vec<Grant> {
         let roles = self.users.get(user).map_or(&[][..], |user| &user.description.roles);
         if roles.iter().any(|role| role == ADMIN_ROLE) {
-            return vec![Need::cluster(Action::Admin).to_grant()];
+            return vec![Need::cluster(Permission::Admin).to_grant()];
         }
         roles.iter().filter_map(|role| self.roles.get(role)).flat_map(|role| role.grants.clone()).collect()
     }
 
     #[must_use]
     pub fn is_administrator(&self, user: &str) -> bool {
-        Need::cluster(Action::Admin).met_by(&self.grants_of(user)).is_some()
+        Need::cluster(Permission::Admin).met_by(&self.grants_of(user)).is_some()
     }
 
     #[must_use]
@@ -288,6 +317,26 @@ impl Rules {
     fn revoke_descendants(&mut self, mut parents: Vec<String>) {
         while let Some(parent) = parents.pop() {
             parents.extend(self.tokens.extract_if(.., |_, token| token.parent == parent).map(|(id, _)| id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn monitor_grant_waits_for_its_feature_version() {
+        let grants = vec![Need::MONITOR.to_grant()];
+        let mut with_role = Rules::default();
+        with_role.roles.insert("r".to_owned(), RoleDescription { name: "r".to_owned(), grants: grants.clone() });
+        let mut with_token = Rules::default();
+        with_token.tokens.entry("t".to_owned()).or_default().description.scope = grants;
+        for after in [with_role, with_token] {
+            let refusal = check_feature_version(ClusterVersion(4), &Rules::default(), &after).unwrap_err();
+            assert!(refusal.to_string().contains("kvctl cluster upgrade finalize"));
+            assert_eq!(check_feature_version(ClusterVersion(4), &after, &after), Ok(()));
+            assert_eq!(check_feature_version(ClusterVersion(5), &Rules::default(), &after), Ok(()));
         }
     }
 }

@@ -2,35 +2,40 @@
 //!
 //! **Invariant.** A need is met by one grant alone, for every key that the request could touch.
 
+use super::detail::quoted;
 use kvorum_api::{
+    Permission,
     frame::{Condition, Operation},
-    proto::{Action, Grant},
+    proto::Grant,
 };
 use std::fmt;
 
 /// An action on every key that starts with a prefix. A single key is judged as the prefix that it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Need<'a> {
-    pub action: Action,
+    pub action: Permission,
     /// Empty = the cluster.
     pub keyspace: &'a str,
     pub prefix: &'a [u8],
 }
 
 impl<'a> Need<'a> {
+    /// Seeing the cluster's health.
+    pub const MONITOR: Self = Need::cluster(Permission::Monitor);
+
     #[must_use]
-    pub const fn cluster(action: Action) -> Self {
+    pub const fn cluster(action: Permission) -> Self {
         Need { action, keyspace: "", prefix: &[] }
     }
 
     #[must_use]
-    pub const fn keyspace(action: Action, keyspace: &'a str) -> Self {
+    pub const fn keyspace(action: Permission, keyspace: &'a str) -> Self {
         Need { action, keyspace, prefix: &[] }
     }
 
     #[must_use]
     pub const fn read(keyspace: &'a str, prefix: &'a [u8]) -> Self {
-        Need { action: Action::Read, keyspace, prefix }
+        Need { action: Permission::Read, keyspace, prefix }
     }
 
     /// Reading from `start` to before `end`; an empty `end` is unbounded.
@@ -47,44 +52,56 @@ impl<'a> Need<'a> {
         Need::read(keyspace, &start[..bounded + saturated])
     }
 
+    /// All that a grant covers. An unknown action counts as the widest.
     #[must_use]
     pub fn of(grant: &'a Grant) -> Self {
-        Need { action: grant.action(), keyspace: &grant.keyspace, prefix: &grant.prefix }
+        Need {
+            action: Permission::of(grant).unwrap_or(Permission::Admin),
+            keyspace: &grant.keyspace,
+            prefix: &grant.prefix,
+        }
     }
 
     #[must_use]
     pub fn to_grant(self) -> Grant {
-        Grant { action: self.action.into(), keyspace: self.keyspace.to_owned(), prefix: self.prefix.to_vec().into() }
+        self.action.on(self.keyspace, self.prefix.to_vec())
     }
 
     /// The first of `grants` that meets this need.
     #[must_use]
     pub fn met_by(self, grants: &[Grant]) -> Option<&Grant> {
+        if self.action == Permission::Monitor && !self.keyspace.is_empty() {
+            return None;
+        }
         grants.iter().find(|grant| {
-            (grant.action == self.action as i32 || grant.action == Action::Admin as i32)
+            includes(grant.action, self.action)
                 && (grant.keyspace.is_empty() || grant.keyspace == self.keyspace)
                 && self.prefix.starts_with(&grant.prefix)
         })
     }
+}
 
-    #[must_use]
-    pub fn action_name(self) -> &'static str {
-        match self.action {
-            Action::Read => "read",
-            Action::Write => "write",
-            Action::Admin | Action::Unspecified => "admin",
-        }
-    }
+/// Whether the action of a grant includes another, on the same keys.
+fn includes(granted: i32, needed: Permission) -> bool {
+    granted == needed as i32
+        || granted == Permission::Admin as i32
+        || granted == Permission::Read as i32 && needed == Permission::Monitor
+}
+
+/// Whether a grant shows health only.
+#[must_use]
+pub fn is_monitor(grant: &Grant) -> bool {
+    grant.action == Permission::Monitor as i32
 }
 
 impl fmt::Display for Need<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let keyspace: String = self.keyspace.chars().take(64).collect();
+        let keyspace = quoted(&self.keyspace.chars().take(64).collect::<String>());
         let shown = self.prefix[..self.prefix.len().min(128)].escape_ascii();
-        match (self.action_name(), self.keyspace, self.prefix) {
+        match (self.action, self.keyspace, self.prefix) {
             (action, "", _) => write!(f, "{action} on the cluster"),
-            (action, _, []) => write!(f, "{action} on the whole keyspace {keyspace:?}"),
-            (action, ..) => write!(f, "{action} on \"{shown}\" in keyspace {keyspace:?}"),
+            (action, _, []) => write!(f, "{action} on the whole keyspace {keyspace}"),
+            (action, ..) => write!(f, "{action} on \"{shown}\" in keyspace {keyspace}"),
         }
     }
 }
@@ -95,8 +112,9 @@ pub fn intersection(left: &[Grant], right: &[Grant]) -> Vec<Grant> {
     let mut both = Vec::new();
     for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (one, other))) {
         // If they overlap, the overlap is the narrower of the two in each part.
+        let other_action = Need::of(other).action;
         let overlap = Need {
-            action: if one.action() == Action::Admin { other.action() } else { one.action() },
+            action: if includes(one.action, other_action) { other_action } else { Need::of(one).action },
             keyspace: if one.keyspace.is_empty() { &other.keyspace } else { &one.keyspace },
             prefix: if one.prefix.len() < other.prefix.len() { &other.prefix } else { &one.prefix },
         };
@@ -130,10 +148,20 @@ mod tests {
     }
 
     fn grant() -> impl Strategy<Value = Grant> {
-        let action = select(vec![Action::Read, Action::Write, Action::Admin]);
+        let action = select(Permission::ALL);
         (action, select(vec!["", "a", "b"]), key()).prop_map(|(action, keyspace, prefix)| {
+            let keyspace = if action == Permission::Monitor { "" } else { keyspace };
             Need { action, keyspace, prefix: &prefix[..prefix.len().min(keyspace.len())] }.to_grant()
         })
+    }
+
+    #[test]
+    fn monitor_is_part_of_reading_the_cluster_and_includes_nothing_else() {
+        for permission in Permission::ALL.iter().copied() {
+            assert_eq!(Need::MONITOR.met_by(&[permission.on("", "")]).is_some(), permission != Permission::Write);
+            assert!(Need::MONITOR.met_by(&[permission.on("a", "")]).is_none());
+            assert!(Need::keyspace(permission, "a").met_by(&[Need::MONITOR.to_grant()]).is_none());
+        }
     }
 
     proptest! {

@@ -10,6 +10,7 @@
 mod audit;
 mod caller;
 pub mod change;
+pub mod detail;
 mod error;
 mod grant;
 mod password;

@@ -6,7 +6,10 @@ use super::{
     quota::Usage,
     rows::{Rules, digest_id},
 };
-use kvorum_api::proto::{Action, Grant, RoleDescription};
+use kvorum_api::{
+    Permission,
+    proto::{Grant, RoleDescription},
+};
 use prost::Message as _;
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -29,7 +32,7 @@ impl Principal {
     pub(super) fn unrestricted(name: Option<&str>) -> Arc<Self> {
         Arc::new(Principal {
             name: name.map(Arc::from),
-            grants: vec![Need::cluster(Action::Admin).to_grant()],
+            grants: vec![Need::cluster(Permission::Admin).to_grant()],
             id_space: name.map_or(0, |name| id_space(name, &[])),
             requests_per_second: 0,
             usage: None,

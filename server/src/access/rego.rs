@@ -37,7 +37,7 @@ impl Rego {
     pub(super) fn denies(&self, user: &str, call: &str, need: Need<'_>) -> bool {
         let input = serde_json::json!({
             "user": user,
-            "action": need.action_name(),
+            "action": need.action.as_str(),
             "keyspace": need.keyspace,
             "prefix": String::from_utf8_lossy(need.prefix),
             "call": call,

@@ -138,6 +138,15 @@ mod tests {
     }
 
     #[test]
+    fn monitor_grant_golden_bytes() {
+        let role = Bytes::from_static(&[0x1a, 7, 0x0a, 1, b'r', 0x12, 2, 0x08, 4]);
+        let rows = BTreeMap::from([(digest_id(&[b"\x03r"]), role)]);
+        let rules = Rules::decode(&rows);
+        assert_eq!(rules.roles["r"].grants, [kvorum_api::Permission::Monitor.on("", "")]);
+        assert_eq!(rules.edits_from(&rows), []);
+    }
+
+    #[test]
     fn unreadable_row_switches_access_control_on() {
         assert!(Rules::decode(&[(1, Bytes::from_static(&[0xff]))].into()).enabled);
     }

@@ -2,11 +2,13 @@
 //!
 //! **Invariant.** A request is judged by the keyspace name and keys that it states, before anything is looked up.
 
-use super::{Caller, Credential, Current, Denial, Need, Resource, Share, grant::reveals_value, policy::Principal};
-use kvorum_api::{
-    frame::Operation,
-    proto::{Action, Grant},
+use super::{
+    Caller, Credential, Current, Denial, Need, Resource, Share,
+    detail::quoted,
+    grant::{is_monitor, reveals_value},
+    policy::Principal,
 };
+use kvorum_api::{Permission, frame::Operation, proto::Grant};
 use kvorum_consensus::metadata::{AccessChange, KeyspaceRow};
 use sha2::{Digest as _, Sha256};
 use std::{sync::Arc, time::Duration};
@@ -21,6 +23,15 @@ pub struct Session<'a> {
     pub(super) principal: Arc<Principal>,
     /// When the credential expires, in Unix milliseconds.
     pub expires_ms: Option<u64>,
+}
+
+fn covers_data_of(grant: &Grant, keyspace: &str) -> bool {
+    !is_monitor(grant) && (grant.keyspace.is_empty() || grant.keyspace == keyspace)
+}
+
+/// Policies know a health call as `read` on the cluster, unless the monitor grant allows it.
+fn need_for_rego<'a>(need: Need<'a>, grants: &[Grant]) -> Need<'a> {
+    if need == Need::MONITOR && !grants.iter().any(is_monitor) { Need::cluster(Permission::Read) } else { need }
 }
 
 impl Session<'_> {
@@ -42,16 +53,24 @@ impl Session<'_> {
         self.current.policy.rules.enabled
     }
 
-    /// Whether the caller has any grant that applies to a keyspace, and so may see its name and layout.
+    /// Whether the caller has a grant on a keyspace's data, and so may see its layout, whose bounds are keys.
     #[must_use]
     pub fn sees(&self, keyspace: &str) -> bool {
-        self.grants().iter().any(|grant| grant.keyspace.is_empty() || grant.keyspace == keyspace)
+        self.grants().iter().any(|grant| covers_data_of(grant, keyspace))
+    }
+
+    /// Whether the caller may see a keyspace's name and settings.
+    #[must_use]
+    pub fn lists(&self, keyspace: &str) -> bool {
+        self.sees(keyspace) || self.allows(Need::MONITOR)
     }
 
     /// Whether the caller may write some key of a keyspace.
     #[must_use]
     pub fn writes_in(&self, keyspace: &str) -> bool {
-        self.grants().iter().any(|grant| self.allows(Need { action: Action::Write, keyspace, prefix: &grant.prefix }))
+        self.grants()
+            .iter()
+            .any(|grant| self.allows(Need { action: Permission::Write, keyspace, prefix: &grant.prefix }))
     }
 
     /// Identifies the user together with its token's scope; 0 for an anonymous caller.
@@ -68,8 +87,24 @@ impl Session<'_> {
         if self.sees(keyspace) {
             return Ok(());
         }
-        let keyspace: String = keyspace.chars().take(64).collect();
-        Err(self.forbid(&format!("has no grant on keyspace {keyspace:?}: an administrator can add one")))
+        let name = quoted(&keyspace.chars().take(64).collect::<String>());
+        if self.grants_of_user().iter().any(|grant| covers_data_of(grant, keyspace)) {
+            return Err(self.forbid_by_scope(&format!("keyspace {name}")));
+        }
+        Err(self.forbid(&format!("has no grant on keyspace {name}: an administrator can add one")))
+    }
+
+    /// The grants of the caller's user, before a token's scope narrows them.
+    fn grants_of_user(&self) -> &[Grant] {
+        let user = self.user().and_then(|name| self.current.policy.users.get(name));
+        user.map_or(self.grants(), |user| user.grants.as_slice())
+    }
+
+    fn forbid_by_scope(&self, what: &str) -> Denial {
+        self.forbid(&format!(
+            "uses a token whose scope does not cover {what}: `kvctl auth whoami` lists what it allows, and `kvctl auth \
+             token create` makes a wider one"
+        ))
     }
 
     /// Whether the grants and the Rego policy allow it; nothing is recorded.
@@ -81,14 +116,15 @@ impl Session<'_> {
     fn is_denied_by_rego(&self, need: Need<'_>) -> bool {
         let Some(rego) = &self.caller.access.rego else { return false };
         !matches!(self.caller.credential, Credential::Node(_) | Credential::ClusterKey(_))
-            && rego.denies(self.user().unwrap_or_default(), self.caller.call, need)
+            && rego.denies(self.user().unwrap_or_default(), self.caller.call, need_for_rego(need, self.grants()))
     }
 
     /// [`Session::allows`] for another user; `None` if there is no such user.
     #[must_use]
     pub fn allows_user(&self, user: &str, need: Need<'_>) -> Option<bool> {
         let grants = &self.current.policy.users.get(user)?.grants;
-        let is_denied = self.caller.access.rego.as_ref().is_some_and(|rego| rego.denies(user, self.caller.call, need));
+        let rego = self.caller.access.rego.as_ref();
+        let is_denied = rego.is_some_and(|rego| rego.denies(user, self.caller.call, need_for_rego(need, grants)));
         Some(need.met_by(grants).is_some() && !is_denied)
     }
 
@@ -106,8 +142,13 @@ impl Session<'_> {
 
     /// [`Session::check`] without the Rego policy, which does not change while the node runs.
     pub(super) fn check_grants(&self, need: Need<'_>) -> Result<(), Denial> {
-        let lacks = || self.forbid(&format!("lacks {need}: `kvctl auth whoami` lists its grants"));
-        need.met_by(self.grants()).map(drop).ok_or_else(lacks)
+        if need.met_by(self.grants()).is_some() {
+            return Ok(());
+        }
+        if need.met_by(self.grants_of_user()).is_some() {
+            return Err(self.forbid_by_scope(&need.to_string()));
+        }
+        Err(self.forbid(&format!("lacks {need}: `kvctl auth whoami` lists its grants")))
     }
 
     /// Limits the rate of changes by a user who does not administer the cluster, so that it can neither hold up an
@@ -116,14 +157,14 @@ impl Session<'_> {
     /// # Errors
     /// `Quota`.
     pub fn admit_change(&self) -> Result<(), Denial> {
-        let is_limited = Need::cluster(Action::Admin).met_by(self.grants()).is_none();
+        let is_limited = Need::cluster(Permission::Admin).met_by(self.grants()).is_none();
         self.principal.usage.as_ref().filter(|_| is_limited).map_or(Ok(()), |usage| usage.count_change())
     }
 
     /// Records and returns the denial of this user, who `what`.
     #[must_use]
     pub fn forbid(&self, what: &str) -> Denial {
-        self.caller.deny(Denial::Forbidden(format!("user {:?} {what}", self.user().unwrap_or("anonymous"))))
+        self.caller.deny(Denial::Forbidden(format!("user {} {what}", quoted(self.user().unwrap_or("anonymous")))))
     }
 
     /// Records the sign-in, if this is the credential's first call on its connection.
@@ -196,7 +237,7 @@ impl Session<'_> {
             if reveals_value(operation) {
                 self.check(Need::read(keyspace, operation.key()))?;
             }
-            self.authorize(Need { action: Action::Write, keyspace, prefix: operation.key() })
+            self.authorize(Need { action: Permission::Write, keyspace, prefix: operation.key() })
         })
     }
 

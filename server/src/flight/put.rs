@@ -15,11 +15,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::join_all;
-use kvorum_api::{
-    Mode, Refused, ShardId,
-    frame::Failure,
-    proto::{self, Action},
-};
+use kvorum_api::{Mode, Permission, Refused, ShardId, frame::Failure, proto};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Status, Streaming};
@@ -116,7 +112,7 @@ impl Loader {
     fn authorize(&self, keyspace: &str) -> Result<(), Failure> {
         let session = self.caller.session()?;
         if !session.writes_in(keyspace) {
-            session.check(Need { action: Action::Write, keyspace, prefix: &[] })?;
+            session.check(Need { action: Permission::Write, keyspace, prefix: &[] })?;
         }
         Ok(())
     }

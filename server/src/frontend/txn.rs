@@ -17,14 +17,9 @@ use crate::{
     grpc::error::{self, txn_failure},
     observability::{metrics::Op, requests::within},
 };
-use kvorum_api::{
-    KeyspaceId, Mode, Refused, Stamp,
-    frame::Failure,
-    limits::KEY_BYTES_MAX,
-    proto::{self, Action as Right},
-};
+use kvorum_api::{KeyspaceId, Mode, Permission, Refused, Stamp, frame::Failure, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
-use std::{slice, time::Duration};
+use std::{collections::BTreeSet, slice, time::Duration};
 
 /// One admitted call about transactions or leases. Its methods fail with the failure to send.
 pub struct TxnCall<'a> {
@@ -77,7 +72,11 @@ impl<'a> TxnCall<'a> {
         self.frontend.observe(stamp).map_err(refused)?;
         let reservation = request.reservation.map(|token| self.reservation(token)).transpose()?;
         let keyspace = requested.first().map(|(keyspace, _)| keyspace.clone()).unwrap_or_default();
+        let attached = self.leases_to_check(&requested);
         let actions = self.actions(requested).await?;
+        for (keyspace, lease) in attached {
+            Box::pin(self.check_may_attach(&keyspace, lease)).await?;
+        }
         let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
         let request = Request { id, principal: self.session.author(), reservation, actions };
         let work = Box::pin(self.frontend.node.transactions().transact(request, self.timeout));
@@ -104,7 +103,7 @@ impl<'a> TxnCall<'a> {
         let requested = request.keys.into_iter().map(convert::reserved).collect::<Result<Vec<_>, _>>();
         let requested = requested.map_err(refused)?;
         for (keyspace, keys) in &requested {
-            self.session.check(Need { action: Right::Write, ..need_to_read(keyspace, keys) })?;
+            self.session.check(Need { action: Permission::Write, ..need_to_read(keyspace, keys) })?;
         }
         let reservation = self
             .frontend
@@ -138,7 +137,7 @@ impl<'a> TxnCall<'a> {
     }
 
     pub async fn list_transactions(&self, keyspace: &str) -> Result<proto::ListTransactionsReply, Failure> {
-        self.session.check(Need::keyspace(Right::Admin, keyspace))?;
+        self.session.check(Need::keyspace(Permission::Admin, keyspace))?;
         let only = if keyspace.is_empty() { None } else { Some(self.cp_keyspace(keyspace).await?) };
         let map = self.frontend.node.map();
         let rows = map.shards.values().filter(|row| only.is_none_or(|id| id == row.keyspace));
@@ -197,7 +196,7 @@ impl<'a> TxnCall<'a> {
     /// A claim keeps others from the lock, so it needs the right to write the lock's keys.
     pub async fn claim_lock(&self, request: proto::ClaimLockRequest) -> Result<proto::ClaimLockReply, Failure> {
         let holder = [&request.name[..], b"/holder"].concat();
-        self.session.authorize(Need { action: Right::Write, ..Need::read(&request.keyspace, &holder) })?;
+        self.session.authorize(Need { action: Permission::Write, ..Need::read(&request.keyspace, &holder) })?;
         if request.name.is_empty() || holder.len() > KEY_BYTES_MAX {
             let problem = format!("is empty or too long: NAME/holder must be a key of at most {KEY_BYTES_MAX} bytes");
             return Err(refused(malformed("name", problem)));
@@ -219,12 +218,36 @@ impl<'a> TxnCall<'a> {
 
     /// Revoking deletes keys, so a narrower token of the same user is not enough.
     fn owns(&self, keyspace: &str, lease: &LeaseInfo) -> bool {
-        lease.lease.scope == self.session.id_space() || self.session.allows(Need::keyspace(Right::Admin, keyspace))
+        lease.lease.scope == self.session.id_space() || self.session.allows(Need::keyspace(Permission::Admin, keyspace))
+    }
+
+    /// The leases that puts attach their keys to, except in keyspaces where the caller owns every lease.
+    fn leases_to_check(&self, requested: &[(String, Requested)]) -> BTreeSet<(String, LeaseId)> {
+        let mut leases = BTreeSet::new();
+        for (keyspace, operation) in requested {
+            if let Requested::Write(_, Some(lease)) = operation
+                && !self.session.allows(Need::keyspace(Permission::Admin, keyspace))
+            {
+                leases.insert((keyspace.clone(), *lease));
+            }
+        }
+        leases
+    }
+
+    /// The lease of another user is not found: its owner could delete the key by revoking it.
+    async fn check_may_attach(&self, keyspace: &str, lease: LeaseId) -> Result<(), Failure> {
+        let leases = self.frontend.node.transactions().leases(self.cp_keyspace(keyspace).await?, self.timeout);
+        match leases.get(lease).await {
+            Ok(lease) if !self.owns(keyspace, &lease) => Err(txn_failure(TxnError::NoLease)),
+            // The transaction finds out itself, unless it is a retry that gets its stored outcome.
+            Ok(_) | Err(TxnError::NoLease) => Ok(()),
+            Err(error) => Err(txn_failure(error)),
+        }
     }
 
     async fn lease_keyspace(&self, name: &str) -> Result<KeyspaceId, Failure> {
         if !self.session.writes_in(name) {
-            self.session.check(Need::keyspace(Right::Write, name))?;
+            self.session.check(Need::keyspace(Permission::Write, name))?;
         }
         self.cp_keyspace(name).await
     }

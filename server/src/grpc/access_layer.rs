@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use http_body::Frame;
-use kvorum_api::proto::Action;
+use kvorum_api::Permission;
 use std::{
     pin::Pin,
     sync::Arc,
@@ -40,7 +40,7 @@ enum Gate {
     /// Its handler, for each subscription; after a revocation the client must subscribe again.
     Subscriptions,
     /// This layer: it needs the action on the cluster.
-    Cluster(Action),
+    Cluster(Permission),
 }
 
 /// The methods of `kv.v1`, the most frequent first.
@@ -68,50 +68,50 @@ const METHODS: &[(&str, Gate)] = &[
     ("Query/Aggregate", Gate::Stream),
     ("Query/Filter", Gate::Stream),
     ("Query/Mirrors", Gate::Handler),
-    ("Query/RunShard", Gate::Cluster(Action::Admin)),
+    ("Query/RunShard", Gate::Cluster(Permission::Admin)),
     ("Auth/WhoAmI", Gate::Handler),
     ("Auth/CanI", Gate::Handler),
     ("Auth/CreateToken", Gate::Handler),
     ("Auth/Change", Gate::Handler),
-    ("Auth/Describe", Gate::Cluster(Action::Admin)),
+    ("Auth/Describe", Gate::Cluster(Permission::Admin)),
     ("Keyspaces/Create", Gate::Handler),
     ("Keyspaces/Alter", Gate::Handler),
     ("Keyspaces/ListOptions", Gate::Handler),
-    ("Keyspaces/RowCacheStats", Gate::Cluster(Action::Read)),
+    ("Keyspaces/RowCacheStats", Gate::Cluster(Permission::Monitor)),
     ("Drops/DropWith", Gate::Handler),
     ("Drops/Undrop", Gate::Handler),
     ("Drops/Purge", Gate::Handler),
     ("Drops/Protect", Gate::Handler),
     ("Drops/ListDrops", Gate::Handler),
-    ("Backup/Catalog", Gate::Cluster(Action::Admin)),
+    ("Backup/Catalog", Gate::Cluster(Permission::Admin)),
     ("Backup/Read", Gate::Stream),
-    ("Backup/Record", Gate::Cluster(Action::Admin)),
-    ("Backup/Last", Gate::Cluster(Action::Read)),
-    ("Backup/BeginRestore", Gate::Cluster(Action::Admin)),
-    ("Backup/Load", Gate::Cluster(Action::Admin)),
-    ("Backup/FinishRestore", Gate::Cluster(Action::Admin)),
-    ("Backup/RestoreAccess", Gate::Cluster(Action::Admin)),
+    ("Backup/Record", Gate::Cluster(Permission::Admin)),
+    ("Backup/Last", Gate::Cluster(Permission::Monitor)),
+    ("Backup/BeginRestore", Gate::Cluster(Permission::Admin)),
+    ("Backup/Load", Gate::Cluster(Permission::Admin)),
+    ("Backup/FinishRestore", Gate::Cluster(Permission::Admin)),
+    ("Backup/RestoreAccess", Gate::Cluster(Permission::Admin)),
     ("Admin/ListKeyspaces", Gate::Handler),
     ("Admin/ListNodes", Gate::Handler),
     ("Admin/Capabilities", Gate::Handler),
     ("Admin/CreateKeyspace", Gate::Handler),
     ("Admin/AlterKeyspace", Gate::Handler),
     ("Admin/DropKeyspace", Gate::Handler),
-    ("Admin/NodeStatus", Gate::Cluster(Action::Read)),
-    ("Monitor/Sample", Gate::Cluster(Action::Read)),
-    ("Gossip/View", Gate::Cluster(Action::Read)),
-    ("Admin/ListOperators", Gate::Cluster(Action::Read)),
-    ("Admin/UpgradeStatus", Gate::Cluster(Action::Read)),
-    ("Admin/ListRecoveries", Gate::Cluster(Action::Read)),
-    ("Admin/MoveReplica", Gate::Cluster(Action::Admin)),
-    ("Admin/TransferLeader", Gate::Cluster(Action::Admin)),
-    ("Admin/CancelOperator", Gate::Cluster(Action::Admin)),
-    ("Admin/ChangeNode", Gate::Cluster(Action::Admin)),
-    ("Admin/FinalizeUpgrade", Gate::Cluster(Action::Admin)),
-    ("Admin/StartRepair", Gate::Cluster(Action::Admin)),
-    ("Admin/ForeseeRecovery", Gate::Cluster(Action::Admin)),
-    ("Admin/Recover", Gate::Cluster(Action::Admin)),
-    ("Recoveries/ListTorn", Gate::Cluster(Action::Admin)),
+    ("Admin/NodeStatus", Gate::Cluster(Permission::Monitor)),
+    ("Monitor/Sample", Gate::Cluster(Permission::Monitor)),
+    ("Gossip/View", Gate::Cluster(Permission::Monitor)),
+    ("Admin/ListOperators", Gate::Cluster(Permission::Monitor)),
+    ("Admin/UpgradeStatus", Gate::Cluster(Permission::Monitor)),
+    ("Admin/ListRecoveries", Gate::Cluster(Permission::Monitor)),
+    ("Admin/MoveReplica", Gate::Cluster(Permission::Admin)),
+    ("Admin/TransferLeader", Gate::Cluster(Permission::Admin)),
+    ("Admin/CancelOperator", Gate::Cluster(Permission::Admin)),
+    ("Admin/ChangeNode", Gate::Cluster(Permission::Admin)),
+    ("Admin/FinalizeUpgrade", Gate::Cluster(Permission::Admin)),
+    ("Admin/StartRepair", Gate::Cluster(Permission::Admin)),
+    ("Admin/ForeseeRecovery", Gate::Cluster(Permission::Admin)),
+    ("Admin/Recover", Gate::Cluster(Permission::Admin)),
+    ("Recoveries/ListTorn", Gate::Cluster(Permission::Admin)),
 ];
 
 /// The methods of Arrow Flight. The replies to reads are streams, also where the protocol has only one.
@@ -193,7 +193,7 @@ async fn admit(access: Arc<Access>, head: &mut http::request::Parts) -> Result<(
         let method = head.uri.path().strip_prefix(crate::flight::PATH)?;
         FLIGHT_METHODS.iter().find(|(name, _)| name.strip_prefix("Flight/") == Some(method))
     });
-    let (name, gate) = listed.copied().unwrap_or(("unknown", Gate::Cluster(Action::Admin)));
+    let (name, gate) = listed.copied().unwrap_or(("unknown", Gate::Cluster(Permission::Admin)));
     let mut caller = Caller::anonymous(access, name);
     if let Some(connection) = head.extensions.get::<ClientConnection>() {
         caller = caller.on(connection, || forwarded_for(&head.headers));

@@ -6,15 +6,16 @@ use super::{access_layer::caller, deadline, error};
 use crate::{
     access::{
         Caller, Credential, Denial, Need, Session,
-        change::{ADMIN_ROLE, check_grants, check_size, invalid},
+        change::{ADMIN_ROLE, check_feature_version, check_grants, check_size, invalid},
+        detail::{self, quoted},
         rows::{Rules, Token},
         token,
     },
     frontend::Frontend,
 };
 use kvorum_api::{
-    AdminError, Effect, Refused,
-    proto::{self, Action, change_auth_request::Change},
+    AdminError, Effect, Permission, Refused,
+    proto::{self, change_auth_request::Change},
 };
 use kvorum_consensus::metadata::{AccessChange, MetadataCommand};
 use std::{sync::Arc, time::Duration};
@@ -27,7 +28,7 @@ const TOKEN_TTL_MS_MAX: u64 = 3_660 * 86_400_000;
 /// Expired rows stay this long, in case another node's clock is behind.
 const PURGE_AFTER_MS: u64 = 60_000;
 
-const ADMIN: Need<'static> = Need::cluster(Action::Admin);
+const ADMIN: Need<'static> = Need::cluster(Permission::Admin);
 
 /// Serves `kv.v1.Auth`.
 pub struct AuthService(pub Arc<Frontend>);
@@ -79,6 +80,7 @@ impl AuthService {
             }
             let detail = edit(&session, &mut rules)?;
             AccessChange::check_supported(&map)?;
+            check_feature_version(map.feature_version, &policy.rules, &rules)?;
             if !std::mem::replace(&mut is_recorded, true) {
                 session.record_change(detail, rules.enabled).await;
             }
@@ -114,8 +116,8 @@ impl AuthService {
         let session = caller.session()?;
         authorize(&session, &access.policy().1.rules, &change)?;
         session.admit_change()?;
+        let detail = detail::of_change(&change);
         let password = password_of(&mut change).map(std::mem::take).unwrap_or_default();
-        let detail = describe(&change);
         if let Some(slot) = password_of(&mut change) {
             *slot = access.passwords.hash(password).await?;
         }
@@ -173,7 +175,11 @@ impl AuthService {
         let edit = |session: &Session<'_>, rules: &mut Rules| {
             let row = row(session, rules)?;
             let proto::TokenDescription { user, expires_ms, scope, .. } = description.insert(row.description.clone());
-            let detail = format!("create token {id} of user {user:?} until {expires_ms}, scope [{}]", list(scope));
+            let detail = format!(
+                "create token {id} of user {} until {expires_ms}, scope [{}]",
+                quoted(user),
+                detail::of_grants(scope)
+            );
             rules.add_token(row)?;
             Ok(detail)
         };
@@ -265,20 +271,6 @@ fn password_of(change: &mut Change) -> Option<&mut String> {
         Change::AddUser(user) => Some(&mut user.password),
         Change::SetPassword(change) => Some(&mut change.password),
         _ => None,
-    }
-}
-
-fn list(grants: &[proto::Grant]) -> String {
-    grants.iter().take(16).map(|grant| Need::of(grant).to_string()).collect::<Vec<_>>().join(", ")
-}
-
-/// The text for the audit log of a change without its password.
-fn describe(change: &Change) -> String {
-    match change {
-        Change::Grant(change) => format!("grant role {:?} {}", change.role, list(&change.grants)),
-        Change::Revoke(change) => format!("revoke from role {:?} {}", change.role, list(&change.grants)),
-        Change::RevokeCertificate(row) => format!("revoke certificate {:x}", row.sha256),
-        other => format!("{other:?}"),
     }
 }
 

@@ -12,23 +12,18 @@ use super::{
     rpc,
 };
 use hyper::HeaderMap;
-use kvorum_api::proto;
+use kvorum_api::Permission;
 use prost::Message as _;
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, EnumValueDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
-    ReflectMessage as _, Value as Field,
+    DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage as _,
+    Value as Field,
 };
 use serde_json::Value;
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
 use tonic::Status;
 
-static DESCRIPTORS: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build made them"));
-
 pub fn method(route: &Route) -> MethodDescriptor {
-    let (service, name) = route.call.split_once('/').expect("a call is Service/Method");
-    let service = DESCRIPTORS.get_service_by_name(&format!("kv.v1.{service}"));
-    service.and_then(|service| service.methods().find(|method| method.name() == name)).expect("a route's call exists")
+    crate::descriptors::method(route.call).expect("a route's call exists")
 }
 
 /// The fields of the route's request, except the one that its path gives.
@@ -36,9 +31,18 @@ pub fn free_fields(route: &Route, bound: &str) -> Vec<FieldDescriptor> {
     method(route).input().fields().filter(|field| field.name() != bound).collect()
 }
 
-pub fn enum_word(value: &EnumValueDescriptor) -> String {
-    let (word, prefix) = (value.name().to_lowercase(), value.parent_enum().name().to_lowercase() + "_");
-    word.strip_prefix(&prefix).unwrap_or(&word).to_owned()
+/// The values of an enum, by number.
+pub fn enum_words(descriptor: &EnumDescriptor) -> BTreeMap<i32, String> {
+    let prefix = descriptor.name().to_lowercase() + "_";
+    let mut words = BTreeMap::new();
+    for value in descriptor.values() {
+        let word = value.name().to_lowercase();
+        words.insert(value.number(), word.strip_prefix(&prefix).unwrap_or(&word).to_owned());
+    }
+    if descriptor.full_name() == "kv.v1.Action" {
+        words.extend(Permission::ALL.iter().map(|permission| (*permission as i32, permission.to_string())));
+    }
+    words
 }
 
 pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Problem> {
@@ -101,9 +105,11 @@ fn single(kind: &Kind, path: String, value: Value) -> Result<Field, Problem> {
     let converted = match kind {
         Kind::Message(descriptor) => return message(descriptor, Object::new(path, value)?).map(Field::Message),
         Kind::Enum(descriptor) => {
-            let found = descriptor.values().find(|known| value == enum_word(known));
-            let words = || descriptor.values().map(|known| enum_word(&known)).collect::<Vec<_>>().join(", ");
-            found.map(|found| Field::EnumNumber(found.number())).ok_or_else(|| format!("use {}", words()))
+            let words = enum_words(descriptor);
+            match words.iter().find(|(_, word)| value.as_str() == Some(word.as_str())) {
+                Some((number, _)) => Ok(Field::EnumNumber(*number)),
+                None => Err(format!("use {}", words.values().cloned().collect::<Vec<_>>().join(", "))),
+            }
         }
         Kind::Bool => json::boolean(value).map(Field::Bool),
         Kind::String => json::string(value).map(Field::String),
@@ -132,9 +138,7 @@ fn field_json(kind: &Kind, value: &Field) -> Value {
         Field::F64(number) => (*number).into(),
         Field::String(text) => text.as_str().into(),
         Field::Bytes(bytes) => json::of_bytes(bytes),
-        Field::EnumNumber(number) => {
-            kind.as_enum().and_then(|it| it.get_value(*number)).map(|it| enum_word(&it)).into()
-        }
+        Field::EnumNumber(number) => kind.as_enum().and_then(|it| enum_words(it).remove(number)).into(),
         Field::Message(message) => message_json(message),
         Field::List(elements) => elements.iter().map(|element| field_json(kind, element)).collect(),
         Field::Map(entries) => {

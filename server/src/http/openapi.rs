@@ -110,7 +110,7 @@ fn field_schema(field: &FieldDescriptor, schemas: &mut Value) -> Value {
             json!({ "type": "object", "additionalProperties": field_schema(&entry.map_entry_value_field(), schemas) })
         }
         Kind::Message(message) => message_schema(&message, schemas),
-        Kind::Enum(words) => json!({ "enum": words.values().map(|it| admin::enum_word(&it)).collect::<Value>() }),
+        Kind::Enum(words) => json!({ "enum": admin::enum_words(&words).into_values().collect::<Value>() }),
         Kind::Bool => json!({ "type": "boolean" }),
         Kind::String => json!({ "type": "string" }),
         Kind::Bytes => reference("schemas", "Bytes"),

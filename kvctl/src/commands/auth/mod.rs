@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A grant's scope comes from the command line alone. A default or an empty argument never widens it.
 
-mod print;
+pub mod print;
 
 use crate::{
     TIMEOUT_DEFAULT, TIMEOUT_LONG,
@@ -16,7 +16,7 @@ use crate::{
     exit::{DENIED, Usage, print_stderr},
     output::{Output, escaped, time_text},
 };
-use kvorum_client::auth::{self, Auth, ChangeAuthReply, Grant};
+use kvorum_client::auth::{Auth, ChangeAuthReply, Grant, Permission};
 use print::{changed, grants_text};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
@@ -155,7 +155,9 @@ async fn revoke_certificate(auth: &Auth, file: &Path) -> anyhow::Result<ChangeAu
 }
 
 fn role_grants(flags: &Grants, keyspace: Option<&str>) -> Result<Vec<Grant>, Usage> {
-    if flags.cluster == keyspace.is_some() {
+    // The monitor grant has no other scope, so leaving it out widens nothing.
+    let is_on_cluster = flags.cluster || keyspace.is_none() && flags.actions == [Action::Monitor];
+    if is_on_cluster == keyspace.is_some() {
         return Err(Usage("a grant is on one keyspace or on the cluster: give either -k KEYSPACE or --cluster".into()));
     }
     grants(&flags.actions, keyspace, flags.prefix.as_ref())
@@ -164,6 +166,7 @@ fn role_grants(flags: &Grants, keyspace: Option<&str>) -> Result<Vec<Grant>, Usa
 fn grants(actions: &[Action], keyspace: Option<&str>, prefix: Option<&OsString>) -> Result<Vec<Grant>, Usage> {
     let problem = match (keyspace, prefix) {
         (Some(""), _) => "-k is empty: name a keyspace",
+        (Some(_), _) if actions.contains(&Action::Monitor) => "monitor applies to the whole cluster: leave out -k",
         (None, Some(_)) => "--prefix is within one keyspace: also give -k KEYSPACE",
         (_, Some(prefix)) if prefix.is_empty() => "--prefix is empty: leave it out if you mean the whole keyspace",
         (_, Some(_)) if actions.contains(&Action::Admin) => "admin does not apply to a prefix: write read,write",
@@ -171,11 +174,12 @@ fn grants(actions: &[Action], keyspace: Option<&str>, prefix: Option<&OsString>)
             let prefix = prefix.map_or(&[][..], |prefix| prefix.as_bytes());
             let grant = |action: &Action| {
                 let action = match action {
-                    Action::Read => auth::Action::Read,
-                    Action::Write => auth::Action::Write,
-                    Action::Admin => auth::Action::Admin,
+                    Action::Read => Permission::Read,
+                    Action::Write => Permission::Write,
+                    Action::Admin => Permission::Admin,
+                    Action::Monitor => Permission::Monitor,
                 };
-                auth::grant(action, keyspace.unwrap_or_default(), prefix.to_vec())
+                action.on(keyspace.unwrap_or_default(), prefix.to_vec())
             };
             return Ok(actions.iter().map(grant).collect());
         }

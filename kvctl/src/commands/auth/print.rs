@@ -9,7 +9,7 @@ use crate::{
         time_text,
     },
 };
-use kvorum_client::auth::{Action, AuthDescription, ChangeAuthReply, Grant, TokenDescription, WhoAmIReply};
+use kvorum_client::auth::{AuthDescription, ChangeAuthReply, Grant, Permission, TokenDescription, WhoAmIReply};
 use serde_json::{Value, json};
 
 fn print(output: &Output, document: Value, text: &str) -> anyhow::Result<()> {
@@ -34,12 +34,7 @@ pub fn changed(output: &Output, reply: &ChangeAuthReply, text: &str) -> anyhow::
 }
 
 fn action_word(grant: &Grant) -> &'static str {
-    match grant.action() {
-        Action::Read => "read",
-        Action::Write => "write",
-        Action::Admin => "admin",
-        Action::Unspecified => "unknown",
-    }
+    Permission::of(grant).map_or("unknown", Permission::as_str)
 }
 
 /// `read,write on orders prefix "eu/"; admin on carts`

@@ -100,6 +100,15 @@ pub fn description(table: &RoutingTable, keyspace: &Keyspace) -> proto::Keyspace
     }
 }
 
+/// Replaces the bounds of range shards, which are keys. An empty bound would read as no bound at all.
+pub fn hide_keys(keyspace: &mut proto::KeyspaceDescription) {
+    let Some(spec) = keyspace.wish.as_mut().filter(|spec| !spec.split_at.is_empty()) else { return };
+    let bounds = keyspace.shards.iter_mut().flat_map(|shard| [Some(&mut shard.start), shard.end.as_mut()]).flatten();
+    for key in bounds.chain(&mut spec.split_at).filter(|key| !key.is_empty()) {
+        *key = bytes::Bytes::from_static(b"(hidden)");
+    }
+}
+
 /// The settings that would create the keyspace again.
 #[must_use]
 pub fn spec(keyspace: &Keyspace) -> proto::KeyspaceSpec {

@@ -188,7 +188,7 @@ impl proto::drops_server::Drops for DropsService {
         let session = caller.session()?;
         let map = node.map();
         let mut reply = proto::ListDropsReply { enabled: map.has_drop_states(), ..Default::default() };
-        for row in map.keyspaces.values().filter(|row| session.sees(&row.name)) {
+        for row in map.keyspaces.values().filter(|row| session.lists(&row.name)) {
             if row.options.drop.is_protected {
                 reply.protected.push(row.name.clone());
             }

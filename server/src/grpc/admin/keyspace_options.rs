@@ -100,7 +100,7 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         let table = self.facts.frontend.router.table();
         let caller = caller(&self.facts.frontend.access, request.extensions());
         let session = caller.session()?;
-        let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| session.sees(&row.name));
+        let rows = table.keyspaces().map(|keyspace| &keyspace.row).filter(|row| session.lists(&row.name));
         let keyspaces = rows.map(|row| (row.name.clone(), options(row)));
         Ok(Response::new(proto::ListOptionsReply { keyspaces: keyspaces.collect() }))
     }

@@ -25,13 +25,14 @@ pub mod upgrade;
 
 use super::{access_layer::caller, deadline, error};
 use crate::{
-    access::{Denial, Need},
+    access::{Denial, Need, detail},
     frontend::{Frontend, router::RoutingTable},
 };
-use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, OperatorId, capabilities::CAPABILITIES, proto};
+use kvorum_api::{AdminError, Effect, KeyspaceId, Mode, OperatorId, Permission, capabilities::CAPABILITIES, proto};
 use kvorum_consensus::metadata::{ClusterMap, MetadataCommand, MetadataReply, check_feature_version};
 use node_status::AdminContext;
-use std::{fmt::Debug, sync::Arc};
+use prost::Message;
+use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status, metadata::MetadataMap};
 
@@ -51,12 +52,10 @@ impl AdminService {
     }
 
     /// Authorizes and records a change to a keyspace, or to the cluster if `keyspace` is empty.
-    pub(super) async fn authorize(&self, request: &Request<impl Debug + Sync>, keyspace: &str) -> Result<(), Denial> {
+    pub(super) async fn authorize(&self, request: &Request<impl Message>, keyspace: &str) -> Result<(), Denial> {
         let caller = caller(&self.frontend().access, request.extensions());
-        caller
-            .session()?
-            .change(Need::keyspace(proto::Action::Admin, keyspace), format!("{:?}", request.get_ref()))
-            .await
+        let detail = detail::of_request(caller.call, request.get_ref());
+        caller.session()?.change(Need::keyspace(Permission::Admin, keyspace), detail).await
     }
 
     /// Submits a metadata command and waits until the local routing table includes it.
@@ -160,7 +159,7 @@ impl proto::admin_server::Admin for AdminService {
         let mut table = self.frontend().router.table();
         let caller = caller(&self.frontend().access, request.extensions());
         let (session, names) = (caller.session()?, request.into_inner().names);
-        names.iter().try_for_each(|name| session.check_sees(name))?;
+        names.iter().filter(|name| !session.lists(name)).try_for_each(|name| session.check_sees(name))?;
         if let Some(unknown) = names.iter().find(|name| table.keyspace(name).is_err()) {
             let timeout = self.frontend().limits.request_timeout_default;
             let refreshed = self.frontend().table_for(unknown, unknown.len(), timeout).await;
@@ -170,7 +169,8 @@ impl proto::admin_server::Admin for AdminService {
             return Err(error::admin_error(&AdminError::NotFound { what: format!("keyspace {name:?}") }));
         }
         let mut keyspaces = describe::descriptions(&table, &names);
-        keyspaces.retain(|keyspace| session.sees(&keyspace.name));
+        keyspaces.retain(|keyspace| session.lists(&keyspace.name));
+        keyspaces.iter_mut().filter(|keyspace| !session.sees(&keyspace.name)).for_each(describe::hide_keys);
         Ok(Response::new(proto::ListKeyspacesReply { keyspaces, map_revision: table.map.revision }))
     }
 

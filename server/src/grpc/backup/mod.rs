@@ -31,7 +31,7 @@ use prost::Message as _;
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Response, Status};
 
-const ADMIN: Need<'static> = Need::cluster(proto::Action::Admin);
+const ADMIN: Need<'static> = Need::cluster(kvorum_api::Permission::Admin);
 
 /// How long a call waits for the newest cluster map.
 const MAP_TIMEOUT: Duration = Duration::from_millis(800);

@@ -22,10 +22,10 @@ use crate::{
 use bytes::Bytes;
 use futures::StreamExt as _;
 use kvorum_api::{
-    ReadLevel,
+    Permission, ReadLevel,
     frame::Failure,
     limits::TXN_OPERATIONS_MAX,
-    proto::{self, Action, read_level::Kind},
+    proto::{self, read_level::Kind},
 };
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,7 +217,7 @@ pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
     let databases: BTreeSet<usize> =
         if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
     for db in &databases {
-        for action in [Action::Read, Action::Write] {
+        for action in [Permission::Read, Permission::Write] {
             store.caller.session()?.check(Need::keyspace(action, &store.server.databases[*db]))?;
         }
         store.keyspace(*db).await?;

@@ -1,0 +1,79 @@
+//! What a grant allows: the actions of the protocol's `Action` enum, and those that came after its release.
+
+use crate::proto::Grant;
+use bytes::Bytes;
+use std::fmt;
+
+/// The action of a [`Grant`]. Its number is the value of `Grant::action`.
+///
+/// ```
+/// use kvorum_api::Permission;
+///
+/// let grant = Permission::Monitor.on("", "");
+/// assert_eq!(Permission::of(&grant), Permission::parse("monitor"));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+#[repr(i32)]
+pub enum Permission {
+    /// Get, scan, watch and query. On the cluster it includes [`Permission::Monitor`].
+    Read = 1,
+    /// Put and delete.
+    Write = 2,
+    /// Everything. Not on a prefix.
+    Admin = 3,
+    /// The cluster's health, without keys or values. Only on the cluster, and from feature version 5.
+    Monitor = 4,
+}
+
+impl Permission {
+    /// Those that this release knows.
+    pub const ALL: &[Permission] = &[Self::Read, Self::Write, Self::Admin, Self::Monitor];
+
+    /// Its name in commands, JSON and Rego.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+            Self::Monitor => "monitor",
+        }
+    }
+
+    /// The permission of that name.
+    #[must_use]
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|permission| permission.as_str() == name)
+    }
+
+    /// What `grant` allows; `None` if it names no action, or one of a later release.
+    #[must_use]
+    pub fn of(grant: &Grant) -> Option<Self> {
+        Self::ALL.iter().copied().find(|permission| *permission as i32 == grant.action)
+    }
+
+    /// The grant of this on the keys of `keyspace` that start with `prefix`. An empty keyspace means the cluster.
+    #[must_use]
+    pub fn on(self, keyspace: &str, prefix: impl Into<Bytes>) -> Grant {
+        Grant { action: self as i32, keyspace: keyspace.to_owned(), prefix: prefix.into() }
+    }
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::Action;
+
+    #[test]
+    fn numbers_are_those_of_the_protocol() {
+        let actions: Vec<Action> = Permission::ALL.iter().map(|permission| permission.on("", "").action()).collect();
+        assert_eq!(actions, [Action::Read, Action::Write, Action::Admin, Action::Unspecified]);
+    }
+}
