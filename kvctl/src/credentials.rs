@@ -4,7 +4,7 @@
 
 use crate::{
     args::{Cli, is_given, security::Credentials},
-    contexts::Contexts,
+    contexts::{Context, Contexts},
     exit::Usage,
 };
 use anyhow::Context as _;
@@ -14,20 +14,66 @@ use std::{
     env, fs,
     io::{self, IsTerminal as _},
     path::Path,
+    sync::OnceLock,
 };
+
+/// What the command line and the variables say about endpoints and credentials. A command that keeps running uses it
+/// to read the files again.
+#[derive(Clone, Debug)]
+pub struct Source {
+    credentials: Credentials,
+    endpoints: Vec<String>,
+    has_default_endpoints: bool,
+    /// Fixed at the start, so that `context use` does not redirect a running command.
+    context: Option<String>,
+    is_context_given: bool,
+}
 
 /// Sets the endpoints and the security of the command's client.
 pub fn resolve(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
-    let mut credentials = without_overridden_variables(cli.globals.credentials.clone(), matches);
     let contexts = Contexts::load()?;
-    if let Some(name) = cli.context_name.as_ref().or(contexts.current.as_ref()) {
-        let context = contexts.get(name).map_err(|missing| Usage(missing.0))?;
-        if matches.value_source("endpoints") == Some(ValueSource::DefaultValue) {
-            cli.globals.endpoints.clone_from(&context.endpoints);
+    let source = Source::new(cli, matches, &contexts);
+    let chosen = source.choose(&contexts)?;
+    cli.globals.endpoints = chosen.endpoints;
+    cli.globals.security = chosen.credentials.load()?;
+    cli.globals.source = Some(source);
+    Ok(())
+}
+
+/// For a command that must work without the cluster and its credentials: only a `--context` that was given is checked.
+pub fn defer(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
+    let contexts = Contexts::load();
+    cli.globals.source = contexts.as_ref().ok().map(|contexts| Source::new(cli, matches, contexts));
+    if let Some(name) = &cli.context_name
+        && is_given(matches, "context_name")
+    {
+        contexts?.get(name).map_err(|missing| Usage(missing.0))?;
+    }
+    Ok(())
+}
+
+impl Source {
+    fn new(cli: &Cli, matches: &ArgMatches, contexts: &Contexts) -> Self {
+        Source {
+            credentials: without_overridden_variables(cli.globals.credentials.clone(), matches),
+            endpoints: cli.globals.endpoints.clone(),
+            has_default_endpoints: matches.value_source("endpoints") == Some(ValueSource::DefaultValue),
+            context: cli.context_name.clone().or(contexts.current.clone()),
+            is_context_given: is_given(matches, "context_name"),
         }
-        match cli.globals.endpoints.iter().find(|endpoint| !context.endpoints.contains(endpoint)) {
-            None => credentials = credentials.or(context.credentials.clone()),
-            Some(other) if is_given(matches, "context_name") => {
+    }
+
+    /// The endpoints and credentials, completed from the context.
+    pub fn choose(&self, contexts: &Contexts) -> anyhow::Result<Context> {
+        let mut chosen = Context { endpoints: self.endpoints.clone(), credentials: self.credentials.clone() };
+        let Some(name) = &self.context else { return Ok(chosen) };
+        let context = contexts.get(name).map_err(|missing| Usage(missing.0))?;
+        if self.has_default_endpoints {
+            chosen.endpoints.clone_from(&context.endpoints);
+        }
+        match chosen.endpoints.iter().find(|endpoint| !context.endpoints.contains(endpoint)) {
+            None => chosen.credentials = chosen.credentials.or(context.credentials.clone()),
+            Some(other) if self.is_context_given => {
                 return Err(Usage(format!(
                     "{other} is no endpoint of context {name}: leave out --endpoints and KVCTL_ENDPOINTS, or add it \
                      with `kvctl context set`"
@@ -36,9 +82,8 @@ pub fn resolve(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
             }
             Some(_) => {}
         }
+        Ok(chosen)
     }
-    cli.globals.security = credentials.load()?;
-    Ok(())
 }
 
 /// A flag for one way to sign in overrides the variables of the other ways.
@@ -87,7 +132,7 @@ impl Credentials {
     }
 
     /// Reads the files, and asks for a password if one is needed.
-    fn load(self) -> anyhow::Result<Security> {
+    pub fn load(self) -> anyhow::Result<Security> {
         self.check()?;
         let mut security = Security::default();
         if let Some(path) = self.cacert {
@@ -112,11 +157,21 @@ fn password_of(user: &str, file: Option<&Path>) -> anyhow::Result<String> {
     match (file, env::var("KVCTL_PASSWORD")) {
         (Some(path), _) => read_password(path),
         (None, Ok(password)) => Ok(password),
-        (None, Err(_)) if io::stderr().is_terminal() => prompt(&format!("Password of {}: ", user.escape_debug())),
+        (None, Err(_)) if io::stderr().is_terminal() => prompt_once(user),
         (None, Err(_)) => {
             Err(Usage("--user needs a password: give --password-file, or set KVCTL_PASSWORD".to_owned()).into())
         }
     }
+}
+
+/// A command that loads its credentials again does not ask again.
+fn prompt_once(user: &str) -> anyhow::Result<String> {
+    static ANSWER: OnceLock<String> = OnceLock::new();
+    if let Some(password) = ANSWER.get() {
+        return Ok(password.clone());
+    }
+    let password = prompt(&format!("Password of {}: ", user.escape_debug()))?;
+    Ok(ANSWER.get_or_init(|| password).clone())
 }
 
 /// A password to be stored: from a file, or for `-` from stdin or two prompts.

@@ -53,6 +53,8 @@ fn main() -> ExitCode {
 async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if args::connects(&cli.command) {
         credentials::resolve(&mut cli, matches)?;
+    } else if matches!(cli.command, Command::Backup(_)) {
+        credentials::defer(&mut cli, matches)?;
     }
     let Cli { globals, command, .. } = cli;
     let is_keyspace_given = args::is_given(matches, "keyspace");

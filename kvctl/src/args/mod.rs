@@ -103,6 +103,9 @@ pub struct Globals {
     /// Set by [`crate::credentials::resolve`].
     #[arg(skip)]
     pub security: Security,
+    /// Set by [`crate::credentials::resolve`] or [`crate::credentials::defer`].
+    #[arg(skip)]
+    pub source: Option<crate::credentials::Source>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -243,7 +246,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         }
         Command::Import(_) => &["level", "request_id", "session"],
         Command::Export(_) => &["request_id", "session", "transport"],
-        Command::Backup(Backup::List(_) | Backup::Verify(_) | Backup::Prune(_)) => {
+        Command::Backup(Backup::List(_) | Backup::Verify(_)) => {
             &["level", "request_id", "keyspace", "endpoints", "session", "transport"]
         }
         Command::Shard(Shard::List)
@@ -257,6 +260,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         }
         Command::Context(_) | Command::Cert(_) | Command::Audit(_) => UNUSED_BY_FILES,
         Command::Auth(_)
+        | Command::Backup(Backup::Prune(_))
         | Command::Quota(_)
         | Command::Cluster(_)
         | Command::Status(_)
@@ -287,9 +291,10 @@ fn unused(command: &Command) -> &'static [&'static str] {
     }
 }
 
-/// Whether the command talks to a cluster.
+/// Whether the command needs a cluster.
 pub fn connects(command: &Command) -> bool {
-    !unused(command).contains(&"endpoints") && !matches!(command, Command::Context(_))
+    !unused(command).contains(&"endpoints")
+        && !matches!(command, Command::Context(_) | Command::Backup(Backup::Prune(_)))
 }
 
 /// Whether a global flag appears anywhere on the command line. Defaults and the environment do not count.
@@ -301,10 +306,15 @@ pub fn is_given(matches: &ArgMatches, flag: &str) -> bool {
 
 /// Rejects flags that the command would ignore.
 pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
-    let name = matches.subcommand_name().unwrap_or_default();
+    let name = match matches.subcommand() {
+        Some(("backup", inner)) => format!("backup {}", inner.subcommand_name().unwrap_or_default()),
+        _ => matches.subcommand_name().unwrap_or_default().to_owned(),
+    };
     let unused = unused(&cli.command);
     let credentials = if unused.contains(&"endpoints") { CREDENTIAL_FLAGS } else { &[] };
-    if let Some(flag) = unused.iter().chain(credentials).find(|flag| is_given(matches, flag)) {
+    // One context serves all the backup commands of a runbook.
+    let is_allowed = |flag: &str| flag == "context_name" && matches!(cli.command, Command::Backup(_));
+    if let Some(flag) = unused.iter().chain(credentials).find(|flag| is_given(matches, flag) && !is_allowed(flag)) {
         let flag = flag.trim_end_matches("_name").replace('_', "-");
         return Err(format!("`kvctl {name}` has no use for --{flag}: leave it out"));
     }
@@ -382,6 +392,7 @@ mod tests {
             "kvctl completions bash -k x",
             "kvctl version --endpoints a:1",
             "kvctl export -o raw",
+            "kvctl backup list d --token t",
             "kvctl txn f --level local",
             "kvctl txn list -o raw",
             "kvctl txn list --session f",
