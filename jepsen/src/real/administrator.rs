@@ -7,6 +7,7 @@ use std::{
     fs,
     path::PathBuf,
     process::{Command, Stdio},
+    time::Duration,
 };
 
 /// The directory of a run that holds backups and exports.
@@ -44,11 +45,25 @@ impl Administrator {
         (!self.kvctl.is_file()).then(|| format!("there is no kvctl at {}", self.kvctl.display()))
     }
 
-    /// Runs `kvctl` with the words of `line`, in [`COPIES`]. Any exit code but 0 is an error.
-    pub async fn kvctl(&self, line: &str) -> Result<()> {
+    fn command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.kvctl);
         command.env_clear().envs(self.environment.clone()).current_dir(&self.directory).stdin(Stdio::null());
         command.args(["--timeout", "20s"]).args(line.split(' '));
+        command
+    }
+
+    /// Starts `kvctl` with the words of `line`, and kills it after `lifetime`.
+    pub async fn kill_kvctl_after(&self, line: &str, lifetime: Duration) -> Result<()> {
+        let mut child = self.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        tokio::time::sleep(lifetime).await;
+        child.kill()?;
+        tokio::task::spawn_blocking(move || child.wait()).await??;
+        Ok(())
+    }
+
+    /// Runs `kvctl` with the words of `line`, in [`COPIES`]. Any exit code but 0 is an error.
+    pub async fn kvctl(&self, line: &str) -> Result<()> {
+        let mut command = self.command(line);
         let output = tokio::task::spawn_blocking(move || command.output()).await??;
         ensure!(output.status.success(), "kvctl {line}: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
