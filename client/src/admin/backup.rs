@@ -88,6 +88,18 @@ impl Backups {
         call!(self.restore_access(request), Never)
     }
 
+    pub async fn restore_access_with_tokens(
+        &self,
+        request: proto::RestoreAccessRequest,
+    ) -> Result<proto::RestoreAccessReply, ClientError> {
+        let send = async |channel, budget| {
+            let mut request = with_timeout(request.clone(), budget);
+            request.metadata_mut().insert("kvorum-restore-tokens", tonic::metadata::MetadataValue::from_static("1"));
+            stub(channel).restore_access(request).await
+        };
+        self.call(RetryPolicy::Never, send).await
+    }
+
     /// One attempt, at one node.
     pub async fn read(&self, node: &str, request: proto::BackupReadRequest) -> Result<BackupPages, Failure> {
         let (pool, limit) = (&self.0.inner().pool, self.0.timeout());

@@ -4,14 +4,19 @@
 
 use super::rows::Rules;
 use kvorum_api::proto::RestoreAccessReply;
+use std::collections::BTreeSet;
 
 impl Rules {
-    /// Adds what only `backup` has. A user's tokens come only with the user: one name may stand for two users.
-    pub fn restore(&mut self, backup: &Rules) -> RestoreAccessReply {
+    /// Adds what only `backup` has. A token comes with its user, since one name may stand for two users. With
+    /// `has_same_users` it also comes to a user that the cluster has with the same roles and password.
+    pub fn restore(&mut self, backup: &Rules, has_same_users: bool) -> RestoreAccessReply {
         let mut reply =
             RestoreAccessReply { was_enabled: backup.enabled, is_enabled: self.enabled, ..Default::default() };
-        for (id, token) in backup.tokens.iter().filter(|(_, token)| !self.users.contains_key(&token.description.user)) {
-            self.tokens.entry(id.clone()).or_insert_with(|| token.clone());
+        for (id, token) in &backup.tokens {
+            let user = &token.description.user;
+            if !self.users.contains_key(user) || has_same_users && self.has_same_user(backup, user) {
+                self.tokens.entry(id.clone()).or_insert_with(|| token.clone());
+            }
         }
         for (name, user) in &backup.users {
             reply.users += u32::from(!self.users.contains_key(name));
@@ -30,5 +35,11 @@ impl Rules {
         }
         self.revoked_certificates.extend(backup.revoked_certificates.clone());
         reply
+    }
+
+    fn has_same_user(&self, backup: &Rules, name: &str) -> bool {
+        let (Some(own), Some(other)) = (self.users.get(name), backup.users.get(name)) else { return false };
+        let own_roles: BTreeSet<&String> = own.description.roles.iter().collect();
+        own.password_hash == other.password_hash && own_roles == other.description.roles.iter().collect()
     }
 }

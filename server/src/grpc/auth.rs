@@ -146,7 +146,7 @@ impl AuthService {
             (Rules::decode(&(0..).zip(request.access).collect()), proto::RestoreAccessReply::default());
         let edit = |session: &Session<'_>, rules: &mut Rules| {
             session.check(ADMIN)?;
-            reply = rules.restore(&backup);
+            reply = rules.restore(&backup, metadata.contains_key("kvorum-restore-tokens"));
             Ok(format!("restore {} users and {} roles from a backup", reply.users, reply.roles))
         };
         self.commit(&caller(&self.0.access, &extensions), &metadata, edit).await?;

@@ -1,19 +1,22 @@
 //! Fills a keyspace that is being restored: replays the files of each old shard, and sends batches to the new shards.
+//!
+//! **Invariant.** A replay gives the same rows in the same order every time, so a count of rows is a position in it.
 
 use super::{Cluster, RETRY_PAUSE, destination::Destination, manifest::DataFile, progress::Progress, replay::Replay};
 use crate::{exit::print_stderr, output::escaped};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use kvorum_api::{
     Effect, Sharding,
     proto::{self, BackupRow},
 };
 use kvorum_client::{ClientError, FailureKind};
+use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicUsize, Ordering},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{Semaphore, mpsc},
     time::{Instant, sleep},
 };
 
@@ -23,68 +26,126 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 const SHARDS_AT_ONCE: usize = 4;
 const BATCHES_AT_ONCE: usize = 8;
 
-/// Rows for the shard with this index, and their bytes.
-#[derive(Default)]
-struct Batch {
-    shard: usize,
-    rows: Vec<BackupRow>,
-    bytes: usize,
+/// Under a rate limit a batch is at most this part of a second's bytes, so that the checkpoint keeps up.
+const BATCHES_PER_SECOND_MIN: u64 = 4;
+
+/// How far the replay of a shard of the backup is acknowledged.
+#[derive(Clone, Copy, Default, Deserialize, Serialize)]
+pub struct ShardPosition {
+    pub rows: u64,
+    pub is_loaded: bool,
 }
 
 pub struct Loader<'a> {
     cluster: &'a Cluster,
     destination: &'a Destination,
     progress: &'a Progress,
-    keyspace: &'a proto::BackupKeyspace,
+    bytes_per_second: Option<u64>,
+    routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
     /// For each shard, how many of its nodes have failed.
     failures: Vec<AtomicUsize>,
+    /// One permit for each batch in flight.
+    in_flight: Semaphore,
 }
 
 impl<'a> Loader<'a> {
     pub fn new(
-        (cluster, destination): (&'a Cluster, &'a Destination),
+        cluster: &'a Cluster,
+        destination: &'a Destination,
         progress: &'a Progress,
-        keyspace: &'a proto::BackupKeyspace,
+        bytes_per_second: Option<u64>,
+        keyspace: &proto::KeyspaceDescription,
+        routes: Vec<proto::Shard>,
     ) -> Self {
-        let spec = keyspace.settings.clone().and_then(|settings| settings.spec).unwrap_or_default();
-        let sharding = Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range);
-        let failures = keyspace.shards.iter().map(|_| AtomicUsize::new(0)).collect();
-        Loader { cluster, destination, progress, keyspace, sharding, has_counters: spec.merge == "counter", failures }
+        let spec = keyspace.wish.clone().unwrap_or_default();
+        Loader {
+            cluster,
+            destination,
+            progress,
+            bytes_per_second,
+            sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
+            has_counters: spec.merge == "counter",
+            failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
+            in_flight: Semaphore::new(BATCHES_AT_ONCE),
+            routes,
+        }
     }
 
-    /// Loads the rows as of `time_ms`, from the files of each old shard, newest first.
-    pub async fn load(&self, shards: Vec<Vec<&DataFile>>, time_ms: u64) -> anyhow::Result<()> {
-        let (sender, mut receiver) = mpsc::channel(BATCHES_AT_ONCE);
-        let read = async move {
-            let shards = stream::iter(shards).map(Ok);
-            shards.try_for_each_concurrent(SHARDS_AT_ONCE, |files| self.replay(files, time_ms, &sender)).await
+    /// Loads the rows as of `time_ms`. Each old shard has its files, newest first, and the position to continue from.
+    /// `advance` gets a shard's index and its new position.
+    pub async fn load(
+        &self,
+        shards: Vec<(Vec<&DataFile>, ShardPosition)>,
+        time_ms: u64,
+        advance: &dyn Fn(usize, ShardPosition),
+    ) -> anyhow::Result<()> {
+        let mut loads = Vec::new();
+        for (shard, (files, position)) in shards.into_iter().enumerate() {
+            if !position.is_loaded {
+                loads.push(self.load_shard(files, time_ms, position, move |position| advance(shard, position)));
+            }
+        }
+        stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE).try_collect().await
+    }
+
+    async fn load_shard(
+        &self,
+        files: Vec<&DataFile>,
+        time_ms: u64,
+        mut position: ShardPosition,
+        advance: impl Fn(ShardPosition),
+    ) -> anyhow::Result<()> {
+        let (sender, mut receiver) = mpsc::channel(1);
+        let read = self.replay(files, time_ms, position.rows, sender);
+        let write = async {
+            let batches = stream::poll_fn(|context| receiver.poll_recv(context));
+            let mut acknowledged = batches.map(|rows| self.send_all(rows)).buffered(BATCHES_AT_ONCE);
+            while let Some(rows) = acknowledged.try_next().await? {
+                position.rows += rows;
+                advance(position);
+            }
+            anyhow::Ok(())
         };
-        let batches = stream::poll_fn(|context| receiver.poll_recv(context)).map(Ok);
-        tokio::try_join!(read, batches.try_for_each_concurrent(BATCHES_AT_ONCE, |batch| self.send(batch))).map(drop)
+        tokio::try_join!(read, write)?;
+        advance(ShardPosition { is_loaded: true, ..position });
+        Ok(())
     }
 
-    async fn replay(&self, files: Vec<&DataFile>, time_ms: u64, sender: &mpsc::Sender<Batch>) -> anyhow::Result<()> {
-        let (mut replay, mut batches) = (Replay::new(time_ms), BTreeMap::<usize, Batch>::new());
-        let read = |file| async move { self.destination.get_rows(file).await.map(|rows| (file, rows.rows)) };
+    /// Sends on the rows in batches, without the first `rows_to_skip`.
+    async fn replay(
+        &self,
+        files: Vec<&DataFile>,
+        time_ms: u64,
+        mut rows_to_skip: u64,
+        sender: mpsc::Sender<Vec<BackupRow>>,
+    ) -> anyhow::Result<()> {
+        let rate_bytes = self.bytes_per_second.map_or(u64::MAX, |rate| rate / BATCHES_PER_SECOND_MIN);
+        let batch_bytes_max = rate_bytes.min(BATCH_BYTES as u64) as usize;
+        let mut replay = Replay::new(time_ms);
+        let read = |file| async move { self.destination.get_rows(file).await.map(|stored| (file, stored.rows)) };
         let mut files = stream::iter(files).map(read).buffered(2);
         while let Some((file, rows)) = files.try_next().await? {
+            let mut batch = Vec::new();
+            let mut batch_bytes = 0;
             for mut row in replay.rows_of(file, rows) {
+                if rows_to_skip > 0 {
+                    rows_to_skip -= 1;
+                    continue;
+                }
                 if self.has_counters {
                     clamp_counter(&mut row);
                 }
-                let placement = self.sharding.placement_key(&row.key);
-                let shard = self.keyspace.shards.partition_point(|shard| shard.start <= placement).saturating_sub(1);
-                let batch = batches.entry(shard).or_insert_with(|| Batch { shard, ..Batch::default() });
-                batch.bytes += row.key.len() + row.values.iter().map(|value| value.len()).sum::<usize>();
-                batch.rows.push(row);
-                if batch.bytes + batch.rows.len() * ROW_OVERHEAD_BYTES >= BATCH_BYTES {
-                    sender.send(batches.remove(&shard).unwrap_or_default()).await?;
+                batch_bytes += bytes_of(&row) + ROW_OVERHEAD_BYTES;
+                batch.push(row);
+                if batch_bytes >= batch_bytes_max {
+                    sender.send(std::mem::take(&mut batch)).await?;
+                    batch_bytes = 0;
                 }
             }
             // A row keeps its whole file in memory.
-            for batch in std::mem::take(&mut batches).into_values() {
+            if !batch.is_empty() {
                 sender.send(batch).await?;
             }
         }
@@ -95,11 +156,27 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    async fn send(&self, Batch { shard, rows, bytes }: Batch) -> anyhow::Result<()> {
-        let (route, failures) = (&self.keyspace.shards[shard], &self.failures[shard]);
+    /// Sends each row to its shard, and returns how many there were.
+    async fn send_all(&self, rows: Vec<BackupRow>) -> anyhow::Result<u64> {
+        let count = rows.len() as u64;
+        let _permit = self.in_flight.acquire().await?;
+        self.progress.add(count, rows.iter().map(bytes_of).sum()).await;
+        let mut by_shard: BTreeMap<usize, Vec<BackupRow>> = BTreeMap::new();
+        for row in rows {
+            let placement = self.sharding.placement_key(&row.key);
+            let shard = self.routes.partition_point(|shard| shard.start <= placement).saturating_sub(1);
+            by_shard.entry(shard).or_default().push(row);
+        }
+        try_join_all(by_shard.into_iter().map(|(shard, rows)| self.send(shard, rows))).await?;
+        Ok(count)
+    }
+
+    async fn send(&self, shard: usize, rows: Vec<BackupRow>) -> anyhow::Result<()> {
+        let route = &self.routes[shard];
+        let failures = &self.failures[shard];
         let nodes = self.cluster.nodes_for(route, true);
-        self.progress.add(rows.len() as u64, bytes).await;
-        let (request, deadline) = (proto::LoadRequest { shard: route.id, rows }, Instant::now() + self.cluster.timeout);
+        let request = proto::LoadRequest { shard: route.id, rows };
+        let deadline = Instant::now() + self.cluster.timeout;
         loop {
             let turn = failures.load(Ordering::Relaxed);
             let Err(failure) = self.cluster.backups.load(&nodes[turn % nodes.len()], request.clone()).await else {
@@ -108,7 +185,7 @@ impl<'a> Loader<'a> {
             let is_final =
                 matches!(failure.kind, FailureKind::Request | FailureKind::Denied) || failure.reason == "NOT_FOUND";
             if self.has_counters && failure.effect == Effect::Unknown {
-                anyhow::bail!("a batch of counters cannot be sent twice: run the restore again ({failure})");
+                anyhow::bail!("a batch of counters may have been applied, and cannot be sent twice: {failure}");
             } else if is_final || Instant::now() >= deadline {
                 return Err(ClientError::from(failure).into());
             }
@@ -116,6 +193,10 @@ impl<'a> Loader<'a> {
             sleep(RETRY_PAUSE).await;
         }
     }
+}
+
+fn bytes_of(row: &BackupRow) -> usize {
+    row.key.len() + row.values.iter().map(|value| value.len()).sum::<usize>()
 }
 
 /// Concurrent increments can take a counter beyond what one write can set.

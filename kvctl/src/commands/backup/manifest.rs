@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 /// How far the clocks of two metadata leaders may differ.
 const SKEW_MS: u64 = 60_000;
 
+/// How far behind the others a keyspace of a continuous backup may end while it is available.
+pub const LAG_MS_MAX: u64 = 2_000;
+
 /// The first and the last millisecond of a period.
 pub type Window = (u64, u64);
 
@@ -32,6 +35,17 @@ pub struct Manifest {
     pub keyspaces: Vec<KeyspaceBackup>,
     /// The rows of users, roles, tokens and quotas.
     pub access: Vec<Base64>,
+    /// Absent if an older kvctl wrote the manifest.
+    #[serde(default)]
+    pub digest: Option<ChainDigest>,
+}
+
+/// The data files of a backup and of those that it builds on, as they were when last known to be intact.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct ChainDigest {
+    pub files: u64,
+    /// The XOR of a hash of each file's path and entity tag.
+    pub tags: u64,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -41,6 +55,9 @@ pub struct KeyspaceBackup {
     pub created_ms: u64,
     /// An encoded `BackupSettings`.
     pub settings: Base64,
+    /// Whether it refuses drops.
+    #[serde(default)]
+    pub is_protected: bool,
     /// Up to this time it did not exist under its name.
     pub absent_ms: u64,
     /// When it was found to be dropped.
@@ -186,6 +203,32 @@ impl Manifest {
         has(self.windows(only)).then(|| selected.collect())
     }
 
+    /// The moment to which each keyspace is restored alone: the newest that it shares with the others. In a continuous
+    /// backup one that was unavailable at the end holds no other back, and has its own last moment.
+    pub fn moments(&self) -> Vec<(&KeyspaceBackup, u64)> {
+        let lag_ms_max = if self.is_continuous { LAG_MS_MAX } else { u64::MAX };
+        let mut moments: Vec<_> = self.keyspaces.iter().filter_map(|it| Some((it, it.newest_ms()?))).collect();
+        let end_ms = moments.iter().map(|(_, newest_ms)| *newest_ms).max().unwrap_or(0);
+        let is_current = |keyspace: &KeyspaceBackup, newest_ms: u64| {
+            keyspace.dropped_ms.is_none() && end_ms - newest_ms <= lag_ms_max
+        };
+        let current = moments.iter().filter(|(keyspace, newest_ms)| is_current(keyspace, *newest_ms));
+        let shared = intersection(current.map(|(keyspace, _)| keyspace.windows()));
+        let Some((_, shared_ms)) = shared.last().copied() else { return moments };
+        for (keyspace, time_ms) in &mut moments {
+            if is_current(keyspace, *time_ms) && end_ms - shared_ms <= lag_ms_max {
+                *time_ms = shared_ms;
+            }
+        }
+        moments
+    }
+
+    /// The time that a restore of the keyspace `only`, or else of all, gives by default.
+    pub fn newest_moment(&self, only: Option<&str>) -> Option<u64> {
+        let Some(only) = only else { return self.windows(None).last().map(|(_, to)| *to) };
+        self.moments().into_iter().filter(|(keyspace, _)| keyspace.name == only).map(|(_, time_ms)| time_ms).max()
+    }
+
     /// Whether it is a backup of this cluster. One that was built again from the same configuration has the same id,
     /// but its keyspaces are younger than their ids allow.
     pub fn is_of(&self, catalog: &BackupCatalog) -> bool {
@@ -227,5 +270,21 @@ mod tests {
         for (time_ms, only) in [(14, None), (25, None), (42, None), (52, None), (81, None), (41, Some("dropped"))] {
             assert_eq!(names(time_ms, only), None, "{time_ms}");
         }
+    }
+
+    #[test]
+    fn keyspaces_share_one_moment_unless_one_was_unavailable_or_dropped() {
+        let keyspaces = vec![
+            keyspace("checking", 0, None, &[&[(10, 9_400)], &[(10, 9_300)]]),
+            keyspace("savings", 0, None, &[&[(10, 9_100), (9_350, 9_350)]]),
+            keyspace("down", 0, None, &[&[(10, 5_000)]]),
+            keyspace("dropped", 0, Some(9_050), &[&[(10, 9_000)]]),
+        ];
+        let mut manifest = Manifest { keyspaces, is_continuous: true, ..Manifest::default() };
+        let moments = |manifest: &Manifest| manifest.moments().iter().map(|it| it.1).collect::<Vec<_>>();
+        assert_eq!(moments(&manifest), [9_100, 9_100, 5_000, 9_000]);
+        assert_eq!(manifest.newest_moment(None), Some(5_000));
+        manifest.is_continuous = false;
+        assert_eq!(moments(&manifest), [5_000, 5_000, 5_000, 9_000]);
     }
 }

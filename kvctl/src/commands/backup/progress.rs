@@ -60,10 +60,6 @@ impl Progress {
         }
     }
 
-    pub fn rows(&self) -> u64 {
-        self.counts.lock().rows
-    }
-
     /// Shows nothing more.
     pub fn hide(&self) {
         self.counts.lock().next_line = None;

@@ -2,8 +2,11 @@
 
 mod bank;
 mod failures;
+mod moments;
 mod restoring;
+mod resuming;
 mod s3;
+mod tokens;
 
 use crate::cluster::{
     Cluster, calls,

@@ -79,6 +79,7 @@ async fn everything_is_restored_into_a_smaller_cluster() {
     let lease = client.keyspace("default").grant_lease(HOUR).await.unwrap();
     client.keyspace("default").put("lock", "held").lease(lease.id).await.unwrap();
     client.keyspace("default").put("plain", "1").await.unwrap();
+    client.admin().protect_keyspace("orders", true).await.unwrap();
     let made = kvctl_json(&source, &["backup", "create", &place, "--incremental"]).await;
     assert!(made["parent"].is_string(), "{made}");
     assert!(kvctl(&source, &["backup", "verify", &place]).await.ok().out.starts_with("ok: 2 backups"));
@@ -88,15 +89,18 @@ async fn everything_is_restored_into_a_smaller_cluster() {
     })
     .await;
 
+    let default = restored.keyspace("default");
+    default.put("in-use", "").await.unwrap();
     assert_fails(kvctl(&target, &["backup", "restore", &place]).await, 5, &["kvctl keyspace drop default"]);
     assert_eq!(keyspace_names(&restored).await, ["default"]);
-    restored.admin().drop_keyspace("default").await.unwrap();
+    default.delete("in-use").await.unwrap();
     let run = kvctl(&target, &["backup", "restore", &place]).await.ok();
-    assert!(run.err.contains("had 3 replicas, and gets 1") && run.out.contains("1 users, 1 roles"), "{run:?}");
+    assert!(run.err.contains("had 3 replicas, and gets 1") && run.out.contains("1 user, 1 role"), "{run:?}");
     assert_same(&client, &restored).await;
     assert_eq!(entries(&restored, "orders").await, entries(&client, "orders").await, "versions and expiry");
     assert_eq!(content(&restored, "default").await.len(), 1, "the leased key is left out");
     assert_eq!(restored.admin().keyspace_options().await.unwrap()["ranges"].columnar, Some(true));
+    assert_eq!(restored.admin().drops().await.unwrap().protected, ["orders"]);
     let ada = Security::default().password("ada", "correct horse battery");
     let ada = Client::new_secure(target.endpoints(), Options::default(), ada).unwrap();
     assert_eq!(ada.auth().who_am_i().await.unwrap().user, "ada");
@@ -119,7 +123,6 @@ async fn backup_of_format_1_is_restored() {
     if is_new {
         kvctl(&source, &create).await.ok();
     }
-    restored.admin().drop_keyspace("default").await.unwrap();
     kvctl(&target, &["backup", "restore", &place, "--backup-key-file", &key]).await.ok();
     assert_same(&client, &restored).await;
 }

@@ -1,244 +1,229 @@
-//! `kvctl backup restore`: chooses a backup and a time, fills temporary keyspaces, and then gives them their names.
-//!
-//! **Invariant.** A keyspace has its name only once every file of every keyspace has been checked and loaded.
+//! Chooses the backup and the moment of a restore, and finds what that moment leaves out.
 
-use super::{
-    Cluster,
-    destination::Destination,
-    inspect::window_text,
-    interruption,
-    inventory::{Inventory, State},
-    loader::Loader,
-    manifest::{KeyspaceBackup, Manifest},
-    note,
-    progress::Progress,
-    run::SAVE_INTERVAL,
-    time_text,
-};
 use crate::{
-    args::{OutputFormat, RestoreBackup},
-    commands::keyspace::ready,
-    exit::{self, Conflict, NotFound, Usage, print_stderr},
-    output::{Output, escaped},
+    args::RestoreBackup,
+    commands::backup::{
+        destination::Destination,
+        inspect::window_text,
+        inventory::{Inventory, State},
+        manifest::{DataFile, KeyspaceBackup, LAG_MS_MAX, Manifest},
+        run::SAVE_INTERVAL,
+        time_text,
+    },
+    exit::{NotFound, Usage},
+    output::escaped,
 };
-use anyhow::Context as _;
-use indicatif::HumanCount;
-use kvorum_api::proto;
-use prost::Message as _;
-use serde_json::json;
-use std::process::ExitCode;
+use std::collections::BTreeMap;
 use tokio::time::{Instant, sleep};
 
+/// Keyspaces that one warning names.
+const NAMES_SHOWN: usize = 10;
+
+/// What the command line asks for.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    pub destination: &'a Destination,
+    pub args: &'a RestoreBackup,
+    /// The keyspace of `-k`.
+    pub only: Option<&'a str>,
+}
+
 /// What is restored.
-struct Choice<'a> {
-    /// The backup and those that it builds on.
-    chain: Vec<&'a Manifest>,
-    time_ms: u64,
+pub struct Choice<'a> {
+    /// The backup and those that it builds on, newest first.
+    pub chain: Vec<&'a Manifest>,
+    pub time_ms: u64,
     /// Each with its new name.
-    keyspaces: Vec<(&'a KeyspaceBackup, &'a str)>,
+    pub keyspaces: Vec<(&'a KeyspaceBackup, &'a str)>,
 }
 
-pub async fn restore(
-    (cluster, destination): (&Cluster, &Destination),
-    output: &Output,
-    args: &RestoreBackup,
-    only: Option<&str>,
-) -> anyhow::Result<ExitCode> {
-    let inventory = wait_for_time(destination, args.at, only).await?;
-    let choice = choose(destination, &inventory, args, only)?;
-    let catalog = cluster.backups.catalog().await?;
-    let is_taken = |name: &&str| catalog.keyspaces.iter().any(|keyspace| keyspace.name == *name);
-    let taken: Vec<&str> = choice.keyspaces.iter().map(|(_, name)| *name).filter(is_taken).collect();
-    if let Some(first) = taken.first() {
-        return Err(Conflict(format!(
-            "the cluster has the keyspace {} already, and a restore never replaces one: restore it beside that with \
-             `-k {first} --as NAME`, or first run `kvctl keyspace drop {first}`",
-            taken.join(" and the keyspace ")
-        ))
-        .into());
-    }
-    let (progress, mut created) = (Progress::new(output, "restored", args.rate), Vec::new());
-    let target = Target { cluster, destination, output, progress: &progress, active_nodes: catalog.active_nodes };
-    let filled = tokio::select! {
-        filled = Box::pin(target.fill(&choice, args.replicas, &mut created)) => filled.map(|()| true),
-        () = interruption()? => Ok(false),
-    };
-    progress.hide();
-    if !matches!(filled, Ok(true)) {
-        for keyspace in &created {
-            if drop_temporary(cluster, keyspace).await.is_err() {
-                print_stderr(&format!("warning: the next restore drops the temporary keyspace {}", keyspace.name));
-            }
-        }
-        filled.context("nothing was restored")?;
-        note(output, "interrupted: nothing was restored");
-        return Ok(exit::INTERRUPTED.into());
-    }
-    for (keyspace, (_, name)) in created.iter().zip(&choice.keyspaces) {
-        let named = cluster.backups.finish_restore(keyspace.id, (*name).to_owned()).await;
-        named.with_context(|| format!("cannot name the restored keyspace {name}: restore it again with -k"))?;
-    }
-    let has_access = only.is_none() && args.name.is_none() && !choice.chain[0].access.is_empty();
-    let access = if has_access { Some(restore_access(cluster, choice.chain[0]).await?) } else { None };
-    report(output, &choice, progress.rows(), access.unwrap_or_default())
-}
-
-/// Drops a keyspace, unless another restore to the same name has replaced it.
-async fn drop_temporary(cluster: &Cluster, keyspace: &proto::BackupKeyspace) -> anyhow::Result<()> {
-    let admin = cluster.client.admin();
-    if admin.keyspaces(&[&keyspace.name]).await?.iter().any(|now| now.id == keyspace.id) {
-        admin.drop_keyspace(&keyspace.name).await?;
-    }
-    Ok(())
-}
-
-/// Reads the inventory. A continuous backup that runs is a moment behind, and is waited for.
-async fn wait_for_time(destination: &Destination, at: Option<u64>, only: Option<&str>) -> anyhow::Result<Inventory> {
-    let (until, lag_ms) = (Instant::now() + 2 * SAVE_INTERVAL, 2 * SAVE_INTERVAL.as_millis() as u64);
-    loop {
-        let inventory = Inventory::read(destination).await?;
-        let newest = inventory.finished().filter(|it| it.is_continuous).filter_map(|it| it.windows(only).pop()).max();
-        let is_coming = newest.zip(at).is_some_and(|((_, to), at)| (to + 1..to + lag_ms).contains(&at));
-        if !is_coming || Instant::now() >= until {
-            return Ok(inventory);
-        }
-        sleep(SAVE_INTERVAL / 4).await;
-    }
-}
-
-fn choose<'a>(
-    destination: &Destination,
-    inventory: &'a Inventory,
-    args: &'a RestoreBackup,
-    only: Option<&str>,
-) -> anyhow::Result<Choice<'a>> {
-    let (place, all) = (&destination.name, || inventory.finished());
-    let mut candidates: Vec<&Manifest> = match (&args.id, only, all().next_back()) {
-        (Some(id), ..) => vec![inventory.get(destination, id)?],
-        (None, None, Some(newest)) if newest.only.is_some() && all().any(|it| it.only != newest.only) => {
-            let fix = "choose with -k NAME or --backup ID";
-            return Err(Usage(format!("{place} has backups of different keyspaces: {fix}")).into());
-        }
-        (None, None, newest) => all().filter(|it| newest.is_some_and(|newest| newest.only == it.only)).collect(),
-        (None, Some(_), _) => all().collect(),
-    };
-    candidates.retain(|manifest| manifest.keyspaces.iter().any(|it| only.is_none_or(|only| it.name == only)));
-    if args.at.is_none() && candidates.iter().any(|manifest| manifest.lineage != candidates[0].lineage) {
-        let fix = "choose with --backup ID or --at TIME, as `kvctl backup list` shows them";
-        return Err(Usage(format!("{place} has backups of more than one cluster: {fix}")).into());
-    }
-    let has = |manifest: &'a Manifest, time_ms| Some((manifest, time_ms, manifest.keyspaces_at(time_ms, only)?));
-    let found = match args.at {
-        Some(at) => candidates.iter().find_map(|manifest| has(manifest, at)),
-        None => {
-            let ends = |it: &&'a Manifest| it.windows(only).into_iter().rev().find_map(|(_, to)| has(it, to));
-            candidates.iter().filter_map(ends).max_by_key(|(_, time_ms, _)| *time_ms)
-        }
-    };
-    // The backup that the user means may be the one whose manifest is lost.
-    let is_meant = |id: &String| found.as_ref().is_none_or(|(manifest, ..)| args.at.is_none() && *id > manifest.id);
-    for (id, state) in inventory.0.iter().filter(|(id, _)| args.id.is_none() && is_meant(id)) {
-        if let State::Damaged(damage) = state {
-            anyhow::bail!("{damage}: put a good copy of it back, or choose another backup than {id} with --backup");
-        }
-    }
-    let Some((manifest, time_ms, keyspaces)) = found else {
-        return Err(NotFound(nothing_found(place, &candidates, args.at, only)).into());
-    };
-    if args.name.is_some() && keyspaces.len() > 1 {
-        return Err(Usage("--as names one keyspace, and the backup has several: choose it with -k".to_owned()).into());
-    }
-    let keyspaces = keyspaces.into_iter().map(|it| (it, args.name.as_deref().unwrap_or(&it.name))).collect();
-    Ok(Choice { chain: inventory.chain(destination, manifest)?, time_ms, keyspaces })
-}
-
-fn nothing_found(place: &str, candidates: &[&Manifest], at: Option<u64>, only: Option<&str>) -> String {
-    let what = only.map_or_else(String::new, |only| format!(" of keyspace {only:?}"));
-    let windows = || candidates.iter().flat_map(|manifest| manifest.windows(only));
-    let Some(at) = at.filter(|_| windows().next().is_some()) else {
-        return format!("{place} has no finished backup{what}: see `kvctl backup list`");
-    };
-    let before = windows().filter(|(_, to)| *to < at).max_by_key(|(_, to)| *to);
-    let nearest = before.into_iter().chain(windows().filter(|(from, _)| *from > at).min()).map(window_text);
-    let nearest = nearest.collect::<Vec<_>>().join(", and ");
-    format!("{place} has no backup{what} as of {}: the nearest times that it has are {nearest}", time_text(at))
-}
-
-struct Target<'a> {
-    cluster: &'a Cluster,
-    destination: &'a Destination,
-    output: &'a Output,
-    progress: &'a Progress,
-    active_nodes: u32,
-}
-
-impl Target<'_> {
-    /// Creates the temporary keyspaces, noting each in `created`, and loads them.
-    async fn fill(
-        &self,
-        choice: &Choice<'_>,
-        replicas: Option<u32>,
-        created: &mut Vec<proto::BackupKeyspace>,
-    ) -> anyhow::Result<()> {
-        let (admin, silent) = (self.cluster.client.admin(), Output::new(self.output.format, true));
-        for (backup, name) in &choice.keyspaces {
-            let mut settings = proto::BackupSettings::decode(backup.settings.0.clone())?;
-            let spec = settings.spec.get_or_insert_default();
-            // The largest odd number of nodes.
-            let most = self.active_nodes.saturating_sub(1) | 1;
-            if replicas.is_none() && spec.replicas > most {
-                let had = spec.replicas;
-                note(self.output, &format!("keyspace {name} had {had} replicas, and gets {most} in this cluster"));
-            }
-            spec.replicas = replicas.unwrap_or(spec.replicas.min(most));
-            let request = proto::BeginRestoreRequest { name: (*name).to_owned(), settings: Some(settings) };
-            created.push(self.cluster.backups.begin_restore(request).await?);
-        }
-        for ((backup, _), keyspace) in choice.keyspaces.iter().zip(&*created) {
-            for description in admin.keyspaces(&[&keyspace.name]).await? {
-                ready::wait(&admin, description, self.cluster.timeout, &silent).await?;
-            }
-            let files_of = |id: u64| {
-                let keyspaces = choice.chain.iter().flat_map(|manifest| &manifest.keyspaces);
-                let shards = keyspaces.filter(|it| it.id == backup.id).flat_map(|keyspace| &keyspace.shards);
-                shards.filter(|shard| shard.id == id).flat_map(|shard| shard.files.iter().rev()).collect()
+impl<'a> Request<'a> {
+    /// Reads the inventory. A continuous backup that runs is a moment behind `--at`, and is waited for.
+    pub async fn inventory(self) -> anyhow::Result<Inventory> {
+        let until = Instant::now() + 2 * SAVE_INTERVAL;
+        let lag_ms = 2 * SAVE_INTERVAL.as_millis() as u64;
+        loop {
+            let inventory = Inventory::read(self.destination).await?;
+            let continuous = inventory.finished().filter(|manifest| manifest.is_continuous);
+            let newest = continuous.filter_map(|manifest| manifest.windows(self.only).pop()).max();
+            let is_coming = match (newest, self.args.at) {
+                (Some((_, to)), Some(at)) => (to + 1..to + lag_ms).contains(&at),
+                _ => false,
             };
-            let shards = backup.shards.iter().map(|shard| files_of(shard.id)).collect();
-            Loader::new((self.cluster, self.destination), self.progress, keyspace).load(shards, choice.time_ms).await?;
+            if !is_coming || Instant::now() >= until {
+                return Ok(inventory);
+            }
+            sleep(SAVE_INTERVAL / 4).await;
         }
-        Ok(())
+    }
+
+    /// The backup that has `--at`, or else the newest moment.
+    pub fn choose(self, inventory: &'a Inventory) -> anyhow::Result<Choice<'a>> {
+        let candidates = self.candidates(inventory)?;
+        let found = match self.args.at {
+            Some(at) => candidates.iter().find(|it| it.keyspaces_at(at, self.only).is_some()).map(|it| (*it, at)),
+            None => {
+                let moments = candidates.iter().filter_map(|it| Some((*it, it.newest_moment(self.only)?)));
+                moments.max_by_key(|(_, time_ms)| *time_ms)
+            }
+        };
+        for (id, state) in &inventory.0 {
+            // The backup that the user means may be the one whose manifest is lost.
+            let is_meant = found.is_none_or(|(manifest, _)| self.args.at.is_none() && *id > manifest.id);
+            if let State::Damaged(damage) = state
+                && is_meant
+                && self.args.id.is_none()
+            {
+                anyhow::bail!("{damage}: put a good copy of it back, or choose another backup than {id} with --backup");
+            }
+        }
+        match found {
+            Some((manifest, time_ms)) => self.choice(inventory, &manifest.id, time_ms),
+            None => Err(NotFound(self.nothing_found(&candidates)).into()),
+        }
+    }
+
+    /// The backup `id` as of `time_ms`.
+    pub fn choice(self, inventory: &'a Inventory, id: &str, time_ms: u64) -> anyhow::Result<Choice<'a>> {
+        let manifest = inventory.get(self.destination, id)?;
+        let Some(keyspaces) = manifest.keyspaces_at(time_ms, self.only) else {
+            return Err(NotFound(format!("backup {id} has nothing as of {}", time_text(time_ms))).into());
+        };
+        if self.args.name.is_some() && keyspaces.len() > 1 {
+            let problem = "--as names one keyspace, and the backup has several: choose it with -k";
+            return Err(Usage(problem.to_owned()).into());
+        }
+        let keyspaces = keyspaces.into_iter().map(|it| (it, self.args.name.as_deref().unwrap_or(&it.name))).collect();
+        Ok(Choice { chain: inventory.chain(self.destination, manifest)?, time_ms, keyspaces })
+    }
+
+    fn candidates(self, inventory: &'a Inventory) -> anyhow::Result<Vec<&'a Manifest>> {
+        let place = &self.destination.name;
+        let mut candidates: Vec<&Manifest> = inventory.finished().collect();
+        if let Some(id) = &self.args.id {
+            candidates = vec![inventory.get(self.destination, id)?];
+        } else if let Some(newest) = inventory.finished().next_back()
+            && self.only.is_none()
+        {
+            if newest.only.is_some() && candidates.iter().any(|manifest| manifest.only != newest.only) {
+                let fix = "choose with -k NAME or --backup ID";
+                return Err(Usage(format!("{place} has backups of different keyspaces: {fix}")).into());
+            }
+            candidates.retain(|manifest| manifest.only == newest.only);
+        }
+        candidates.retain(|manifest| manifest.keyspaces.iter().any(|it| self.only.is_none_or(|only| it.name == only)));
+        if self.args.at.is_none() && candidates.iter().any(|manifest| manifest.lineage != candidates[0].lineage) {
+            let fix = "choose with --backup ID or --at TIME, as `kvctl backup list` shows them";
+            return Err(Usage(format!("{place} has backups of more than one cluster: {fix}")).into());
+        }
+        Ok(candidates)
+    }
+
+    fn nothing_found(self, candidates: &[&Manifest]) -> String {
+        let place = &self.destination.name;
+        let what = self.only.map_or_else(String::new, |only| format!(" of keyspace {only:?}"));
+        let windows = || candidates.iter().flat_map(|manifest| manifest.windows(self.only));
+        let Some(at) = self.args.at.filter(|_| windows().next().is_some()) else {
+            return format!("{place} has no finished backup{what}: see `kvctl backup list`");
+        };
+        let before = windows().filter(|(_, to)| *to < at).max_by_key(|(_, to)| *to);
+        let after = windows().filter(|(from, _)| *from > at).min();
+        let nearest: Vec<String> = before.into_iter().chain(after).map(window_text).collect();
+        let nearest = nearest.join(", and ");
+        format!("{place} has no backup{what} as of {}: the nearest times that it has are {nearest}", time_text(at))
+    }
+
+    /// The keyspaces of which the destination has newer data than `choice` restores, with their newest times. A time
+    /// that the user named leaves nothing out.
+    pub fn newer(self, inventory: &'a Inventory, choice: &Choice<'_>) -> BTreeMap<&'a str, u64> {
+        let mut newer = BTreeMap::new();
+        if self.args.at.is_some() {
+            return newer;
+        }
+        let chosen = choice.chain[0];
+        let only = self.only.or(chosen.only.as_deref());
+        for manifest in inventory.finished() {
+            let is_named = self.args.id.as_ref().is_none_or(|id| *id == manifest.id);
+            if !is_named || manifest.lineage != chosen.lineage || manifest.id < chosen.id && !manifest.is_continuous {
+                continue;
+            }
+            for (keyspace, time_ms) in manifest.moments() {
+                let is_wanted = only.is_none_or(|only| keyspace.name == only) && keyspace.dropped_ms.is_none();
+                if is_wanted && time_ms > choice.time_ms + LAG_MS_MAX {
+                    let newest_ms = newer.entry(keyspace.name.as_str()).or_insert(time_ms);
+                    *newest_ms = time_ms.max(*newest_ms);
+                }
+            }
+        }
+        newer
+    }
+
+    /// Warnings about what `choice` leaves out, and about what does not fit it.
+    pub fn warnings(self, inventory: &'a Inventory, choice: &Choice<'_>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let manifest = choice.chain[0];
+        let time = time_text(choice.time_ms);
+        let newer = self.newer(inventory, choice);
+        let mut behind = BTreeMap::new();
+        let mut apart = BTreeMap::new();
+        for (keyspace, time_ms) in manifest.moments() {
+            if keyspace.dropped_ms.is_none() && time_ms <= choice.time_ms + LAG_MS_MAX {
+                behind.insert(keyspace.name.as_str(), time_ms);
+            }
+            if keyspace.dropped_ms.is_none() && time_ms != choice.time_ms {
+                apart.insert(keyspace.name.as_str(), time_ms);
+            }
+        }
+        if !newer.is_empty() {
+            behind.retain(|name, _| !newer.contains_key(name));
+            let mut cause = String::new();
+            if self.only.is_none() && !behind.is_empty() {
+                cause = format!(", where the backup of {} ends", listed(&behind));
+            }
+            warnings.push(format!(
+                "this restores the moment {time}{cause}. It leaves out newer data of {}: restore that with `-k \
+                 KEYSPACE --as NAME`",
+                listed(&newer)
+            ));
+        }
+        let is_live = choice.keyspaces.iter().all(|(keyspace, _)| keyspace.dropped_ms.is_none());
+        apart.retain(|name, _| self.only != Some(*name));
+        if self.only.is_some() && self.args.at.is_none() && is_live && !apart.is_empty() {
+            let mut fix = String::new();
+            if let Some(shared_ms) = manifest.newest_moment(None) {
+                fix = format!(": to have them fit, restore each with --at {}", time_text(shared_ms));
+            }
+            warnings.push(format!(
+                "this restores the moment {time}, but the backup of {} ends at another, so a transaction between \
+                 them may be restored in part{fix}",
+                listed(&apart)
+            ));
+        }
+        warnings
     }
 }
 
-async fn restore_access(cluster: &Cluster, manifest: &Manifest) -> anyhow::Result<proto::RestoreAccessReply> {
-    let request = proto::RestoreAccessRequest { access: manifest.access.iter().map(|row| row.0.clone()).collect() };
-    let restored = cluster.backups.restore_access(request).await;
-    let reply = restored.context("the keyspaces are restored, but the users and roles may not be")?;
-    for kept in &reply.kept {
-        print_stderr(&format!("warning: the cluster has another {kept} than the backup, and keeps it"));
+/// Keyspaces with their times.
+fn listed(times: &BTreeMap<&str, u64>) -> String {
+    let mut shown = Vec::new();
+    for (name, time_ms) in times.iter().take(NAMES_SHOWN) {
+        shown.push(format!("{} (up to {})", escaped(name.as_bytes()), time_text(*time_ms)));
     }
-    if reply.was_enabled && !reply.is_enabled {
-        print_stderr("warning: access control was on in the backup and is off here: run `kvctl auth enable`");
+    if times.len() > NAMES_SHOWN {
+        shown.push(format!("{} more", times.len() - NAMES_SHOWN));
     }
-    Ok(reply)
+    shown.join(", ")
 }
 
-fn report(
-    output: &Output,
-    choice: &Choice<'_>,
-    rows: u64,
-    proto::RestoreAccessReply { users, roles, .. }: proto::RestoreAccessReply,
-) -> anyhow::Result<ExitCode> {
-    let names: Vec<&str> = choice.keyspaces.iter().map(|(_, name)| *name).collect();
-    let (id, time) = (&choice.chain[0].id, time_text(choice.time_ms));
-    if output.format == OutputFormat::Json {
-        let restored =
-            json!({ "backup": id, "time": time, "keyspaces": names, "rows": rows, "users": users, "roles": roles });
-        output.json(&restored)?;
-    } else {
-        let access = if users + roles > 0 { format!(", {users} users, {roles} roles") } else { String::new() };
-        let (names, rows) = (escaped(names.join(", ").as_bytes()), HumanCount(rows));
-        output.line(&format!("restored {names} as of {time} from backup {id}: {rows} rows{access}"))?;
+impl<'a> Choice<'a> {
+    /// For each shard of a keyspace, its files in the whole chain, newest first.
+    pub fn files_of(&self, keyspace: &KeyspaceBackup) -> Vec<Vec<&'a DataFile>> {
+        let mut files: BTreeMap<u64, Vec<&DataFile>> = BTreeMap::new();
+        for manifest in self.chain.iter().copied() {
+            for shard in manifest.keyspaces.iter().filter(|it| it.id == keyspace.id).flat_map(|it| &it.shards) {
+                files.entry(shard.id).or_default().extend(shard.files.iter().rev());
+            }
+        }
+        keyspace.shards.iter().map(|shard| files.remove(&shard.id).unwrap_or_default()).collect()
     }
-    Ok(ExitCode::SUCCESS)
 }

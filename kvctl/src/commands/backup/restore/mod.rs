@@ -1,0 +1,306 @@
+//! `kvctl backup restore`: fills temporary keyspaces from a backup, and then gives them their names.
+//!
+//! ```text
+//!   choose, or follow the checkpoint ─▶ create ─▶ load ─▶ users and roles ─▶ names ─▶ remove the checkpoint
+//! ```
+//!
+//! **Invariant.** A keyspace has its name only once every file of every keyspace has been checked and loaded. Every
+//! step can be repeated, so the same command finishes a restore that was stopped anywhere.
+
+mod access;
+mod checkpoint;
+mod choice;
+mod names;
+mod temporary;
+
+use super::{
+    Cluster,
+    destination::{Damage, Destination},
+    interruption,
+    inventory::Inventory,
+    loader::{Loader, ShardPosition},
+    manifest::KeyspaceBackup,
+    note,
+    progress::Progress,
+    time_text,
+};
+use crate::{
+    args::{OutputFormat, RestoreBackup},
+    exit::{self, Usage, print_stderr},
+    output::{Output, escaped},
+};
+use checkpoint::{Checkpoint, Saved, SavedKeyspace};
+use choice::{Choice, Request};
+use indicatif::HumanCount;
+use kvorum_api::proto::{self, KeyspaceDescription};
+use kvorum_client::{ClientError, FailureKind};
+use prost::Message as _;
+use serde_json::json;
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
+use tokio::{sync::Notify, time::sleep};
+
+/// How often the checkpoint is saved while rows are loaded.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+
+const HOW_TO_CONTINUE: &str = "run the same command again to continue the restore";
+
+struct Restore<'a> {
+    cluster: &'a Cluster,
+    request: Request<'a>,
+    output: &'a Output,
+    choice: Choice<'a>,
+    checkpoint: Checkpoint<'a>,
+    active_nodes: u32,
+}
+
+pub async fn restore(
+    (cluster, destination): (&Cluster, &Destination),
+    output: &Output,
+    args: &RestoreBackup,
+    only: Option<&str>,
+) -> anyhow::Result<ExitCode> {
+    let request = Request { destination, args, only };
+    let inventory = request.inventory().await?;
+    let restore = Box::pin(Restore::open(cluster, request, output, &inventory)).await?;
+    for warning in request.warnings(&inventory, &restore.choice) {
+        print_stderr(&format!("warning: {warning}"));
+    }
+    tokio::select! {
+        finished = Box::pin(restore.run()) => restore.report(&inventory, &finished?),
+        () = interruption()? => {
+            note(output, &format!("interrupted: {HOW_TO_CONTINUE}"));
+            Ok(exit::INTERRUPTED.into())
+        }
+    }
+}
+
+impl<'a> Restore<'a> {
+    /// Takes over an interrupted restore with the same arguments, or begins one.
+    async fn open(
+        cluster: &'a Cluster,
+        request: Request<'a>,
+        output: &'a Output,
+        inventory: &'a Inventory,
+    ) -> anyhow::Result<Self> {
+        // Mistakes in the arguments are reported without a cluster.
+        let chosen = request.choose(inventory)?;
+        let catalog = cluster.backups.catalog().await?;
+        let active_nodes = catalog.active_nodes;
+        let mut earlier = Checkpoint::find(cluster, request).await?;
+        let saved = earlier.as_ref().map(|checkpoint| checkpoint.saved.lock().clone()).unwrap_or_default();
+        if saved.arguments == checkpoint::arguments(request)
+            && !request.args.restart
+            && let Ok(choice) = request.choice(inventory, &saved.backup, saved.time_ms)
+            && choice.chain[0].lineage == chosen.chain[0].lineage
+            && let Some(checkpoint) = earlier.take()
+        {
+            let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes };
+            names::check(cluster, &catalog.keyspaces, &restore.names()).await?;
+            let time = time_text(saved.time_ms);
+            let rows = HumanCount(saved.rows());
+            let state = format!("as of {time}, which has loaded {rows} rows");
+            note(output, &format!("continuing the interrupted restore {state}; --restart would begin it again"));
+            return Ok(restore);
+        }
+        let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
+        names::check(cluster, &catalog.keyspaces, &names).await?;
+        if let Some(earlier) = earlier {
+            note(output, "dropping what an interrupted restore to the same name has loaded");
+            earlier.remove().await?;
+        }
+        let saved = Saved {
+            arguments: checkpoint::arguments(request),
+            backup: chosen.chain[0].id.clone(),
+            time_ms: chosen.time_ms,
+            is_other_cluster: !chosen.chain[0].is_of(&catalog),
+            ..Saved::default()
+        };
+        let checkpoint = Checkpoint::create(cluster, request, saved).await?;
+        Ok(Restore { cluster, request, output, choice: chosen, checkpoint, active_nodes })
+    }
+
+    fn names(&self) -> names::Names<'a> {
+        let saved = self.checkpoint.saved.lock();
+        self.choice.keyspaces.iter().map(|(_, name)| (*name, saved.keyspaces.get(*name).map(|it| it.id))).collect()
+    }
+
+    async fn run(&self) -> anyhow::Result<access::Restored> {
+        if let Err(error) = Box::pin(self.fill()).await {
+            if is_final(&error) && self.discard().await {
+                return Err(error.context("nothing was restored"));
+            }
+            return Err(unfinished(error));
+        }
+        let restored = Box::pin(self.publish()).await.map_err(unfinished)?;
+        if let Err(error) = self.checkpoint.remove().await {
+            print_stderr(&format!("warning: the checkpoint stays until the same command is run again: {error:#}"));
+        }
+        Ok(restored)
+    }
+
+    /// Returns whether all that this restore made is gone.
+    async fn discard(&self) -> bool {
+        matches!(self.checkpoint.is_owned().await, Ok(true)) && self.checkpoint.remove().await.is_ok()
+    }
+
+    /// Creates the temporary keyspaces that are missing, and loads them.
+    async fn fill(&self) -> anyhow::Result<()> {
+        self.checkpoint.save().await?;
+        let existing = self.cluster.client.admin().keyspaces(&[]).await?;
+        let mut unloaded = Vec::new();
+        for (backup, name) in &self.choice.keyspaces {
+            let saved = self.checkpoint.saved.lock().keyspaces.get(*name).cloned().unwrap_or_default();
+            match existing.iter().find(|keyspace| can_continue(keyspace, name, &saved)) {
+                Some(_) if saved.is_loaded() => {}
+                Some(keyspace) => unloaded.push((*backup, *name, keyspace.clone())),
+                None => unloaded.push((*backup, *name, self.create(backup, name).await?)),
+            }
+        }
+        self.checkpoint.save().await?;
+        let progress = Progress::new(self.output, "restored", self.request.args.rate);
+        let loaded = Notify::new();
+        let load_all = async {
+            for (backup, name, keyspace) in &unloaded {
+                self.load(backup, name, keyspace, &progress).await?;
+            }
+            loaded.notify_one();
+            anyhow::Ok(())
+        };
+        tokio::try_join!(load_all, self.save_until(&loaded))?;
+        Ok(())
+    }
+
+    async fn save_until(&self, loaded: &Notify) -> anyhow::Result<()> {
+        loop {
+            tokio::select! {
+                () = loaded.notified() => return self.checkpoint.save().await,
+                () = sleep(CHECKPOINT_INTERVAL) => self.checkpoint.save().await?,
+            }
+        }
+    }
+
+    async fn create(&self, backup: &KeyspaceBackup, name: &str) -> anyhow::Result<KeyspaceDescription> {
+        let mut settings = proto::BackupSettings::decode(backup.settings.0.clone())?;
+        let spec = settings.spec.get_or_insert_default();
+        // The largest odd number of nodes.
+        let most = self.active_nodes.saturating_sub(1) | 1;
+        if self.request.args.replicas.is_none() && spec.replicas > most {
+            let had = spec.replicas;
+            note(self.output, &format!("keyspace {name} had {had} replicas, and gets {most} in this cluster"));
+        }
+        spec.replicas = self.request.args.replicas.unwrap_or(spec.replicas.min(most));
+        let keyspace = temporary::create(self.cluster, name, settings).await?;
+        let saved = SavedKeyspace {
+            id: keyspace.id,
+            incarnations: temporary::incarnations(&keyspace),
+            shards: vec![ShardPosition::default(); backup.shards.len()],
+        };
+        self.checkpoint.saved.lock().keyspaces.insert(name.to_owned(), saved);
+        Ok(keyspace)
+    }
+
+    async fn load(
+        &self,
+        backup: &KeyspaceBackup,
+        name: &str,
+        keyspace: &KeyspaceDescription,
+        progress: &Progress,
+    ) -> anyhow::Result<()> {
+        let routes = temporary::routes(self.cluster, keyspace).await?;
+        let rate = self.request.args.rate;
+        let loader = Loader::new(self.cluster, self.request.destination, progress, rate, keyspace, routes);
+        let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
+        let shards = self.choice.files_of(backup).into_iter().zip(positions).collect();
+        let advance = |shard: usize, position: ShardPosition| {
+            if let Some(saved) = self.checkpoint.saved.lock().keyspaces.get_mut(name) {
+                saved.shards[shard] = position;
+            }
+        };
+        loader.load(shards, self.choice.time_ms, &advance).await
+    }
+
+    /// Users come first, so that a client that finds the data can use it.
+    async fn publish(&self) -> anyhow::Result<access::Restored> {
+        let manifest = self.choice.chain[0];
+        let mut restored = access::Restored::default();
+        if self.request.only.is_none() && self.request.args.name.is_none() && !manifest.access.is_empty() {
+            let is_other_cluster = self.checkpoint.saved.lock().is_other_cluster;
+            restored = access::restore(self.cluster, manifest, is_other_cluster).await?;
+        }
+        names::give(self.cluster, &self.names()).await?;
+        let admin = self.cluster.client.admin();
+        for (backup, name) in &self.choice.keyspaces {
+            // A copy under another name is meant to be dropped.
+            if !backup.is_protected || backup.name != *name {
+                continue;
+            }
+            if let Err(error) = admin.protect_keyspace(name, true).await {
+                print_stderr(&format!("warning: keyspace {name} was protected from drops, and is not now: {error}"));
+            }
+        }
+        Ok(restored)
+    }
+
+    fn report(&self, inventory: &Inventory, access: &access::Restored) -> anyhow::Result<ExitCode> {
+        let names: Vec<&str> = self.choice.keyspaces.iter().map(|(_, name)| *name).collect();
+        let id = &self.choice.chain[0].id;
+        let time = time_text(self.choice.time_ms);
+        let rows = self.checkpoint.saved.lock().rows();
+        if self.output.format == OutputFormat::Json {
+            let newer = self.request.newer(inventory, &self.choice);
+            let newer: BTreeMap<_, _> = newer.into_iter().map(|(name, time_ms)| (name, time_text(time_ms))).collect();
+            let left_out = access.tokens_left_out.iter().map(|token| json!({ "id": token.id, "user": token.user }));
+            self.output.json(&json!({
+                "backup": id, "time": time, "keyspaces": names, "rows": rows, "newer_in_backup": newer,
+                "users": access.users, "roles": access.roles, "tokens": access.tokens,
+                "tokens_left_out": left_out.collect::<Vec<_>>(),
+            }))?;
+            return Ok(ExitCode::SUCCESS);
+        }
+        let mut counts = vec![counted(rows, "row")];
+        for (count, noun) in [(access.users, "user"), (access.roles, "role"), (access.tokens, "token")] {
+            if count > 0 {
+                counts.push(counted(count.into(), noun));
+            }
+        }
+        let names = escaped(names.join(", ").as_bytes());
+        self.output.line(&format!("restored {names} as of {time} from backup {id}: {}", counts.join(", ")))?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Whether `keyspace` is the one that `saved` describes, and has what it says.
+fn can_continue(keyspace: &KeyspaceDescription, name: &str, saved: &SavedKeyspace) -> bool {
+    if keyspace.id != saved.id || saved.shards.is_empty() {
+        return false;
+    }
+    if keyspace.name == name {
+        return saved.is_loaded();
+    }
+    // Batches beyond the checkpoint are sent again, and a counter would count twice.
+    let has_counters = keyspace.wish.as_ref().is_some_and(|spec| spec.merge == "counter");
+    keyspace.name.starts_with(temporary::PREFIX)
+        && temporary::incarnations(keyspace) == saved.incarnations
+        && (saved.is_loaded() || !has_counters)
+}
+
+/// Whether the same command would fail again, or what it has loaded is in the way.
+fn is_final(error: &anyhow::Error) -> bool {
+    if error.chain().any(|cause| cause.is::<Damage>() || cause.is::<Usage>()) {
+        return true;
+    }
+    match error.chain().find_map(|cause| cause.downcast_ref::<ClientError>()) {
+        Some(ClientError::Failed(failure)) => failure.kind == FailureKind::Request || failure.reason == "DISK_FULL",
+        Some(ClientError::Refused(_)) => true,
+        _ => false,
+    }
+}
+
+fn unfinished(error: anyhow::Error) -> anyhow::Error {
+    error.context(format!("the restore is unfinished ({HOW_TO_CONTINUE})"))
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", HumanCount(count))
+}

@@ -1,0 +1,70 @@
+//! The moment that a restore gives, and what it says about the data that this leaves out.
+
+use super::*;
+
+async fn number(client: &Client, keyspace: &str) -> i64 {
+    str::from_utf8(&entries(client, keyspace).await[0].value).unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn keyspaces_that_are_restored_one_by_one_fit_together() {
+    let (cluster, client) = start(1).await;
+    let place = destination(&cluster);
+    for (name, shards) in [("checking", 4), ("savings", 1)] {
+        let spec = KeyspaceSpec { changes: "new".into(), ..calls::hash(shards).unwrap() };
+        client.admin().create_keyspace(name, spec).await.unwrap();
+    }
+    let transfer = async || {
+        client.transaction().increment("checking", "money", -1).increment("savings", "money", 1).await.unwrap();
+    };
+    transfer().await;
+    let transfers = async {
+        loop {
+            transfer().await;
+        }
+    };
+    let backup = async {
+        let backup = Background::start(&cluster, &["backup", "create", &place, "--continuous"], &[]);
+        finished(&place, 1).await;
+        assert_eq!(backup.terminate().await, 0);
+    };
+    tokio::select! {
+        () = transfers => {}
+        () = backup => {}
+    }
+    let mut times = Vec::new();
+    for name in ["checking", "savings"] {
+        let copy = format!("{name}-copy");
+        let restored = kvctl_json(&cluster, &["backup", "restore", &place, "-k", name, "--as", &copy]).await;
+        times.push(restored["time"].clone());
+    }
+    assert_eq!(times[0], times[1]);
+    assert_eq!(number(&client, "checking-copy").await + number(&client, "savings-copy").await, 0);
+}
+
+#[tokio::test]
+async fn restore_names_the_newer_data_that_an_unavailable_keyspace_holds_back() {
+    let ((mut source, client), (target, restored)) = tokio::join!(start(3), start(1));
+    let place = destination(&source);
+    client.admin().create_keyspace("scratch", KeyspaceSpec { replicas: 1, ..KeyspaceSpec::default() }).await.unwrap();
+    let holder = client.admin().keyspaces(&["scratch"]).await.unwrap()[0].shards[0].replicas[0].node;
+    let default = client.keyspace("default");
+    default.put("state", "1").await.unwrap();
+    let backup = Background::start(&source, &["backup", "create", &place, "--continuous"], &[]);
+    finished(&place, 1).await;
+    source.node(holder).kill();
+    let down_ms = default.put("state", "2").await.unwrap().receipt.stamp.ms();
+    wait_until("the backup of scratch to fall behind", || async {
+        (client.stamp().await.ok()?.ms() > down_ms + 2_500).then_some(())
+    })
+    .await;
+    assert_eq!(backup.terminate().await, 0);
+
+    let whole = kvctl(&target, &["backup", "restore", &place, "-o", "json"]).await.ok();
+    assert!(whole.err.contains("backup of scratch (") && whole.err.contains("newer data of default ("), "{whole:?}");
+    assert!(whole.json()["newer_in_backup"]["default"].is_string(), "{whole:?}");
+    assert_eq!(number(&restored, "default").await, 1);
+    let alone = kvctl(&target, &["backup", "restore", &place, "-k", "default", "--as", "newest"]).await.ok();
+    assert!(alone.err.contains("backup of scratch (") && alone.err.contains("--at"), "{alone:?}");
+    assert_eq!(number(&restored, "newest").await, 2);
+}
