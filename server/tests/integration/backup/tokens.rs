@@ -4,7 +4,7 @@ use super::*;
 use kvorum_client::Security;
 
 async fn new_token(cluster: &Cluster, user: &str) -> (String, String) {
-    let run = kvctl(cluster, &["auth", "token", "create", "--user", user, "--ttl", "1h"]).await.ok();
+    let run = kvctl(cluster, &["auth", "token", "create", "--for", user, "--ttl", "1h"]).await.ok();
     let token = run.out.trim().to_owned();
     (token.split('_').nth(1).unwrap().to_owned(), token)
 }
