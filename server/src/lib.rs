@@ -9,6 +9,7 @@
 //!                                                 ├─ flight         Arrow Flight
 //!                                                 ├─ frontend       admission, routing, dispatch
 //!                                                 ├─ watch · query  change streams, aggregates, mirrors
+//!                                                 ├─ readiness      whether the node should get requests
 //!                                                 ├─ observability  /metrics /healthz /readyz
 //!                                                 └─ gossip · hints what nodes tell each other, and its use
 //! ```
@@ -41,6 +42,7 @@ pub mod open_files;
 pub mod peer;
 mod process_cpu;
 pub mod query;
+pub mod readiness;
 pub mod reload;
 mod resp;
 mod row_cache;

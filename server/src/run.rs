@@ -40,6 +40,7 @@ use tokio::{
     task::JoinSet,
     time::timeout,
 };
+use tonic_health::{ServingStatus, server::HealthReporter};
 
 /// Runs a node until SIGTERM or SIGINT.
 ///
@@ -74,7 +75,7 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
 
     let server =
         Server::build((config.clone(), recorder.clone()), &directory, disk, startup, gossip_port, clock).await?;
-    let (health, _) = tonic_health::server::health_reporter();
+    let health = unready_health().await;
     let (stop, stopped) = watch::channel(false);
     let mut listener_tasks = JoinSet::new();
     let admin = HttpState { context: server.context(), recorder: recorder.clone() };
@@ -119,6 +120,13 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
         () = any_signal(&mut terminate, &mut interrupt) => Err(Fatal::of("stopped immediately by a second signal")),
         () = server.shutdown(&health, &stop, listener_tasks) => Ok(()),
     }
+}
+
+/// A new reporter says that the server is serving.
+async fn unready_health() -> HealthReporter {
+    let health = HealthReporter::new();
+    health.set_service_status("", ServingStatus::NotServing).await;
+    health
 }
 
 fn disk_monitor(config: &Config, directory: &DataDirectory) -> Arc<DiskMonitor> {

@@ -28,10 +28,11 @@ use crate::{
         transport::TcpTransport,
     },
     query::Queries,
+    readiness::{Readiness, Reasons},
     startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number},
     tls::PeerTls,
 };
-use kvorum_api::{AdminError, Effect};
+use kvorum_api::{AdminError, Effect, Mode};
 use kvorum_consensus::{
     Clock, Env, Node,
     metadata::{ClusterMap, ClusterVersion, MetadataCommand, build_too_old},
@@ -126,16 +127,14 @@ impl Server {
         hints::spawn_all(&frontend, &mut tasks);
         let map_file = MapFile::new(directory.path(), identity.cluster);
         tasks.spawn(map_file::persist_updates(map_file, frontend.node.watch_map(), env.blocking.clone()));
-        tasks.spawn(update_routing_table(frontend.clone()));
-        tasks.spawn(frontend.access.clone().confirm_map(frontend.node.clone()));
-        tasks.spawn(frontend.access.clone().count_keyspace_bytes(frontend.node.clone()));
-        tasks.spawn(update_peer_tls(peer_tls.clone(), frontend.node.watch_map()));
-        let maps = frontend.node.watch_map();
-        tasks.spawn(crate::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), maps));
+        spawn_map_followers(&frontend, &env, peer_tls, &mut tasks);
         let queries = Arc::new(Queries::new(config.query, &env).map_err(Fatal::of)?);
         tasks.spawn(queries.clone().maintain_mirrors(frontend.clone()));
         let join_handler = JoinHandler::new(cluster_keys.clone(), identity.cluster, add_node_fn(frontend.node.clone()));
+        let readiness = Readiness::new(frontend.clone(), env.journal.clone(), startup.tls.client.clone());
+        tasks.spawn(readiness.clone().follow_catch_up());
         let context = Arc::new(AdminContext {
+            readiness,
             queries,
             join_handler: Arc::new(join_handler),
             sample_sources: SampleSources { config: config.clone(), recorder },
@@ -157,16 +156,18 @@ impl Server {
     /// build is too old.
     pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
         let mut drift_checked = false;
+        let mut readiness = self.context.readiness.subscribe();
         loop {
             let status = self.context.frontend.node.status();
             if let Some(why) = status.refused.clone().or_else(|| too_old(&self.context.frontend.node.map())) {
                 return why;
             }
             self.warn_about_drift(&mut drift_checked);
-            let reasons = self.context.unready_reasons(&status);
-            set_serving_status(health, reasons.is_empty()).await;
+            self.context.readiness.check(&status);
+            let reasons = readiness.borrow_and_update().clone();
+            set_serving_status(health, &reasons).await;
             recorder.run_upkeep();
-            sleep(MONITOR_INTERVAL).await;
+            let _ = timeout(MONITOR_INTERVAL, readiness.changed()).await;
         }
     }
 
@@ -194,7 +195,8 @@ impl Server {
         tracing::info!(timeout_ms = drain_timeout.as_millis() as u64, "draining");
         self.context.frontend.drain();
         self.context.frontend.gossip.announce();
-        set_serving_status(health, false).await;
+        let reasons = self.context.readiness.check(&self.context.frontend.node.status());
+        set_serving_status(health, &reasons).await;
         // Writes in flight finish in milliseconds; waiting for them first spares their clients an unknown outcome.
         self.finish_requests(Instant::now() + drain_timeout / 4).await;
         if self.context.frontend.router.table().map.nodes.len() > 1 {
@@ -247,10 +249,21 @@ fn admission(limits: &config::Limits) -> Arc<Admission> {
     Admission::new(limits.request_bytes_in_flight_max, limits.requests_in_flight_max, limits.scans_max)
 }
 
-async fn set_serving_status(health: &HealthReporter, is_ready: bool) {
-    let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-    health.set_service_status("", status).await;
-    health.set_service_status("kv.v1.Kv", status).await;
+async fn set_serving_status(health: &HealthReporter, reasons: &Reasons) {
+    for (service, mode) in [("", Mode::Cp), ("kv.v1.Kv", Mode::Cp), ("ap", Mode::Ap)] {
+        let status = if reasons.of(mode).is_empty() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        health.set_service_status(service, status).await;
+    }
+}
+
+/// Starts the tasks that keep routing, access control, peer connections and the row cache in step with the cluster map.
+fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, tasks: &mut JoinSet<()>) {
+    let node = &frontend.node;
+    tasks.spawn(update_routing_table(frontend.clone()));
+    tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
+    tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
+    tasks.spawn(update_peer_tls(peer_tls.clone(), node.watch_map()));
+    tasks.spawn(crate::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), node.watch_map()));
 }
 
 /// Rebuilds the routing table whenever the cluster map changes.

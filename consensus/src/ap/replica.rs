@@ -13,7 +13,7 @@ use super::{
     write::coordinator::WriteCoordinator,
 };
 use crate::{
-    config::ShardConfig,
+    config::{ReplicaRow, ShardConfig},
     context::NodeContext,
     durability::poison_if_fatal,
     error::StartError,
@@ -24,7 +24,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{GroupId, LogPosition, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, WriteError};
+use kvorum_api::{
+    GroupId, LogPosition, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, ShardId, VersionVector, WriteError,
+};
 use kvorum_storage::{
     StorageError, WriteCommand,
     ap_shard::{ApShard, ApShardSpec},
@@ -164,6 +166,16 @@ impl ApReplica {
     /// Whether this replica may serve reads. A joining replica may once it has caught up.
     pub fn is_ready(&self) -> bool {
         self.core.is_ready()
+    }
+
+    /// Whether a crash may have lost writes that this replica acknowledged, and its peers have not repaired it yet.
+    pub fn needs_repair(&self) -> bool {
+        !self.core.is_quorum_eligible()
+    }
+
+    /// Asks another replica of the shard for its version vector; `None` if it does not answer.
+    pub async fn vector_of(&self, peer: &ReplicaRow) -> Option<VersionVector> {
+        self.core.fetch_vector(peer.address(), &self.core.shard.vector()).await.ok()
     }
 
     /// What this replica's membership change is waiting for, if anything.

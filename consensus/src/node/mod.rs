@@ -407,7 +407,7 @@ impl Node {
             causes.disk_full.map(|why| format!("disk_full: {why}")),
             eligibility.sync_overdue.as_ref().map(|why| format!("sync_overdue: {why}")),
             causes.draining.then(|| "draining".to_owned()),
-            self.check_cut_off(),
+            self.cut_off_reason(),
         ];
         let mut replicas: Vec<_> = self.replicas.all().iter().map(|replica| replica.status()).collect();
         let log_ahead = self.check_log_ahead(&replicas);
@@ -442,8 +442,8 @@ impl Node {
         Some(format!("log_ahead: {why}"))
     }
 
-    /// The `check_cut_off` degraded state, if this node cannot reach a majority of nodes.
-    fn check_cut_off(&self) -> Option<String> {
+    /// The `cut_off` degraded state, if this node cannot reach a majority of nodes.
+    pub fn cut_off_reason(&self) -> Option<String> {
         let others = self.context.peers.quorum_nodes();
         let lost = others.iter().filter(|node| self.context.liveness.is_lost(**node)).count();
         let (all, live) = (others.len() + 1, others.len() + 1 - lost);

@@ -24,7 +24,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, WriteError, error::LeaderHint};
+use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, WriteError, error::LeaderHint};
 use kvorum_storage::{WriteCommand, cp_shard::ScanRange};
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -104,16 +104,35 @@ impl CpReplica {
                 return Err(AcquireError::NotLeader(self.context.leader_hint(node)));
             }
             (Waker::Elsewhere(node), RequiredRole::Member) => {
-                self.request_wake(node).await;
+                // First the leader, since a follower alone could only wait.
+                if let Some(leader) = self.hibernated_state().leader {
+                    self.request_wake(leader, node).await;
+                }
                 WakeMode::Follow
             }
         };
         self.wake(mode).await.map_err(|error| AcquireError::Stopped(error.to_string()))
     }
 
-    /// Requests that the leader's node wake the group first, since a follower alone could only wait.
-    async fn request_wake(&self, node: NodeId) {
-        let Some(leader) = self.hibernated_state().leader else { return };
+    /// Has the group woken in the background, so that its leader brings this replica up to date. All members are asked,
+    /// because a replica that lags may not know the last leader; the others refuse.
+    pub fn wake_group(self: &Arc<Self>) {
+        if self.has_log()
+            && let Waker::Here(mode) = self.waker()
+        {
+            self.spawn_wake(mode);
+        }
+        let assignment = self.assignment();
+        for row in assignment.config.replicas.iter().copied() {
+            if row.is_member() && row.replica != self.id && self.context.liveness.is_alive(row.node) {
+                let me = self.clone();
+                self.context.tasks.spawn(async move { me.request_wake(row.replica, row.node).await });
+            }
+        }
+    }
+
+    /// Requests that `leader`, on `node`, wake the group.
+    async fn request_wake(&self, leader: ReplicaId, node: NodeId) {
         let call = self.context.peers.call(Outgoing {
             to: node,
             lane: Lane::Control,

@@ -3,13 +3,18 @@
 //! ```text
 //!   /metrics   Prometheus metrics
 //!   /healthz   200 while the process is running
-//!   /readyz    200 ready │ 503 with one reason per line
+//!   /readyz    200 ready │ 503 with one reason per line; takes `mode=ap` and `replicated=true`
 //! ```
 
 use super::{help::with_help, keyspaces, metrics};
 use crate::grpc::admin::node_status::AdminContext;
-use axum::{Router, extract::State, http::StatusCode, routing::get};
-use kvorum_api::ShardId;
+use axum::{
+    Router,
+    extract::State,
+    http::{StatusCode, Uri},
+    routing::get,
+};
+use kvorum_api::{Mode, ShardId};
 use metrics_exporter_prometheus::PrometheusHandle;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::timeout;
@@ -54,10 +59,29 @@ fn page_with(context: &AdminContext, recorder: &PrometheusHandle, sizes: &BTreeM
     metrics::with_aliases(with_help(&[recorder.render(), keyspaces].concat()))
 }
 
-async fn ready(State(admin): State<HttpState>) -> (StatusCode, String) {
-    let reasons = admin.context.unready_reasons(&admin.context.frontend.node.status());
-    match reasons.is_empty() {
-        true => (StatusCode::OK, "ready\n".to_owned()),
-        false => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", reasons.join("\n"))),
+async fn ready(State(admin): State<HttpState>, uri: Uri) -> (StatusCode, String) {
+    let mut mode = Mode::Cp;
+    let mut must_be_replicated = false;
+    for parameter in uri.query().unwrap_or_default().split('&') {
+        match parameter.split_once('=').unwrap_or((parameter, "")) {
+            ("mode", "cp") => mode = Mode::Cp,
+            ("mode", "ap") => mode = Mode::Ap,
+            ("mode", _) => return (StatusCode::BAD_REQUEST, "mode must be cp or ap\n".to_owned()),
+            ("replicated", "true") => must_be_replicated = true,
+            ("replicated", "false") => must_be_replicated = false,
+            ("replicated", _) => return (StatusCode::BAD_REQUEST, "replicated must be true or false\n".to_owned()),
+            // Probes add parameters of their own, such as a time that defeats caches.
+            _ => {}
+        }
+    }
+    let readiness = &admin.context.readiness;
+    let mut reasons = readiness.check(&admin.context.frontend.node.status()).of(mode).to_vec();
+    if must_be_replicated {
+        reasons.extend(readiness.unfinished_replacement());
+    }
+    if reasons.is_empty() {
+        (StatusCode::OK, "ready\n".to_owned())
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", reasons.join("\n")))
     }
 }

@@ -239,6 +239,9 @@ impl Client {
                 session => drop(session?),
             }
         }
+        if spec.name == "ping" {
+            self.store.server.check_ready(self.db)?;
+        }
         match (spec.name, spec.handler) {
             (_, Handler::Session(run)) => run(self, args),
             (_, Handler::Waiting(run) | Handler::Control(run)) => run(self, args).await,

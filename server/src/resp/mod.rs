@@ -24,10 +24,11 @@ use crate::{
     frontend::Frontend,
     grpc::admin::node_status::AdminContext,
     observability::metrics::{Op, RequestMetrics},
+    readiness::Readiness,
     tls::ClientConnection,
 };
 use futures::{Stream, StreamExt as _};
-use kvorum_api::{frame::Failure, proto};
+use kvorum_api::{Mode, frame::Failure, proto};
 use parking_lot::Mutex;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{
@@ -40,6 +41,7 @@ use tonic::Code;
 /// What the connections of the port share.
 struct Server {
     frontend: Arc<Frontend>,
+    readiness: Arc<Readiness>,
     /// Keyspace names, by database number.
     databases: Vec<String>,
     started: Instant,
@@ -61,6 +63,18 @@ impl Server {
     /// The caller of a connection before `AUTH`.
     fn caller(&self, link: &ClientConnection) -> Caller {
         Caller::anonymous(self.frontend.access.clone(), "Redis").on(link, || None)
+    }
+
+    /// Fails `PING` while the node is not ready for the keyspace of `db`, because balancers and pools take the reply for
+    /// the node's health. Clients treat `LOADING` as a reason to connect again.
+    fn check_ready(&self, db: usize) -> reply::Result<()> {
+        let mode = self.frontend.router.table().keyspace(&self.databases[db]).map_or(Mode::Cp, |it| it.row.mode);
+        match self.readiness.latest_reason(mode) {
+            Some(why) => {
+                Err(reply::Error { code: "LOADING", message: format!("this node is not ready: {why}").into() })
+            }
+            None => Ok(()),
+        }
     }
 
     fn random(&self) -> u64 {
@@ -98,6 +112,7 @@ pub async fn serve(
 ) {
     let server = Arc::new(Server {
         frontend: context.frontend.clone(),
+        readiness: context.readiness.clone(),
         databases,
         started: context.started,
         connections: AtomicUsize::new(0),

@@ -1,7 +1,4 @@
-//! Node status and readiness for the admin API.
-//!
-//! **Invariant.** A ready node serves a request or forwards it to a known leader, unless the shard is blocked by other
-//! nodes being down. Such shards do not make the node unready, because it can still serve its other shards.
+//! Node status for the admin API.
 
 use super::{
     describe::{self, images_name},
@@ -11,16 +8,15 @@ use crate::{
     frontend::{Frontend, router::RoutingTable},
     peer::join::JoinHandler,
 };
-use kvorum_api::{Mode, NodeId, ShardId, StartCount, proto};
+use kvorum_api::{NodeId, StartCount, proto};
 use kvorum_consensus::{
     Node,
-    metadata::{ShardRow, ShardStage},
     node::{NodeStatus, PeerStatus},
     replicas::NodeLiveness,
     replicator::{PeerRepairStatus, RepairStatus, ReplicaStatus, Role},
 };
 use kvorum_storage::Journal;
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The components shared by the admin and monitoring handlers.
@@ -35,6 +31,7 @@ pub struct AdminContext {
     pub queries: Arc<crate::query::Queries>,
     /// The start count of this boot.
     pub start: StartCount,
+    pub readiness: Arc<crate::readiness::Readiness>,
     pub started: Instant,
     pub join_handler: Arc<JoinHandler>,
     pub sample_sources: super::monitor::SampleSources,
@@ -44,48 +41,7 @@ impl AdminContext {
     /// Returns the reasons why the node is not ready; empty if it is.
     #[must_use]
     pub fn unready_reasons(&self, status: &NodeStatus) -> Vec<String> {
-        let mut reasons = Vec::new();
-        if self.frontend.is_draining() {
-            reasons.push("draining: the process is stopping".to_owned());
-        }
-        reasons.extend(status.refused.clone());
-        if self.frontend.access.is_stale() {
-            reasons.push("its users and roles are not confirmed by the metadata group".to_owned());
-        }
-        let blocks_readiness = |why: &&String| ["poisoned", "cut_off", "clock_"].iter().any(|it| why.starts_with(it));
-        reasons.extend(status.degraded.iter().filter(blocks_readiness).cloned());
-        if !status.degraded.iter().any(|why| why.starts_with("clock_")) {
-            reasons.extend(self.frontend.node.time_doubt());
-        }
-        if !self.frontend.router.table().map.is_bootstrapped() {
-            reasons.push("the cluster is not bootstrapped yet: its map is not known".to_owned());
-        }
-        let table = self.frontend.router.table();
-        let map = &table.map;
-        let is_local = |row: &&ShardRow| row.replicas.iter().any(|row| row.node == self.frontend.id && row.is_member());
-        // A hibernated replica with no known leader is not bootstrapped yet, unless other nodes block the election.
-        let is_bootstrapped = |replica: &&ReplicaStatus| {
-            replica.role != Role::Closed || replica.leader.is_some() || replica.blocked_reason.is_some()
-        };
-        let bootstrapped: BTreeSet<ShardId> =
-            status.replicas.iter().filter(is_bootstrapped).map(|replica| replica.shard).collect();
-        let is_new = |row: &&ShardRow| row.stage == ShardStage::Creating;
-        let missing =
-            map.shards.values().filter(is_local).filter(is_new).filter(|row| !bootstrapped.contains(&row.shard));
-        let missing = missing.filter(|row| map.drop_of(row.shard).is_none());
-        reasons.extend(missing.map(|row| format!("shard {}: the local replica is not bootstrapped yet", row.shard)));
-        for replica in status.replicas.iter().filter(|replica| map.drop_of(replica.shard).is_none()) {
-            if replica.state.is_installing {
-                reasons.push(format!("shard {}: installing a snapshot", replica.shard));
-            } else if map.mode_of(replica.shard) == Mode::Cp
-                && !matches!(replica.role, Role::Leader | Role::Closed)
-                && replica.leader.is_none()
-                && replica.blocked_reason.is_none()
-            {
-                reasons.push(format!("shard {}: no leader is known", replica.shard));
-            }
-        }
-        reasons
+        self.readiness.check(status).cp
     }
 }
 
