@@ -279,8 +279,8 @@ pub trait Engine: Send + Sync + 'static {
     /// Statistics for `/metrics` and node status.
     fn stats(&self) -> EngineStats;
 
-    /// Estimates the bytes in each range without reading it. Good enough for balancing; never base a protocol decision
-    /// on it.
+    /// Estimates the bytes in each range, and reads at most a few blocks of it. A range with a row is never 0. Good
+    /// enough for balancing; never base a protocol decision on it.
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64>;
 }
 

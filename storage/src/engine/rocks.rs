@@ -41,6 +41,11 @@ use std::{
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
 
+/// The bytes that an estimate reads to measure small ranges: this total, shared evenly within these bounds.
+const COUNTED_BYTES_TOTAL: u64 = 2 << 20;
+const COUNTED_BYTES_MIN: u64 = 8 << 10;
+const COUNTED_BYTES_MAX: u64 = 64 << 10;
+
 type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
 
 self_cell!(
@@ -124,6 +129,28 @@ impl RocksEngine {
     /// RocksDB consumes a batch, so `build` is called again for each attempt.
     fn write_batch(&self, build: impl Fn() -> WriteBatch) -> Result<(), StorageError> {
         self.health.run("write", || self.database.db().write_opt(build(), &self.write))
+    }
+
+    /// The bytes of the keys and values in a range. Stops once it has counted `bytes_max`.
+    fn count_bytes(&self, column: ColumnFamily, range: &KeyRange, bytes_max: u64) -> Result<u64, rocksdb::Error> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let mut options = ReadOptions::default();
+        if let Some(end) = &range.end {
+            options.set_iterate_upper_bound(end.clone());
+        }
+        let mut rows = self.database.db().raw_iterator_cf_opt(self.database.handle(column), options);
+        rows.seek(&range.start);
+        let mut bytes = 0;
+        while let Some((key, value)) = rows.item() {
+            bytes += (key.len() + value.len()) as u64;
+            if bytes >= bytes_max {
+                break;
+            }
+            rows.next();
+        }
+        rows.status().map(|()| bytes)
     }
 
     fn sum_over_columns(&self, property: &properties::PropName) -> u64 {
@@ -295,7 +322,17 @@ impl Engine for RocksEngine {
     }
 
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
-        ffi::estimate(self.database.db(), self.database.handle(column), ranges)
+        let mut sizes = ffi::estimate(self.database.db(), self.database.handle(column), ranges);
+        // RocksDB measures in whole blocks and samples its memtables, so a range with few rows often comes out as 0.
+        let bytes_max = (COUNTED_BYTES_TOTAL / ranges.len().max(1) as u64).clamp(COUNTED_BYTES_MIN, COUNTED_BYTES_MAX);
+        for (size, range) in sizes.iter_mut().zip(ranges) {
+            if *size < bytes_max
+                && let Ok(counted) = self.count_bytes(column, range, bytes_max)
+            {
+                *size = counted;
+            }
+        }
+        sizes
     }
 }
 

@@ -422,6 +422,18 @@ fn estimates_reflect_range_sizes(fixture: &mut dyn Fixture) {
     assert!(flushed[1] > 2 * flushed[0] && flushed[0] > 2 * flushed[2], "{flushed:?}");
     assert_eq!(engine.estimate(ColumnFamily::Changes, &ranges), [0, 0, 0]);
     assert_eq!(engine.estimate(ColumnFamily::Data, &[]), Vec::<u64>::new());
+
+    // Ranges much smaller than a block, in memory and then in a file.
+    let small = [range(8, 9), range(9, 10), range(10, 11)];
+    let mut batch = Batch::new();
+    batch.put(ColumnFamily::Data, vec![8], vec![0; 10]);
+    batch.put(ColumnFamily::Data, vec![10], vec![0; 300]);
+    engine.write(&batch).unwrap();
+    for _ in 0..2 {
+        let sizes = engine.estimate(ColumnFamily::Data, &small);
+        assert!((11..100).contains(&sizes[0]) && sizes[1] == 0 && (301..400).contains(&sizes[2]), "{sizes:?}");
+        engine.flush().unwrap();
+    }
 }
 
 /// Writes a stage of text rows.
