@@ -24,6 +24,8 @@ mod permission;
 pub mod placement;
 pub mod receipt;
 mod row_cache;
+#[doc(hidden)]
+pub mod text;
 pub mod token;
 #[doc(hidden)]
 pub mod units;

@@ -56,6 +56,8 @@ pub mod bench;
 pub mod cache;
 mod client;
 mod clock;
+#[doc(hidden)]
+pub mod doctor;
 mod error;
 mod failure;
 #[doc(hidden)]

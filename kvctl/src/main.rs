@@ -94,6 +94,9 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Cluster(args::Cluster::Status(status)) | Command::Status(status) => {
             commands::cluster::status::status(&globals, &output, status).await
         }
+        Command::Cluster(args::Cluster::Events(flags)) => {
+            commands::cluster::events::run(&globals, &output, flags, is_keyspace_given).await
+        }
         Command::Cluster(args::Cluster::Upgrade(command)) => {
             commands::cluster::upgrade::run(&globals, &output, command).await
         }

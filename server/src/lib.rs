@@ -11,6 +11,7 @@
 //!                                                 ├─ watch · query  change streams, aggregates, mirrors
 //!                                                 ├─ readiness      whether the node should get requests
 //!                                                 ├─ observability  /metrics /healthz /readyz
+//!                                                 ├─ events         recent changes and failures
 //!                                                 └─ gossip · hints what nodes tell each other, and its use
 //! ```
 //!
@@ -30,6 +31,7 @@ pub mod connection;
 mod cpu_idle;
 pub mod datadir;
 mod descriptors;
+pub mod events;
 mod flight;
 pub mod frontend;
 pub mod gossip;

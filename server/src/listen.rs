@@ -10,8 +10,9 @@ use crate::{
         REQUEST_BYTES_MAX,
         access_layer::{AccessLayer, AccessService},
         admin::{
-            AdminService, drops::DropsService, gossip::GossipService, keyspace_options::KeyspacesService,
-            monitor::MonitorService, node_status::AdminContext, recovery::RecoveriesService,
+            AdminService, diagnostics::DiagnosticsService, drops::DropsService, gossip::GossipService,
+            keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext,
+            recovery::RecoveriesService,
         },
         auth::AuthService,
         backup::BackupService,
@@ -138,6 +139,7 @@ fn routes(context: &Arc<AdminContext>) -> Routes {
         .add_service(proto::recoveries_server::RecoveriesServer::new(RecoveriesService(frontend.clone())))
         .add_service(proto::query_server::QueryServer::new(QueryService::new(context.clone())))
         .add_service(proto::monitor_server::MonitorServer::new(MonitorService(context.clone())))
+        .add_service(proto::diagnostics_server::DiagnosticsServer::new(DiagnosticsService(context.clone())))
         .add_service(proto::gossip_server::GossipServer::new(GossipService(frontend.clone())))
         .add_service(AdminServer::new(AdminService::new(context.clone())))
         .add_service(proto::watch_server::WatchServer::new(watch.clone()))

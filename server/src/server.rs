@@ -18,6 +18,7 @@ use crate::{
         map_file::{self, MapFile},
         storage::Storage,
     },
+    events::{self, NodeObserver},
     frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router},
     gossip::{self, Gossip, GossipConfig, GossipState},
     grpc::admin::{monitor::SampleSources, node_status::AdminContext},
@@ -139,6 +140,7 @@ impl Server {
             join_handler: Arc::new(join_handler),
             sample_sources: SampleSources { config: config.clone(), recorder },
             watches: crate::watch::Watches::new(frontend.clone()),
+            events: events::spawn_all(&frontend, peer_tls.connector(), &mut tasks),
             frontend,
             journal: env.journal.clone(),
             engine: env.engine.clone(),
@@ -157,12 +159,14 @@ impl Server {
     pub async fn monitor(&self, health: &HealthReporter, recorder: &PrometheusHandle) -> String {
         let mut drift_checked = false;
         let mut readiness = self.context.readiness.subscribe();
+        let mut observer = NodeObserver::new(self.context.frontend.id, self.context.start);
         loop {
             let status = self.context.frontend.node.status();
             if let Some(why) = status.refused.clone().or_else(|| too_old(&self.context.frontend.node.map())) {
                 return why;
             }
             self.warn_about_drift(&mut drift_checked);
+            self.context.events.add(observer.observe(&self.context.frontend.node, &status));
             self.context.readiness.check(&status);
             let reasons = readiness.borrow_and_update().clone();
             set_serving_status(health, &reasons).await;

@@ -10,6 +10,7 @@
 
 mod backup;
 mod drops;
+pub mod events;
 pub mod gossip;
 pub(crate) mod keyspace_options;
 pub mod monitor;

@@ -8,6 +8,8 @@ use std::time::Duration;
 pub enum Cluster {
     /// Show each node's health, replicas, leaders and progress
     Status(ClusterStatus),
+    /// List recent events: failures, leader changes, moves, keyspace changes, backups and upgrades
+    Events(ClusterEvents),
     /// Show or raise the cluster's feature version
     #[command(subcommand)]
     Upgrade(Upgrade),
@@ -20,6 +22,19 @@ pub struct ClusterStatus {
     /// Also list every replica
     #[arg(long)]
     pub shards: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ClusterEvents {
+    /// Only events of this category
+    #[arg(long, value_parser = ["node", "leader", "move", "keyspace", "backup", "restore", "upgrade", "recovery"])]
+    pub category: Option<String>,
+    /// Only events about this node
+    #[arg(long, value_name = "ID", value_parser = parse::node)]
+    pub node: Option<u64>,
+    /// How many of the newest events to list
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub limit: u32,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]

@@ -21,7 +21,7 @@ use crate::commands::lock::{Elect, LockArgs};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
-pub use cluster::{Cluster, ClusterStatus, RollingRestart, Upgrade};
+pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, Upgrade};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
@@ -192,7 +192,7 @@ pub enum Command {
     Cache(crate::commands::cache::Cache),
     /// Show background workers, their run counts and last errors
     Workers(Workers),
-    /// Cluster status, upgrades and rolling restarts
+    /// Cluster status, events, upgrades and rolling restarts
     #[command(subcommand)]
     Cluster(Cluster),
     /// Short for `cluster status`
@@ -252,6 +252,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         Command::Shard(Shard::List)
         | Command::Backup(Backup::Create(_) | Backup::Restore(_))
         | Command::Cache(_)
+        | Command::Cluster(Cluster::Events(_))
         | Command::Auth(Auth::CanI(_) | Auth::Grant(_) | Auth::Revoke(_) | Auth::Token(Token::Create(_))) => {
             &["level", "request_id", "session", "transport"]
         }

@@ -12,6 +12,7 @@ use std::{
     path::Path,
 };
 
+pub use kvorum_api::text::size as bytes;
 pub use kvorum_api::units::{positive_duration as duration, positive_size as size};
 
 /// A node id.
@@ -95,15 +96,6 @@ pub fn durability(text: &str) -> Result<u32, String> {
 pub fn context(text: &str) -> Result<Bytes, String> {
     let unreadable = |_| "a context is what `kvctl get` prints of a keyspace that merges by siblings".to_owned();
     BASE64_STANDARD.decode(text).map(Bytes::from).map_err(unreadable)
-}
-
-/// Formats a size in binary units.
-pub fn bytes(bytes: u64) -> String {
-    let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    match units.into_iter().find(|(unit, _)| bytes >= *unit) {
-        Some((unit, name)) => format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit),
-        None => format!("{bytes} B"),
-    }
 }
 
 /// A version, as receipts print it: stamp-node-start.

@@ -16,6 +16,7 @@ mod doctor;
 mod drops;
 mod durability;
 mod encryption;
+mod events;
 mod flight;
 mod forwarding;
 mod full_disk;

@@ -87,6 +87,14 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     assert_eq!(recovery["lost"], serde_json::json!([2, 3]), "{report}");
     assert!(recovery["shards"].as_array().unwrap().iter().all(|shard| shard["from_node"] == 1), "{report}");
 
+    wait_until("doctor to ask for new nodes", || async {
+        let report = kvctl_at(&survivor, &["doctor"]).await.out;
+        report.contains("3 replicas need as many nodes: add 2 nodes").then_some(())
+    })
+    .await;
+    let events = kvctl_at(&survivor, &["cluster", "events", "--category", "recovery"]).await.ok();
+    assert!(events.out.contains("recovered without nodes 2, 3"), "{events:?}");
+
     // A node that was declared lost is rejected when it returns, and exits.
     cluster.node(2).start();
     assert_eq!(cluster.node(2).exit().await.code(), Some(1));

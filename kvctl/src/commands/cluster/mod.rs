@@ -1,5 +1,6 @@
-//! `kvctl cluster`: status, rolling restart and upgrade.
+//! `kvctl cluster`: status, events, rolling restart and upgrade.
 
+pub(crate) mod events;
 mod gossip;
 mod health;
 pub(crate) mod rolling_restart;

@@ -2,7 +2,6 @@
 //!
 //! **Invariant.** It is built from named fields only, and has no key, value, shard boundary, user or credential.
 
-use super::checks::Facts;
 use crate::{
     commands::operator::operator_json,
     exit::Usage,
@@ -10,6 +9,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use kvorum_api::proto::{KeyspaceDescription, KeyspaceSample, NodeSample, ShardSample};
+use kvorum_client::doctor::Facts;
 use serde_json::{Value, json};
 use std::{
     io::Write as _,

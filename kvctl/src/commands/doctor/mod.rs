@@ -1,18 +1,27 @@
 //! `kvctl doctor`: lists what is wrong or risky in a cluster, each with its remedy. It changes nothing.
 
 mod bundle;
-mod checks;
 
 use crate::{
     args::{Globals, OutputFormat, parse},
     client,
     exit::{CONDITION_FAILED, print_stderr},
+    expiry::{Expiring, expiring},
     output::{Output, escaped},
 };
-use checks::{Facts, Finding, Severity};
 use clap::Args;
-use serde_json::Value;
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use kvorum_api::{proto::Finding, text::plural};
+use kvorum_client::{
+    Client,
+    doctor::{self as checks, ERROR, Facts, Thresholds, WARNING},
+};
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    process::ExitCode,
+    time::{Duration, SystemTime},
+};
 
 /// Longer than the responding node waits for the others.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +34,7 @@ pub struct Doctor {
     /// Warn of a keyspace whose last backup is older
     #[arg(long, value_name = "TIME", default_value = "25h", value_parser = parse::duration)]
     backup_age_max: Duration,
-    /// Warn of a node's certificate that expires sooner
+    /// Warn of a certificate that expires sooner
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse::duration)]
     cert_ttl_min: Duration,
     /// Also write status, settings and metrics to this new JSON file, without secrets, keys or values
@@ -36,36 +45,34 @@ pub struct Doctor {
 pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::Result<ExitCode> {
     let file = doctor.bundle.as_deref().map(bundle::Bundle::create).transpose()?;
     let client = client(globals, TIMEOUT)?;
-    let (admin, auth, backups) = (client.admin(), client.auth(), client.backups());
-    let sample = admin.sample(true).await?;
-    let (upgrade, caller, backups) = tokio::join!(admin.upgrade_status(), auth.who_am_i(), backups.last());
-    let ages = |times: std::collections::BTreeMap<String, std::time::SystemTime>| {
-        times.into_iter().map(|(keyspace, time)| (keyspace, time.elapsed().unwrap_or_default())).collect()
-    };
-    let facts = Facts {
-        sample,
-        upgrade: upgrade.map_err(|error| error.to_string()),
-        has_access_control: caller.map(|caller| caller.enabled).map_err(|error| error.to_string()),
-        backup_ages: backups.map(ages).map_err(|error| error.to_string()),
-    };
-    let findings = checks::run(&facts, doctor.backup_age_max, doctor.cert_ttl_min);
-    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
-    let document = serde_json::json!({
-        "errors": errors, "warnings": warnings, "findings": findings.iter().map(Finding::json).collect::<Value>(),
+    let facts = facts(&client).await?;
+    let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
+    let mut findings = checks::check(&facts, thresholds);
+    for Expiring { message, fix, has_expired, .. } in expiring(&globals.credentials, doctor.cert_ttl_min) {
+        let severity = if has_expired { ERROR } else { WARNING }.to_owned();
+        findings.push(Finding { severity, check: "certificate".to_owned(), message, fix, node: None });
+    }
+    findings.sort_by_key(|finding| finding.severity != ERROR);
+    let errors = findings.iter().filter(|finding| finding.severity == ERROR).count();
+    let warnings = findings.len() - errors;
+    let document = json!({
+        "errors": errors, "warnings": warnings, "findings": findings.iter().map(finding_json).collect::<Value>(),
     });
     match output.format {
         OutputFormat::Json => output.json(&document)?,
         OutputFormat::Table | OutputFormat::Raw => {
-            let (nodes, keyspaces) = (facts.sample.nodes.len(), facts.sample.keyspaces.len());
-            let [errors, warnings, nodes, keyspaces] =
-                [(errors, "error"), (warnings, "warning"), (nodes, "node"), (keyspaces, "keyspace")].map(plural);
             let list: String = findings.iter().map(finding_text).collect();
-            output.line(&format!("{list}{errors} and {warnings} in {nodes} and {keyspaces}"))?;
+            output.line(&format!(
+                "{list}{} and {} in {} and {}",
+                plural(errors, "error"),
+                plural(warnings, "warning"),
+                plural(facts.sample.nodes.len(), "node"),
+                plural(facts.sample.keyspaces.len(), "keyspace"),
+            ))?;
         }
     }
     if let Some(file) = file {
-        let path = file.write(&facts, document, &admin.keyspaces(&[]).await.unwrap_or_default())?;
+        let path = file.write(&facts, document, &client.admin().keyspaces(&[]).await.unwrap_or_default())?;
         if !output.quiet {
             print_stderr(&format!("wrote {}; it names hosts, paths and keyspaces: read it first", path.display()));
         }
@@ -74,11 +81,43 @@ pub async fn run(globals: &Globals, output: &Output, doctor: Doctor) -> anyhow::
     Ok(if has_failed { ExitCode::from(CONDITION_FAILED) } else { ExitCode::SUCCESS })
 }
 
-fn plural((count, noun): (usize, &str)) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+/// Uses only calls that released nodes know.
+async fn facts(client: &Client) -> anyhow::Result<Facts> {
+    let admin = client.admin();
+    let auth = client.auth();
+    let backups = client.backups();
+    let sample = admin.sample(true).await?;
+    let (upgrade, caller, times) = tokio::join!(admin.upgrade_status(), auth.who_am_i(), backups.last());
+    let ages = |times: BTreeMap<String, SystemTime>| {
+        times.into_iter().map(|(keyspace, time)| (keyspace, time.elapsed().unwrap_or_default())).collect()
+    };
+    Ok(Facts {
+        sample,
+        upgrade: upgrade.map_err(|error| error.to_string()),
+        has_access_control: caller.map(|caller| caller.enabled).map_err(|error| error.to_string()),
+        backup_ages: times.map(ages).map_err(|error| error.to_string()),
+    })
+}
+
+fn finding_json(finding: &Finding) -> Value {
+    json!({ "severity": finding.severity, "check": finding.check, "message": finding.message, "fix": finding.fix })
 }
 
 fn finding_text(finding: &Finding) -> String {
     let [message, fix] = [&finding.message, &finding.fix].map(|text| escaped(text.as_bytes()));
-    format!("{} [{}]: {message}\n  fix: {fix}\n\n", finding.severity.as_str(), finding.check)
+    format!("{} [{}]: {message}\n  fix: {fix}\n\n", finding.severity, finding.check)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{Cli, Command};
+    use clap::Parser as _;
+
+    #[test]
+    fn default_thresholds_are_those_of_the_console() {
+        let Command::Doctor(doctor) = Cli::parse_from(["kvctl", "doctor"]).command else { panic!("another command") };
+        let thresholds = Thresholds { backup_age_max: doctor.backup_age_max, cert_ttl_min: doctor.cert_ttl_min };
+        assert_eq!(thresholds, Thresholds::DEFAULT);
+    }
 }

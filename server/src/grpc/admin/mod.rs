@@ -12,6 +12,7 @@
 //! **Invariant.** The response to a change describes the resulting map, not the request.
 
 pub mod describe;
+pub mod diagnostics;
 pub mod drops;
 pub mod gossip;
 pub mod keyspace_options;

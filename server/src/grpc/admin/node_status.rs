@@ -27,6 +27,7 @@ pub struct AdminContext {
     /// The pool for blocking disk I/O.
     pub blocking: kvorum_storage::Blocking,
     pub watches: Arc<crate::watch::Watches>,
+    pub events: Arc<crate::events::EventLog>,
     /// Queries and columnar mirrors.
     pub queries: Arc<crate::query::Queries>,
     /// The start count of this boot.

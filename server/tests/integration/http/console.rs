@@ -4,8 +4,9 @@ use super::*;
 use crate::cluster::{
     Cluster,
     certificates::{TestCa, write_identity},
-    program::program,
+    program::{kvctl, kvctl_json, program},
 };
+use kvorum_api::proto::BeginRestoreRequest;
 use serde_json::json;
 use std::{env, path::Path};
 
@@ -44,6 +45,58 @@ async fn files_are_served_to_any_caller_under_a_strict_policy() {
     let counts: Value =
         counts.map(|it| json!([it["op"], it["count"], it["latency"].as_array().unwrap().last()])).collect();
     assert_eq!(counts, json!([["get", 1, 1], ["put", 1, 1]]));
+}
+
+#[tokio::test]
+async fn routes_show_what_doctor_knows_and_the_size_of_one_row() {
+    let cluster = Cluster::start(1).await;
+    let curl = Curl::of(&cluster.nodes[0]);
+    let destination = cluster.root().join("backups").display().to_string();
+    kvctl(&cluster, &["backup", "create", &destination]).await.ok();
+    kvctl(&cluster, &["keyspace", "create", "small"]).await.ok();
+    kvctl(&cluster, &["-k", "small", "put", "key", "value"]).await.ok();
+    let client = kvorum_client::Client::new(cluster.endpoints(), kvorum_client::Options::default()).unwrap();
+    let restore = BeginRestoreRequest { name: "shop".to_owned(), ..Default::default() };
+    let temporary = client.backups().begin_restore(restore).await.unwrap().name;
+
+    let findings = crate::cluster::wait_until("the same warnings as doctor's, and no error", || async {
+        let doctor = kvctl(&cluster, &["doctor", "-o", "json"]).await.json();
+        let served = curl.get("/v1/findings").json()["findings"].take();
+        // Free space changes between the two calls.
+        let texts = |findings: &Value| -> Vec<String> {
+            let stable = findings.as_array().unwrap().iter().filter(|it| it["check"] != "disk");
+            stable
+                .filter(|it| it["check"] != "open_files")
+                .map(|it| format!("{} {}", it["message"], it["fix"]))
+                .collect()
+        };
+        (doctor["errors"] == 0 && texts(&served) == texts(&doctor["findings"])).then_some(served)
+    })
+    .await;
+    let of = |check: &str| findings.as_array().unwrap().iter().find(|it| it["check"] == check).unwrap();
+    assert_eq!(of("backup")["message"], "there is no backup of keyspace small");
+    let fix = of("restore")["fix"].as_str().unwrap();
+    assert!(fix.contains("`kvctl backup restore` again") && fix.contains(&format!("drop {temporary}")), "{fix}");
+
+    let backups = curl.get("/v1/backups").json();
+    let states: Value =
+        backups["keyspaces"].as_array().unwrap().iter().map(|it| json!([it["keyspace"], it["state"]])).collect();
+    assert_eq!(states, json!([["default", "recent"], ["small", "none"]]));
+    assert_eq!(backups["restores"][0]["target"], "shop");
+    kvctl(&cluster, &["keyspace", "drop", &temporary, "--yes"]).await.ok();
+    assert_eq!(curl.get("/v1/backups").json()["restores"], json!([]));
+
+    let node = curl.get("/v1/nodes/1").json();
+    assert!(node["settings"]["node.data"].is_string() && node["status"]["replicas"][0].is_object(), "{node}");
+    curl.get("/v1/nodes/2").fails(404, "NOT_FOUND");
+    assert_eq!(curl.get("/v1/events?category=backup").json()["events"][0]["message"], "backed up keyspace default");
+    curl.get("/v1/events?category=nodes").fails(400, "INVALID");
+
+    let shards = kvctl_json(&cluster, &["shard", "list", "-k", "small"]).await;
+    assert!((8..200).contains(&shards["shards"][0]["bytes"].as_u64().unwrap()), "{shards}");
+    let sample = curl.get("/v1/cluster").json();
+    assert_eq!(sample["keyspaces"][0]["bytes"], 0);
+    assert_eq!(sample["keyspaces"][1]["bytes"], shards["shards"][0]["bytes"]);
 }
 
 #[tokio::test]

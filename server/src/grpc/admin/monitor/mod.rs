@@ -42,7 +42,7 @@ impl proto::monitor_server::Monitor for MonitorService {
     }
 }
 
-async fn cluster_sample(context: &AdminContext, details: bool) -> proto::ClusterSample {
+pub(super) async fn cluster_sample(context: &AdminContext, details: bool) -> proto::ClusterSample {
     let (frontend, table) = (&context.frontend, context.frontend.router.table());
     let descriptions = describe::node_descriptions(&table, &frontend.node, (frontend.id, context.start.count()));
     let mut nodes = join_all(descriptions.into_iter().map(|node| node_sample(context, &table, node, details))).await;
@@ -70,7 +70,7 @@ async fn cluster_sample(context: &AdminContext, details: bool) -> proto::Cluster
     proto::ClusterSample { nodes, keyspaces, operators, metadata_available, ..Default::default() }
 }
 
-async fn node_sample(
+pub(super) async fn node_sample(
     context: &AdminContext,
     table: &RoutingTable,
     description: proto::NodeDescription,

@@ -1,25 +1,30 @@
-//! The checks of `kvctl doctor`: functions from facts about a cluster to findings.
+//! For `kvctl` and `kvd` only: the checks of `kvctl doctor` and the console, as functions from facts to findings.
+//!
+//! `kvctl` runs them itself, so that it can judge nodes of any release.
 //!
 //! **Invariant.** A check whose facts could not be read says so; it never passes silently.
 
-use super::plural;
-use crate::{
-    args::parse::bytes,
-    output::sample::{duration_text, node_id},
-};
 use kvorum_api::{
-    proto::{ClusterSample, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply},
+    proto::{ClusterSample, Finding, KeyspaceSample, NodeResources, NodeSample, NodeStatusReply, UpgradeReply},
+    text::{self, listed, named, plural},
     units,
 };
-use serde_json::{Value, json};
-use std::{collections::BTreeMap, fmt::Display, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// The severity of something that has failed.
+pub const ERROR: &str = "error";
+/// The severity of something that may fail, or makes a failure worse.
+pub const WARNING: &str = "warning";
 
 const DISK_FREE_PERCENT_MIN: u64 = 10;
 const OPEN_FILES_MIN: u64 = 16_384;
 const OPERATOR_AGE_MAX_MS: u64 = 10 * 60_000;
 const REPLICAS_SAFE: u32 = 3;
-/// Names in one message; the rest are counted.
-const NAMED_MAX: usize = 8;
+/// More keyspaces with one replica share a finding.
+const SINGLE_REPLICA_FINDINGS_MAX: usize = 8;
 
 /// Prefixes of the settings that must be the same on all nodes. Budgets and paths may differ with the host.
 const COMMON_SETTINGS: [&str; 9] = [
@@ -42,32 +47,21 @@ pub struct Facts {
     pub backup_ages: Result<BTreeMap<String, Duration>, String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    /// Something has failed.
-    Error,
-    /// Something may fail, or makes a failure worse.
-    Warning,
+/// The limits that a user may choose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    pub backup_age_max: Duration,
+    pub cert_ttl_min: Duration,
 }
 
-impl Severity {
-    pub fn as_str(self) -> &'static str {
-        if self == Severity::Error { "error" } else { "warning" }
-    }
-}
+impl Thresholds {
+    pub const DEFAULT: Thresholds =
+        Thresholds { backup_age_max: Duration::from_secs(25 * 3_600), cert_ttl_min: Duration::from_secs(30 * 86_400) };
 
-#[derive(Debug)]
-pub struct Finding {
-    pub severity: Severity,
-    /// A stable name, for programs.
-    pub check: &'static str,
-    pub message: String,
-    pub fix: String,
-}
-
-impl Finding {
-    pub fn json(&self) -> Value {
-        json!({ "severity": self.severity.as_str(), "check": self.check, "message": self.message, "fix": self.fix })
+    /// Whether a backup of this age is too old.
+    #[must_use]
+    pub fn is_old(&self, backup_age: Duration) -> bool {
+        backup_age > self.backup_age_max
     }
 }
 
@@ -75,33 +69,71 @@ impl Finding {
 struct Findings(Vec<Finding>);
 
 /// Errors first.
-pub fn run(facts: &Facts, backup_age_max: Duration, cert_ttl_min: Duration) -> Vec<Finding> {
-    let (mut found, sample) = (Findings::default(), &facts.sample);
+#[must_use]
+pub fn check(facts: &Facts, thresholds: Thresholds) -> Vec<Finding> {
+    let mut found = Findings::default();
+    let sample = &facts.sample;
     for node in &sample.nodes {
-        found.node(node, sample.node, cert_ttl_min);
+        let first = found.0.len();
+        found.node(node, sample.node, thresholds.cert_ttl_min);
+        for finding in &mut found.0[first..] {
+            finding.node = Some(node_id(node));
+        }
     }
     found.shards(sample);
     found.replicas(sample);
     found.moves(sample);
     found.settings(sample);
-    found.backups(facts, backup_age_max);
+    found.backups(facts, thresholds);
+    found.restores(sample);
     found.upgrade(facts);
     if found.known("access_control", &facts.has_access_control) == Some(&false) {
         let fix = "`kvctl cert init DIR --hosts HOSTS` if there is no TLS yet, then `kvctl auth enable`";
         found.warn("access_control", "access control is off: every client may read, change and drop everything", fix);
     }
-    found.0.sort_by_key(|finding| finding.severity);
+    found.0.sort_by_key(|finding| finding.severity != ERROR);
     found.0
 }
 
-fn listed<T: Display>(names: &[T]) -> String {
-    let list = names.iter().take(NAMED_MAX).map(T::to_string).collect::<Vec<_>>().join(", ");
-    if names.len() > NAMED_MAX { format!("{list} and {} more", names.len() - NAMED_MAX) } else { list }
+#[must_use]
+pub fn node_id(node: &NodeSample) -> u64 {
+    node.description.as_ref().map_or(0, |description| description.id)
 }
 
-/// "node 1", or "nodes 1, 2".
-fn named<T: Display>(noun: &str, names: &[T]) -> String {
-    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, listed(names))
+/// The name that a keyspace gets when its restore ends, if it has the temporary name `restoring-NAME-CHECKSUM`. A
+/// sample has nothing but the name to tell by.
+#[must_use]
+pub fn restore_target(keyspace: &str) -> Option<&str> {
+    let (target, checksum) = keyspace.strip_prefix("restoring-")?.rsplit_once('-')?;
+    is_hex(checksum, 8).then_some(target)
+}
+
+/// Whether a keyspace holds the progress of a restore, and never gets a name of its own.
+#[must_use]
+pub fn is_restore_checkpoint(keyspace: &str) -> bool {
+    let id = restore_target(keyspace).and_then(|target| target.strip_prefix("checkpoint-"));
+    id.is_some_and(|id| is_hex(id, 16))
+}
+
+fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// The keyspaces that are not being restored.
+fn keyspaces_in_use(sample: &ClusterSample) -> impl Iterator<Item = &KeyspaceSample> {
+    sample.keyspaces.iter().filter(|keyspace| restore_target(&keyspace.name).is_none())
+}
+
+/// A gauge without labels; 0 if the node's build lacks it.
+fn gauge(node: &NodeSample, name: &str) -> usize {
+    let value = node.metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok());
+    value.unwrap_or_default() as usize
+}
+
+/// How many more active nodes `replicas` replicas need.
+fn nodes_missing(sample: &ClusterSample, replicas: u32) -> usize {
+    let active = sample.nodes.iter().flat_map(|node| &node.description).filter(|node| node.state == "active");
+    (replicas as usize).saturating_sub(active.count())
 }
 
 fn setting<'a>(node: &'a NodeSample, key: &str) -> &'a str {
@@ -115,23 +147,28 @@ fn disk_fix(id: u64) -> String {
 }
 
 impl Findings {
-    fn error(&mut self, check: &'static str, message: impl Into<String>, fix: impl Into<String>) {
-        self.0.push(Finding { severity: Severity::Error, check, message: message.into(), fix: fix.into() });
+    fn add(&mut self, severity: &str, check: &str, message: String, fix: String) {
+        self.0.push(Finding { severity: severity.to_owned(), check: check.to_owned(), message, fix, node: None });
     }
 
-    fn warn(&mut self, check: &'static str, message: impl Into<String>, fix: impl Into<String>) {
-        self.0.push(Finding { severity: Severity::Warning, check, message: message.into(), fix: fix.into() });
+    fn error(&mut self, check: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.add(ERROR, check, message.into(), fix.into());
     }
 
-    fn known<'a, T>(&mut self, check: &'static str, fact: &'a Result<T, String>) -> Option<&'a T> {
+    fn warn(&mut self, check: &str, message: impl Into<String>, fix: impl Into<String>) {
+        self.add(WARNING, check, message.into(), fix.into());
+    }
+
+    fn known<'a, T>(&mut self, check: &str, fact: &'a Result<T, String>) -> Option<&'a T> {
         if let Err(why) = fact {
-            self.warn(check, format!("not checked: {why}"), "fix the errors above, and run `kvctl doctor` again");
+            self.warn(check, format!("not checked: {why}"), "remove that cause, and run `kvctl doctor` again");
         }
         fact.as_ref().ok()
     }
 
     fn node(&mut self, node: &NodeSample, responding: u64, cert_ttl_min: Duration) {
-        let (id, address) = (node_id(node), node.description.as_ref().map_or("", |it| &it.client));
+        let id = node_id(node);
+        let address = node.description.as_ref().map_or("", |it| &it.client);
         let Some(status) = &node.status else {
             return self.error(
                 "node_down",
@@ -141,7 +178,8 @@ impl Findings {
         };
         self.health(status, &node.unready);
         let is_reported = |cause: &str| status.degraded.iter().any(|it| it.starts_with(cause));
-        let (offset, max) = (status.clock_offset_ms.unwrap_or(0), setting(node, "raft.clock_offset_max"));
+        let offset = status.clock_offset_ms.unwrap_or(0);
+        let max = setting(node, "raft.clock_offset_max");
         let max_ms = units::duration(max).map_or(u64::MAX, |max| max.as_millis() as u64);
         if offset.unsigned_abs() > max_ms / 2 && !is_reported("clock_suspect") {
             let message = if offset.unsigned_abs() > max_ms {
@@ -158,18 +196,21 @@ impl Findings {
             let message = format!("node {id} runs an older build, so its disk, limits and settings are not checked");
             return self.warn("upgrade", message, "install the new build on it, and restart it");
         };
-        let (free, total) = (resources.disk_free_bytes, resources.disk_total_bytes);
+        let free = resources.disk_free_bytes;
+        let total = resources.disk_total_bytes;
         let low_water = units::size(setting(node, "storage.low_water")).unwrap_or(0);
         if free < (total / 100 * DISK_FREE_PERCENT_MIN).max(low_water.saturating_mul(2)) && !is_reported("disk_full") {
-            let message = format!("node {id} has {} of {} free on its disk", bytes(free), bytes(total));
+            let message = format!("node {id} has {} of {} free on its disk", text::size(free), text::size(total));
             self.warn("disk", message, disk_fix(id));
         }
         self.open_files(id, resources);
-        self.certificates((id, address), resources, cert_ttl_min);
+        self.certificates(id, address, resources, cert_ttl_min);
+        self.security_gauges(node);
     }
 
     fn health(&mut self, status: &NodeStatusReply, unready: &[String]) {
-        let (id, details) = (status.node, format!("`kvctl node status {}` shows details", status.node));
+        let id = status.node;
+        let details = format!("`kvctl node status {id}` shows details");
         for cause in &status.degraded {
             let (check, fix) = match cause.split(':').next().unwrap_or_default() {
                 "clock_suspect" => ("clock_skew", CLOCK_FIX.to_owned()),
@@ -188,7 +229,9 @@ impl Findings {
             self.error(check, format!("node {id}: {cause}"), fix);
         }
         if let Some(why) = unready.iter().find(|why| !status.degraded.contains(why)) {
-            self.error("node_unready", format!("node {id} is not ready: {why}"), &details);
+            let fix =
+                if why.starts_with("catching_up") { format!("wait; if it lasts, {details}") } else { details.clone() };
+            self.error("node_unready", format!("node {id} is not ready: {why}"), fix);
         }
         for peer in status.peers.iter().filter(|peer| !peer.refused.is_empty()) {
             self.error("peer_refused", format!("node {id} refuses node {}: {}", peer.node, peer.refused), &details);
@@ -202,13 +245,14 @@ impl Findings {
         // A node that is down is reported once, not by each task that calls it.
         for worker in status.workers.iter().filter(|it| it.state == "failed" && !it.last_error.contains("unreachable"))
         {
-            let message = format!("node {id}: the background task {} fails: {}", worker.name, worker.last_error);
+            let message = format!("node {id}: the background task `{}` fails: {}", worker.name, worker.last_error);
             self.warn("worker", message, format!("see `kvctl workers --node {id}`, and the node's log"));
         }
     }
 
     fn open_files(&mut self, id: u64, resources: &NodeResources) {
-        let (open, max) = (resources.open_files.unwrap_or(0), resources.open_files_max);
+        let open = resources.open_files.unwrap_or(0);
+        let max = resources.open_files_max;
         // Client connections are refused at 3/8 of the limit.
         if max < OPEN_FILES_MIN || open > max / 3 {
             self.warn(
@@ -219,41 +263,85 @@ impl Findings {
         }
     }
 
-    fn certificates(&mut self, (id, address): (u64, &str), resources: &NodeResources, ttl_min: Duration) {
+    fn certificates(&mut self, id: u64, address: &str, resources: &NodeResources, ttl_min: Duration) {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        for (port, ttl_s) in resources.certificate_ttl_s.iter().collect::<BTreeMap<_, _>>() {
-            let fix = match port.as_str() {
+        let replace_ca =
+            |key: &str| format!("replace it in {key}, or remove it if it is unused; the node's log names it");
+        for (name, ttl_s) in resources.certificate_ttl_s.iter().collect::<BTreeMap<_, _>>() {
+            let fix = match name.as_str() {
                 "client" => format!(
                     "`kvctl cert issue NODE --dir DIR --hosts {host}`, and replace tls.cert_file and tls.key_file"
                 ),
+                "client_ca" => replace_ca("tls.ca_file"),
+                "peer_ca" => replace_ca("tls.peer_ca_file"),
                 _ => "renew it with your CA, and replace tls.peer_cert_file and tls.peer_key_file".to_owned(),
             };
-            let subject = format!("the certificate of the {port} port of node {id}");
+            let subject = match name.strip_suffix("_ca") {
+                Some(port) => format!("a CA certificate of the {port} port of node {id}"),
+                None => format!("the certificate of the {name} port of node {id}"),
+            };
             if *ttl_s == 0 {
                 self.error("certificate", format!("{subject} has expired"), fix);
             } else if *ttl_s < ttl_min.as_secs() {
-                self.warn("certificate", format!("{subject} expires in {}", duration_text(ttl_s * 1_000)), fix);
+                self.warn("certificate", format!("{subject} expires in {}", text::duration(ttl_s * 1_000)), fix);
             }
         }
     }
 
+    fn security_gauges(&mut self, node: &NodeSample) {
+        let id = node_id(node);
+        let expiring = gauge(node, "kv_server_expiring_client_certificates");
+        if expiring > 0 {
+            let users = plural(expiring, "user");
+            let message = format!("{users} signed in to node {id} with a certificate that is about to expire");
+            self.warn("certificate", message, "the node's log names them; `kvctl cert issue USER --dir DIR --renew`");
+        }
+        if gauge(node, "kv_server_credentials_reload_failed") > 0 {
+            let message = format!("node {id} cannot use a changed certificate or key file, and keeps the old one");
+            self.warn("certificate", message, "its log says why; correct the file before the node restarts");
+        }
+        if gauge(node, "kv_server_audit_failing") > 0 {
+            self.error("audit", format!("node {id} cannot write its audit log"), "the node's log says why");
+        }
+    }
+
+    /// Follows the checks of the nodes, to whose errors it refers.
     fn shards(&mut self, sample: &ClusterSample) {
-        let down = sample.nodes.iter().filter(|node| node.status.is_none()).map(|node| node_id(node).to_string());
-        let down: Vec<String> = down.collect();
-        let restore = |otherwise: String| match down.is_empty() {
-            true => "fix the nodes named above; `kvctl shard list` shows where the replicas are".to_owned(),
-            false => format!("start {}; {otherwise}", named("node", &down)),
+        let down: Vec<u64> = sample.nodes.iter().filter(|node| node.status.is_none()).map(node_id).collect();
+        let failed =
+            self.0.iter().filter(|it| it.severity == ERROR && ["disk", "replica_stopped"].contains(&&*it.check));
+        let failed: Vec<u64> = failed.filter_map(|it| it.node).collect::<BTreeSet<_>>().into_iter().collect();
+        let remedy = |otherwise: &str, without_node: &str| {
+            if !down.is_empty() {
+                format!("start {}; {otherwise}", named("node", &down))
+            } else if !failed.is_empty() {
+                format!("fix the errors of {}", named("node", &failed))
+            } else {
+                without_node.to_owned()
+            }
         };
-        let recover = restore(format!("if that is impossible, `kvctl recover plan --lost {}`", down.join(",")));
+        let lost = down.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+        let recover = remedy(
+            &format!("if that is impossible, `kvctl recover plan --lost {lost}`"),
+            "if it lasts, `kvctl shard describe ID` shows which replicas are missing",
+        );
         if !sample.metadata_available {
             let message = "the metadata group has no majority: keyspaces, users and replicas cannot change";
             self.error("no_majority", message, &recover);
         }
+        let desired = sample.keyspaces.iter().filter(|it| it.shards.iter().any(|it| it.health == "under_replicated"));
+        let desired = desired.map(|keyspace| keyspace.replicas).max().unwrap_or(0);
+        let without_node = match nodes_missing(sample, desired) {
+            0 => "wait until they are rebuilt; `kvctl operator list` shows the progress, or what blocks it".to_owned(),
+            missing => {
+                format!("{desired} replicas need as many nodes: add {} (`kvctl node add`)", plural(missing, "node"))
+            }
+        };
         let rebuild = "otherwise they are rebuilt on a spare node after balance.replace_after (`kvctl node add`)";
         for (check, what, fix) in [
             ("no_majority", "without a majority of replicas", recover),
             ("no_leader", "without a leader", "if it lasts, `kvctl shard describe ID` shows why".to_owned()),
-            ("under_replicated", "with too few replicas", restore(rebuild.to_owned())),
+            ("under_replicated", "with too few replicas", remedy(rebuild, &without_node)),
         ] {
             let affected = |keyspace: &KeyspaceSample| -> Vec<String> {
                 let shards = keyspace.shards.iter().filter(|shard| shard.health == check);
@@ -261,23 +349,29 @@ impl Findings {
             };
             let shards: Vec<String> = sample.keyspaces.iter().flat_map(affected).collect();
             if !shards.is_empty() {
-                self.error(check, format!("{} {what}: {}", plural((shards.len(), "shard")), listed(&shards)), fix);
+                self.error(check, format!("{} {what}: {}", plural(shards.len(), "shard"), listed(&shards)), fix);
             }
         }
     }
 
     fn replicas(&mut self, sample: &ClusterSample) {
-        for KeyspaceSample { name, replicas, shards, .. } in &sample.keyspaces {
-            if *replicas < REPLICAS_SAFE {
-                let missing = (REPLICAS_SAFE as usize).saturating_sub(sample.nodes.len());
-                let first =
-                    (missing > 0).then(|| format!("add {} (`kvctl node add`), then ", plural((missing, "node"))));
-                self.warn(
-                    "single_replica",
-                    format!("keyspace {name} has one replica, so a lost disk loses its data"),
-                    format!("{}`kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`", first.unwrap_or_default()),
-                );
+        let first = match nodes_missing(sample, REPLICAS_SAFE) {
+            0 => String::new(),
+            missing => format!("add {} (`kvctl node add`), then ", plural(missing, "node")),
+        };
+        let fix = |name: &str| format!("{first}`kvctl keyspace alter {name} --replicas {REPLICAS_SAFE}`");
+        let single = keyspaces_in_use(sample).filter(|keyspace| keyspace.replicas < REPLICAS_SAFE);
+        let single: Vec<&str> = single.map(|keyspace| keyspace.name.as_str()).collect();
+        if single.len() > SINGLE_REPLICA_FINDINGS_MAX {
+            let message = format!("{} have one replica, so a lost disk loses their data", named("keyspace", &single));
+            self.warn("single_replica", message, fix("NAME"));
+        } else {
+            for name in single {
+                let message = format!("keyspace {name} has one replica, so a lost disk loses its data");
+                self.warn("single_replica", message, fix(name));
             }
+        }
+        for KeyspaceSample { name, shards, .. } in &sample.keyspaces {
             if let Some(shard) = shards.iter().find(|it| it.health == "healthy" && !it.repair_failure.is_empty()) {
                 let message = format!("the last repair of {name}/{} failed: {}", shard.id, shard.repair_failure);
                 self.warn("repair", message, format!("`kvctl repair start {name}`, then `kvctl repair status {name}`"));
@@ -287,7 +381,8 @@ impl Findings {
 
     fn moves(&mut self, sample: &ClusterSample) {
         for it in sample.operators.iter().filter(|it| it.ended_ms.is_none() && it.age_ms > OPERATOR_AGE_MAX_MS) {
-            let (id, age) = (it.id, duration_text(it.age_ms));
+            let id = it.id;
+            let age = text::duration(it.age_ms);
             let waits = if it.waits_for.is_empty() { String::new() } else { format!(": {}", it.waits_for) };
             let message = format!("operator {id} on {}/{} has run for {age}{waits}", it.keyspace, it.shard);
             self.warn("move", message, format!("if it makes no progress, `kvctl operator cancel {id}`"));
@@ -299,13 +394,16 @@ impl Findings {
 
     fn settings(&mut self, sample: &ClusterSample) {
         let mut values: BTreeMap<&str, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
-        let (mut drift, mut insecure) = (BTreeMap::<&str, Vec<u64>>::new(), Vec::new());
+        let mut drift: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        let mut insecure = Vec::new();
         for node in sample.nodes.iter().filter(|node| !node.settings.is_empty()) {
             let common = node.settings.iter().filter(|(key, _)| COMMON_SETTINGS.iter().any(|it| key.starts_with(it)));
-            let is_on = |keys: &[&str]| if keys.iter().all(|key| setting(node, key).is_empty()) { "off" } else { "on" };
+            let state = |keys: &[&str]| {
+                if keys.iter().all(|key| setting(node, key).is_empty()) { "disabled" } else { "enabled" }
+            };
             let features = [
-                ("TLS for clients", is_on(&["tls.cert_file"])),
-                ("encryption at rest", is_on(&["encryption.key_file", "encryption.key_command"])),
+                ("TLS for clients", state(&["tls.cert_file"])),
+                ("encryption at rest", state(&["encryption.key_file", "encryption.key_command"])),
             ];
             for (key, value) in common.map(|(key, value)| (key.as_str(), value.as_str())).chain(features) {
                 values.entry(key).or_default().entry(value).or_default().push(node_id(node));
@@ -313,7 +411,9 @@ impl Findings {
             for text in node.resources.iter().flat_map(|resources| &resources.drift) {
                 drift.entry(text).or_default().push(node_id(node));
             }
-            insecure.extend((setting(node, "node.insecure") == "true").then(|| node_id(node)));
+            if setting(node, "node.insecure") == "true" {
+                insecure.push(node_id(node));
+            }
         }
         for (key, values) in values.into_iter().filter(|(_, values)| !are_equal(values.keys().copied())) {
             let each: Vec<_> =
@@ -331,13 +431,16 @@ impl Findings {
         }
     }
 
-    fn backups(&mut self, facts: &Facts, age_max: Duration) {
+    fn backups(&mut self, facts: &Facts, thresholds: Thresholds) {
         let Some(ages) = self.known("backup", &facts.backup_ages) else { return };
-        let (mut never, mut old) = (Vec::new(), Vec::new());
-        for KeyspaceSample { name, .. } in &facts.sample.keyspaces {
+        let mut never = Vec::new();
+        let mut old = Vec::new();
+        for KeyspaceSample { name, .. } in keyspaces_in_use(&facts.sample) {
             match ages.get(name) {
                 None => never.push(name.clone()),
-                Some(age) if *age > age_max => old.push(format!("{name} ({})", duration_text(age.as_millis() as u64))),
+                Some(age) if thresholds.is_old(*age) => {
+                    old.push(format!("{name} ({})", text::duration(age.as_millis() as u64)));
+                }
                 Some(_) => {}
             }
         }
@@ -347,6 +450,25 @@ impl Findings {
                 self.warn("backup", format!("there is {what} of {}", named("keyspace", &names)), fix);
             }
         }
+    }
+
+    fn restores(&mut self, sample: &ClusterSample) {
+        let names = sample.keyspaces.iter().map(|keyspace| keyspace.name.as_str());
+        let names: Vec<&str> = names.filter(|name| restore_target(name).is_some()).collect();
+        let name = match names[..] {
+            [] => return,
+            [name] => name,
+            _ => "NAME",
+        };
+        let fix = format!(
+            "unless it is still running, run the same `kvctl backup restore` again, which continues it, or give it up \
+             with `kvctl keyspace drop {name}`"
+        );
+        self.warn(
+            "restore",
+            format!("a restore has not finished: it has the temporary {}", named("keyspace", &names)),
+            fix,
+        );
     }
 
     fn upgrade(&mut self, facts: &Facts) {
@@ -361,7 +483,7 @@ impl Findings {
             let fix = "install one build everywhere, then `kvctl cluster rolling-restart --command COMMAND`";
             self.warn("upgrade", format!("the nodes run different builds: {}", each.join("; ")), fix);
         } else if upgrade.behaviour < upgrade.newest {
-            let (current, newest) = (upgrade.behaviour, upgrade.newest);
+            let UpgradeReply { behaviour: current, newest, .. } = upgrade;
             let message = format!("the cluster uses feature version {current}, though every node supports {newest}");
             self.warn("upgrade", message, "`kvctl cluster upgrade finalize`, after which there is no rollback");
         }
@@ -373,7 +495,7 @@ fn are_equal<'a>(texts: impl Iterator<Item = &'a str>) -> bool {
     let value = |text: &'a str| {
         units::duration(text).map(|it| it.as_millis() as u64).or_else(|_| units::size(text)).map_err(|_| text)
     };
-    texts.map(value).collect::<std::collections::BTreeSet<_>>().len() <= 1
+    texts.map(value).collect::<BTreeSet<_>>().len() <= 1
 }
 
 #[cfg(test)]
@@ -386,7 +508,7 @@ mod tests {
     fn healthy() -> Facts {
         let settings = [("raft.clock_offset_max", "500ms"), ("storage.low_water", "256MiB")];
         let node = |id| NodeSample {
-            description: Some(NodeDescription { id, ..Default::default() }),
+            description: Some(NodeDescription { id, state: "active".to_owned(), ..Default::default() }),
             status: Some(NodeStatusReply { node: id, ..Default::default() }),
             resources: Some(NodeResources { disk_free_bytes: 1 << 30, open_files_max: 1 << 20, ..Default::default() }),
             settings: settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
@@ -415,10 +537,14 @@ mod tests {
         facts.sample.nodes[0].settings.insert(key.to_owned(), value.to_owned());
     }
 
+    fn set_metric(facts: &mut Facts, line: &str) {
+        facts.sample.nodes[0].metrics = format!("# TYPE other gauge\nother 1\n{line}\n");
+    }
+
     #[test]
     fn each_fault_gives_exactly_its_finding() {
         type Fault = fn(&mut Facts);
-        let faults: [(&str, Fault); 17] = [
+        let faults: [(&str, Fault); 22] = [
             ("", |it| set(it, "raft.clock_offset_max", "0.5s")),
             ("error node_down", |it| it.sample.nodes[0].status = None),
             ("error no_majority", |it| it.sample.metadata_available = false),
@@ -429,6 +555,11 @@ mod tests {
             ("warning open_files", |it| resources(it).open_files = Some(1 << 19)),
             ("warning certificate", |it| _ = resources(it).certificate_ttl_s.insert("client".to_owned(), 9)),
             ("error certificate", |it| _ = resources(it).certificate_ttl_s.insert("peer".to_owned(), 0)),
+            ("warning certificate", |it| _ = resources(it).certificate_ttl_s.insert("peer_ca".to_owned(), 9)),
+            ("warning certificate", |it| set_metric(it, "kv_server_expiring_client_certificates 2")),
+            ("error audit", |it| set_metric(it, "kv_server_audit_failing 1")),
+            ("", |it| set_metric(it, "kv_server_audit_failing 0")),
+            ("warning restore", |it| it.sample.keyspaces[0].name = "restoring-k-0badcafe".to_owned()),
             ("warning config_drift", |it| set(it, "encryption.key_file", "(set)")),
             ("warning tls", |it| set(it, "node.insecure", "true")),
             ("warning backup", |it| it.backup_ages = Ok([("k".to_owned(), 2 * DAY)].into())),
@@ -442,9 +573,36 @@ mod tests {
         for (expected, fault) in faults {
             let mut facts = healthy();
             fault(&mut facts);
-            let found = run(&facts, DAY, DAY);
-            let names: Vec<_> = found.iter().map(|it| format!("{} {}", it.severity.as_str(), it.check)).collect();
+            let found = check(&facts, Thresholds::DEFAULT);
+            let names: Vec<_> = found.iter().map(|it| format!("{} {}", it.severity, it.check)).collect();
             assert_eq!(names.join(", "), expected, "{found:?}");
         }
+    }
+
+    #[test]
+    fn remedy_for_too_few_replicas_names_the_cause() {
+        type Cause = fn(&mut Facts);
+        let causes: [(&str, Cause); 4] = [
+            ("wait until they are rebuilt", |_| {}),
+            ("add 2 nodes", |it| it.sample.nodes.truncate(1)),
+            ("start node 1", |it| it.sample.nodes[0].status = None),
+            ("fix the errors of node 1", |it| status(it).degraded.push("poisoned: sync failed".to_owned())),
+        ];
+        for (expected, cause) in causes {
+            let mut facts = healthy();
+            facts.sample.keyspaces[0].shards[0].health = "under_replicated".to_owned();
+            cause(&mut facts);
+            let found = check(&facts, Thresholds::DEFAULT);
+            let finding = found.iter().find(|it| it.check == "under_replicated").unwrap();
+            assert!(finding.fix.contains(expected), "{finding:?}");
+        }
+    }
+
+    #[test]
+    fn only_temporary_names_are_restores() {
+        assert_eq!(restore_target("restoring-my-shop-0badcafe"), Some("my-shop"));
+        assert_eq!(restore_target("restoring-old-pictures"), None);
+        assert!(is_restore_checkpoint("restoring-checkpoint-0123456789abcdef-0badcafe"));
+        assert!(!is_restore_checkpoint("restoring-checkpoint-a-0badcafe"));
     }
 }

@@ -1,0 +1,181 @@
+//! Finds the events between two revisions of the cluster map.
+//!
+//! **Invariant.** A key names the new state and not the old one, so a node that skipped revisions repeats the keys of
+//! the nodes that saw each.
+
+use super::{of_shard, record};
+use crate::grpc::admin::describe::images_name;
+use kvorum_api::{
+    Mode,
+    proto::EventRecord,
+    text::{self, named},
+};
+use kvorum_client::doctor::is_restore_checkpoint;
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow, NodeState, OperatorRow, OperatorState, Task};
+
+/// The events from `before` to `after`. If `before` is not bootstrapped, only those whose time the map holds.
+pub fn between(before: &ClusterMap, after: &ClusterMap, now_ms: u64) -> Vec<EventRecord> {
+    if !after.is_bootstrapped() {
+        return Vec::new();
+    }
+    if !before.is_bootstrapped() {
+        return dated(&ClusterMap::default(), after);
+    }
+    let mut records = dated(before, after);
+    let first = after.revision.min(before.revision + 1);
+    for record in [node_changes(before, after), keyspace_changes(before, after)].concat() {
+        records.push(EventRecord { first, last: after.revision, time_ms: now_ms, ..record });
+    }
+    records
+}
+
+/// The events whose time the map holds.
+fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
+    let mut records = Vec::new();
+    for (id, row) in after.keyspaces.iter().filter(|(_, row)| !is_restore_checkpoint(&row.name)) {
+        let name = &row.name;
+        let old = before.keyspaces.get(id).map(|old| &old.options);
+        let mut add = |time_ms: u64, record: EventRecord| {
+            records.push(EventRecord { time_ms, keyspace: name.clone(), ..record });
+        };
+        if old.is_none() && row.options.is_restoring {
+            let text = format!("a restore into keyspace {name} began");
+            add(row.created_ms, record(format!("restoring/{id}"), "restore_started", text));
+        } else if old.is_none() {
+            let text = format!("keyspace {name} was created");
+            add(row.created_ms, record(format!("created/{id}"), "keyspace_created", text));
+        }
+        let backup_ms = row.options.backup_ms;
+        if backup_ms > old.map_or(0, |old| old.backup_ms) {
+            let backup = record(format!("backup/{id}/{backup_ms}"), "backup_done", "backed up".to_owned());
+            add(backup_ms, EventRecord { subject: name.clone(), ..backup });
+        }
+        let epoch = row.options.drop.epoch;
+        if let Some(dropped) = row.options.drop.dropped
+            && old.is_none_or(|old| old.drop.dropped.is_none() || old.drop.epoch != epoch)
+        {
+            let text = format!("keyspace {name} was dropped");
+            add(dropped.at_ms, record(format!("dropped/{id}/{epoch}"), "keyspace_dropped", text));
+        }
+    }
+    for (id, row) in &after.operators {
+        if before.operators.get(id).is_none_or(OperatorRow::is_open) {
+            records.extend(ended_move(row).map(|record| of_shard(record, after, row.shard)));
+        }
+    }
+    for (id, row) in after.recoveries.iter().filter(|(id, _)| !before.recoveries.contains_key(*id)) {
+        let nodes: Vec<u64> = row.lost.iter().map(|node| node.0).collect();
+        let text = format!("the cluster was recovered without {}, and may have lost writes", named("node", &nodes));
+        let recovered = record(format!("recovery/{id}"), "recovery_done", text);
+        records.push(EventRecord { time_ms: row.at_ms, nodes, ..recovered });
+    }
+    records
+}
+
+fn ended_move(row: &OperatorRow) -> Option<EventRecord> {
+    let OperatorRow { task, origin, .. } = row;
+    let from = task.removed().map(|(_, node)| node);
+    let to = match task {
+        Task::Lead(node) => Some(*node),
+        Task::Change { add, .. } => add.map(|(_, node)| node),
+    };
+    let (kind, what) = match (&row.state, from, to) {
+        (OperatorState::Running | OperatorState::Cancelling, ..) => return None,
+        // Its replicas record the new leader.
+        (OperatorState::Done, ..) if matches!(task, Task::Lead(_)) => return None,
+        (OperatorState::Done, Some(from), Some(to)) => {
+            ("move_done", format!("a replica moved from node {from} to node {to}"))
+        }
+        (OperatorState::Done, None, to) => ("move_done", format!("a replica was added on node {}", to?)),
+        (OperatorState::Done, Some(from), None) => ("move_done", format!("a replica was removed from node {from}")),
+        (OperatorState::Cancelled, ..) => ("move_cancelled", format!("an attempt to {task} was cancelled")),
+        (OperatorState::Failed(_), ..) => ("move_failed", format!("an attempt to {task} failed")),
+    };
+    let nodes = [from, to].into_iter().flatten().map(|node| node.0).collect();
+    let ended = record(format!("operator/{}/{}", row.id, row.created_ms), kind, format!("{what} ({origin}) in"));
+    Some(EventRecord { time_ms: row.ended_ms, nodes, ..ended })
+}
+
+fn node_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
+    let mut records = Vec::new();
+    let mut add = |node: u64, kind: &str, what: &str| {
+        let text = format!("node {node} {what}");
+        records.push(EventRecord { nodes: vec![node], ..record(text.clone(), kind, text) });
+    };
+    for (node, row) in &after.nodes {
+        let Some(old) = before.nodes.get(node) else {
+            add(node.0, "node_joined", "joined");
+            continue;
+        };
+        match row.state {
+            _ if row.state == old.state => {}
+            NodeState::Active => add(node.0, "node_active", "takes replicas again"),
+            NodeState::Draining => add(node.0, "node_draining", "is being drained"),
+            NodeState::Forgetting => add(node.0, "node_removing", "is being removed"),
+        }
+        // A node that has just joined has not announced its build yet.
+        if !old.build.is_empty() && (old.build != row.build || old.feature_version != row.feature_version) {
+            let what =
+                format!("now runs build {}, which supports feature version {}", row.build, row.feature_version.0);
+            add(node.0, "upgrade_node", &what);
+        }
+    }
+    for node in before.nodes.keys().filter(|node| !after.nodes.contains_key(*node)) {
+        add(node.0, "node_removed", "was removed");
+    }
+    if after.feature_version > before.feature_version {
+        let text = format!("the upgrade to feature version {} was finalized", after.feature_version.0);
+        records.push(record(text.clone(), "upgrade_finalized", text));
+    }
+    records
+}
+
+fn keyspace_changes(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
+    let mut records = Vec::new();
+    for (id, old) in before.keyspaces.iter().filter(|(_, row)| !is_restore_checkpoint(&row.name)) {
+        let new = after.keyspaces.get(id);
+        let name = &new.unwrap_or(old).name;
+        let mut add = |key: &str, kind: &str, what: &str| {
+            let change = record(format!("{key}/{id}"), kind, format!("keyspace {name} {what}"));
+            records.push(EventRecord { keyspace: name.clone(), ..change });
+        };
+        match new {
+            None if old.is_dropped() => add("removed", "keyspace_purged", "was purged"),
+            None => add("removed", "keyspace_dropped", "was dropped permanently"),
+            Some(new) if new == old => {}
+            Some(new) => {
+                if old.is_dropped() && !new.is_dropped() {
+                    add("undropped", "keyspace_undropped", "was undropped");
+                }
+                if old.options.is_restoring && !new.options.is_restoring {
+                    add("restored", "restore_done", "was restored");
+                }
+                for (was, is) in settings(old).into_iter().zip(settings(new)) {
+                    if was != is {
+                        add(&is, "keyspace_altered", &format!("was altered: {is}"));
+                    }
+                }
+            }
+        }
+    }
+    records
+}
+
+/// What can be altered, by the flags of `kvctl keyspace alter`.
+fn settings(row: &KeyspaceRow) -> [String; 10] {
+    let state = |is_on: bool| if is_on { "on" } else { "off" };
+    let options = &row.options;
+    let has_changelog = row.mode == Mode::Cp || options.ap_changelog;
+    [
+        format!("replicas {}", row.replicas),
+        format!("read-level {}", row.read_level),
+        format!("write-ack {}", row.write_ack),
+        format!("value-bytes-max {}", text::size(row.limits.value_bytes_max as u64)),
+        format!("changes {}", if has_changelog { images_name(row.images) } else { "off" }),
+        format!("leases {}", state(row.has_leases)),
+        format!("columnar {}", state(options.columnar)),
+        format!("schema with checksum {:08x}", crc32fast::hash(options.schema.as_bytes())),
+        format!("row-cache {}", options.row_cache),
+        format!("protection {}", state(options.drop.is_protected)),
+    ]
+}
