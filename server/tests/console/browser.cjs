@@ -76,8 +76,10 @@ async function screenshot(page, name) {
 
 async function overview(page) {
   await page.goto(origin(0));
-  await see(page, "Healthy", "#health");
+  await see(page, /^\d+ warnings$/, "#health");
+  await see(page, "there is no backup of keyspaces");
   await see(page, "15 of 15");
+  assert.match(await row(page, "Keyspaces", "orders").innerText(), /\s[1-9]\d* B\s/, "the size of one row");
   const stop = load();
   // Until the plot has 30 points of reads.
   await page.waitForFunction(() => document.querySelector("path.series-0")?.getAttribute("d").split("L").length > 30);
@@ -91,7 +93,7 @@ async function overview(page) {
 async function keyspacesByKeyboard(page) {
   await page.getByRole("heading", { level: 1 }).focus();
   for (let tabs = 0; (await page.evaluate(() => document.activeElement.textContent)) !== "flights"; tabs++) {
-    assert.ok(tabs < 10);
+    assert.ok(tabs < 15);
     await page.keyboard.press("Tab");
   }
   // The focus outlasts new samples.
@@ -105,9 +107,65 @@ async function keyspacesByKeyboard(page) {
 
 async function moves(page) {
   kvctl("shard transfer-leader default/1");
-  await page.getByRole("link", { name: "Moves and repairs" }).click();
+  await page.getByRole("link", { name: "Moves", exact: true }).click();
   await row(page, "Moves", "default/1").getByText("transfer leader").first().waitFor();
   await screenshot(page, "moves");
+}
+
+async function findingsAndBackups(page) {
+  await page.locator("#health a").click();
+  for (const { message } of JSON.parse(kvctl("doctor -o json")).findings) {
+    // Free space and open files change between two checks.
+    if (!/disk$|may open/.test(message)) await see(page, message.replaceAll("`", ""));
+  }
+  await see(page, "kvctl backup create DESTINATION");
+  await screenshot(page, "findings");
+  await go(page, "backups");
+  await row(page, "Backups", "orders").getByText("no backup").waitFor();
+  kvctl("-k orders backup create", file("backups"));
+  await row(page, "Backups", "orders").getByText("recent").waitFor();
+  await row(page, "Backups", "flights").getByText("no backup").waitFor();
+  await screenshot(page, "backups");
+}
+
+async function nodeAndEvents(page) {
+  await go(page, "nodes");
+  await page.getByRole("link", { name: "node 2" }).click();
+  await see(page, nodes[1].client);
+  await row(page, "Replicas", "carts").first().waitFor();
+  await row(page, "Events", "node 2 started").waitFor();
+  await page.getByText("Settings").click();
+  // It stays open while the page is drawn again.
+  for (let samples = 0; samples < 2; samples++) await page.waitForResponse("**/v1/cluster");
+  await row(page, "Settings", "raft.clock_offset_max").waitFor();
+  await screenshot(page, "node");
+  await go(page, "nodes/9");
+  await see(page, "no such node");
+
+  await go(page, "events");
+  for (const text of ["keyspace flights was created", "backed up keyspace orders", "became the leader of shard"])
+    await row(page, "Events", text).first().waitFor();
+  await screenshot(page, "events");
+  await page.locator(".tabs").getByText("Backups").click();
+  await row(page, "Events", "was created").first().waitFor({ state: "detached" });
+  await row(page, "Events", "backed up").waitFor();
+}
+
+async function filter(page) {
+  await go(page, "keyspaces");
+  const input = page.getByLabel("Filter by keyspace");
+  // The typing spans several samples.
+  await input.pressSequentially("FLI", { delay: 700 });
+  await see(page, "1 of 4");
+  assert.equal(await row(page, "Keyspaces", "orders").count(), 0);
+  await go(page, "events");
+  await row(page, "Events", "keyspace flights was created").waitFor();
+  assert.equal(await row(page, "Events", "keyspace orders was created").count(), 0);
+  await input.fill(MARKUP);
+  await see(page, "No event.");
+  await input.fill("");
+  await go(page, `keyspaces/${MARKUP}`);
+  await see(page, "does not exist");
 }
 
 async function keys(page) {
@@ -172,7 +230,7 @@ async function query(page) {
 }
 
 async function roles(page) {
-  for (const line of ["enable", "role add viewer", "grant viewer read --cluster", "role add app"])
+  for (const line of ["enable", "role add viewer", "grant viewer monitor --cluster", "role add app"])
     kvctl(`auth ${line}`);
   kvctl("auth grant app read -k orders --prefix eu/");
   kvctl("auth user add vera --roles viewer");
@@ -204,6 +262,24 @@ async function roles(page) {
   await go(page, "overview");
   await page.reload();
   await see(page, "3 of 3");
+  await see(page, "there is no backup of keyspaces");
+  for (const [hash, text] of [
+    ["findings", "kvctl backup create"],
+    ["nodes/3", "Background tasks"],
+    ["keyspaces/flights", "keyspace flights was created"],
+    ["events", "node 1 started"],
+    ["backups", "recent"],
+    ["keys/orders", "no grant to read the keys and values of keyspace orders"],
+    ["query", "no grant to read the keys and values of any keyspace"],
+  ]) {
+    await go(page, hash);
+    await see(page, text);
+    assert.doesNotMatch(await page.locator("main").innerText(), /2013-0|eu\/1/, "a monitor sees no key");
+  }
+  await screenshot(page, "monitor");
+  await go(page, "overview");
+  kvctl("backup create", file("backups"));
+  await page.getByText("there is no backup").waitFor({ state: "detached" });
 }
 
 async function failures(page) {
@@ -214,16 +290,33 @@ async function failures(page) {
     console.log(`  ${signal} of node ${node + 1}: "${text}" after ${Date.now() - started} ms`);
   };
   await shownAfter("SIGSTOP", 1, "1 node down", "#health");
-  await shownAfter("SIGCONT", 1, "Healthy", "#health");
+  await shownAfter("SIGCONT", 1, /Healthy|warning/, "#health");
   await shownAfter("SIGKILL", 2, "1 node down", "#health");
   await row(page, "Nodes", nodes[2].client).getByText("down").waitFor();
   await see(page, "Degraded", "#health");
+  await see(page, "node 3 at");
   await page.emulateMedia({ colorScheme: "dark" });
   await screenshot(page, "node-down");
+  await go(page, "nodes/3");
+  await see(page, "kvctl node forget 3");
+  await row(page, "Events", "node 3 is down").waitFor();
+  await screenshot(page, "node-page-down");
+  await go(page, "overview");
   await page.setViewportSize({ width: 390, height: 800 });
   await page.waitForFunction(() => document.querySelector(".chart").viewBox.baseVal.width < 390);
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
   await screenshot(page, "narrow");
+  for (const [hash, text] of [
+    ["findings", "Fix:"],
+    ["nodes/1", "Background tasks"],
+    ["events", "node 3 is down"],
+    ["backups", "recent"],
+  ]) {
+    await go(page, hash);
+    await see(page, text);
+    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390, hash);
+    await screenshot(page, `narrow-${hash.replace("/", "-")}`);
+  }
   await shownAfter("SIGKILL", 1, "Unavailable: 2 nodes down", "#health");
   await shownAfter("SIGKILL", 0, "out of date", "#alert");
 }
@@ -243,7 +336,8 @@ async function failures(page) {
   );
   page.on("request", (it) => !it.url().startsWith(origin(0)) && faults.push(`a request to ${it.url()}`));
   try {
-    for (const step of [overview, keyspacesByKeyboard, moves, keys, query, roles, failures]) {
+    const health = [overview, keyspacesByKeyboard, moves, findingsAndBackups, nodeAndEvents, filter];
+    for (const step of [...health, keys, query, roles, failures]) {
       await step(page);
       assert.equal(await page.evaluate(() => window.injected ?? document.querySelector("main img, main script")), null);
       assert.deepEqual(faults, []);

@@ -1,6 +1,6 @@
 // Calls the node's JSON API with the user's credentials.
 
-import { code, notice } from "./dom.js";
+import { code, muted, notice } from "./dom.js";
 
 const STORED = "kvorum-token";
 
@@ -75,4 +75,31 @@ export function noKeyspaces() {
     code("kvctl keyspace create NAME"),
     ", or ask an administrator for a grant.",
   );
+}
+
+export const needsMonitor = (what) =>
+  notice(
+    "warn",
+    `Your roles do not show ${what}. An administrator can allow it with `,
+    code("kvctl auth grant ROLE monitor --cluster"),
+    ", which shows no data.",
+  );
+
+export const needsRead = (keyspace) =>
+  notice(
+    "warn",
+    `Your roles have no grant to read the keys and values of ${keyspace ? `keyspace ${keyspace}` : "any keyspace"}. `,
+    "An administrator can allow it with ",
+    code(`kvctl auth grant ROLE read -k ${keyspace || "KEYSPACE"}`),
+    ".",
+  );
+
+// The user's grants that allow reading keys of a keyspace.
+export const readGrants = ({ grants }, keyspace) =>
+  grants.filter((it) => ["read", "admin"].includes(it.action) && ["", keyspace].includes(it.keyspace));
+
+// What to show instead of a reply that has not arrived or has failed; null otherwise.
+export function pending(reply) {
+  if (!reply) return muted("Loading…");
+  return reply.problem ? notice("warn", reply.problem.message) : null;
 }

@@ -1,20 +1,15 @@
 // The pages that show the cluster: overview, keyspaces, and moves and repairs. Each is drawn anew from every sample.
 
-import { noKeyspaces } from "./api.js";
+import { needsMonitor, noKeyspaces } from "./api.js";
+import { backupBadge } from "./backups.js";
 import { lineChart } from "./chart.js";
-import { badge, card, code, facts, html, link, muted, notice, stack, table } from "./dom.js";
+import { badge, card, facts, html, link, notice, stack, table, tile } from "./dom.js";
+import { eventCard } from "./events.js";
+import { filterField, isFiltered, matches } from "./filter.js";
+import { findingSummary } from "./findings.js";
 import { count, duration, plural, rate, shown, size } from "./format.js";
-import { HISTORY_MS, SHARD_STATES, nodeState, problems, sum } from "./monitor.js";
-
-const needsClusterRead = (what) =>
-  notice(
-    "warn",
-    `Your roles do not show ${what}. An administrator can allow it with `,
-    code("kvctl auth grant ROLE read --cluster"),
-    ", which also allows reading every keyspace.",
-  );
-
-const tile = (title, value, tone) => card(title, html("p", { class: tone }, value));
+import { HISTORY_MS, SHARD_STATES, keyspaceBytes, shardBytes, sum } from "./monitor.js";
+import { nodeLink, nodeTable } from "./nodes.js";
 
 function tiles({ nodes, keyspaces, rates }) {
   const shards = keyspaces.flatMap((keyspace) => keyspace.shards);
@@ -59,67 +54,24 @@ function charts(history, pageWidth) {
   );
 }
 
-const NODE_COLUMNS = [
-  ["Node", (node) => node.description.id],
-  ["State", (node) => badge(...nodeState(node))],
-  ["Address", (node) => shown(node.description.client)],
-  ["Zone", (node) => shown(node.description.zone) || null],
-  ["Replicas", (node) => node.description.replicas, "number"],
-  ["Leaders", (node) => node.status && node.leaders, "number"],
-  ["Requests/s", (node) => rate(node.rates?.requests), "number"],
-  ["p99", (node) => duration(node.rates?.p99), "number"],
-  ["CPU", (node) => node.rates && `${Math.round(node.rates.cpu)} %`, "number"],
-  ["Memory", (node) => size(node.resources?.memory_bytes), "number"],
-  ["Disk free", (node) => size(node.resources?.disk_free_bytes), "number"],
-  ["Uptime", (node) => duration(node.status?.uptime_ms), "number"],
-  ["Build", (node) => shown(node.description.build)],
-];
-
-const LIVENESS = { alive: ["good", "up"], lost: ["bad", "down"], unknown: ["muted", "unknown"] };
-
-export function overview(state, _, width) {
-  const { sample, history, nodes } = state;
-  if (!sample) {
-    const liveness = ["State", (node) => badge(...LIVENESS[node.description.liveness])];
-    const columns = NODE_COLUMNS.slice(0, 5).with(1, liveness);
-    const rows = nodes.map((description) => ({ description }));
-    return [
-      needsClusterRead("the health of shards, throughput and latency"),
-      card("Nodes", table("Nodes", columns, rows)),
-      card("Keyspaces", keyspaceTable(state)),
-    ];
-  }
-  const found = problems(sample);
-  const advice = muted(code("kvctl doctor"), " says how to fix this.");
-  return [
-    tiles(sample),
-    charts(history, width),
-    card("Nodes", table("Nodes", NODE_COLUMNS, sample.nodes)),
-    card("Keyspaces", keyspaceTable(state)),
-  ].toSpliced(
-    1,
-    0,
-    stack(
-      found.length > 0 && [
-        html(
-          "div",
-          { class: `notice ${found[0][0]}` },
-          found.map(([, text]) => html("p", {}, shown(text, 400))),
-          advice,
-        ),
-      ],
-    ),
-  );
+export function overview(state, { width }) {
+  const { sample, history, checked } = state;
+  const tables = [card("Nodes", nodeTable(state)), card("Keyspaces", keyspaceTable(state))];
+  if (!sample) return [needsMonitor("the health of shards, throughput and latency"), ...tables];
+  return [tiles(sample), stack(findingSummary(checked)), charts(history, width), ...tables];
 }
 
-// Each keyspace that the user may see, with its sample if the user may read the cluster.
+// Each keyspace that the user may see, with its sample if the user may monitor the cluster.
 function merged({ keyspaces, sample }) {
   const samples = new Map(sample?.keyspaces.map((keyspace) => [keyspace.name, keyspace]));
   return keyspaces.map(({ name, wish: spec, shards }) => {
     const sampled = samples.get(name);
     const byId = new Map(sampled?.shards.map((shard) => [shard.id, shard]));
-    const merge = (shard) => ({ ...shard, ...(byId.has(shard.id) && { leader: null, ...byId.get(shard.id) }) });
-    return { ...sampled, name, spec, shards: shards.map(merge) };
+    const merge = (shard) => {
+      const known = byId.get(shard.id);
+      return known ? { ...shard, leader: null, ...known, bytes: shardBytes(known, sample) } : shard;
+    };
+    return { ...sampled, name, spec, bytes: sampled && keyspaceBytes(sampled, sample), shards: shards.map(merge) };
   });
 }
 
@@ -143,7 +95,8 @@ function leaders(shards) {
 
 function keyspaceTable(state) {
   if (state.keyspaces.length === 0) return noKeyspaces();
-  return table(
+  const rows = merged(state).filter((it) => matches(it.name));
+  const keyspaces = table(
     "Keyspaces",
     [
       ["Keyspace", (it) => link("keyspaces", it.name, it.name)],
@@ -155,16 +108,24 @@ function keyspaceTable(state) {
       ["Size", (it) => size(it.bytes), "number"],
       ["Leaders", (it) => (it.spec.mode === "ap" ? "leaderless" : leaders(it.shards)), "wrap"],
     ],
-    merged(state),
+    rows,
+    "No keyspace matches.",
   );
+  return stack(filterField(rows.length, state.keyspaces.length), keyspaces);
 }
 
-export function keyspaces(state, name) {
-  const limited = !state.sample && needsClusterRead("health, sizes, and the leaders that this node does not know");
+export const keyspaceSources = (keyspace) =>
+  keyspace ? { backups: ["backups"], events: ["events", { keyspace, limit: 20 }] } : {};
+
+export function keyspaces(state, { name, backups, events }) {
+  const limited = !state.sample && needsMonitor("health, sizes, and the leaders that this node does not know");
   if (!name) return [limited, card(plural(state.keyspaces.length, "keyspace"), keyspaceTable(state))];
   const keyspace = merged(state).find((it) => it.name === name);
-  if (!keyspace) return [notice("warn", "This keyspace does not exist, or your roles have no grant on it.")];
+  const recent = state.sample && eventCard(events);
+  if (!keyspace) return [notice("warn", "This keyspace does not exist, or your roles have no grant on it."), recent];
   const { spec, shards } = keyspace;
+  const backup = backups?.keyspaces?.find((it) => it.keyspace === name);
+  const backupAge = backup?.time_ms && ` ${duration(backup.age_ms)} ago`;
   const settings = facts([
     ["Mode", spec.mode === "cp" ? "CP: a Raft group for each shard" : "AP: leaderless quorums"],
     ["Sharding", `${plural(shards.length, "shard")} by ${spec.shard_by}, ${plural(spec.replicas, "replica")} each`],
@@ -173,13 +134,14 @@ export function keyspaces(state, name) {
     ["Merge rule", spec.merge],
     ["Change records", spec.changes || "off"],
     ["Largest value", size(spec.value_bytes_max)],
+    ["Last backup", backup && html("span", {}, backupBadge(backup), backupAge)],
   ]);
   const replica = ({ node, standing }) => (standing === "member" ? node : `${node} (${standing})`);
   const columns = [
     ["Shard", (shard) => shard.id],
     ["Health", (shard) => health([shard])],
     spec.shard_by === "range" && ["First key", (shard) => shown(shard.start, 60) || null, "mono"],
-    spec.mode === "cp" && ["Leader", (shard) => shard.leader && `node ${shard.leader}`],
+    spec.mode === "cp" && ["Leader", (shard) => shard.leader && nodeLink(shard.leader)],
     ["Replicas on nodes", (shard) => shard.replicas.map(replica).join(", ")],
     ["Epoch", (shard) => shard.epoch, "number"],
     ["Size", (shard) => size(shard.bytes), "number"],
@@ -189,6 +151,7 @@ export function keyspaces(state, name) {
     limited,
     card("Settings", stack(settings, links)),
     card("Shards", table("Shards", columns.filter(Boolean), shards)),
+    recent,
   ];
 }
 
@@ -196,7 +159,8 @@ const OPERATOR_TONES = { running: "series-0", cancelling: "warn", done: "good", 
 const TASKS = { move: "move replica", add: "add replica", remove: "remove replica", lead: "transfer leader" };
 
 export function moves({ sample }) {
-  if (!sample) return [needsClusterRead("moves and repairs")];
+  if (!sample) return [needsMonitor("moves and repairs")];
+  const shownOperators = sample.operators.filter((it) => matches(it.keyspace));
   const operators = table(
     "Moves",
     [
@@ -210,8 +174,8 @@ export function moves({ sample }) {
       ["Origin", (it) => it.origin],
       ["Detail", (it) => it.failure || it.waits_for || it.cause, "wrap"],
     ],
-    sample.operators,
-    "No replica or leader has moved recently.",
+    shownOperators,
+    isFiltered() ? "No move matches." : "No replica or leader has moved recently.",
   );
   const blocked = sample.nodes.flatMap((node) => node.status?.held_up ?? []);
   const ap = sample.keyspaces.filter((keyspace) => keyspace.mode === "ap");
@@ -234,6 +198,7 @@ export function moves({ sample }) {
     card(
       "Moves of replicas and leaders",
       stack(
+        filterField(shownOperators.length, sample.operators.length),
         blocked.map((why) => notice("warn", `Blocked: ${why}`)),
         operators,
       ),

@@ -20,6 +20,7 @@ export function update(parent, ...children) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
   wanted.forEach((next, index) => {
     const old = parent.childNodes[index];
+    if (old instanceof HTMLDetailsElement && next instanceof HTMLDetailsElement) next.open = old.open;
     if (!old) parent.append(next);
     else if (old.isEqualNode(next)) return;
     else if (old instanceof Element && old.cloneNode().isEqualNode(next.cloneNode())) update(old, [...next.childNodes]);
@@ -28,13 +29,14 @@ export function update(parent, ...children) {
 }
 
 export const card = (title, ...children) => html("section", { class: "card" }, html("h2", {}, title), ...children);
+export const tile = (title, value, tone) => card(title, html("p", { class: tone }, value));
 export const stack = (...children) => html("div", { class: "stack" }, ...children);
 export const badge = (tone, text) => html("span", { class: `badge ${tone}` }, text);
 export const muted = (...text) => html("p", { class: "muted" }, ...text);
 export const code = (text) => html("code", {}, text);
 export const field = (label, control, style) => html("label", { class: style }, label, control);
 export const options = (values) => values.map((value) => html("option", { value }, value));
-export const link = (page, keyspace, text) => html("a", { href: `#${page}/${encodeURIComponent(keyspace)}` }, text);
+export const link = (page, name, text) => html("a", { href: `#${page}/${encodeURIComponent(name)}` }, text);
 
 export const notice = (tone, ...text) =>
   html("div", { class: `notice ${tone}`, role: tone === "bad" && "alert" }, html("p", {}, ...text));

@@ -24,6 +24,9 @@ export function duration(ms) {
   return `${unit > 1e3 ? Math.floor(ms / unit) : digits.format(ms / unit)} ${name}`;
 }
 
+// In the browser's time zone, in the order that sorts.
+export const time = (unixMs) => new Date(unixMs).toLocaleString("sv");
+
 // The bytes of a key or value of the API: a string, or {b64}.
 export const bytesOf = (data) =>
   typeof data === "string" ? new TextEncoder().encode(data) : Uint8Array.from(atob(data.b64), (it) => it.charCodeAt(0));

@@ -1,6 +1,6 @@
 // The key browser: pages of a scan, one key with its receipt, and a live watch.
 
-import { Problem, explain, get, keyspacePath, request, serverEvents } from "./api.js";
+import { Problem, explain, get, keyspacePath, readGrants, request, serverEvents } from "./api.js";
 import { badge, card, facts, field, form, html, muted, notice, options, stack, table, update } from "./dom.js";
 import { base64, bytesOf, document as documentText, plural, shown, size } from "./format.js";
 
@@ -42,8 +42,8 @@ export function receipts(list) {
 }
 
 // The prefix of the user's grant, unless another covers the whole keyspace.
-function grantedPrefix({ grants }, name) {
-  const reads = grants.filter((it) => it.action !== "write" && ["", name].includes(it.keyspace)).map((it) => it.prefix);
+function grantedPrefix(user, name) {
+  const reads = readGrants(user, name).map((it) => it.prefix);
   return reads.includes("") ? "" : (reads.find((prefix) => typeof prefix === "string") ?? "");
 }
 

@@ -17,18 +17,23 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The path below `/console/`, the media type and the text.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 17] = [
     ("", "text/html; charset=utf-8", include_str!("index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("console.css")),
     ("icon.svg", "image/svg+xml", include_str!("icon.svg")),
     ("api.js", SCRIPT, include_str!("api.js")),
     ("app.js", SCRIPT, include_str!("app.js")),
+    ("backups.js", SCRIPT, include_str!("backups.js")),
     ("chart.js", SCRIPT, include_str!("chart.js")),
     ("cluster.js", SCRIPT, include_str!("cluster.js")),
     ("dom.js", SCRIPT, include_str!("dom.js")),
+    ("events.js", SCRIPT, include_str!("events.js")),
+    ("filter.js", SCRIPT, include_str!("filter.js")),
+    ("findings.js", SCRIPT, include_str!("findings.js")),
     ("format.js", SCRIPT, include_str!("format.js")),
     ("keys.js", SCRIPT, include_str!("keys.js")),
     ("monitor.js", SCRIPT, include_str!("monitor.js")),
+    ("nodes.js", SCRIPT, include_str!("nodes.js")),
     ("query.js", SCRIPT, include_str!("query.js")),
 ];
 

@@ -87,31 +87,31 @@ export const SHARD_STATES = {
   healthy: ["good", "healthy"],
 };
 
-// Each a tone and a sentence, the worst first.
-export function problems(sample) {
-  const found = sample.metadata_available ? [] : [["bad", "The metadata group has no majority."]];
-  const shards = sample.keyspaces.flatMap((keyspace) => keyspace.shards);
-  for (const [health, [tone, word]] of Object.entries(SHARD_STATES)) {
-    const count = shards.filter((shard) => shard.health === health).length;
-    if (count > 0 && tone !== "good") found.push([tone, `${plural(count, "shard")}: ${word}.`]);
-  }
-  for (const {
-    description: { id },
-    failure,
-    status,
-    unready,
-  } of sample.nodes) {
-    const causes = [...new Set([...(status?.degraded ?? []), ...unready])];
-    const more = causes.length > 2 ? `; and ${causes.length - 2} more` : "";
-    if (failure) found.push(["warn", `Node ${id} does not answer node ${sample.node}: ${failure}`]);
-    else if (causes.length > 0) found.push(["warn", `Node ${id}: ${causes.slice(0, 2).join("; ")}${more}`]);
-  }
-  return found;
+// The size of a shard; null if no node that holds it answers.
+export function shardBytes(shard, sample) {
+  const isReported = sample.nodes.some((node) => node.status && shard.nodes.includes(node.description.id));
+  return isReported ? shard.bytes : null;
 }
 
-export function verdict(sample) {
-  const [worst] = problems(sample);
+export const keyspaceBytes = (keyspace, sample) =>
+  keyspace.shards.some((shard) => shardBytes(shard, sample) != null) ? keyspace.bytes : null;
+
+const shardStates = (sample) => new Set(sample.keyspaces.flatMap((it) => it.shards.map((shard) => shard.health)));
+
+// Changes whenever the findings are likely to.
+export const healthKey = (sample) =>
+  JSON.stringify([sample.nodes.map(nodeState), [...shardStates(sample)], sample.keyspaces.length]);
+
+// A tone and a text. Failures come from the sample, which is newer than the findings.
+export function verdict(sample, { findings, problem }) {
+  const states = shardStates(sample);
   const down = sample.nodes.filter((node) => node.failure).length;
-  const word = { bad: "Unavailable", warn: "Degraded" }[worst?.[0]] ?? "Healthy";
-  return [worst?.[0] ?? "good", down > 0 ? `${word}: ${plural(down, "node")} down` : word];
+  const errors = findings?.filter((it) => it.severity === "error").length ?? 0;
+  const cause = down > 0 ? `: ${plural(down, "node")} down` : errors > 0 ? `: ${plural(errors, "error")}` : "";
+  if (!sample.metadata_available || states.has("no_majority") || states.has("no_leader")) {
+    return ["bad", `Unavailable${cause}`];
+  }
+  if (cause || states.has("under_replicated")) return ["warn", `Degraded${cause}`];
+  if (!findings) return problem ? ["warn", "Not checked"] : ["muted", "Checking…"];
+  return findings.length > 0 ? ["warn", plural(findings.length, "warning")] : ["good", "Healthy"];
 }
