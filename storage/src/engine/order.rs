@@ -4,7 +4,7 @@
 
 use super::ColumnFamily;
 use crate::error::StorageError;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 
 #[derive(Debug, Default)]
 pub(super) struct RowOrder {
@@ -29,8 +29,8 @@ impl RowOrder {
             return Err(StorageError::Engine(format!("stage: column {} is already complete", column.name())));
         }
         if is_current && key <= self.last_key.as_ref() {
-            let (key, last_key) = (Bytes::copy_from_slice(key), &self.last_key);
-            return Err(StorageError::Engine(format!("stage: key {key:?} does not come after {last_key:?}")));
+            // The text can reach a node's status, which shows no keys.
+            return Err(StorageError::Engine(format!("stage: a key of column {} is out of order", column.name())));
         }
         self.last_key.clear();
         self.last_key.extend_from_slice(key);

@@ -110,7 +110,7 @@ impl SnapshotReceiver {
             return Err(self.refused("the last chunk has not arrived"));
         };
         if range != self.range_seen {
-            return Err(self.refused(format!("the head says {range:?}, the state says {:?}", self.range_seen)));
+            return Err(self.refused("the head says another range than the state"));
         }
         Ok(StagedSnapshot { spec: self.spec, applied, range, manifest: self.stage.finish()? })
     }
