@@ -54,6 +54,8 @@ pub mod auth;
 #[doc(hidden)]
 pub mod bench;
 pub mod cache;
+#[doc(hidden)]
+pub mod certificates;
 mod client;
 mod clock;
 #[doc(hidden)]

@@ -210,6 +210,8 @@ tests:
         values: 864000x60
       - series: 'kv_server_certificate_expiry_timestamp_seconds{job="kvorum",instance="n2",port="client"}'
         values: 8640000x60
+      - series: 'kv_server_certificate_expiry_timestamp_seconds{job="kvorum",instance="n1",port="client_ca"}'
+        values: 864000x60
     alert_rule_test:
       - alertname: KvorumCertificateExpiring
         eval_time: 45m
@@ -217,7 +219,47 @@ tests:
           - exp_labels: {severity: warning, job: kvorum, instance: n1, port: client}
             exp_annotations:
               summary: The client certificate of n1 expires within 14 days.
-              runbook: 'Replace the certificate and its key; the node reloads them. See "Rotation" in security.md.'
+              runbook: 'Its log names the file; replace it, and the node reloads it. See "Rotation" in security.md.'
+          - exp_labels: {severity: warning, job: kvorum, instance: n1, port: client_ca}
+            exp_annotations:
+              summary: The client_ca certificate of n1 expires within 14 days.
+              runbook: 'Its log names the file; replace it, and the node reloads it. See "Rotation" in security.md.'
+  - interval: 1m
+    input_series:
+      - {series: 'kv_server_expiring_client_certificates{job="kvorum",instance="n1"}', values: 1x60}
+      - {series: 'kv_server_expiring_client_certificates{job="kvorum",instance="n2"}', values: 0x44 1 0x15}
+    alert_rule_test:
+      - alertname: KvorumClientCertificateExpiring
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: A client of n1 uses a certificate that is about to expire.
+              runbook: 'Its log names the user; run `kvctl cert issue USER --dir DIR --renew`.'
+  - interval: 1m
+    input_series:
+      - {series: 'kv_server_credentials_reload_failed{job="kvorum",instance="n1"}', values: 1x60}
+      - {series: 'kv_server_credentials_reload_failed{job="kvorum",instance="n2"}', values: 0x44 1 0x15}
+    alert_rule_test:
+      - alertname: KvorumCredentialsNotReloaded
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: Node n1 cannot use a changed certificate or key file.
+              runbook: Its log says why. Correct the file before the node restarts.
+  - interval: 1m
+    input_series:
+      - {series: 'kv_server_audit_failing{job="kvorum",instance="n1"}', values: 1x60}
+      - {series: 'kv_server_audit_failing{job="kvorum",instance="n2"}', values: 0x44 1 0x15}
+    alert_rule_test:
+      - alertname: KvorumAuditLogFailing
+        eval_time: 45m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: kvorum, instance: n1}
+            exp_annotations:
+              summary: Node n1 cannot write its audit log.
+              runbook: Its log says why. Check the path, permissions and disk of audit.file.
   - interval: 1m
     input_series:
       - {series: 'kv_server_audit_dropped_total{job="kvorum",instance="n1"}', values: 0x40 3x20}

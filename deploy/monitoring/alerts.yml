@@ -115,7 +115,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The {{ $labels.port }} certificate of {{ $labels.instance }} expires within 14 days.'
-          runbook: 'Replace the certificate and its key; the node reloads them. See "Rotation" in security.md.'
+          runbook: 'Its log names the file; replace it, and the node reloads it. See "Rotation" in security.md.'
+      - alert: KvorumClientCertificateExpiring
+        expr: kv_server_expiring_client_certificates > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A client of {{ $labels.instance }} uses a certificate that is about to expire.'
+          runbook: 'Its log names the user; run `kvctl cert issue USER --dir DIR --renew`.'
+      - alert: KvorumCredentialsNotReloaded
+        expr: kv_server_credentials_reload_failed == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Node {{ $labels.instance }} cannot use a changed certificate or key file.'
+          runbook: Its log says why. Correct the file before the node restarts.
+      - alert: KvorumAuditLogFailing
+        expr: kv_server_audit_failing == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Node {{ $labels.instance }} cannot write its audit log.'
+          runbook: Its log says why. Check the path, permissions and disk of audit.file.
       - alert: KvorumAuditEventsDropped
         expr: increase(kv_server_audit_dropped_total[10m]) > 0
         labels: {severity: warning}

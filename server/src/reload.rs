@@ -8,7 +8,7 @@ use crate::{
     cluster_key::{ClusterKey, KeyFile},
     config::{Config, ConfigError},
     observability::logging::Logger,
-    tls::NodeTls,
+    tls::{self, ExpiryWarnings, NodeTls},
 };
 use metrics::gauge;
 use std::{io, path::Path, time::Duration};
@@ -51,7 +51,7 @@ fn reload(path: Option<&Path>, running: &Config, logger: &Logger) -> Result<(), 
 /// Follows the key and certificate files. A signal from `hangups` skips the wait. Returns only after a panic.
 pub async fn follow_credentials(key_file: KeyFile, tls: NodeTls, mut hangups: Signal) -> String {
     key_file.log();
-    let mut credentials = Credentials { key_file, tls, logged: Default::default() };
+    let mut credentials = Credentials { key_file, tls, logged: Default::default(), expiry: ExpiryWarnings::default() };
     loop {
         credentials = match spawn_blocking(move || credentials.reload()).await {
             Ok(credentials) => credentials,
@@ -68,6 +68,7 @@ struct Credentials {
     tls: NodeTls,
     /// The current error of the key file, the peer certificates and the client port's, so that each is logged once.
     logged: [Option<String>; 3],
+    expiry: ExpiryWarnings,
 }
 
 impl Credentials {
@@ -83,17 +84,14 @@ impl Credentials {
                 tracing::error!(%error, "credentials were not reloaded");
             }
         }
+        gauge!("kv_server_credentials_reload_failed").set(f64::from(u8::from(errors.iter().any(Option::is_some))));
         self.logged = errors;
         let accepted = self.key_file.keys.accepted();
         let position = |key: &ClusterKey| accepted.iter().position(|it| it == key).map_or(0, |index| index + 1);
         for key in before.iter().chain(&accepted) {
             gauge!("kv_server_cluster_key_position", "fingerprint" => key.fingerprint()).set(position(key) as f64);
         }
-        for (port, expires_s) in [("peer", peer.expires_s()), ("client", client.as_ref().map(|it| it.expires_s()))] {
-            if let Some(expires_s) = expires_s {
-                gauge!("kv_server_certificate_expiry_timestamp_seconds", "port" => port).set(expires_s as f64);
-            }
-        }
+        self.expiry.report(&self.tls.expiries(), tls::now_s());
         self
     }
 }

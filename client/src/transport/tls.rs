@@ -1,6 +1,7 @@
 //! The client side of TLS: its configuration, the handshake, and an explanation for each way it fails.
 
 use crate::{
+    certificates::{is_of_other_ca, key_problem, problem, rejection},
     error::ClientError,
     failure::Failure,
     security::{Connector, Io},
@@ -9,7 +10,8 @@ use kvorum_api::Refused;
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, Error, RootCertStore,
     client::Resumption,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 use std::{io, sync::Arc, time::Duration};
 use tokio::{io::AsyncBufReadExt as _, net::TcpStream, time::timeout};
@@ -24,39 +26,60 @@ const VERDICT_WAIT: Duration = Duration::from_secs(1);
 #[error("{0}")]
 pub(crate) struct TlsError(pub(crate) String);
 
+/// The client's certificate chain, and a verifier that finds what the alert of a node does not say about it.
+struct OwnCertificate {
+    chain: Vec<CertificateDer<'static>>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl OwnCertificate {
+    /// What any node would hold against it. The nodes may trust other CAs than this client.
+    fn problem(&self) -> Option<String> {
+        match self.verifier.verify_client_cert(&self.chain[0], &self.chain[1..], UnixTime::now()) {
+            Err(Error::InvalidCertificate(cause)) if !is_of_other_ca(&cause) => Some(problem(&cause)),
+            _ => None,
+        }
+    }
+}
+
 /// A connector that verifies nodes against `ca` and presents `identity`, all in PEM.
 pub(crate) fn connector(ca: &[u8], identity: Option<&(Vec<u8>, Vec<u8>)>) -> Result<Connector, ClientError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates("CA certificate", ca)? {
         roots.add(certificate).map_err(|error| unusable("CA certificate", &error))?;
     }
+    let roots = Arc::new(roots);
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds")]
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
-        .with_root_certificates(roots);
+        .with_root_certificates(roots.clone());
+    let mut own = None;
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some((chain, key)) => {
             let chain = certificates("client certificate", chain)?;
-            let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| Refused::Malformed {
-                field: "private key",
-                problem: "is not an unencrypted key in PEM: give the file that begins with `BEGIN PRIVATE KEY`".into(),
-            })?;
-            builder.with_client_auth_cert(chain, key).map_err(|error| match error {
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+            own = Some(Arc::new(OwnCertificate { chain: chain.clone(), verifier: verifier.expect("there is a CA") }));
+            let bad_key =
+                || Refused::Malformed { field: "private key", problem: format!("the file {}", key_problem(key)) };
+            let parsed = PrivateKeyDer::from_pem_slice(key).map_err(|_| bad_key())?;
+            builder.with_client_auth_cert(chain, parsed).map_err(|error| match error {
                 Error::InconsistentKeys(_) => {
                     let text = "the private key does not match the client certificate: give the key issued with it";
                     Failure::tls(text.to_owned(), None).into()
                 }
-                error => ClientError::from(unusable("client certificate", &error)),
+                Error::InvalidCertificate(_) => ClientError::from(unusable("client certificate", &error)),
+                _ => ClientError::from(bad_key()),
             })?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     // A resumed session would skip the check of both certificates.
     config.resumption = Resumption::disabled();
-    let (tls, has_identity) = (TlsConnector::from(Arc::new(config)), identity.is_some());
-    Ok(Connector::new(move |address| Box::pin(connect(tls.clone(), address, has_identity))))
+    let tls = TlsConnector::from(Arc::new(config));
+    Ok(Connector::new(move |address| Box::pin(connect(tls.clone(), address, own.clone()))))
 }
 
 fn certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Refused> {
@@ -68,7 +91,11 @@ fn certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'s
 }
 
 fn unusable(field: &'static str, error: &Error) -> Refused {
-    Refused::Malformed { field, problem: format!("cannot be used ({error}): issue a new one") }
+    let problem = match error {
+        Error::InvalidCertificate(cause) => problem(cause),
+        error => format!("cannot be used ({error}): issue a new one"),
+    };
+    Refused::Malformed { field, problem }
 }
 
 /// The host of `host:port`, without the brackets of an IPv6 address.
@@ -76,7 +103,7 @@ pub(super) fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-async fn connect(tls: TlsConnector, address: String, has_identity: bool) -> io::Result<Box<dyn Io>> {
+async fn connect(tls: TlsConnector, address: String, own: Option<Arc<OwnCertificate>>) -> io::Result<Box<dyn Io>> {
     let host = host_of(&address);
     let name = ServerName::try_from(host.to_owned()).map_err(|_| {
         io::Error::other(TlsError(format!("no certificate can name {host:?}: use a DNS name or an IP address")))
@@ -84,54 +111,46 @@ async fn connect(tls: TlsConnector, address: String, has_identity: bool) -> io::
     let socket = TcpStream::connect(&address).await?;
     socket.set_nodelay(true)?;
     let explained = |error: io::Error| match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(cause) => io::Error::other(TlsError(explain(cause, host))),
+        Some(cause) => io::Error::other(TlsError(explain(cause, own.as_deref()))),
         None => error,
     };
     let mut stream = tls.connect(name, socket).await.map_err(explained)?;
     // In TLS 1.3 the server judges our certificate after our half of the handshake. Reading its first bytes here makes
     // a rejection a failure to connect, which proves that no request was sent.
-    if has_identity && let Ok(Err(error)) = timeout(VERDICT_WAIT, stream.fill_buf()).await {
+    if own.is_some()
+        && let Ok(Err(error)) = timeout(VERDICT_WAIT, stream.fill_buf()).await
+    {
         return Err(explained(error));
     }
     Ok(Box::new(stream))
 }
 
-fn explain(error: &Error, host: &str) -> String {
-    use {AlertDescription as Alert, CertificateError as Certificate};
+fn explain(error: &Error, own: Option<&OwnCertificate>) -> String {
+    if let Error::AlertReceived(alert) = error
+        && let Some(rejection) = rejection(*alert)
+    {
+        if let Some(problem) = own.and_then(OwnCertificate::problem) {
+            return format!("the node rejected the client certificate, which {problem}");
+        }
+        let fix = match alert {
+            AlertDescription::CertificateExpired => "it is valid by this machine's clock, so compare the node's",
+            _ => "use one from a CA in its tls.ca_file, with any intermediate certificates after it in its file",
+        };
+        return format!("the node rejected the client certificate {rejection}: {fix}");
+    }
     let text = match error {
-        Error::InvalidCertificate(Certificate::Expired | Certificate::ExpiredContext { .. }) => {
-            "the node's certificate has expired: renew it with `kvctl cert issue`, or correct this machine's clock"
+        Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+            "the node's certificate is signed by an unknown CA: give the ca.pem of this cluster, or add the missing \
+             intermediate certificates to the node's tls.cert_file"
         }
-        Error::InvalidCertificate(Certificate::NotValidYet | Certificate::NotValidYetContext { .. }) => {
-            "the node's certificate is not yet valid: correct the clock of this machine or of the one that issued it"
+        Error::InvalidCertificate(cause) => return format!("the node's certificate {}", problem(cause)),
+        Error::AlertReceived(AlertDescription::CertificateRequired) => {
+            "the server requires a client certificate: give one"
         }
-        Error::InvalidCertificate(Certificate::NotValidForName | Certificate::NotValidForNameContext { .. }) => {
-            return format!(
-                "the node's certificate is for another host than {host}: connect by a name that it lists, or issue one \
-                 for {host} with `kvctl cert issue`"
-            );
+        Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            "the server shares no algorithm with this client: its key may be of a type that is not supported, such as \
+             P-521"
         }
-        Error::InvalidCertificate(Certificate::UnknownIssuer | Certificate::BadSignature) => {
-            "the node's certificate is signed by an unknown CA: give the ca.pem of this cluster"
-        }
-        Error::InvalidCertificate(cause) => {
-            return format!("the node's certificate cannot be used ({cause}): replace its tls.cert_file");
-        }
-        Error::AlertReceived(Alert::CertificateExpired) => {
-            "the node rejected the client certificate as expired or not yet valid: get a new one with `kvctl cert \
-             issue`, or correct the node's clock"
-        }
-        Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
-            "the node rejected the client certificate as signed by an unknown CA: use one from a CA in its tls.ca_file"
-        }
-        Error::AlertReceived(
-            Alert::BadCertificate
-            | Alert::UnsupportedCertificate
-            | Alert::CertificateRevoked
-            | Alert::CertificateUnknown
-            | Alert::AccessDenied,
-        ) => "the node rejected the client certificate: use one that `kvctl cert issue` made for a client",
-        Error::AlertReceived(Alert::CertificateRequired) => "the server requires a client certificate: give one",
         Error::InvalidMessage(_) => {
             "the port does not speak TLS: connect without a CA certificate, or set tls.cert_file on the node"
         }

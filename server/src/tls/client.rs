@@ -4,17 +4,19 @@
 //! certificates in either case.
 
 use super::{
-    NodeTls, PeerIdentity, Protocol,
-    files::{PemFile, PemIdentity, Subject, TlsError, provider},
+    Expiry, NodeTls, PeerIdentity, Protocol,
+    expiry::ClientCertificates,
+    files::{PemFile, PemIdentity, Subject, TlsError, now_s, provider},
     handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
     sessions::Sessions,
 };
 use crate::{config::CertificateFiles, connection::Connection};
 use kvorum_api::NodeId;
+use kvorum_client::certificates::{is_of_other_ca, overdue_from_s, problem};
 use parking_lot::Mutex;
 use rustls::{
-    ServerConfig,
-    client::verify_server_name,
+    CertificateError, Error, RootCertStore, ServerConfig,
+    client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
 };
@@ -63,6 +65,8 @@ pub struct ClientCertificate {
     pub sha256: [u8; 32],
     /// Unix milliseconds.
     pub expires_ms: u64,
+    /// From when it should have been renewed, in Unix seconds.
+    pub(super) overdue_from_s: i64,
 }
 
 impl ClientCertificate {
@@ -72,6 +76,7 @@ impl ClientCertificate {
             name: subject.spiffe_id.or(subject.common_name).unwrap_or_default(),
             sha256: subject.sha256,
             expires_ms: u64::try_from(subject.expires_s).unwrap_or(0).saturating_mul(1_000),
+            overdue_from_s: overdue_from_s(subject.valid_from_s, subject.expires_s),
         }
     }
 }
@@ -89,6 +94,7 @@ struct State {
     loaded: Loaded,
     /// The chains of the open connections that have one, and the times of their handshakes.
     sessions: Sessions<(Vec<CertificateDer<'static>>, UnixTime)>,
+    clients: ClientCertificates,
 }
 
 /// The node's certificate and the CA bundle.
@@ -100,17 +106,22 @@ struct Loaded {
     config: Arc<ServerConfig>,
     /// For HTTP/1.1 and the Redis protocol, which negotiate no application protocol.
     adapter_config: Arc<ServerConfig>,
-    expires_s: i64,
+    expiries: Vec<Expiry>,
+    /// Why kvctl and the libraries reject the certificate. More lenient clients, such as curl, may not.
+    flaw: Option<String>,
+    /// Why some clients may reject it.
+    doubts: Vec<String>,
 }
 
 impl Loaded {
     fn new(source: Source, address: &str) -> Result<Self, TlsError> {
         let own = source.0.parse()?;
-        let verifier = match &source.1 {
+        let roots = source.1.as_ref().map(PemFile::roots).transpose()?.map(Arc::new);
+        let verifier = match roots.clone() {
             None => WebPkiClientVerifier::no_client_auth(),
-            Some(ca) => WebPkiClientVerifier::builder_with_provider(Arc::new(ca.roots()?), provider())
-                .allow_unauthenticated()
-                .build()?,
+            Some(roots) => {
+                WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated().build()?
+            }
         };
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
@@ -121,17 +132,68 @@ impl Loaded {
         config.send_tls13_tickets = 0;
         let adapter_config = Arc::new(config.clone());
         config.alpn_protocols = vec![b"h2".to_vec()];
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let leaf = ParsedCertificate::try_from(&own.key.cert[0])?;
-        if !ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
-            tracing::warn!(
-                host,
-                "tls.cert_file does not cover the advertised client host, so clients that are sent there will reject \
-                 it: add the host to the certificate, or set node.advertise_client"
-            );
+        let flaw = verify(&leaf, &[], &RootCertStore::empty()).filter(|why| !is_of_other_ca(why));
+        let mut doubts = Vec::from_iter(doubt_of_name(&leaf, address));
+        if let Some(roots) = roots.filter(|_| flaw.is_none()) {
+            doubts.extend(doubt_of_issuer(&leaf, &own.key.cert[1..], &roots));
         }
-        Ok(Loaded { source, verifier, config: Arc::new(config), adapter_config, expires_s: own.expires_s })
+        Ok(Loaded {
+            expiries: source.0.expiries(&own, source.1.as_ref(), ["client", "client_ca"]),
+            flaw: flaw.map(|why| format!("the certificate {}", problem(&why))),
+            doubts,
+            source,
+            verifier,
+            config: Arc::new(config),
+            adapter_config,
+        })
     }
+
+    fn log_problems(&self) {
+        if let Some(flaw) = &self.flaw {
+            tracing::error!("kvctl and the client libraries will reject tls.cert_file: {flaw}");
+        }
+        for doubt in &self.doubts {
+            tracing::warn!("{doubt}");
+        }
+    }
+}
+
+/// Why a client that trusts `roots` would reject the chain, whatever host it asked for.
+fn verify(
+    leaf: &ParsedCertificate<'_>,
+    rest: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+) -> Option<CertificateError> {
+    let algorithms = provider().signature_verification_algorithms;
+    match verify_server_cert_signed_by_trust_anchor(leaf, roots, rest, UnixTime::now(), algorithms.all) {
+        Err(Error::InvalidCertificate(why)) => Some(why),
+        _ => None,
+    }
+}
+
+fn doubt_of_name(leaf: &ParsedCertificate<'_>, address: &str) -> Option<String> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let why = match ServerName::try_from(host).map(|name| verify_server_name(leaf, &name)) {
+        Ok(Ok(())) => return None,
+        Ok(Err(Error::InvalidCertificate(why))) => format!("it {}", problem(&why)),
+        _ => format!("no certificate can name {host}"),
+    };
+    Some(format!(
+        "tls.cert_file does not cover the advertised client host (node.advertise_client), so clients that are sent \
+         there will reject it; {why}"
+    ))
+}
+
+/// `tls.ca_file` is for the certificates of clients, so another CA may be intended.
+fn doubt_of_issuer(leaf: &ParsedCertificate<'_>, rest: &[CertificateDer<'_>], roots: &RootCertStore) -> Option<String> {
+    let why = verify(leaf, rest, roots)?;
+    if !is_of_other_ca(&why) {
+        return Some(format!("clients may reject tls.cert_file: the certificate {}", problem(&why)));
+    }
+    let text = "tls.cert_file is not issued by a CA of tls.ca_file, so clients that trust only those will reject it: \
+                unless that is intended, replace it, or put the missing intermediate certificates after it";
+    Some(text.to_owned())
 }
 
 fn read(files: &CertificateFiles, ca: Option<&PathBuf>) -> Result<Source, TlsError> {
@@ -146,13 +208,15 @@ impl ClientTls {
     /// A file is unreadable or malformed, the certificate is not valid now, or the key does not match it.
     pub fn load(files: CertificateFiles, ca: Option<PathBuf>, address: String) -> Result<Self, TlsError> {
         let loaded = Loaded::new(read(&files, ca.as_ref())?, &address)?;
-        Ok(ClientTls { files, ca, address, state: Mutex::new(State { loaded, sessions: Sessions::new() }) })
+        loaded.log_problems();
+        let state = State { loaded, sessions: Sessions::new(), clients: ClientCertificates::default() };
+        Ok(ClientTls { files, ca, address, state: Mutex::new(state) })
     }
 
     /// Adopts changed files, and ends the connections of clients whose CA was removed.
     ///
     /// # Errors
-    /// As [`ClientTls::load`]. The previous files stay in use.
+    /// As [`ClientTls::load`], or the change would lock out kvctl and the libraries. The previous files stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let source = read(&self.files, self.ca.as_ref())?;
         if source == self.state.lock().loaded.source {
@@ -160,6 +224,10 @@ impl ClientTls {
         }
         let loaded = Loaded::new(source, &self.address)?;
         let mut state = self.state.lock();
+        if let (Some(flaw), None) = (&loaded.flaw, &state.loaded.flaw) {
+            return Err(loaded.source.0.chain.invalid(flaw));
+        }
+        loaded.log_problems();
         if loaded.source.1 != state.loaded.source.1 {
             state
                 .sessions
@@ -170,10 +238,11 @@ impl ClientTls {
         Ok(())
     }
 
-    /// When the certificate in use expires, in Unix seconds.
-    #[must_use]
-    pub fn expires_s(&self) -> i64 {
-        self.state.lock().loaded.expires_s
+    pub(super) fn expiries(&self) -> Vec<Expiry> {
+        let mut state = self.state.lock();
+        let mut expiries = state.clients.overdue(now_s());
+        expiries.extend_from_slice(&state.loaded.expiries);
+        expiries
     }
 
     async fn accept(
@@ -185,12 +254,14 @@ impl ClientTls {
         let stream = handshake::finish(start, config.clone()).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let Some((leaf, rest)) = chain.split_first() else { return Ok(Connection::new(stream, TlsIdentity::None)) };
-        let (identity, now) = (TlsIdentity::Certificate(Arc::new(ClientCertificate::of(leaf))), UnixTime::now());
+        let certificate = ClientCertificate::of(leaf);
+        let now = UnixTime::now();
         let mut state = self.state.lock();
         // The CA may have been removed during the handshake.
         if !Arc::ptr_eq(&config, config_of(&state.loaded)) {
             state.loaded.verifier.verify_client_cert(leaf, rest, now).map_err(refusal)?;
         }
+        let identity = TlsIdentity::Certificate(state.clients.add(certificate, now_s()));
         Ok(Connection::new(stream, identity).with_revocation(state.sessions.add((chain, now))))
     }
 }

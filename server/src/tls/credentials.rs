@@ -4,7 +4,7 @@
 //! Host names play no part, so addresses may change.
 
 use super::{
-    PeerIdentity, Protocol, derived,
+    Expiry, PeerIdentity, Protocol, derived,
     files::{OwnCertificate, PemFile, PemIdentity, Subject, TlsError, provider},
 };
 use crate::{
@@ -12,6 +12,7 @@ use crate::{
     config::PeerCertificates,
 };
 use kvorum_api::NodeId;
+use kvorum_client::certificates::{is_of_other_ca, problem};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
     SignatureScheme,
@@ -50,17 +51,19 @@ pub(super) struct Credentials {
     pub(super) verifier: Arc<NodeVerifier>,
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
-    /// Unix seconds.
-    pub(super) expires_s: i64,
+    /// Empty if the certificates are derived.
+    pub(super) expiries: Vec<Expiry>,
 }
 
 impl Credentials {
     pub(super) fn new(source: Source, node: Option<NodeId>) -> Result<Self, TlsError> {
+        let mut expiries = Vec::new();
         let (own, verifier) = match &source {
             Source::Keys(keys) => (derived::issue(&keys[0], node)?, NodeVerifier::new(derived::roots(keys)?, None)?),
             Source::Files(files, name) => {
                 let (own, verifier) = (files.0.parse()?, NodeVerifier::new(files.1.roots()?, Some(name.clone()))?);
                 check_own(&own, &verifier, name).map_err(|problem| files.0.chain.invalid(problem))?;
+                expiries = files.0.expiries(&own, Some(&files.1), ["peer", "peer_ca"]);
                 (own, verifier)
             }
         };
@@ -79,7 +82,7 @@ impl Credentials {
         server.send_tls13_tickets = 0;
         server.alpn_protocols = [Protocol::Lane, Protocol::Grpc].map(|protocol| protocol.alpn().to_vec()).into();
         let (client, server) = (Arc::new(client), Arc::new(server));
-        Ok(Credentials { source, verifier, client, server, expires_s: own.expires_s })
+        Ok(Credentials { source, verifier, client, server, expiries })
     }
 }
 
@@ -91,10 +94,16 @@ fn check_own(own: &OwnCertificate, verifier: &NodeVerifier, name: &str) -> Resul
         Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => Err(format!(
             "the certificate does not have tls.peer_name ({name}) as a subject alternative name: correct one of them"
         )),
-        Err(error) => Err(format!(
-            "other nodes would reject it ({error}): use a certificate that a CA of tls.peer_ca_file issued for both \
-             server and client authentication"
+        Err(Error::InvalidCertificate(why)) if is_of_other_ca(&why) => Err(
+            "the certificate is not issued by a CA of tls.peer_ca_file, so other nodes would reject it: add its CA \
+             there, or put the missing intermediate certificates after it"
+                .to_owned(),
+        ),
+        Err(Error::InvalidCertificate(why @ CertificateError::InvalidPurposeContext { .. })) => Err(format!(
+            "{why}: between nodes, its extended key usage must allow both server and client authentication"
         )),
+        Err(Error::InvalidCertificate(why)) => Err(format!("the certificate {}", problem(&why))),
+        Err(error) => Err(format!("other nodes would reject it: {error}")),
     }
 }
 

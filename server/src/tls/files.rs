@@ -1,6 +1,8 @@
 //! Certificate files: reads and checks PEM chains, private keys and CA bundles, and reads the fields of a certificate.
 
-use crate::config::CertificateFiles;
+use super::Expiry;
+use crate::{access::detail::quoted, config::CertificateFiles};
+use kvorum_client::certificates::{key_problem, problem};
 use rustls::{
     RootCertStore,
     crypto::CryptoProvider,
@@ -8,6 +10,7 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -32,6 +35,12 @@ pub enum TlsError {
 #[allow(deprecated, reason = "ring has no post-quantum key exchange; the alternative needs a long C build")]
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// The time by which certificates are verified, in Unix seconds.
+#[must_use]
+pub fn now_s() -> i64 {
+    UnixTime::now().as_secs() as i64
 }
 
 /// The contents of a file, and the configuration key that names it.
@@ -69,6 +78,24 @@ impl PemFile {
         all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.not_certificates())
     }
 
+    /// The expiry of each CA after the first `skipped` certificates. Of one that was issued again, the later counts.
+    fn authorities(&self, skipped: usize, port: &'static str) -> Vec<Expiry> {
+        let mut by_name = BTreeMap::new();
+        for der in self.certificates().unwrap_or_default().iter().skip(skipped) {
+            if let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) {
+                let at_s = by_name.entry(certificate.subject().to_string()).or_insert(i64::MIN);
+                *at_s = certificate.validity().not_after.timestamp().max(*at_s);
+            }
+        }
+        let expiry = |(name, at_s): (String, i64)| Expiry {
+            port: Some(port),
+            subject: format!("the CA certificate {} in {} {}", quoted(&name), self.field, self.file.display()),
+            fix: "replace it, or remove it if nothing uses it",
+            at_s,
+        };
+        by_name.into_iter().map(expiry).collect()
+    }
+
     fn not_certificates(&self) -> TlsError {
         self.invalid("it is not a list of X.509 certificates: name a PEM file with `BEGIN CERTIFICATE` blocks")
     }
@@ -103,7 +130,7 @@ impl PemIdentity {
         let chain = self.chain.certificates()?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).map_err(|_| self.chain.not_certificates())?;
         let (from, until) = (leaf.validity().not_before, leaf.validity().not_after);
-        let now_s = UnixTime::now().as_secs() as i64;
+        let now_s = now_s();
         if until.timestamp() < now_s {
             return Err(self.chain.invalid(format!("the certificate expired on {until}: replace it with a new one")));
         }
@@ -111,19 +138,36 @@ impl PemIdentity {
             let problem = format!("the certificate is not valid before {from}: wait, or correct this host's clock");
             return Err(self.chain.invalid(problem));
         }
-        let not_a_key = || self.key.invalid("it has no usable private key: name an unencrypted PEM key file");
+        let not_a_key = || self.key.invalid(format!("it {}", key_problem(&self.key.bytes)));
         let key = PrivateKeyDer::from_pem_slice(&self.key.bytes).map_err(|_| not_a_key())?;
         let key = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => self.key.invalid(format!(
                 "the key does not match the certificate {}: name the key that it was issued for",
                 self.chain.file.display()
             )),
-            rustls::Error::InvalidCertificate(why) => {
-                self.chain.invalid(format!("the certificate cannot be used ({why}): issue an X.509 v3 certificate"))
-            }
+            rustls::Error::InvalidCertificate(why) => self.chain.invalid(format!("the certificate {}", problem(&why))),
             _ => not_a_key(),
         })?;
         Ok(OwnCertificate { key: Arc::new(key), expires_s: until.timestamp() })
+    }
+
+    /// The expiry of `own`, and of the CA of its chain or of `ca` that expires first, with their metric's labels.
+    pub(super) fn expiries(
+        &self,
+        own: &OwnCertificate,
+        ca: Option<&PemFile>,
+        [port, ca_port]: [&'static str; 2],
+    ) -> Vec<Expiry> {
+        let mut expiries = vec![Expiry {
+            port: Some(port),
+            subject: format!("the certificate {} {}", self.chain.field, self.chain.file.display()),
+            fix: "renew it with `kvctl cert issue` or your CA, and replace it and its key; the node reloads them",
+            at_s: own.expires_s,
+        }];
+        let mut authorities = self.chain.authorities(1, ca_port);
+        authorities.extend(ca.into_iter().flat_map(|ca| ca.authorities(0, ca_port)));
+        expiries.extend(authorities.into_iter().min_by_key(|expiry| expiry.at_s));
+        expiries
     }
 }
 
@@ -133,6 +177,8 @@ pub(super) struct Subject {
     pub(super) common_name: Option<String>,
     pub(super) dns_names: Vec<String>,
     pub(super) spiffe_id: Option<String>,
+    /// Unix seconds.
+    pub(super) valid_from_s: i64,
     /// Unix seconds.
     pub(super) expires_s: i64,
     /// The SHA-256 of the signed part. The holder could vary the signature, and with it the digest of the whole.
@@ -146,6 +192,7 @@ impl Subject {
         let common_name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let mut subject = Subject {
             common_name: common_name.map(str::to_owned),
+            valid_from_s: certificate.validity().not_before.timestamp(),
             expires_s: certificate.validity().not_after.timestamp(),
             sha256: <sha2::Sha256 as sha2::Digest>::digest(&certificate.tbs_certificate).into(),
             ..Subject::default()

@@ -2,6 +2,7 @@
 
 use crate::grpc::error;
 use futures::{future::ready, stream};
+use kvorum_client::certificates::{problem, rejection};
 use rustls::ServerConfig;
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 use tokio::{
@@ -49,8 +50,23 @@ pub(super) async fn finish(
         Ok(stream) => Ok(stream),
         Err((error, socket)) => {
             linger(socket).await;
-            Err(error)
+            match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                Some(cause) => Err(refusal(explain(cause))),
+                None => Err(error),
+            }
         }
+    }
+}
+
+/// Why a handshake failed, in words about the other end.
+pub(super) fn explain(error: &rustls::Error) -> String {
+    match error {
+        rustls::Error::InvalidCertificate(cause) => format!("its certificate {}", problem(cause)),
+        rustls::Error::AlertReceived(alert) => match rejection(*alert) {
+            Some(rejection) => format!("it rejected this node's certificate {rejection}"),
+            None => error.to_string(),
+        },
+        _ => error.to_string(),
     }
 }
 

@@ -12,13 +12,15 @@
 mod client;
 mod credentials;
 mod derived;
+mod expiry;
 mod files;
 mod handshake;
 mod peer;
 mod sessions;
 
 pub use client::{ClientCertificate, ClientConnection, ClientTls, TlsIdentity, accept_adapter, accept_client};
-pub use files::TlsError;
+pub use expiry::{Expiry, ExpiryWarnings};
+pub use files::{TlsError, now_s};
 pub use peer::{ConnectError, PeerIdentity, PeerInfo, PeerTls, Protocol};
 
 use std::sync::Arc;
@@ -29,4 +31,13 @@ pub struct NodeTls {
     pub peer: PeerTls,
     /// `None` if clients connect without TLS.
     pub client: Option<Arc<ClientTls>>,
+}
+
+impl NodeTls {
+    /// When this node's certificates and CAs expire, and those of its clients that should have been renewed.
+    #[must_use]
+    pub fn expiries(&self) -> Vec<Expiry> {
+        let of_client_port = self.client.iter().flat_map(|client| client.expiries());
+        self.peer.expiries().into_iter().chain(of_client_port).collect()
+    }
 }

@@ -6,6 +6,7 @@
 //! **Invariant.** A connection is admitted and registered under one lock, so a later change cannot miss it.
 
 use super::{
+    Expiry,
     credentials::{Credentials, Source},
     files::TlsError,
     handshake::{self, Buffered, TLS_FIRST_BYTE, refusal},
@@ -79,7 +80,10 @@ pub struct PeerInfo {
 pub enum ConnectError {
     #[error("{}", AdminError::WrongKey)]
     WrongKey,
-    #[error("{0}: give all nodes certificates from a CA of tls.peer_ca_file that have the name tls.peer_name")]
+    #[error(
+        "{}; all nodes need certificates from a CA of tls.peer_ca_file that have the name tls.peer_name",
+        handshake::explain(.0)
+    )]
     Certificate(rustls::Error),
     #[error(
         "it does not speak TLS: check the address; a node of an older build is dialled only before the upgrade is \
@@ -139,10 +143,8 @@ impl PeerTls {
         &self.0.keys
     }
 
-    /// When the certificate in use expires, in Unix seconds; `None` if it is derived.
-    #[must_use]
-    pub fn expires_s(&self) -> Option<i64> {
-        self.0.files.as_ref().map(|_| self.credentials().expires_s)
+    pub(super) fn expiries(&self) -> Vec<Expiry> {
+        self.credentials().expiries.clone()
     }
 
     /// Adopts changed keys or files, and ends the connections that they do not admit.
@@ -151,7 +153,7 @@ impl PeerTls {
     /// A file cannot be used. The previous ones stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
         if self.0.files.is_some() {
-            let now_s = UnixTime::now().as_secs() as i64;
+            let now_s = super::now_s();
             self.0.state.lock().sessions.revoke_if(|session| {
                 let leaf = session.proof.as_ref().and_then(|(chain, _)| chain.first());
                 leaf.is_some_and(|leaf| super::files::Subject::of(leaf).expires_s < now_s)

@@ -251,7 +251,7 @@ async fn own_ca_admits_certificates_with_the_peer_name_and_can_be_replaced() {
     };
     for port in [node.ports.peer, node.ports.client] {
         let refused = dial(&holder_of("app"), port, Protocol::Grpc).await.err().unwrap();
-        assert!(refused.to_string().contains("AccessDenied"), "{refused}");
+        assert!(refused.to_string().contains("rejected this node's certificate for its name"), "{refused}");
     }
 
     let old = open_http2(dial(&holder_of("peer"), node.ports.peer, Protocol::Grpc).await.unwrap()).await;
