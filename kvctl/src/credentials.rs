@@ -35,6 +35,7 @@ pub fn resolve(cli: &mut Cli, matches: &ArgMatches) -> anyhow::Result<()> {
     let source = Source::new(cli, matches, &contexts);
     let chosen = source.choose(&contexts)?;
     cli.globals.endpoints = chosen.endpoints;
+    cli.globals.credentials = chosen.credentials.clone();
     cli.globals.security = chosen.credentials.load()?;
     cli.globals.source = Some(source);
     Ok(())

@@ -12,6 +12,7 @@ mod commands;
 mod contexts;
 mod credentials;
 mod exit;
+mod expiry;
 mod output;
 mod overwrite;
 mod session;
@@ -53,6 +54,10 @@ fn main() -> ExitCode {
 async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
     if args::connects(&cli.command) {
         credentials::resolve(&mut cli, matches)?;
+        // `doctor` lists them among its findings.
+        if !matches!(cli.command, Command::Doctor(_)) {
+            expiry::warn(&cli.globals.credentials, cli.globals.quiet);
+        }
     } else if matches!(cli.command, Command::Backup(_)) {
         credentials::defer(&mut cli, matches)?;
     }

@@ -154,10 +154,10 @@ pub enum Node {
         #[arg(value_name = "NODE", value_parser = parse::node)]
         id: Option<u64>,
     },
-    /// Print the command that joins a new node to the cluster
+    /// Print the configuration, files and command that join a new node to the cluster
     Add {
-        /// The new node's listen address; rejected if a member uses it
-        #[arg(value_name = "HOST:PORT")]
+        /// The new node's host, or its peer address; rejected if a member uses that
+        #[arg(value_name = "HOST[:PORT]")]
         address: Option<String>,
     },
     /// Move all of a node's replicas to other nodes; it stays a member

@@ -85,7 +85,7 @@ pub struct CertInit {
     /// The directory to write to; no file in it is overwritten
     pub dir: PathBuf,
     /// The nodes, as HOST or HOST:PORT separated by commas. The client port is 7101 unless given, one more for each
-    /// further node of a host; the peer port is 100 higher, the admin port 200
+    /// further node of a host; the peer port is 100 higher, the admin port 200, and the console's 300
     #[arg(long, value_name = "LIST", value_delimiter = ',', required = true)]
     pub hosts: Vec<String>,
     /// How long the certificates of the nodes and the administrator are valid; the CA's lasts ten years
@@ -110,6 +110,9 @@ pub struct CertIssue {
     /// The names and IP addresses of a node, separated by commas; replaces DIR/NAME/node.pem and node.key
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub hosts: Vec<String>,
+    /// Replace a user's certificate and key; the old certificate is kept as DIR/NAME.pem.N, to revoke it with
+    #[arg(long, conflicts_with = "hosts")]
+    pub renew: bool,
 }
 
 #[derive(Debug, Subcommand)]

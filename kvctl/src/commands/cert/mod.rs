@@ -1,9 +1,9 @@
 //! `kvctl cert`: makes a CA with everything that the nodes of a new cluster need, and issues further certificates.
 //!
-//! **Invariant.** Only the renewal of a node's certificate replaces a file. Keys are readable by their owner alone.
+//! **Invariant.** Only the renewal of a certificate replaces a file. Keys are readable by their owner alone.
 
 pub(crate) mod authority;
-mod nodes;
+pub(crate) mod nodes;
 
 use crate::{
     args::{
@@ -15,7 +15,7 @@ use crate::{
     output::{Output, escaped, hex, time_text},
 };
 use anyhow::Context as _;
-use authority::Authority;
+use authority::{Authority, first_certificate};
 use nodes::Node;
 use rand::{TryRngCore as _, rngs::OsRng};
 use serde_json::json;
@@ -75,6 +75,7 @@ fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
         return output.json(&json!({
             "endpoints": endpoints,
             "directories": directories,
+            "consoles": nodes.iter().map(Node::console_url).collect::<Vec<_>>(),
             "context": flags.context,
             "expires_ms": admin.expires_ms,
         }));
@@ -97,10 +98,18 @@ fn next_steps(flags: &CertInit, nodes: &[Node], endpoints: &str, expires_ms: u64
             )
         }
     };
+    let console = match nodes.iter().find_map(Node::console_url) {
+        None => "The web console is off, because its port is not free: set node.listen_http in kvd.toml.".to_owned(),
+        Some(url) => format!(
+            "Each node serves the web console, the first at {url} (node.listen_http). Have your browser trust {}, and \
+             sign in with the token from:\n\n  kvctl {who} auth token create --ttl 8h",
+            path("ca.pem")
+        ),
+    };
     format!(
         "Copy each node's directory to its host, and start the node there:\n\n{}\nThen switch access control on:\n\n  \
-         kvctl {who} auth enable\n\nKeep {} off the nodes: it can sign in as any user. The certificates expire at {}; \
-         `kvctl cert issue` renews them.",
+         kvctl {who} auth enable\n\n{console}\n\nKeep {} off the nodes: it can sign in as any user. The certificates \
+         expire at {}; `kvctl cert issue` renews them.",
         nodes.iter().map(start).collect::<String>(),
         path("ca.key"),
         time_text(expires_ms),
@@ -108,21 +117,24 @@ fn next_steps(flags: &CertInit, nodes: &[Node], endpoints: &str, expires_ms: u64
 }
 
 /// A path as one word of a shell command.
-fn shell_word(path: &Path) -> String {
+pub fn shell_word(path: &Path) -> String {
     let text = escaped(path.as_os_str().as_bytes());
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-:,@".contains(&byte));
     if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
-fn issue(output: &Output, CertIssue { name, dir, ttl, hosts }: &CertIssue) -> anyhow::Result<()> {
+fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue) -> anyhow::Result<()> {
     let hosts = hosts.iter().map(|host| nodes::host(host)).collect::<Result<Vec<_>, _>>()?;
     let authority = Authority::load(dir)?;
     let issued = authority.issue(name, &hosts, *ttl)?;
     let stem = if hosts.is_empty() { name.clone() } else { format!("{name}/node") };
     let (certificate, key) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.key")));
     let files = [(key.clone(), issued.key), (certificate.clone(), issued.certificate)];
-    if hosts.is_empty() {
-        create_all(&files, "move it away first, and keep the old certificate in case you need to revoke it")?;
+    if *renew {
+        keep_old_certificate(&certificate)?;
+        files.iter().try_for_each(|(path, text)| contexts::replace(path, text))?;
+    } else if hosts.is_empty() {
+        create_all(&files, "pass --renew to replace a user's certificate")?;
     } else {
         files.iter().try_for_each(|(path, text)| contexts::replace(path, text))?;
         let ca = dir.join(name).join("ca.pem");
@@ -141,6 +153,18 @@ fn issue(output: &Output, CertIssue { name, dir, ttl, hosts }: &CertIssue) -> an
             output.line(&format!("wrote {certificate} and {key}, valid until {}", time_text(issued.expires_ms)))
         }
     }
+}
+
+/// Copies a user's certificate to the first free `NAME.pem.N`. It stays valid, and only its file can revoke it.
+fn keep_old_certificate(path: &Path) -> anyhow::Result<()> {
+    let old = first_certificate(path).context("--renew replaces a user's certificate")?;
+    if old.parse_x509()?.is_ca() {
+        return Err(Usage(format!("{} is a CA and is never overwritten: name a user", path.display())).into());
+    }
+    let mut copies = (1_u32..).map(|number| path.with_added_extension(number.to_string()));
+    let copy = copies.find(|copy| copy.symlink_metadata().is_err()).expect("a directory has fewer files");
+    fs::copy(path, &copy).with_context(|| format!("cannot write {}", copy.display()))?;
+    Ok(())
 }
 
 /// Creates the files, unless any of them exists.

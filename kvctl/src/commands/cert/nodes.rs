@@ -9,6 +9,7 @@ use std::{
 const CLIENT_PORT: u16 = 7101;
 const PEER_OFFSET: u16 = 100;
 const ADMIN_OFFSET: u16 = 200;
+const HTTP_OFFSET: u16 = 300;
 
 /// The highest id of an initial member.
 const NODES_MAX: usize = 999;
@@ -18,6 +19,8 @@ pub struct Node {
     pub host: String,
     /// The client port.
     port: u16,
+    /// `None` if another node has that port, or there is no such port.
+    http_port: Option<u16>,
     /// `HOST`, or `HOST-PORT` if the host has several nodes.
     pub directory: String,
 }
@@ -42,10 +45,10 @@ pub fn parse(entries: &[String]) -> Result<Vec<Node>, Usage> {
     }
     let (mut nodes, mut taken) = (Vec::<Node>::new(), BTreeSet::new());
     for entry in entries {
-        let split = entry.rsplit_once(':').filter(|_| entry.parse::<Ipv6Addr>().is_err() && !entry.ends_with(']'));
-        let host = host(split.map_or(entry, |(host, _)| host))?;
-        let port = match split {
-            Some((_, port)) => port.parse().ok(),
+        let (name, port) = split_port(entry);
+        let host = host(name)?;
+        let port = match port {
+            Some(port) => port.parse().ok(),
             None => Some(nodes.iter().rfind(|node| node.host == host).map_or(CLIENT_PORT, |node| node.port + 1)),
         };
         let port_max = u16::MAX - ADMIN_OFFSET;
@@ -57,9 +60,10 @@ pub fn parse(entries: &[String]) -> Result<Vec<Node>, Usage> {
                  PORT+{ADMIN_OFFSET}: choose another"
             )));
         }
-        nodes.push(Node { directory: host.replace(':', "_"), host, port });
+        nodes.push(Node { directory: host.replace(':', "_"), host, port, http_port: None });
     }
     for node in &mut nodes {
+        node.http_port = node.port.checked_add(HTTP_OFFSET).filter(|port| !taken.contains(&(node.host.clone(), *port)));
         if taken.iter().filter(|(host, _)| *host == node.host).count() > 3 {
             node.directory = format!("{}-{}", node.directory, node.port);
         }
@@ -72,29 +76,53 @@ impl Node {
         self.address(0)
     }
 
-    fn address(&self, offset: u16) -> String {
-        let (host, port) = (&self.host, self.port + offset);
-        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    pub fn console_url(&self) -> Option<String> {
+        Some(format!("https://{}", address(&self.host, self.http_port?)))
     }
 
-    /// All interfaces unless the host is loopback: behind NAT, a node cannot bind the address that others use.
-    fn listen_ip(&self) -> IpAddr {
-        match self.host.parse::<IpAddr>() {
-            Ok(ip) if ip.is_loopback() => ip,
-            Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-            _ if self.host == "localhost" => Ipv4Addr::LOCALHOST.into(),
-            _ => Ipv4Addr::UNSPECIFIED.into(),
-        }
+    fn address(&self, offset: u16) -> String {
+        address(&self.host, self.port + offset)
     }
+}
+
+/// `host:port`, with brackets around an IPv6 address.
+pub fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Splits `HOST` or `HOST:PORT`.
+pub fn split_port(entry: &str) -> (&str, Option<&str>) {
+    match entry.rsplit_once(':') {
+        Some((host, port)) if entry.parse::<Ipv6Addr>().is_err() && !entry.ends_with(']') => (host, Some(port)),
+        _ => (entry, None),
+    }
+}
+
+/// All interfaces unless the host is loopback: behind NAT, a node cannot bind the address that others use.
+pub fn listen_ip(host: &str) -> IpAddr {
+    match host.parse::<IpAddr>() {
+        Ok(ip) if ip.is_loopback() => ip,
+        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+        _ if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Always loopback, because the admin port has no TLS.
+pub fn admin_ip(host: &str) -> IpAddr {
+    let ip = listen_ip(host);
+    if ip.is_loopback() { ip } else { Ipv4Addr::LOCALHOST.into() }
 }
 
 /// The `kvd.toml` of `nodes[index]`.
 pub fn configuration(cluster_id: &str, nodes: &[Node], index: usize) -> String {
     let (node, id) = (&nodes[index], index + 1);
-    let ip = node.listen_ip();
-    // The admin port has no TLS.
-    let admin_ip = if ip.is_loopback() { ip } else { Ipv4Addr::LOCALHOST.into() };
-    let [client, peer, admin] = [(ip, 0), (ip, PEER_OFFSET), (admin_ip, ADMIN_OFFSET)]
+    let ip = listen_ip(&node.host);
+    let http = match node.http_port {
+        Some(port) => format!("listen_http = \"{}\"", SocketAddr::new(ip, port)),
+        None => "#listen_http = \"IP:PORT\"".to_owned(),
+    };
+    let [client, peer, admin] = [(ip, 0), (ip, PEER_OFFSET), (admin_ip(&node.host), ADMIN_OFFSET)]
         .map(|(ip, offset)| SocketAddr::new(ip, node.port + offset));
     let member = |(id, node): (usize, &Node)| {
         let (client, peer) = (node.client_address(), node.address(PEER_OFFSET));
@@ -109,6 +137,8 @@ data = "data"
 listen_client = "{client}"
 listen_peer = "{peer}"
 listen_admin = "{admin}"
+# The web console and HTTP/JSON, over TLS.
+{http}
 
 [tls]
 cert_file = "node.pem"
@@ -143,6 +173,12 @@ mod tests {
             "fd00__2 [fd00::2]:80",
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn console_is_on_wherever_its_port_is_free() {
+        let urls: Vec<_> = nodes("a,a:7401,b:65300").unwrap().iter().map(Node::console_url).collect();
+        assert_eq!(urls, [None, Some("https://a:7701".to_owned()), None]);
     }
 
     #[test]

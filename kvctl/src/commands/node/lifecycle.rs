@@ -1,15 +1,15 @@
-//! `kvctl node add|drain|recommission|forget`: the node lifecycle.
+//! `kvctl node drain|recommission|forget`: takes a node out of the cluster.
 //!
 //! ```text
-//!   add ─▶ a command for the new machine         drain ─▶ empty ─▶ stop the process ─▶ forget
-//!                                                   └ recommission: it fills up again
+//!   drain ─▶ empty ─▶ stop the process ─▶ forget
+//!     └ recommission: it fills up again
 //! ```
 
 use super::node_state_text;
 use crate::{
     args::{Drain, OutputFormat},
     commands::operator::blockers,
-    exit::{Incomplete, Usage, print_stderr},
+    exit::{Incomplete, print_stderr},
     output::{Output, dry_run},
 };
 use kvorum_api::proto::NodeDescription;
@@ -23,42 +23,6 @@ use tokio::time::{Instant, sleep};
 
 /// How often an awaited node is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Seed nodes in the printed join command.
-const SEEDS_MAX: usize = 3;
-
-pub async fn add(admin: &Admin, output: &Output, address: Option<String>) -> anyhow::Result<ExitCode> {
-    let nodes = admin.nodes().await?;
-    let member = address.as_ref().and_then(|address| {
-        let has_address = |node: &&NodeDescription| node.peer == *address || node.client == *address;
-        nodes.iter().find(has_address).map(|node| (node, address))
-    });
-    if let Some((member, address)) = member {
-        let (id, state) = (member.id, &member.liveness);
-        return Err(Usage(format!(
-            "node {id} is a member, at {address} ({state}): start it with its own data directory and without --join; \
-             if it is permanently lost, run `kvctl node forget {id}` first"
-        ))
-        .into());
-    }
-    let mut seeds: Vec<&NodeDescription> = nodes.iter().filter(|node| node.state == "active").collect();
-    seeds.sort_by_key(|node| (node.liveness != "alive", node.id));
-    let join: Vec<&str> = seeds.iter().take(SEEDS_MAX).map(|node| node.peer.as_str()).collect();
-    let command = format!("kvd --config node.toml --join {} --cluster-key cluster.key", join.join(","));
-    if output.format == OutputFormat::Json {
-        output.json(&json!({ "command": command, "join": join }))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    let peer = address.unwrap_or_else(|| "HOST:7201".to_owned());
-    output.line(&format!(
-        "A node joins by being started, on an empty data directory, with the cluster's key (the file that \
-         cluster.key_file names on the other nodes):\n\n  {command}\n\nnode.toml says where it listens and keeps its \
-         data, and neither node.id nor [[cluster.nodes]]:\n\n  [node]\n  data = \"/var/lib/kvorum\"\n  listen_client = \
-         \"HOST:7101\"\n  listen_peer = \"{peer}\"\n  listen_admin = \"HOST:7301\"\n\nIt is given its number and fills up \
-         by itself: `kvctl node list`, `kvctl operator list`."
-    ))?;
-    Ok(ExitCode::SUCCESS)
-}
 
 pub async fn drain(admin: &Admin, output: &Output, args: Drain) -> anyhow::Result<ExitCode> {
     let reply = admin.change_node(NodeId(args.id), NodeState::Draining, args.dry_run).await?;

@@ -1,6 +1,8 @@
 //! `kvctl node` and `kvctl workers`: node listings, node status and background workers.
 
+mod add;
 mod lifecycle;
+mod new_node;
 
 use super::cluster::status::{nodes_table, replicas_table, under_replicated};
 use crate::{
@@ -24,7 +26,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Node) -> anyhow::R
     match command {
         Node::List => list(&admin, output).await,
         Node::Status { id } => status(&admin, output, id).await,
-        Node::Add { address } => lifecycle::add(&admin, output, address).await,
+        Node::Add { address } => add::run(globals, &admin, output, address.as_deref()).await,
         Node::Drain(drain) => lifecycle::drain(&admin, output, drain).await,
         Node::Recommission { id, dry_run } => lifecycle::recommission(&admin, output, id, dry_run).await,
         Node::Forget(drain) => lifecycle::forget(&admin, output, drain).await,
