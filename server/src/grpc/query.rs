@@ -260,11 +260,22 @@ impl proto::query_server::Query for QueryService {
 
     async fn mirrors(&self, request: Request<proto::MirrorsRequest>) -> Result<Response<proto::MirrorsReply>, Status> {
         let caller = caller(&self.facts.frontend.access, request.extensions());
-        caller.session()?.check(Need::read(&request.get_ref().keyspace, &[]))?;
+        let session = caller.session()?;
+        let read = Need::read(&request.get_ref().keyspace, &[]);
+        let is_monitor = !session.allows(read) && session.allows(Need::MONITOR);
+        if !is_monitor {
+            session.check(read)?;
+        }
         let table = self.facts.frontend.router.table();
         let keyspace = table.keyspace(&request.get_ref().keyspace).map_err(|refused| error::refused(&refused))?;
         let mirrors = keyspace.shards().iter().filter_map(|route| {
-            Some(wire::mirror_status(route.row.shard, &self.facts.queries.mirrors.get(route.row.shard)?.status()))
+            let mut status =
+                wire::mirror_status(route.row.shard, &self.facts.queries.mirrors.get(route.row.shard)?.status());
+            // It may quote a row that could not be read.
+            if is_monitor {
+                status.detail.clear();
+            }
+            Some(status)
         });
         Ok(Response::new(proto::MirrorsReply { node: self.facts.frontend.id.0, mirrors: mirrors.collect() }))
     }

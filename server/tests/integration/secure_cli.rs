@@ -1,5 +1,8 @@
 //! kvctl and the client library against clusters that `kvctl cert init` sets up.
 
+mod certificates;
+mod operation;
+
 use crate::cluster::{
     Cluster, Ports,
     certificates::{Identity, TestCa},
@@ -20,7 +23,7 @@ use sha2::{Digest as _, Sha256};
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -53,20 +56,31 @@ impl Home {
 
     /// The commands of the README. Each node has a loopback address of its own, so the ports above its own are free.
     fn with_cluster(count: usize) -> Home {
+        Home::with_prepared_cluster(count, |_| {})
+    }
+
+    /// `prepare` gets each node's directory before the node starts.
+    fn with_prepared_cluster(count: usize, prepare: fn(&Path)) -> Home {
         let (mut home, port) = (Home::new(), Ports::free().client);
         let [high, low] = port.to_be_bytes();
         home.endpoints = (1..=count).map(|id| format!("127.{high}.{low}.{id}:{port}")).collect();
         let made = home.ok(&format!("cert init pki --hosts {} --context admin -o json", home.endpoints.join(",")));
         for directory in made.json()["directories"].as_array().unwrap() {
             let directory = home.path(directory.as_str().unwrap());
-            let (mut command, log) = (kvd(), File::create(directory.join("kvd.log")).unwrap());
-            command.args(["--config", "kvd.toml"]).current_dir(&directory).stdout(Stdio::null()).stderr(log);
-            command.env("KV__STORAGE__BALLAST", "0B").env("KV__STORAGE__LOW_WATER", "1MiB");
-            home.nodes.push((directory, command.spawn().unwrap()));
+            prepare(&directory);
+            home.start(directory, "--config kvd.toml");
         }
         home.ok("--context admin auth enable");
         home.ok("context use admin");
         home
+    }
+
+    fn start(&mut self, directory: PathBuf, arguments: &str) {
+        let log = File::create(directory.join("kvd.log")).unwrap();
+        let mut command = kvd();
+        command.args(arguments.split(' ')).current_dir(&directory).stdout(Stdio::null()).stderr(log);
+        command.env("KV__STORAGE__BALLAST", "0B").env("KV__STORAGE__LOW_WATER", "1MiB");
+        self.nodes.push((directory, command.spawn().unwrap()));
     }
 
     fn path(&self, name: &str) -> PathBuf {

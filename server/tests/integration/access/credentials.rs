@@ -72,13 +72,17 @@ async fn last_administrator_stays_and_the_rules_survive_a_kill() {
 #[tokio::test]
 async fn rego_policy_denies_further() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let policy = "package kvorum\ndeny if {\n input.user == \"app\"\n input.action == \"write\"\n}\n";
+    let policy = "package kvorum\ndeny if {\n input.user == \"app\"\n input.action == \"write\"\n}\n\
+                  deny if input.action == \"monitor\"\n";
     std::fs::write(file.path(), policy).unwrap();
     let secured = Secured::start(1, &format!("[auth]\npolicy_file = {:?}", file.path())).await;
     let shop = secured.client(&secured.user("app", read_write(SHOP, "app/")).await).keyspace(SHOP);
     shop.get(KEY).await.unwrap();
     assert!(shop.put(KEY, "x").await.unwrap_err().to_string().contains("auth.policy_file"));
     assert!(shop.get("theirs").await.is_err(), "a policy allows nothing by itself");
+    let monitor = secured.user("monitor", vec![kvorum_api::Permission::Monitor.on("", "")]).await;
+    assert!(secured.client(&monitor).admin().sample(false).await.unwrap_err().to_string().contains("policy_file"));
+    secured.admin.admin().sample(false).await.expect("without that grant, a policy sees the call as `read`");
 }
 
 #[tokio::test]

@@ -417,6 +417,10 @@ async fn transactions_and_leases_reach_nothing_past_the_grants() {
     for method in ["Leases/KeepLeaseAlive", "Leases/RevokeLease"] {
         assert_eq!(refusal(secured.call::<()>(&writer, method, named.clone()).await).reason, "LEASE_NOT_FOUND");
     }
+    let mut attach = transact([put_step("app/held")]);
+    attach.operations[0].lease = lease.id;
+    assert_eq!(refusal(secured.call::<()>(&writer, "Txn/Transact", attach.clone()).await).reason, "LEASE_NOT_FOUND");
+    secured.call::<()>(&owner, "Txn/Transact", attach).await.unwrap();
     for (who, count) in [(&writer, 0), (&owner, 1)] {
         let list = proto::ListLeasesRequest { keyspace: SHOP.to_owned() };
         let listed: proto::ListLeasesReply = secured.call(who, "Leases/ListLeases", list).await.unwrap();
@@ -424,4 +428,40 @@ async fn transactions_and_leases_reach_nothing_past_the_grants() {
     }
     let revoked: proto::Lease = secured.call(&owner, "Leases/RevokeLease", named).await.unwrap();
     assert_eq!(revoked.owner, "owner");
+}
+
+#[tokio::test]
+async fn monitor_has_the_calls_of_a_cluster_reader_except_those_for_data() {
+    let secured = Secured::start(1, "").await;
+    let split = proto::KeyspaceSpec { split_at: vec![KEY.into()], ..Default::default() };
+    secured.create_keyspace("split", Some(split)).await;
+    let grants = vec![kvorum_api::Permission::Monitor.on("", "")];
+    let monitor = Who::token(&secured.user("monitor", grants.clone()).await);
+    let reader = Who::token(&secured.user("reader", vec![grant(Action::Read, "", "")]).await);
+    for method in &[secured.methods().await, FLIGHT.map(str::to_owned).into()].concat() {
+        let reads_flight = ["Flight/GetFlightInfo", "Flight/GetSchema", "Flight/DoGet"].contains(&method.as_str());
+        let reads_data = reads_flight || READS.contains(&method.as_str()) && method != "Query/Mirrors";
+        let expected = reads_data || secured.is_denied(&reader, method, request(method)).await;
+        assert_eq!(secured.is_denied(&monitor, method, request(method)).await, expected, "{method}");
+        if !expected && let Ok(reply) = secured.try_method(&monitor, method, request(method)).await {
+            assert!(!contains(&reply, KEY) && !contains(&reply, MARKER), "{method} shows data");
+        }
+    }
+    let details = proto::SampleRequest { local: false, details: true }.encode_to_vec();
+    let sample = secured.try_method(&monitor, "Monitor/Sample", details).await.unwrap();
+    assert!(contains(&sample, "kv_server_") && !contains(&sample, KEY));
+    assert!(contains(&secured.try_method(&monitor, "Admin/ListKeyspaces", Vec::new()).await.unwrap(), "split"));
+    assert!(contains(&secured.try_method(&reader, "Admin/ListKeyspaces", Vec::new()).await.unwrap(), KEY));
+
+    let narrowed = secured.admin.auth().create_token(Some("reader"), HOUR, grants).await.unwrap().secret;
+    secured.client(&narrowed).admin().sample(false).await.unwrap();
+    let denial = refusal(secured.call::<()>(&Who::token(&narrowed), "Kv/Get", get_from(SHOP, KEY)).await);
+    assert!(denial.message.contains("token whose scope does not cover read"), "{denial:?}");
+
+    let catalog: proto::BackupCatalog = secured.call(&secured.root(), "Backup/Catalog", ()).await.unwrap();
+    secured.admin.auth().remove_user("monitor").await.unwrap();
+    secured.admin.auth().remove_role("monitor").await.unwrap();
+    let restore = proto::RestoreAccessRequest { access: catalog.access };
+    secured.call::<()>(&secured.root(), "Backup/RestoreAccess", restore).await.unwrap();
+    secured.call::<()>(&monitor, "Admin/NodeStatus", ()).await.unwrap();
 }

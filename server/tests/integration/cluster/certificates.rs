@@ -25,9 +25,14 @@ pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 impl TestCa {
     pub fn new() -> TestCa {
+        TestCa::with(|_| {})
+    }
+
+    pub fn with(change: impl FnOnce(&mut CertificateParams)) -> TestCa {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, format!("test CA {:02x?}", &key.public_key_raw()[1..5]));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
         TestCa(CertifiedIssuer::self_signed(params, key).unwrap())
     }
 
@@ -45,12 +50,19 @@ impl TestCa {
     }
 
     pub fn issue_for_years(&self, name: &str, hosts: &[&str], from: i32, until: i32) -> Identity {
+        self.issue_with(name, hosts, |params| {
+            params.not_before = date_time_ymd(from, 1, 1);
+            params.not_after = date_time_ymd(until, 1, 1);
+        })
+    }
+
+    pub fn issue_with(&self, name: &str, hosts: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Identity {
         let (uris, hosts): (Vec<_>, Vec<_>) =
             hosts.iter().map(|it| (*it).to_owned()).partition(|it| it.contains("://"));
         let (mut params, key) = (CertificateParams::new(hosts).unwrap(), KeyPair::generate().unwrap());
         params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
         params.distinguished_name.push(DnType::CommonName, name);
-        (params.not_before, params.not_after) = (date_time_ymd(from, 1, 1), date_time_ymd(until, 1, 1));
+        change(&mut params);
         (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
     }
 
