@@ -70,6 +70,27 @@ pub const CLOCK_OFFSET_MS_MAX: u64 = 500;
 /// The longest that a keyspace may let an acknowledged write stay unsynced, in milliseconds.
 pub const INTERVAL_MS_MAX: u32 = 1_000;
 
+/// Bytes of a keyspace's name.
+pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
+
+/// Shards of all keyspaces together.
+pub const CLUSTER_SHARDS_MAX: usize = 20_000;
+
+/// Bytes of a keyspace's split points. They are written in one batch, each twice (as an end and a start).
+pub const SPLIT_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes of a declared schema. Every node holds it in its copy of the cluster map.
+pub const SCHEMA_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes of the name of a user or a role.
+pub const ACCESS_NAME_BYTES_MAX: usize = 255;
+
+/// Users, roles, tokens, quotas and revoked certificates, each. Every node holds them all in its map.
+pub const ACCESS_ROWS_MAX: usize = 10_000;
+
+/// Grants of a role or a token, and roles of a user.
+pub const ACCESS_LIST_MAX: usize = 64;
+
 /// The per-keyspace limits that requests are validated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {

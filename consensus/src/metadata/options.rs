@@ -6,7 +6,7 @@ use super::{
     plan::keyspace_spec::invalid,
     wire::{option, put_option},
 };
-use kvorum_api::{AdminError, Mode, RowCachePolicy};
+use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX};
 use kvorum_storage::{
     StorageError,
     codec::{Reader, Writer},
@@ -14,9 +14,6 @@ use kvorum_storage::{
 
 /// The first feature version in which every node knows these options.
 const FEATURE_VERSION_MIN: ClusterVersion = ClusterVersion(4);
-
-/// Bytes of a declared schema. Every node holds it in its copy of the cluster map.
-const SCHEMA_BYTES_MAX: usize = 16 << 10;
 
 const HAS_CHANGELOG: u8 = 1;
 const IS_COLUMNAR: u8 = 2;

@@ -10,7 +10,7 @@ use crate::config::KEYSPACE_NAME_BYTES_MAX;
 use bytes::Bytes;
 use kvorum_api::{
     AdminError, Permission,
-    limits::KEY_BYTES_MAX,
+    limits::{ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, ACCESS_ROWS_MAX, KEY_BYTES_MAX},
     proto::{Grant, RoleDescription, UserDescription, change_auth_request::Change},
 };
 use kvorum_consensus::metadata::ClusterVersion;
@@ -23,12 +23,7 @@ pub const ADMIN_ROLE: &str = "admin";
 /// The name under which the holder of the cluster key acts.
 pub const CLUSTER_KEY_USER: &str = "cluster-key";
 
-const NAME_BYTES_MAX: usize = 255;
-/// Of users, roles, tokens, quotas and revoked certificates, each. Every node holds them all in its map.
-const ROWS_MAX: usize = 10_000;
 const TOKENS_PER_USER_MAX: usize = 256;
-/// Of a role or a token, and the roles of a user.
-const LIST_MAX: usize = 64;
 const SCOPE_BYTES_MAX: usize = 2 << 10;
 /// Of all rows together; half of what a joining node accepts as a map.
 const RULES_BYTES_MAX: usize = 32 << 20;
@@ -43,7 +38,7 @@ pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> AdminE
 }
 
 fn shown(kind: &str, name: &str) -> String {
-    format!("{kind} {:?}", name.chars().take(NAME_BYTES_MAX).collect::<String>())
+    format!("{kind} {:?}", name.chars().take(ACCESS_NAME_BYTES_MAX).collect::<String>())
 }
 
 fn not_found(kind: &str, name: &str) -> AdminError {
@@ -59,8 +54,8 @@ fn check_count(what: &str, count: usize, max: usize) -> Result<(), AdminError> {
 }
 
 fn check_new_name(kind: &str, name: &str, is_taken: bool) -> Result<(), AdminError> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
-        return Err(invalid("name", format!("write 1 to {NAME_BYTES_MAX} bytes without control characters")));
+    if name.is_empty() || name.len() > ACCESS_NAME_BYTES_MAX || name.chars().any(char::is_control) {
+        return Err(invalid("name", format!("write 1 to {ACCESS_NAME_BYTES_MAX} bytes without control characters")));
     }
     if is_taken { Err(AdminError::Exists { what: shown(kind, name) }) } else { Ok(()) }
 }
@@ -78,7 +73,7 @@ fn check_keyspace_name(name: &str) -> Result<(), AdminError> {
 /// # Errors
 /// There are too many, or one has no action, a bad keyspace name, or a prefix where none applies.
 pub fn check_grants(grants: &[Grant]) -> Result<(), AdminError> {
-    check_count("grants in a role or token", grants.len(), LIST_MAX)?;
+    check_count("grants in a role or token", grants.len(), ACCESS_LIST_MAX)?;
     grants.iter().try_for_each(|grant| match (Permission::of(grant), grant.prefix.len()) {
         (None, _) => Err(invalid("action", "is missing: write read, write, admin or monitor")),
         (Some(Permission::Monitor), bytes) if bytes > 0 || !grant.keyspace.is_empty() => {
@@ -171,7 +166,7 @@ impl Rules {
             Change::AddRole(name) => {
                 check_new_name("role", &name, name == ADMIN_ROLE || self.roles.contains_key(&name))?;
                 self.roles.insert(name.clone(), RoleDescription { name, grants: Vec::new() });
-                check_count("roles", self.roles.len(), ROWS_MAX)?;
+                check_count("roles", self.roles.len(), ACCESS_ROWS_MAX)?;
             }
             Change::RemoveRole(name) => self.remove_role(&name)?,
             Change::Grant(change) => self.grant(&change.role, change.grants)?,
@@ -182,12 +177,12 @@ impl Rules {
             }
             Change::RevokeCertificate(row) => {
                 self.revoked_certificates.insert(row.sha256, row.expires_ms);
-                check_count("revoked certificates", self.revoked_certificates.len(), ROWS_MAX)?;
+                check_count("revoked certificates", self.revoked_certificates.len(), ACCESS_ROWS_MAX)?;
             }
             Change::SetKeyspaceQuota(quota) if quota.bytes_max == 0 => drop(self.quotas.remove(&quota.keyspace)),
             Change::SetKeyspaceQuota(quota) => {
                 self.quotas.insert(quota.keyspace, quota.bytes_max);
-                check_count("quotas", self.quotas.len(), ROWS_MAX)?;
+                check_count("quotas", self.quotas.len(), ACCESS_ROWS_MAX)?;
             }
             Change::SetRequestQuota(quota) => {
                 self.user(&quota.user)?.description.requests_per_second = quota.requests_per_second;
@@ -208,7 +203,7 @@ impl Rules {
         check_new_name("user", name, name == CLUSTER_KEY_USER || self.users.contains_key(name))?;
         let description = UserDescription { name: name.to_owned(), ..UserDescription::default() };
         self.users.insert(name.to_owned(), User { description, password_hash: String::new() });
-        check_count("users", self.users.len(), ROWS_MAX)?;
+        check_count("users", self.users.len(), ACCESS_ROWS_MAX)?;
         self.set_password(name, password_hash)?;
         roles.iter().try_for_each(|role| self.assign(name, role))
     }
@@ -229,7 +224,7 @@ impl Rules {
         self.tokens.insert(token.description.id.clone(), token);
         let of_user = self.tokens.values().filter(|token| token.description.user == user).count();
         check_count("tokens of one user", of_user, TOKENS_PER_USER_MAX)?;
-        check_count("tokens", self.tokens.len(), ROWS_MAX)
+        check_count("tokens", self.tokens.len(), ACCESS_ROWS_MAX)
     }
 
     /// Removes some of the tokens and revoked certificates that expired before `before_ms`.
@@ -269,7 +264,7 @@ impl Rules {
         if !roles.iter().any(|held| held == role) {
             roles.push(role.to_owned());
         }
-        check_count("roles of one user", roles.len(), LIST_MAX)
+        check_count("roles of one user", roles.len(), ACCESS_LIST_MAX)
     }
 
     fn remove_role(&mut self, name: &str) -> Result<(), AdminError> {

@@ -17,8 +17,7 @@ use kvorum_storage::command::ChangeImages;
 use std::{collections::BTreeSet, time::Duration};
 use toml::{Table, Value};
 
-/// Maximum length of a keyspace name.
-pub const KEYSPACE_NAME_BYTES_MAX: usize = 64;
+pub use kvorum_api::limits::KEYSPACE_NAME_BYTES_MAX;
 
 /// The keyspace created when none is configured.
 const DEFAULT_KEYSPACE: &str = "default";

@@ -14,14 +14,7 @@ use kvorum_api::{
     placement::SHARDS_MAX,
 };
 
-/// Maximum number of shards over all keyspaces.
-pub const CLUSTER_SHARDS_MAX: usize = 20_000;
-
-/// Maximum length of a keyspace name.
-pub const NAME_BYTES_MAX: usize = 64;
-
-/// Maximum total size of a keyspace's split points. They are written in one batch, each twice (as an end and a start).
-pub const SPLIT_BYTES_MAX: usize = 1 << 20;
+pub use kvorum_api::limits::{CLUSTER_SHARDS_MAX, KEYSPACE_NAME_BYTES_MAX as NAME_BYTES_MAX, SPLIT_BYTES_MAX};
 
 /// The default replica count, if there are enough nodes.
 const REPLICAS_DEFAULT: u32 = 3;
