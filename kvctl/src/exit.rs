@@ -40,6 +40,11 @@ pub struct Usage(pub String);
 #[error("{0}")]
 pub struct NotFound(pub String);
 
+/// The caller lacks a right, as found before anything was sent.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Denied(pub String);
+
 /// The request was accepted but has not completed yet.
 #[derive(Debug, Error)]
 #[error("{0}")]
@@ -106,6 +111,7 @@ pub fn code_of(outcome: anyhow::Result<ExitCode>, is_verbose: bool) -> ExitCode 
         None if id.is_some() => UNKNOWN,
         None if not_acquired.is_some() => UNAVAILABLE,
         None if error.is::<Conflict>() => CONFLICT,
+        None if error.is::<Denied>() => DENIED,
         None if error.chain().any(|cause| cause.is::<Usage>()) => USAGE,
         None if error.chain().any(|cause| cause.is::<NotFound>()) => NOT_FOUND,
         None if error.chain().any(|cause| cause.is::<Incomplete>()) => UNKNOWN,

@@ -85,6 +85,7 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Query(query) => commands::analytics::query(globals, &output, &query, is_keyspace_given).await,
         Command::Correlate(correlate) => commands::analytics::correlate(&globals, &output, &correlate).await,
         Command::Keyspace(keyspace) => commands::keyspace::run(&globals, &output, keyspace).await,
+        Command::ClusterFile(command) => Box::pin(commands::cluster_file::run(&globals, &output, command)).await,
         Command::Node(node) => commands::node::run(&globals, &output, node).await,
         Command::Shard(shard) => commands::shard::run(&globals, &output, shard, is_keyspace_given).await,
         Command::Operator(operator) => commands::operator::run(&globals, &output, operator).await,
@@ -123,6 +124,11 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
 
 /// Creates a client for the command line's endpoints, without connecting.
 fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, ClientError> {
+    client_of(globals, globals.endpoints.clone(), timeout_default)
+}
+
+/// As [`client`], for other endpoints.
+fn client_of(globals: &Globals, endpoints: Vec<String>, timeout_default: Duration) -> Result<Client, ClientError> {
     let timeout = globals.timeout.unwrap_or(timeout_default);
     let traceparent = trace::traceparent();
     let transport = match globals.transport {
@@ -131,5 +137,5 @@ fn client(globals: &Globals, timeout_default: Duration) -> Result<Client, Client
         None => Transport::default(),
     };
     let options = Options { timeout, traceparent, transport, ..Options::default() };
-    Client::new_secure(globals.endpoints.iter().cloned(), options, globals.security.clone())
+    Client::new_secure(endpoints, options, globals.security.clone())
 }

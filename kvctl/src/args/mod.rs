@@ -5,6 +5,7 @@
 mod analytics;
 mod backup;
 mod cluster;
+mod cluster_file;
 mod data;
 mod files;
 #[cfg(test)]
@@ -22,6 +23,7 @@ pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measu
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
 pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, Upgrade};
+pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};
 use kvorum_analytics::query::{Statement, Table};
@@ -76,8 +78,8 @@ pub struct Globals {
     /// keyspace's]
     #[arg(long, global = true, value_name = "LEVEL", value_parser = parse::level)]
     pub level: Option<ReadLevel>,
-    /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export and keyspace create:
-    /// 30s; aggregate: as long as the nodes work on it]
+    /// Total timeout of one request over all attempts: 300ms, 5s, 2m [default: 5s; import, export, apply and keyspace
+    /// create: 30s; aggregate: as long as the nodes work on it]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse::duration)]
     pub timeout: Option<Duration>,
     /// Output format
@@ -172,6 +174,8 @@ pub enum Command {
     /// Create, describe, alter, drop keyspaces
     #[command(subcommand)]
     Keyspace(Keyspace),
+    #[command(flatten)]
+    ClusterFile(ClusterFileCommand),
     /// List, add, drain and remove nodes
     #[command(subcommand)]
     Node(Node),
@@ -268,6 +272,7 @@ fn unused(command: &Command) -> &'static [&'static str] {
         | Command::Top(_)
         | Command::Doctor(_)
         | Command::Keyspace(_)
+        | Command::ClusterFile(_)
         | Command::Node(_)
         | Command::Operator(_)
         | Command::Recover(_)
@@ -342,6 +347,7 @@ pub fn refuse_unused(cli: &Cli, matches: &ArgMatches) -> Result<(), String> {
                 | Command::Top(_)
                 | Command::Doctor(_)
                 | Command::Keyspace(_)
+                | Command::ClusterFile(_)
                 | Command::Node(_)
                 | Command::Shard(_)
                 | Command::Operator(_)
@@ -408,6 +414,8 @@ mod tests {
             "kvctl export --session f",
             "kvctl scan --transport unary",
             "kvctl keyspace list -k x",
+            "kvctl apply -f c.yaml -k x",
+            "kvctl dump -o raw",
             "kvctl shard describe 5 -k x",
             "kvctl workers --level local",
             "kvctl operator list -k x",
@@ -525,6 +533,7 @@ mod tests {
             "kvctl export --prefix a --from b",
             "kvctl export f --resume --overwrite",
             "kvctl keyspace create",
+            "kvctl apply -f c.yaml --yes",
             "kvctl keyspace create a --replicas 0",
             "kvctl keyspace create a --read-level fresh",
             "kvctl keyspace create a --value-bytes-max 5XB",

@@ -283,11 +283,11 @@ pub enum SetQuota {
     },
 }
 
-fn size_or_none(text: &str) -> Result<u64, String> {
+pub fn size_or_none(text: &str) -> Result<u64, String> {
     if text == "none" { Ok(0) } else { parse::size(text).map_err(|error| format!("{error}; `none` removes the quota")) }
 }
 
-fn rate_or_none(text: &str) -> Result<u64, String> {
+pub fn rate_or_none(text: &str) -> Result<u64, String> {
     let rate = if text == "none" { Some(0) } else { text.parse().ok().filter(|rate| *rate > 0) };
     rate.ok_or_else(|| "write a whole number above 0, or `none` to remove the quota".to_owned())
 }

@@ -8,6 +8,7 @@ pub(crate) mod batch;
 pub mod cache;
 pub(crate) mod cert;
 pub(crate) mod cluster;
+pub(crate) mod cluster_file;
 pub(crate) mod context;
 pub(crate) mod crdt;
 pub mod delete_range;

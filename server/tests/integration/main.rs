@@ -9,6 +9,7 @@ mod client_failover;
 mod client_faults;
 mod clocks;
 mod cluster;
+mod cluster_file;
 mod compatibility;
 mod configuration;
 mod discovery;

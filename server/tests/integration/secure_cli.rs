@@ -3,6 +3,8 @@
 mod certificates;
 mod operation;
 
+mod cluster_file;
+
 use crate::cluster::{
     Cluster, Ports,
     certificates::{Identity, TestCa},

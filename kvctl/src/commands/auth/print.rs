@@ -24,13 +24,17 @@ pub fn changed(output: &Output, reply: &ChangeAuthReply, text: &str) -> anyhow::
     let document = json!({ "map_revision": reply.map_revision, "unconfirmed_nodes": reply.unconfirmed_nodes });
     // Grants in the text are escaped already, and names are validated by the server.
     print(output, document, &text.replace(char::is_control, "?"))?;
-    for node in &reply.unconfirmed_nodes {
+    warn_unconfirmed(&reply.unconfirmed_nodes);
+    Ok(())
+}
+
+pub fn warn_unconfirmed(nodes: &[u64]) {
+    for node in nodes {
         print_stderr(&format!(
             "warning: node {node} has not confirmed the change, and applies the old rules until it reaches the \
              metadata or its auth.stale_max ends"
         ));
     }
-    Ok(())
 }
 
 fn action_word(grant: &Grant) -> &'static str {

@@ -41,18 +41,24 @@ pub async fn drop(globals: &Globals, output: &Output, args: DropKeyspace) -> any
     for skipped in &outcome.skipped {
         print_stderr(&format!("warning: a transaction may be half applied: {skipped}"));
     }
-    match outcome.undrop_within {
-        Some(within) if !output.quiet => print_stderr(&format!(
-            "note: `kvctl keyspace undrop {name}` undoes this within {}, or until a disk needs the room",
-            duration_text(within)
-        )),
-        None if !args.now => print_stderr(
-            "note: this drop is final. Undoing one needs `kvctl cluster upgrade finalize`, and a \
-             storage.drop_retention above 0s",
-        ),
-        Some(_) | None => {}
+    let is_noted = if outcome.undrop_within.is_some() { !output.quiet } else { !args.now };
+    if is_noted {
+        print_stderr(&undo_note(name, outcome.undrop_within));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether and how a drop can be undone.
+pub fn undo_note(name: &str, undrop_within: Option<Duration>) -> String {
+    match undrop_within {
+        Some(within) => format!(
+            "note: `kvctl keyspace undrop {name}` undoes this within {}, or until a disk needs the room",
+            duration_text(within)
+        ),
+        None => "note: this drop is final. Undoing one needs `kvctl cluster upgrade finalize`, and a \
+                 storage.drop_retention above 0s"
+            .to_owned(),
+    }
 }
 
 pub async fn undrop(globals: &Globals, output: &Output, args: UndropKeyspace) -> anyhow::Result<ExitCode> {
@@ -142,8 +148,8 @@ fn duration_text(duration: Duration) -> String {
     }
 }
 
-/// Prompts for the keyspace's name on a terminal. Without a terminal, `--yes` is required.
-fn confirm(name: &str, consequence: &str) -> anyhow::Result<()> {
+/// Prompts for the name on a terminal. Without a terminal, `--yes` is required.
+pub fn confirm(name: &str, consequence: &str) -> anyhow::Result<()> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Err(Usage(format!("{consequence}: pass --yes")).into());
     }

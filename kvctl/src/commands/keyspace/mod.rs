@@ -1,11 +1,11 @@
 //! `kvctl keyspace`: create, alter, describe, list, drop and undrop keyspaces.
 
 mod describe;
-mod drops;
+pub(super) mod drops;
 mod mirrors;
 pub mod options;
 pub(super) mod ready;
-mod spec;
+pub(super) mod spec;
 
 use crate::{
     TIMEOUT_DEFAULT, TIMEOUT_LONG,
@@ -15,7 +15,7 @@ use crate::{
     output::{Output, table::table},
 };
 use anyhow::Context as _;
-pub use describe::{keyspace_json, range_text, shards_table};
+pub use describe::{keyspace_json, level_text, range_text, shards_table};
 use kvorum_api::{MergeRule, Mode, WriteAck, proto::KeyspaceDescription};
 use kvorum_client::{
     ClientError,

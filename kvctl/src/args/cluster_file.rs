@@ -1,0 +1,42 @@
+//! Arguments of `kvctl apply`, `diff` and `dump`.
+
+use clap::{Args, Subcommand};
+use std::path::PathBuf;
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterFileCommand {
+    /// Create and alter keyspaces, roles, users and quotas to match a cluster file
+    Apply(Apply),
+    /// Show what `apply` would change
+    Diff(Diff),
+    /// Write the keyspaces, roles, users and quotas as a cluster file
+    Dump,
+}
+
+#[derive(Debug, Args)]
+pub struct PlanFlags {
+    /// The cluster file, YAML or JSON, in the form that `kvctl dump` writes; - is stdin
+    #[arg(short, long, value_name = "FILE")]
+    pub file: PathBuf,
+    /// Also remove what the file's sections do not list: keyspaces, roles, grants, users, their roles and quotas
+    #[arg(long)]
+    pub prune: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Apply {
+    #[command(flatten)]
+    pub plan: PlanFlags,
+    /// Do not ask before dropping a keyspace or removing a user
+    #[arg(long, requires = "prune")]
+    pub yes: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Diff {
+    #[command(flatten)]
+    pub plan: PlanFlags,
+    /// Exit with 4 if there are changes
+    #[arg(long)]
+    pub exit_code: bool,
+}

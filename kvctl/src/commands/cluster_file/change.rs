@@ -1,0 +1,199 @@
+//! One step of a plan: how it is shown, and the requests that make it.
+
+use super::{
+    dump::grants_value,
+    settings::{Settings, size_text},
+    yaml::{flow, quoted},
+};
+use crate::commands::{auth::print::grants_text, keyspace::drops};
+use kvorum_client::{
+    Client, ClientError,
+    admin::{Admin, DropOptions, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec},
+    auth::Grant,
+};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug)]
+pub struct Change {
+    /// Of the keyspace, role or user.
+    pub name: String,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// With the settings that the file gives.
+    CreateKeyspace(Box<Settings>, Vec<(&'static str, Value)>),
+    AlterKeyspace(Box<Settings>, Vec<Difference>),
+    DropKeyspace,
+    /// In bytes; 0 is none.
+    SetKeyspaceQuota {
+        from: u64,
+        to: u64,
+    },
+    AddRole,
+    RemoveRole,
+    Grant(Vec<Grant>),
+    Revoke(Vec<Grant>),
+    /// With its roles.
+    AddUser(Vec<String>),
+    RemoveUser,
+    AssignRole(String),
+    UnassignRole(String),
+    /// In requests a second; 0 is none.
+    SetUserQuota {
+        from: u64,
+        to: u64,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub struct Difference {
+    pub setting: &'static str,
+    pub from: Value,
+    pub to: Value,
+}
+
+/// What is left to do or to report after changes were made.
+#[derive(Default)]
+pub struct Aftermath {
+    /// The keyspaces that may not be ready yet.
+    pub created: BTreeMap<String, KeyspaceDescription>,
+    /// The nodes that did not confirm a change of the access rules.
+    pub unconfirmed_nodes: Vec<u64>,
+    pub notes: Vec<String>,
+}
+
+impl Change {
+    pub fn new(name: &str, action: Action) -> Self {
+        Change { name: name.to_owned(), action }
+    }
+
+    /// The line of the plan.
+    pub fn text(&self) -> String {
+        let name = quoted(&self.name);
+        match &self.action {
+            Action::CreateKeyspace(_, values) if values.is_empty() => format!("+ create keyspace {name}"),
+            Action::CreateKeyspace(_, values) => {
+                let values: Vec<String> = values.iter().map(|(key, value)| format!("{key} {}", flow(value))).collect();
+                format!("+ create keyspace {name}: {}", values.join(", "))
+            }
+            Action::AlterKeyspace(_, differences) => {
+                let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
+                format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
+            }
+            Action::DropKeyspace => format!("- drop keyspace {name}"),
+            Action::SetKeyspaceQuota { from, to } => quota_text(&format!("keyspace {name}"), *from, *to, size_text),
+            Action::AddRole => format!("+ add role {name}"),
+            Action::RemoveRole => format!("- remove role {name}"),
+            Action::Grant(grants) => format!("+ grant to role {name}: {}", grants_text(grants)),
+            Action::Revoke(grants) => format!("- revoke from role {name}: {}", grants_text(grants)),
+            Action::AddUser(roles) => format!("+ add user {name}: roles {}", flow(&json!(roles))),
+            Action::RemoveUser => format!("- remove user {name}"),
+            Action::AssignRole(role) => format!("+ assign role {} to user {name}", quoted(role)),
+            Action::UnassignRole(role) => format!("- unassign role {} from user {name}", quoted(role)),
+            Action::SetUserQuota { from, to } => {
+                quota_text(&format!("user {name}"), *from, *to, |rate| format!("{rate} requests/s"))
+            }
+        }
+    }
+
+    pub fn json(&self) -> Value {
+        let quota =
+            |from: &u64, to: &u64| json!({ "from": (*from > 0).then_some(from), "to": (*to > 0).then_some(to) });
+        let (action, mut document) = match &self.action {
+            Action::CreateKeyspace(_, values) => {
+                ("create_keyspace", json!({ "settings": Value::from_iter(values.clone()) }))
+            }
+            Action::AlterKeyspace(_, differences) => {
+                let settings = differences.iter().map(|it| (it.setting, json!({ "from": it.from, "to": it.to })));
+                ("alter_keyspace", json!({ "settings": Value::from_iter(settings) }))
+            }
+            Action::DropKeyspace => ("drop_keyspace", json!({})),
+            Action::SetKeyspaceQuota { from, to } => ("set_keyspace_quota", quota(from, to)),
+            Action::AddRole => ("add_role", json!({})),
+            Action::RemoveRole => ("remove_role", json!({})),
+            Action::Grant(grants) => ("grant", json!({ "grants": grants_value(grants) })),
+            Action::Revoke(grants) => ("revoke", json!({ "grants": grants_value(grants) })),
+            Action::AddUser(roles) => ("add_user", json!({ "roles": roles })),
+            Action::RemoveUser => ("remove_user", json!({})),
+            Action::AssignRole(role) => ("assign_role", json!({ "role": role })),
+            Action::UnassignRole(role) => ("unassign_role", json!({ "role": role })),
+            Action::SetUserQuota { from, to } => ("set_user_quota", quota(from, to)),
+        };
+        document["action"] = json!(action);
+        document["name"] = json!(self.name);
+        document
+    }
+
+    /// What is lost, if it is more than applying another file can bring back.
+    pub fn loss(&self) -> Option<String> {
+        match self.action {
+            Action::DropKeyspace => Some(format!("dropping {} drops everything in it", self.name)),
+            Action::RemoveUser => Some(format!("removing user {} ends its password and tokens", self.name)),
+            _ => None,
+        }
+    }
+
+    /// Whether it needs the admin grant on its keyspace, rather than on the cluster.
+    pub fn is_of_keyspace(&self) -> bool {
+        matches!(self.action, Action::CreateKeyspace(..) | Action::AlterKeyspace(..) | Action::DropKeyspace)
+    }
+
+    pub async fn make(&self, client: &Client, aftermath: &mut Aftermath) -> Result<(), ClientError> {
+        let name = &self.name;
+        let admin = client.admin();
+        let auth = client.auth();
+        let reply = match &self.action {
+            Action::CreateKeyspace(settings, _) => {
+                let created = admin.create_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+                aftermath.created.insert(name.clone(), created);
+                if settings.protect == Some(true) {
+                    admin.protect_keyspace(name, true).await?;
+                }
+                return Ok(());
+            }
+            Action::AlterKeyspace(settings, _) => return alter(&admin, name, settings).await,
+            Action::DropKeyspace => {
+                let outcome = admin.drop_keyspace_with(name, DropOptions::default()).await?;
+                aftermath.notes.push(drops::undo_note(name, outcome.undrop_within));
+                return Ok(());
+            }
+            Action::SetKeyspaceQuota { to, .. } => auth.set_keyspace_quota(name, *to).await?,
+            Action::AddRole => auth.add_role(name).await?,
+            Action::RemoveRole => auth.remove_role(name).await?,
+            Action::Grant(grants) => auth.grant(name, grants.clone()).await?,
+            Action::Revoke(grants) => auth.revoke(name, grants.clone()).await?,
+            Action::AddUser(roles) => {
+                let roles: Vec<&str> = roles.iter().map(String::as_str).collect();
+                auth.add_user(name, &roles, None).await?
+            }
+            Action::RemoveUser => auth.remove_user(name).await?,
+            Action::AssignRole(role) => auth.assign_role(name, role).await?,
+            Action::UnassignRole(role) => auth.unassign_role(name, role).await?,
+            Action::SetUserQuota { to, .. } => auth.set_request_quota(name, *to).await?,
+        };
+        // A node that has confirmed this change has the earlier ones too.
+        aftermath.unconfirmed_nodes = reply.unconfirmed_nodes;
+        Ok(())
+    }
+}
+
+async fn alter(admin: &Admin, name: &str, settings: &Settings) -> Result<(), ClientError> {
+    if settings.spec != KeyspaceSpec::default() || settings.options != KeyspaceOptions::default() {
+        admin.alter_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+    }
+    match settings.protect {
+        Some(protect) => admin.protect_keyspace(name, protect).await,
+        None => Ok(()),
+    }
+}
+
+fn quota_text(subject: &str, from: u64, to: u64, text: fn(u64) -> String) -> String {
+    match (from, to) {
+        (0, to) => format!("+ set the quota of {subject}: {}", text(to)),
+        (from, 0) => format!("- remove the quota of {subject}: {}", text(from)),
+        (from, to) => format!("~ set the quota of {subject}: {} -> {}", text(from), text(to)),
+    }
+}

@@ -1,0 +1,197 @@
+//! Plans which keyspaces are created, altered and dropped.
+
+use super::{Input, Plan, rules};
+use crate::commands::cluster_file::{
+    change::{Action, Change, Difference},
+    file::{END_MARK, Ending, KeyspaceEntry},
+    is_being_restored,
+    settings::{Setting, Settings, is_alterable},
+    state::State,
+    yaml::{flow, quoted},
+};
+use kvorum_api::{Mode, limits::CLUSTER_SHARDS_MAX};
+use kvorum_client::auth::Permission;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// Every cluster begins with it and commands use it without `-k`, so files seldom list it. It is never pruned.
+const DEFAULT_KEYSPACE: &str = "default";
+
+/// A keyspace of the file.
+struct Listed<'a> {
+    name: &'a str,
+    entry: &'a KeyspaceEntry,
+    state: &'a State,
+}
+
+pub fn create_and_alter(Input { file, state, .. }: Input<'_>, plan: &mut Plan) {
+    for (name, entry) in file.keyspaces.iter().flatten() {
+        let listed = Listed { name, entry, state };
+        if state.access.is_none() && !state.caller.grants.contains(&Permission::Admin.on(name, "")) {
+            let user = quoted(&state.caller.user);
+            plan.problems.deny(entry.line, format!("keyspace {}: user {user} lacks admin on it", quoted(name)));
+            continue;
+        }
+        match state.keyspaces.get(name) {
+            Some(current) => listed.alter(&current.settings, plan),
+            None => listed.create(plan),
+        }
+    }
+    let mut shards: usize = state.keyspaces.values().map(|keyspace| keyspace.settings.shards()).sum();
+    for change in &plan.changes {
+        if let Action::CreateKeyspace(settings, _) = &change.action {
+            shards += settings.shards();
+        }
+    }
+    if shards > CLUSTER_SHARDS_MAX {
+        let message = format!("the cluster would have {shards} shards, and the limit is {CLUSTER_SHARDS_MAX}");
+        plan.problems.add(None, format!("{message}: give the new keyspaces fewer"));
+    }
+}
+
+impl Listed<'_> {
+    fn create(&self, plan: &mut Plan) {
+        let mut given = self.entry.settings.clone();
+        let Some(wanted) = self.parse(&mut given, plan) else { return };
+        let mut values = wanted.values();
+        self.check_rules(&wanted, &given, values.iter().cloned().collect(), plan);
+        values.retain(|(name, _)| given.iter().any(|setting| setting.name == *name));
+        plan.changes.push(Change::new(self.name, Action::CreateKeyspace(Box::new(wanted), values)));
+        let name = self.name;
+        if self.state.dropped.contains(name) {
+            plan.warnings.push(format!(
+                "{name} was dropped, and apply creates it empty: `kvctl keyspace undrop {name}` brings the data back, \
+                 but needs --as after that"
+            ));
+        }
+        let restoring = format!("restoring-{name:.40}");
+        let is_its_restore = |other: &String| other.rsplit_once('-').is_some_and(|(start, _)| start == restoring);
+        if self.state.keyspaces.keys().any(is_its_restore) {
+            plan.warnings.push(format!("a restore of {name} has not finished, and apply creates it empty"));
+        }
+    }
+
+    fn alter(&self, current: &Settings, plan: &mut Plan) {
+        let mut given = self.entry.settings.clone();
+        let mode = current.spec.mode.as_bytes();
+        match given.iter_mut().find(|setting| setting.name == "mode") {
+            None => given.push(Setting { name: "mode", line: self.entry.line, values: vec![mode.to_vec()] }),
+            Some(setting) => {
+                let wanted = String::from_utf8_lossy(&setting.values[0]).into_owned();
+                if wanted != current.spec.mode && Mode::parse(&wanted).is_some() {
+                    let from = current.spec.mode.as_str().into();
+                    self.refuse_unalterable(
+                        setting.line,
+                        &Difference { setting: "mode", from, to: wanted.into() },
+                        plan,
+                    );
+                    // These are invalid in one mode or the other, which would only repeat that problem.
+                    setting.values = vec![mode.to_vec()];
+                    let of_mode = ["merge", "durability", "read-level", "write-ack", "changes", "leases"];
+                    given.retain(|setting| !of_mode.contains(&setting.name));
+                }
+            }
+        }
+        let Some(wanted) = self.parse(&mut given, plan) else { return };
+        let mut after: BTreeMap<&'static str, Value> = current.values().into_iter().collect();
+        let mut changed = Vec::new();
+        let mut differences = Vec::new();
+        for (name, to) in wanted.values() {
+            let Some(setting) = given.iter().find(|setting| setting.name == name) else { continue };
+            if after[name] == to {
+                continue;
+            }
+            let difference = Difference { setting: name, from: after[name].clone(), to };
+            if is_alterable(name) {
+                after.insert(name, difference.to.clone());
+                changed.push(setting.clone());
+                differences.push(difference);
+            } else {
+                self.refuse_unalterable(setting.line, &difference, plan);
+            }
+        }
+        // Without a mirror the cluster forgets the schema, so one that stays in the file could never match.
+        if after["columnar"] == false {
+            let is_new = |setting: &&Setting| setting.name == "schema" && !changed.contains(setting);
+            let schema = given.iter().find(is_new).filter(|_| after["schema"] != "").cloned();
+            changed.extend(schema);
+        }
+        if changed.is_empty() {
+            return;
+        }
+        self.check_rules(&wanted, &changed, after, plan);
+        match Settings::of_alter(&changed) {
+            Ok(request) => {
+                plan.changes.push(Change::new(self.name, Action::AlterKeyspace(Box::new(request), differences)));
+            }
+            Err(problem) => self.refuse(self.entry.line, &problem, plan),
+        }
+    }
+
+    /// Parses the settings together. One that is refused is taken out of `given`, so that the others are checked too.
+    fn parse(&self, given: &mut Vec<Setting>, plan: &mut Plan) -> Option<Settings> {
+        loop {
+            let problem = match Settings::of_create(given) {
+                Ok(settings) => return Some(settings),
+                Err(problem) => problem,
+            };
+            let flag = problem.trim_start_matches("--").split([' ', ':']).next();
+            let refused = given.iter().find(|setting| Some(setting.name) == flag).cloned();
+            let line = refused.as_ref().map_or(self.entry.line, |setting| setting.line);
+            self.refuse(line, &problem.replace("--", ""), plan);
+            let related: &[&str] = match refused?.name {
+                "mode" => return None,
+                "shard-by" | "shards" | "split-at" => &["shard-by", "shards", "split-at"],
+                name => &[name],
+            };
+            given.retain(|setting| !related.contains(&setting.name));
+        }
+    }
+
+    /// Checks the settings that would be `sent`, which `wanted` holds, in a keyspace that would then be `after`.
+    fn check_rules(&self, wanted: &Settings, sent: &[Setting], after: BTreeMap<&'static str, Value>, plan: &mut Plan) {
+        let keyspace = rules::Keyspace { wanted, after, active_nodes: self.state.active_nodes };
+        for Setting { name, line, .. } in sent {
+            if let Some(problem) = keyspace.problem(name) {
+                self.refuse(*line, &format!("{name}: {problem}"), plan);
+            }
+            let what = format!("keyspace {}: {name}", quoted(self.name));
+            plan.require_version(self.state, keyspace.feature_version(name), *line, &what);
+        }
+    }
+
+    fn refuse_unalterable(&self, line: usize, Difference { setting, from, to }: &Difference, plan: &mut Plan) {
+        let fix = "create another keyspace, export this one and import it there";
+        self.refuse(line, &format!("{setting} is {} and cannot become {}: {fix}", flow(from), flow(to)), plan);
+    }
+
+    fn refuse(&self, line: usize, problem: &str, plan: &mut Plan) {
+        plan.problems.add(line, format!("keyspace {}: {problem}", quoted(self.name)));
+    }
+}
+
+pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Plan) {
+    let Some(listed) = &file.keyspaces else { return };
+    let mut has_drops = false;
+    for (name, keyspace) in &state.keyspaces {
+        if listed.contains_key(name) || name == DEFAULT_KEYSPACE || is_being_restored(name) {
+            continue;
+        }
+        if is_pruning && keyspace.settings.protect == Some(true) {
+            let fix = format!("list it, or run `kvctl keyspace alter {name} --protect=false`");
+            plan.problems.add(None, format!("--prune would drop keyspace {name}, which is protected: {fix}"));
+        }
+        plan.kept.push(Change::new(name, Action::DropKeyspace));
+        has_drops = true;
+    }
+    let keeps_one = listed.keys().any(|name| state.keyspaces.contains_key(name));
+    let is_known_whole = file.ending == Ending::Whole && !listed.is_empty();
+    if is_pruning && has_drops && !keeps_one && !is_known_whole {
+        let fix = format!(
+            "check the cluster and the file. If that is meant, list at least one keyspace and end the file with the \
+             line \"{END_MARK}\""
+        );
+        plan.problems
+            .add(None, format!("the file lists no keyspace of this cluster, so --prune would drop all: {fix}"));
+    }
+}

@@ -1,0 +1,66 @@
+//! Plans the changes that make a cluster match a file, and finds those that cannot be made. Pure.
+//!
+//! **Invariant.** A plan depends only on the file and the state, so planning again after any prefix of it gives the
+//! rest. What is added comes before what is removed, so a right that is held before and after is held throughout.
+
+mod access;
+mod keyspaces;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use super::{
+    change::Change,
+    file::{ClusterFile, Ending},
+    problems::Problems,
+    state::State,
+};
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// In the order in which they are made.
+    pub changes: Vec<Change>,
+    /// What `--prune` would add to `changes`.
+    pub kept: Vec<Change>,
+    pub warnings: Vec<String>,
+    /// If there is one, nothing may be done.
+    pub problems: Problems,
+}
+
+/// What a plan is made from.
+#[derive(Clone, Copy)]
+pub struct Input<'a> {
+    pub file: &'a ClusterFile,
+    pub state: &'a State,
+    pub is_pruning: bool,
+}
+
+impl Plan {
+    pub fn of(input: Input<'_>) -> Self {
+        let mut plan = Plan::default();
+        keyspaces::create_and_alter(input, &mut plan);
+        access::plan(input, &mut plan);
+        // Last, because a drop fails while one of its shards is down, which must not hold up a revocation.
+        keyspaces::drop_unlisted(input, &mut plan);
+        if input.is_pruning {
+            if let Ending::WithinLine(line) = input.file.ending
+                && !plan.kept.is_empty()
+            {
+                let fix = "end the line, so that --prune can remove what the file does not list";
+                plan.problems.add(line, format!("there is no line break, so the file may be cut off: {fix}"));
+            }
+            plan.changes.append(&mut plan.kept);
+        }
+        plan
+    }
+
+    /// Refuses `what` unless the cluster has that feature version.
+    fn require_version(&mut self, state: &State, version: u32, line: usize, what: &str) {
+        if state.feature_version < version {
+            let current = state.feature_version;
+            let fix = "upgrade every node, then run `kvctl cluster upgrade finalize`";
+            let message = format!("{what} needs feature version {version}, and the cluster is at {current}: {fix}");
+            self.problems.add(line, message);
+        }
+    }
+}

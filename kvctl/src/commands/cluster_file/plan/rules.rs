@@ -1,0 +1,103 @@
+//! The rules for a keyspace's settings that the flags' parser leaves to the cluster.
+//!
+//! The cluster checks them at each change. They are repeated here to refuse a file before its first change, on nodes of
+//! any release.
+
+use crate::commands::cluster_file::settings::{Settings, size_text};
+use kvorum_analytics::keyspace::parse_schema;
+use kvorum_api::{
+    limits::{SCHEMA_BYTES_MAX, SPLIT_BYTES_MAX, VALUE_BYTES_CEILING},
+    placement::SHARDS_MAX,
+};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// A keyspace that is created or altered.
+pub struct Keyspace<'a> {
+    /// What the file gives.
+    pub wanted: &'a Settings,
+    /// Every setting after the change.
+    pub after: BTreeMap<&'static str, Value>,
+    pub active_nodes: usize,
+}
+
+impl Keyspace<'_> {
+    fn is(&self, setting: &str, values: &[&str]) -> bool {
+        values.iter().any(|value| self.after[setting] == *value)
+    }
+
+    /// Why the cluster would refuse this setting.
+    pub fn problem(&self, setting: &str) -> Option<String> {
+        let is_ap = self.is("mode", &["ap"]);
+        let has_interval = !self.is("durability", &["synced"]);
+        let is_columnar = self.after["columnar"] == true;
+        let problem = match setting {
+            "replicas" => return self.replicas_problem(),
+            "split-at" => return self.split_problem(),
+            "schema" if is_columnar => return self.schema_problem(),
+            "schema" if !self.is("schema", &[""]) => "it describes the columnar mirror: write columnar: true as well",
+            "value-bytes-max" if self.wanted.spec.value_bytes_max > VALUE_BYTES_CEILING as u64 => {
+                return Some(format!("the limit is {}", size_text(VALUE_BYTES_CEILING as u64)));
+            }
+            "leases" if is_ap && self.after["leases"] == true => {
+                "an ap keyspace has no leader to hold a lease: leave it out, and read at level one"
+            }
+            "changes" if !is_ap && self.is("changes", &["off"]) => {
+                "a cp keyspace always keeps a changelog: use keys for the smallest one"
+            }
+            "durability" if has_interval && self.is("merge", &["counter", "set"]) => {
+                "counters and sets must not lose writes: leave the interval out, or merge by lww or siblings"
+            }
+            "write-ack" if has_interval && !self.is("write-ack", &["quorum", "all"]) => {
+                "with an interval, a write could be in the memory of only one node or zone: use quorum or all"
+            }
+            "columnar" if is_columnar && self.is("merge", &["siblings", "set"]) => {
+                "a keyspace with several values for each key cannot be queried: merge by lww or counter"
+            }
+            _ => return None,
+        };
+        Some(problem.to_owned())
+    }
+
+    /// The feature version from which the cluster accepts this setting.
+    pub fn feature_version(&self, setting: &str) -> u32 {
+        match setting {
+            "mode" if self.is("mode", &["ap"]) => 2,
+            "changes" if self.is("mode", &["ap"]) => 4,
+            "columnar" | "schema" | "row-cache" => 4,
+            "protect" if self.after["protect"] == true => 5,
+            _ => 0,
+        }
+    }
+
+    fn replicas_problem(&self) -> Option<String> {
+        let replicas = self.wanted.spec.replicas as usize;
+        let nodes = self.active_nodes;
+        if replicas.is_multiple_of(2) {
+            Some(format!("{replicas} survive no more failures than {}: write an odd number", replicas - 1))
+        } else if replicas > nodes {
+            Some(format!("{replicas} need as many nodes, and the cluster has {nodes}: add nodes, or write fewer"))
+        } else {
+            None
+        }
+    }
+
+    fn split_problem(&self) -> Option<String> {
+        let bytes: usize = self.wanted.spec.split_at.iter().map(|key| key.len()).sum();
+        if self.wanted.shards() > SHARDS_MAX as usize {
+            Some(format!("it makes {} shards, and the limit is {SHARDS_MAX}", self.wanted.shards()))
+        } else if bytes > SPLIT_BYTES_MAX {
+            Some(format!("the keys have {bytes} bytes, and the limit is {SPLIT_BYTES_MAX}: shorten them"))
+        } else {
+            None
+        }
+    }
+
+    fn schema_problem(&self) -> Option<String> {
+        let schema = self.wanted.options.schema.as_deref()?;
+        if schema.len() > SCHEMA_BYTES_MAX {
+            return Some(format!("it has {} bytes, and the limit is {SCHEMA_BYTES_MAX}", schema.len()));
+        }
+        parse_schema(schema).err().map(|error| error.to_string())
+    }
+}

@@ -1,0 +1,89 @@
+//! Plans for states that are slow or impossible to set up with real nodes.
+
+use super::*;
+use crate::commands::cluster_file::{
+    settings::Settings,
+    state::{Access, Keyspace},
+};
+use kvorum_client::auth::{Permission, UserDescription, WhoAmIReply};
+
+/// Three nodes with access control, the keyspaces `default` and `orders`, and the caller `ops`.
+fn state() -> State {
+    let mut state = State { active_nodes: 3, feature_version: 5, ..State::default() };
+    for name in ["default", "orders"] {
+        let settings = Settings::of_create(&[]).unwrap();
+        state.keyspaces.insert(name.to_owned(), Keyspace { settings, ..Keyspace::default() });
+    }
+    let grants = vec![Permission::Admin.on("", "")];
+    let mut access = Access::default();
+    access.roles.insert("operators".to_owned(), grants.clone());
+    let user = UserDescription { roles: vec!["operators".to_owned()], ..UserDescription::default() };
+    access.users.insert("ops".to_owned(), user);
+    state.access = Some(access);
+    state.caller = WhoAmIReply { enabled: true, user: "ops".to_owned(), grants, ..WhoAmIReply::default() };
+    state
+}
+
+/// The lines of the plan with `--prune`, or its problems.
+fn pruning(state: &State, text: &str) -> Result<Vec<String>, Vec<String>> {
+    let file = ClusterFile::parse(text.as_bytes()).unwrap();
+    let plan = Plan::of(Input { file: &file, state, is_pruning: true });
+    if plan.problems.is_empty() {
+        Ok(plan.changes.iter().map(Change::text).collect())
+    } else {
+        Err(plan.problems.lines())
+    }
+}
+
+#[test]
+fn pruning_never_locks_its_caller_out() {
+    for text in ["users: {}\n", "users: {ops: {}}\n", "roles: {}\n", "roles: {operators: {}}\n"] {
+        let problems = pruning(&state(), text).unwrap_err();
+        assert!(problems[0].contains("would lock out its caller, ops"), "{text}: {problems:?}");
+    }
+    let moved = pruning(&state(), "roles: {}\nusers: {ops: {roles: admin}}\n").unwrap();
+    let expected =
+        ["+ assign role admin to user ops", "- unassign role operators from user ops", "- remove role operators"];
+    assert_eq!(moved, expected);
+
+    let mut state = state();
+    state.caller.user = "cluster-key".to_owned();
+    assert!(pruning(&state, "users: {}\n").unwrap_err()[0].contains("no administrator"));
+    assert!(pruning(&state, "users: {new: {roles: [admin]}}\n").is_ok());
+}
+
+#[test]
+fn pruning_distrusts_a_file_that_may_be_cut_off() {
+    let state = state();
+    assert!(pruning(&state, "keyspaces:\n  default: {}").unwrap_err()[0].starts_with("line 2: there is no line break"));
+    for text in ["keyspaces: {}\n", "keyspaces: {}\n# end of file\n", "keyspaces:\n  carts: {}\n"] {
+        assert!(pruning(&state, text).unwrap_err()[0].contains("would drop all"), "{text}");
+    }
+    let renamed = pruning(&state, "keyspaces:\n  carts: {}\n# end of file").unwrap();
+    assert_eq!(renamed, ["+ create keyspace carts", "- drop keyspace orders"]);
+    assert!(pruning(&state, "keyspaces:\n  orders: {}").unwrap().is_empty());
+}
+
+#[test]
+fn features_that_are_not_finalized_are_refused() {
+    let text = "keyspaces:\n  orders: {protect: true}\n  new: {columnar: true}\nroles:\n  operators:\n    grants: \
+                {actions: [admin, monitor], cluster: true}\n";
+    for (feature_version, count) in [(4, 2), (3, 4)] {
+        let problems = pruning(&State { feature_version, ..state() }, text).unwrap_err();
+        assert_eq!(problems.len(), count, "{problems:?}");
+        assert!(problems.iter().all(|problem| problem.contains("kvctl cluster upgrade finalize")));
+    }
+}
+
+#[test]
+fn full_role_loses_its_old_grants_before_it_gets_the_new_ones() {
+    let mut state = state();
+    let held = (0..40).map(|number| Permission::Read.on("orders", format!("old{number}"))).collect();
+    state.access.as_mut().unwrap().roles.insert("shop".to_owned(), held);
+    let mut text = "roles:\n  operators: {grants: {actions: admin, cluster: true}}\n  shop:\n    grants:\n".to_owned();
+    for number in 0..40 {
+        text += &format!("      - {{actions: read, keyspace: orders, prefix: new{number}}}\n");
+    }
+    let changes = pruning(&state, &text).unwrap();
+    assert!(matches!(&changes[..], [first, second] if first.starts_with("- revoke") && second.starts_with("+ grant")));
+}

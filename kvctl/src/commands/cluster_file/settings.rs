@@ -1,0 +1,187 @@
+//! A keyspace's settings in the cluster file. Their names and syntax are those of the flags of `keyspace create`, whose
+//! parser reads them. A setting can change if `keyspace alter` has the flag too.
+//!
+//! A new flag needs one line in [`Settings::values`], and its rules, if it has any, in `plan/rules.rs`.
+
+use crate::{
+    args::{Alter, Create},
+    commands::keyspace::{level_text, spec},
+};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _};
+use kvorum_client::admin::{KeyspaceOptions, KeyspaceSpec};
+use serde_json::{Value, json};
+use std::{error::Error as _, ffi::OsString, os::unix::ffi::OsStringExt as _, sync::LazyLock};
+
+static CREATE: LazyLock<Command> = LazyLock::new(command::<Create>);
+static ALTER: LazyLock<Command> = LazyLock::new(command::<Alter>);
+
+fn command<Flags: Args>() -> Command {
+    let mut command = Flags::augment_args(Command::new("keyspace").no_binary_name(true).disable_help_flag(true));
+    command.build();
+    command
+}
+
+/// The names of all settings.
+pub fn names() -> Vec<&'static str> {
+    CREATE.get_arguments().filter_map(Arg::get_long).collect()
+}
+
+pub fn is_alterable(name: &str) -> bool {
+    ALTER.get_arguments().any(|flag| flag.get_long() == Some(name))
+}
+
+/// What kind of value a setting takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Boolean,
+    Count,
+    Text,
+    List,
+}
+
+pub fn kind(name: &str) -> Kind {
+    let Some(flag) = CREATE.get_arguments().find(|flag| flag.get_long() == Some(name)) else { return Kind::Text };
+    if matches!(flag.get_action(), ArgAction::Append) {
+        return Kind::List;
+    }
+    match flag.get_value_names().and_then(<[_]>::first).map(|name| name.as_str()) {
+        Some("BOOL") => Kind::Boolean,
+        Some("N") => Kind::Count,
+        _ => Kind::Text,
+    }
+}
+
+/// One setting as the file gives it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Setting {
+    pub name: &'static str,
+    pub line: usize,
+    /// One value, unless it is a [`Kind::List`].
+    pub values: Vec<Vec<u8>>,
+}
+
+/// Parses settings as the flags of `keyspace create`.
+pub fn parse(given: &[Setting]) -> Result<Create, String> {
+    let mut arguments = vec![OsString::from("name")];
+    for setting in given {
+        for value in &setting.values {
+            arguments.push(OsString::from_vec([format!("--{}=", setting.name).as_bytes(), value].concat()));
+        }
+    }
+    let matches = CREATE.clone().try_get_matches_from(arguments);
+    matches.and_then(|matches| Create::from_arg_matches(&matches)).map_err(|error| match (given, error.source()) {
+        ([setting], _) if kind(setting.name) == Kind::Count => "write a whole number above 0, such as 3".to_owned(),
+        (_, Some(source)) => source.to_string(),
+        (_, None) => "see `kvctl keyspace create --help`".to_owned(),
+    })
+}
+
+/// The settings of a keyspace, or of a request, which leaves some unset.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Settings {
+    pub spec: KeyspaceSpec,
+    pub options: KeyspaceOptions,
+    pub protect: Option<bool>,
+}
+
+impl Settings {
+    /// The request that creates a keyspace. An error names the settings as flags.
+    pub fn of_create(given: &[Setting]) -> Result<Self, String> {
+        let create = parse(given)?;
+        let options = create.flags.options.to_options();
+        let protect = create.flags.protect;
+        Ok(Settings { spec: spec::of_create(create)?, options, protect })
+    }
+
+    /// The request that alters a keyspace.
+    pub fn of_alter(given: &[Setting]) -> Result<Self, String> {
+        let Create { flags, replicas, .. } = parse(given)?;
+        let options = flags.options.to_options();
+        let protect = flags.protect;
+        Ok(Settings { spec: spec::of_alter(flags, replicas)?, options, protect })
+    }
+
+    /// Every setting in one spelling, so that equal settings have equal values.
+    pub fn values(&self) -> Vec<(&'static str, Value)> {
+        let Settings { spec, options, protect } = self;
+        let or = |text: &str, default: &str| json!(if text.is_empty() { default } else { text });
+        let is_hash = spec.shard_by == "hash";
+        let durability = match spec.interval_ms {
+            None | Some(0) => "synced".to_owned(),
+            Some(interval_ms) => format!("interval:{interval_ms}ms"),
+        };
+        vec![
+            ("mode", json!(spec.mode)),
+            ("merge", or(&spec.merge, "lww")),
+            ("durability", json!(durability)),
+            ("shard-by", if is_hash { json!(format!("hash:{}", spec.shards)) } else { json!("range") }),
+            ("shards", json!(self.shards())),
+            ("split-at", spec.split_at.iter().map(|key| key_value(key)).collect()),
+            ("replicas", json!(spec.replicas)),
+            ("read-level", json!(level_text(spec))),
+            ("write-ack", or(&spec.write_ack, "quorum")),
+            ("value-bytes-max", json!(size_text(spec.value_bytes_max))),
+            ("changes", or(&spec.changes, if spec.mode == "ap" { "off" } else { "keys" })),
+            ("leases", json!(spec.leases.unwrap_or(false))),
+            ("columnar", json!(options.columnar.unwrap_or(false))),
+            ("schema", json!(options.schema.as_deref().unwrap_or_default())),
+            ("row-cache", json!(options.row_cache.unwrap_or_default().as_str())),
+            ("protect", json!(protect.unwrap_or(false))),
+        ]
+    }
+
+    /// Whether a dump of this keyspace needs the setting.
+    pub fn is_dumped(&self, name: &str) -> bool {
+        match name {
+            "merge" | "durability" | "write-ack" => self.spec.mode == "ap",
+            "leases" => self.spec.mode == "cp",
+            "split-at" => self.spec.shard_by == "range",
+            "schema" => self.options.columnar == Some(true),
+            "shards" => false,
+            _ => true,
+        }
+    }
+
+    pub fn shards(&self) -> usize {
+        (self.spec.shards as usize).max(self.spec.split_at.len() + 1)
+    }
+}
+
+/// A key or a prefix: text, or else `{b64: …}`.
+pub fn key_value(key: &[u8]) -> Value {
+    match str::from_utf8(key) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "b64": BASE64_STANDARD.encode(key) }),
+    }
+}
+
+/// A size without rounding, in the largest unit that divides it.
+pub fn size_text(bytes: u64) -> String {
+    for name in ["TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "kB"] {
+        if let Ok(unit) = kvorum_api::units::size(&format!("1{name}"))
+            && bytes.is_multiple_of(unit)
+        {
+            return format!("{}{name}", bytes / unit);
+        }
+    }
+    format!("{bytes}B")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn every_flag_of_create_and_alter_has_a_value() {
+        let with_value: BTreeSet<&str> = Settings::default().values().into_iter().map(|(name, _)| name).collect();
+        assert_eq!(with_value, names().into_iter().collect(), "add the new flag to Settings::values");
+        assert!(ALTER.get_arguments().filter_map(Arg::get_long).all(|name| with_value.contains(name)));
+    }
+
+    #[test]
+    fn sizes_are_written_exactly() {
+        assert_eq!([10 << 30, 10_000_000_000, 1_536, 1 << 20].map(size_text), ["10GiB", "10GB", "1536B", "1MiB"]);
+    }
+}

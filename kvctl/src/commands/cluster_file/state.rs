@@ -1,0 +1,141 @@
+//! Reads what a cluster file describes from the cluster.
+//!
+//! A node answers from its own copy of the map, which is stale if it is cut off. So the state is read from a node that
+//! has just caught up with the metadata group.
+
+use super::{ADMIN_ROLE, is_cluster_admin, settings::Settings};
+use crate::{args::Globals, client, client_of};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use kvorum_client::{
+    Client, ClientError, FailureKind,
+    admin::KeyspaceDescription,
+    auth::{Grant, UserDescription, WhoAmIReply},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+#[derive(Debug, Default)]
+pub struct State {
+    pub keyspaces: BTreeMap<String, Keyspace>,
+    /// The names of the keyspaces that can be undropped.
+    pub dropped: BTreeSet<String>,
+    /// `None` if the caller may not read it.
+    pub access: Option<Access>,
+    pub caller: WhoAmIReply,
+    pub active_nodes: usize,
+    pub feature_version: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Keyspace {
+    pub settings: Settings,
+    pub description: KeyspaceDescription,
+}
+
+#[derive(Debug, Default)]
+pub struct Access {
+    /// Without the built-in role.
+    pub roles: BTreeMap<String, Vec<Grant>>,
+    pub users: BTreeMap<String, UserDescription>,
+    /// Bytes by keyspace name. A quota outlives its keyspace.
+    pub quotas: BTreeMap<String, u64>,
+}
+
+/// The caller. A release without access control has none.
+pub async fn caller(client: &Client) -> Result<WhoAmIReply, ClientError> {
+    or_default_if_unimplemented(client.auth().who_am_i().await)
+}
+
+fn or_default_if_unimplemented<T: Default>(reply: Result<T, ClientError>) -> Result<T, ClientError> {
+    match reply {
+        Err(error) if error.failure().is_some_and(|failure| failure.reason == "UNIMPLEMENTED") => Ok(T::default()),
+        reply => reply,
+    }
+}
+
+/// A client that tries first the endpoint that was the fastest to catch up with the metadata group.
+pub async fn current_client(globals: &Globals, timeout: Duration) -> Result<Client, ClientError> {
+    let attempts = globals.endpoints.iter().map(|endpoint| catch_up(globals, endpoint, timeout));
+    let mut attempts: FuturesUnordered<_> = attempts.collect();
+    let mut last_error = None;
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Ok(first) => {
+                let mut endpoints = globals.endpoints.clone();
+                endpoints.sort_by_key(|endpoint| endpoint != first);
+                return client_of(globals, endpoints, timeout);
+            }
+            Err(error) => last_error = Some(error),
+        }
+    }
+    match last_error {
+        Some(error) => Err(error),
+        None => client(globals, timeout),
+    }
+}
+
+/// Returns the endpoint once it has caught up. The catalog is the one lookup for which a node must do that.
+async fn catch_up<'a>(globals: &Globals, endpoint: &'a str, timeout: Duration) -> Result<&'a str, ClientError> {
+    let node = client_of(globals, vec![endpoint.to_owned()], timeout)?;
+    match node.backups().catalog().await {
+        Err(error) if is_behind(&error) => Err(error),
+        _ => Ok(endpoint),
+    }
+}
+
+/// Whether the node could not catch up. It has other reasons to refuse the catalog: its clock, its release, a policy.
+fn is_behind(error: &ClientError) -> bool {
+    error.failure().is_some_and(|failure| {
+        failure.kind == FailureKind::Unavailable && !["CLOCK_SUSPECT", "UNIMPLEMENTED"].contains(&&*failure.reason)
+    })
+}
+
+/// Whether the caller may do everything.
+pub fn is_administrator(caller: &WhoAmIReply) -> bool {
+    !caller.enabled || caller.grants.iter().any(is_cluster_admin)
+}
+
+pub async fn read(client: &Client, caller: WhoAmIReply) -> Result<State, ClientError> {
+    let admin = client.admin();
+    let drops = admin.drops().await?;
+    let mut options = admin.keyspace_options().await?;
+    let mut state = State {
+        dropped: drops.dropped.into_iter().map(|keyspace| keyspace.name).collect(),
+        active_nodes: admin.nodes().await?.iter().filter(|node| node.state == "active").count(),
+        ..State::default()
+    };
+    for description in admin.keyspaces(&[]).await? {
+        let settings = Settings {
+            spec: description.wish.clone().unwrap_or_default(),
+            options: options.remove(&description.name).unwrap_or_default(),
+            protect: Some(drops.protected.contains(&description.name)),
+        };
+        state.keyspaces.insert(description.name.clone(), Keyspace { settings, description });
+    }
+    if is_administrator(&caller) {
+        state.feature_version = admin.upgrade_status().await?.behaviour;
+        state.access = Some(read_access(client).await?);
+    } else {
+        // This caller may not ask. Access control is on, which needs version 4.
+        state.feature_version = if drops.is_enabled { 5 } else { 4 };
+    }
+    state.caller = caller;
+    Ok(state)
+}
+
+async fn read_access(client: &Client) -> Result<Access, ClientError> {
+    let all = or_default_if_unimplemented(client.auth().describe().await)?;
+    let mut access = Access::default();
+    for mut role in all.roles.into_iter().filter(|role| role.name != ADMIN_ROLE) {
+        role.grants.sort_by(super::grant_order);
+        access.roles.insert(role.name, role.grants);
+    }
+    for mut user in all.users {
+        user.roles.sort();
+        access.users.insert(user.name.clone(), user);
+    }
+    access.quotas = all.keyspace_quotas.into_iter().map(|quota| (quota.keyspace, quota.bytes_max)).collect();
+    Ok(access)
+}
