@@ -97,17 +97,9 @@ async fn run(mut cli: Cli, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
         Command::Top(top) => commands::top::run(&globals, &output, top).await,
         Command::Doctor(doctor) => commands::doctor::run(&globals, &output, doctor).await,
         Command::Workers(workers) => commands::node::workers(&globals, &output, workers).await,
-        Command::Cluster(args::Cluster::Status(status)) | Command::Status(status) => {
-            commands::cluster::status::status(&globals, &output, status).await
-        }
-        Command::Cluster(args::Cluster::Events(flags)) => {
-            commands::cluster::events::run(&globals, &output, flags, is_keyspace_given).await
-        }
-        Command::Cluster(args::Cluster::Upgrade(command)) => {
-            commands::cluster::upgrade::run(&globals, &output, command).await
-        }
-        Command::Cluster(args::Cluster::RollingRestart(restart)) => {
-            commands::cluster::rolling_restart::run(&globals, &output, restart).await
+        Command::Status(status) => commands::cluster::status::status(&globals, &output, status).await,
+        Command::Cluster(command) => {
+            Box::pin(commands::cluster::run(&globals, &output, command, is_keyspace_given)).await
         }
         Command::Auth(auth) => {
             commands::auth::run(&globals, &output, auth, is_keyspace_given.then_some(&globals.keyspace)).await

@@ -15,6 +15,8 @@ pub enum Cluster {
     Upgrade(Upgrade),
     /// Restart nodes one at a time with your command, waiting for health in between
     RollingRestart(RollingRestart),
+    /// Replace the outdated pods of a Kubernetes StatefulSet one at a time; the Helm chart runs this in a Job
+    UpdatePods(UpdatePods),
 }
 
 #[derive(Debug, Default, Args)]
@@ -43,6 +45,22 @@ pub enum Upgrade {
     Status,
     /// Raise the cluster's feature version to the highest that all nodes support (irreversible)
     Finalize,
+}
+
+#[derive(Debug, Args)]
+pub struct UpdatePods {
+    /// The StatefulSet, in the namespace of the pod that runs this command
+    #[arg(value_name = "STATEFULSET")]
+    pub stateful_set: String,
+    /// How long a new pod must stay ready before the next is replaced
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = parse::duration)]
+    pub min_ready: Duration,
+    /// How long to wait for each step
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse::duration)]
+    pub wait_max: Duration,
+    /// Go by the readiness of the pods alone, without asking the nodes for their health
+    #[arg(long)]
+    pub pods_only: bool,
 }
 
 #[derive(Debug, Args)]

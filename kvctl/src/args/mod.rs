@@ -22,7 +22,7 @@ use crate::commands::lock::{Elect, LockArgs};
 pub use analytics::{Aggregate, Correlate, Distribution, Execution, Kernel, Measure, Query, ResultFormat};
 pub use backup::{Backup, BackupLocation, CreateBackup, PruneBackups};
 use clap::{ArgMatches, Args, Parser, Subcommand, ValueEnum, parser::ValueSource};
-pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, Upgrade};
+pub use cluster::{Cluster, ClusterEvents, ClusterStatus, RollingRestart, UpdatePods, Upgrade};
 pub use cluster_file::{Apply, ClusterFileCommand, Diff, PlanFlags};
 pub use data::{Batch, CompareAndSet, Delete, Element, Get, If, Increment, Put, Scan, SetCommand};
 pub use files::{Export, Import};

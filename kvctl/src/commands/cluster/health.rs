@@ -15,6 +15,8 @@ pub struct HealthSnapshot {
     /// The nodes in the map; `None` if no node responded.
     nodes: Option<Vec<NodeDescription>>,
     statuses: BTreeMap<u64, NodeStatusReply>,
+    /// The first reason of each node that is not ready, as far as known.
+    unready: BTreeMap<u64, String>,
 }
 
 impl HealthSnapshot {
@@ -22,7 +24,27 @@ impl HealthSnapshot {
     pub async fn collect(admin: &Admin) -> HealthSnapshot {
         let (nodes, reports) = tokio::join!(admin.nodes(), admin.node_status());
         let statuses = reports.into_iter().filter_map(|report| report.status.ok());
-        HealthSnapshot { nodes: nodes.ok(), statuses: statuses.map(|status| (status.node, status)).collect() }
+        let statuses: BTreeMap<u64, NodeStatusReply> = statuses.map(|status| (status.node, status)).collect();
+        let mut unready = BTreeMap::new();
+        if statuses.values().any(|status| !status.ready)
+            && let Ok(sample) = admin.sample(false).await
+        {
+            for node in sample.nodes {
+                if let Some(status) = node.status
+                    && let Some(why) = node.unready.first()
+                {
+                    unready.insert(status.node, why.clone());
+                }
+            }
+        }
+        HealthSnapshot { nodes: nodes.ok(), statuses, unready }
+    }
+
+    /// The peer addresses of the nodes that are silent, unready or degraded; `None` if no node responded.
+    pub fn troubled_peer_addresses(&self) -> Option<Vec<String>> {
+        let is_well = |id: u64| self.statuses.get(&id).is_some_and(|status| status.ready && status.degraded.is_empty());
+        let troubled = self.nodes.as_ref()?.iter().filter(|node| !is_well(node.id));
+        Some(troubled.map(|node| node.peer.clone()).collect())
     }
 
     pub fn start_count_of(&self, node: u64) -> Option<u64> {
@@ -40,7 +62,8 @@ impl HealthSnapshot {
                 return Some(format!("node {node} is degraded: {why}"));
             }
             if !status.ready {
-                return Some(format!("node {node} is not ready"));
+                let why = self.unready.get(node).map_or_else(String::new, |why| format!(": {why}"));
+                return Some(format!("node {node} is not ready{why}"));
             }
             if let Some(under_replicated) = status.short.first() {
                 return Some(format!("as node {node} sees it, {under_replicated}"));
@@ -145,6 +168,7 @@ mod tests {
         HealthSnapshot {
             nodes: Some(nodes.collect()),
             statuses: (1..).zip(replicas).map(|(node, replicas)| (node, status((node, replicas)))).collect(),
+            unready: BTreeMap::new(),
         }
     }
 
@@ -163,7 +187,7 @@ mod tests {
         degraded.statuses.get_mut(&2).unwrap().degraded = vec!["disk_full: no room".to_owned()];
         let mut installing = healthy();
         installing.statuses.get_mut(&2).unwrap().replicas[0].installing = true;
-        let all_down = HealthSnapshot { nodes: None, statuses: BTreeMap::new() };
+        let all_down = HealthSnapshot { nodes: None, statuses: BTreeMap::new(), unready: BTreeMap::new() };
         let lagging = snapshot(vec![vec![replica(1, "leader", 9_000, 9_000)], vec![replica(1, "follower", 10, 10)]]);
         let leaderless = snapshot(vec![vec![replica(1, "follower", 10, 10)], vec![replica(1, "closed", 10, 10)]]);
         let closed = |last| snapshot(vec![vec![logged(10)], vec![logged(last)]]);
