@@ -65,8 +65,8 @@ impl Server {
         Caller::anonymous(self.frontend.access.clone(), "Redis").on(link, || None)
     }
 
-    /// Fails `PING` while the node is not ready for the keyspace of `db`, because balancers and pools take the reply for
-    /// the node's health. Clients treat `LOADING` as a reason to connect again.
+    /// Fails `PING` while the node is not ready for the keyspace of `db`, because balancers and pools take the reply
+    /// for the node's health. redis-py treats `LOADING` as a broken connection.
     fn check_ready(&self, db: usize) -> reply::Result<()> {
         let mode = self.frontend.router.table().keyspace(&self.databases[db]).map_or(Mode::Cp, |it| it.row.mode);
         match self.readiness.latest_reason(mode) {

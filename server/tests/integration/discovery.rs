@@ -63,6 +63,8 @@ async fn listed_nodes_form_one_cluster_which_unlisted_and_wiped_nodes_join() {
     let after = cluster.node(1).status().await;
     assert_eq!((after.cluster, after.node), (before.cluster, 5));
     assert_eq!(cluster.node(4).status().await.node, 4);
+    let (code, why) = crate::cluster::http(cluster.node(1).ports.admin, "/readyz?replicated=true").unwrap();
+    assert!(code == 503 && why.contains(&format!("kvctl node forget {}", before.node)), "{why}");
     program::kvctl_at(&cluster.endpoints(), &["get", "boat", "--timeout", "30s"]).await.ok();
 }
 

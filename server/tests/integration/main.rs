@@ -38,6 +38,7 @@ mod peers;
 mod python;
 mod query;
 mod query_in_process;
+mod readiness;
 mod recovery;
 mod replicas;
 mod resp;

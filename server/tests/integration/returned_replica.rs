@@ -24,7 +24,7 @@ async fn after_return_of_node_3(before: &[&str], missed: &[&str]) -> Cluster {
     }
     cluster.node(1).stop().await;
     cluster.node(3).start();
-    cluster.node(3).ready().await;
+    cluster.node(3).serving().await;
     cluster
 }
 

@@ -232,6 +232,15 @@ impl Kvd {
         assert!(self.is_ready().await, "node {} ended instead of getting ready:\n{}", self.id, self.log_tail());
     }
 
+    /// Waits until the node serves, though it may not have caught up.
+    pub async fn serving(&self) {
+        wait_until("the node to serve", || async {
+            let (code, why) = http(self.ports.admin, "/readyz")?;
+            (code == 200 || why.lines().all(|line| line.starts_with("catching_up"))).then_some(())
+        })
+        .await;
+    }
+
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.ports.client)
     }

@@ -20,7 +20,7 @@ async fn deletes_through_a_returned_replica_find_the_keys_that_it_missed() {
     // Node 1 has the hints for node 3.
     cluster.node(1).stop().await;
     cluster.node(3).start();
-    cluster.node(3).ready().await;
+    cluster.node(3).serving().await;
     Redis::connect(&cluster.nodes[2], 2).expect("DEL a", ":1");
     for (db, keyspace) in [(2, "ap"), (3, "counters")] {
         Redis::connect(&cluster.nodes[2], db).expect("FLUSHDB", "+OK");
