@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # The commands of `./dev` that build and check the packages. Sourced by ./dev.
 
-readonly KUBERNETES_VERSION=1.34.3 HELM_VERSION=3.19.0
+readonly KUBERNETES_VERSION=${KVORUM_KUBERNETES:-1.34.3} HELM_VERSION=${KVORUM_HELM:-3.19.0}
 
 # [--programs DIRECTORY]: builds the tarball and the Debian package, and prints their directory.
 package() {
@@ -107,6 +107,10 @@ package_check() {
     cp -a "$work/debian" "$work/run/root"
     tar -xzf "$packages"/*.tar.gz -C "$work/run" --strip-components=2 --wildcards '*/bin/kvd'
     foreign_libraries "$work/run/kvd" | xargs -r cp -L --parents -t "$work/run/root"
+    if [[ "$part" == chart ]]; then
+      git archive --prefix=released/ "${RELEASES[-1]}" deploy/helm | tar -x -C "$work/run" ||
+        die "this clone lacks commit ${RELEASES[-1]}: run git fetch --unshallow"
+    fi
     # Every process of a check ends with its PID namespace.
     unshare --mount --net --pid --fork --kill-child --mount-proc \
       python3 -B "deploy/tests/check_$part.py" "$packages" "$work/run" || die "$part failed: its logs are in $work/run"

@@ -26,7 +26,7 @@ tests:
           - exp_labels: {severity: warning, job: kvorum, instance: n1}
             exp_annotations:
               summary: Node n1 is not ready.
-              runbook: Its /readyz gives the reasons; see troubleshooting.md.
+              runbook: Its /readyz gives the reasons; see readiness.md.
   - interval: 1m
     input_series:
       - {series: 'kv_server_uptime_seconds{job="kvorum",instance="n1"}', values: 0+60x20 0+60x5 0+60x5 0+60x30}

@@ -16,7 +16,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Node {{ $labels.instance }} is not ready.'
-          runbook: Its /readyz gives the reasons; see troubleshooting.md.
+          runbook: Its /readyz gives the reasons; see readiness.md.
       - alert: KvorumNodeRestarting
         expr: resets(kv_server_uptime_seconds[30m]) > 2
         labels: {severity: warning}

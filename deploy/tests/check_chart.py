@@ -1,197 +1,238 @@
-"""Installs the chart into a real Kubernetes control plane, and runs its pods in the image in place of a kubelet."""
+"""Installs, upgrades and rolls back the chart in a real Kubernetes control plane, and runs its pods in the image."""
 
-import base64
 import json
 import os
-import re
-from pathlib import Path
-from typing import Any
+import signal
+import time
+from collections.abc import Iterable
 
-from harness import DEPLOY, WORK, Container, Mount, Runtime, attempt, passed, run, start, wait_until
+from control_plane import KUBECTL, Object, api, copies_zone_labels, start_control_plane
+from harness import DEPLOY, WAIT_SECONDS_MAX, WORK, Container, Runtime, attempt, passed, run, start, wait_until
+from kubelet import Kubelet
 
-Object = dict[str, Any]
-SERVER = "https://127.0.0.1:6443"
-ZONE = "topology.kubernetes.io/zone"
-#: Two machines share a zone, so that spreading over machines alone could leave a zone empty.
-MACHINES = {"m1": "a", "m2": "a", "m3": "b", "m4": "c"}
-KUBECTL = ["kubectl", "--cache-dir", f"{WORK}/cache"]
-HELM = ["helm", "upgrade", "--install", "db", f"{DEPLOY}/helm/kvorum", "--set", "image.repository=kvorum"]
+CHART = f"{DEPLOY}/helm/kvorum"
+#: `./dev package-check` puts it there.
+RELEASED_CHART = f"{WORK}/released/deploy/helm/kvorum"
+UPGRADE = ["helm", "upgrade", "db", CHART, "--reuse-values", "--set", "update.minReady=1s,update.waitMax=2m"]
+GIVE_UP_SOON = ["--set", "update.waitMax=10s"]
 BACKUP = "backup.enabled=true,backup.destination=/backup/db,backup.existingClaim=backups,backup.keySecret=key"
 
 
-def get(*what: str) -> Any:
-    return json.loads(run([*KUBECTL, "get", *what, "-o", "json"]))
+class Cluster:
+    """The nodes of one release, by ordinal."""
 
+    def __init__(self, kubelet: Kubelet, release: str) -> None:
+        self.kubelet = kubelet
+        self.release = release
 
-def create(kind: str, name: str, labels: Object | None = None, **fields: Any) -> None:
-    metadata = {"name": name, "labels": labels or {}}
-    run([*KUBECTL, "create", "-f", "-"], json.dumps({"apiVersion": "v1", "kind": kind, "metadata": metadata, **fields}))
+    def name(self, ordinal: int) -> str:
+        return f"{self.release}-kvorum-{ordinal}"
 
+    def uids(self, ordinals: Iterable[int] = range(3)) -> list[str]:
+        """Empty for a pod that is missing or being deleted."""
+        pods = [pod["metadata"] for pod in api("GET", "pods")["items"]]
+        uids = {pod["name"]: pod["uid"] for pod in pods if "deletionTimestamp" not in pod}
+        return [uids.get(self.name(ordinal), "") for ordinal in ordinals]
 
-def start_control_plane() -> None:
-    key, kubeconfig = WORK / "accounts.key", WORK / "kubeconfig"
-    os.environ.update(KUBECONFIG=str(kubeconfig), HOME=str(WORK))
-    run(["openssl", "genrsa", "-out", key, "2048"])
-    (WORK / "tokens.csv").write_text("secret,admin,admin,system:masters\n")
-    start("etcd", ["etcd", "--data-dir", WORK / "etcd"])
-    flags = (
-        f"--etcd-servers=http://127.0.0.1:2379 --bind-address=127.0.0.1 --advertise-address=127.0.0.1 "
-        f"--endpoint-reconciler-type=none --service-cluster-ip-range=10.0.0.0/24 --service-account-issuer={SERVER} "
-        "--disable-admission-plugins=TaintNodesByCondition --feature-gates=PodTopologyLabelsAdmission=true"
-    ).split()
-    flags += [f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"]
-    start("apiserver", ["kube-apiserver", *flags, f"--cert-dir={WORK}/certs", f"--token-auth-file={WORK}/tokens.csv"])
-    authority = f"--certificate-authority={WORK}/certs/apiserver.crt"
-    run([*KUBECTL, "config", "set-cluster", "local", f"--server={SERVER}", authority])
-    run([*KUBECTL, "config", "set-credentials", "admin", "--token=secret"])
-    run([*KUBECTL, "config", "set-context", "local", "--cluster=local", "--user=admin", "--namespace=shop"])
-    run([*KUBECTL, "config", "use-context", "local"])
-    wait_until("the API server", lambda: attempt([*KUBECTL, "get", "--raw", "/readyz"]).returncode == 0)
-    alone = [f"--kubeconfig={kubeconfig}", "--secure-port=0", "--leader-elect=false"]
-    controllers = "--controllers=statefulset,job,serviceaccount,disruption,persistentvolume-binder"
-    start("controllers", ["kube-controller-manager", *alone, controllers])
-    start("scheduler", ["kube-scheduler", *alone])
-    create("Namespace", "shop", {"pod-security.kubernetes.io/enforce": "restricted"})
-    capacity = {"cpu": "8", "memory": "32Gi", "pods": "10"}
-    for name, zone in MACHINES.items():
-        create("Node", name, {ZONE: zone, "kubernetes.io/hostname": name}, status={"allocatable": capacity})
-    disk = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "20Gi"}, "hostPath": {"path": "/unused"}}
-    for number in range(5):
-        create("PersistentVolume", f"disk{number}", spec=disk)
-    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    create("PersistentVolumeClaim", "backups", spec=claim)
+    def container(self, ordinal: int) -> Container:
+        pod = self.kubelet.named(self.name(ordinal))
+        assert pod and pod.container, f"{self.name(ordinal)} does not run"
+        return pod.container
 
+    def is_ready(self, ordinal: int) -> bool:
+        """As Kubernetes knows it, and the node confirms."""
+        pod = self.kubelet.pods.get(self.uids([ordinal])[0])
+        if pod is None or not pod.spec["status"].get("containerStatuses", [{}])[0].get("ready"):
+            return False
+        return self.kubelet.passes(pod, "readinessProbe") and self.kubelet.passes(pod, "livenessProbe")
 
-def scheduled_pod(*selector: str) -> Object:
-    def found() -> list[Object]:
-        return [pod for pod in get("pods", *selector)["items"] if "nodeName" in pod["spec"]]
+    def wait_ready(self, ordinals: Iterable[int] = range(3)) -> None:
+        for ordinal in ordinals:
+            wait_until(f"{self.name(ordinal)} to be ready", lambda: self.is_ready(ordinal))
 
-    wait_until(f"the pod {selector}", found)
-    return found()[0]
+    def crash(self, ordinal: int) -> None:
+        process = self.container(ordinal).process
+        process.kill()
+        process.wait()
 
+    def kvctl(self, ordinal: int, *arguments: str) -> str:
+        return run([*self.container(ordinal).enter, "kvctl", "--timeout", "60s", *arguments])
 
-def volume(runtime: Runtime, pod: Object, name: str) -> Path:
-    spec = next(it for it in pod["spec"]["volumes"] if it["name"] == name)
-    if "persistentVolumeClaim" in spec:
-        return runtime.volume(spec["persistentVolumeClaim"]["claimName"])
-    directory, files = runtime.volume(f"{pod['metadata']['uid']}-{name}"), {}
-    if "secret" in spec:
-        data = get("secret", spec["secret"]["secretName"])["data"]
-        files = {name: base64.b64decode(text).decode() for name, text in data.items()}
-    elif "configMap" in spec:
-        files = get("configmap", spec["configMap"]["name"])["data"]
-    for file, text in files.items():
-        (directory / file).write_text(text)
-        (directory / file).chmod((spec.get("secret") or spec["configMap"])["defaultMode"])
-        os.chown(directory / file, 0, pod["spec"]["securityContext"]["fsGroup"])
-    return directory
-
-
-def start_container(runtime: Runtime, pod: Object) -> Container:
-    metadata, security, [spec] = pod["metadata"], pod["spec"]["securityContext"], pod["spec"]["containers"]
-    assert f"{security['runAsUser']}:{security['runAsGroup']}" == runtime.image["User"]
-    fields = {"metadata.name": metadata["name"], f"metadata.labels['{ZONE}']": metadata["labels"].get(ZONE, "")}
-    env: dict[str, str] = {}
-    for it in spec["env"]:
-        text = it["value"] if "value" in it else fields[it["valueFrom"]["fieldRef"]["fieldPath"]]
-        env[it["name"]] = re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], text)
-    mounts = [Mount(volume(runtime, pod, it["name"]), it["mountPath"], "readOnly" in it) for it in spec["volumeMounts"]]
-    return runtime.start(metadata["name"], spec["command"], env, mounts)
-
-
-class Node:
-    """The running pod with one ordinal."""
-
-    def __init__(self, runtime: Runtime, ordinal: int) -> None:
-        self.pod = scheduled_pod("--field-selector", f"metadata.name=db-kvorum-{ordinal}")
-        spec = self.pod["spec"]
-        self.name = f"{spec['hostname']}.{spec['subdomain']}.shop.svc.cluster.local"
-        self.container = start_container(runtime, self.pod)
-
-    def is_listening(self) -> bool:
-        return attempt(["bash", "-c", f"exec 3<>/dev/tcp/{self.container.address}/7201"]).returncode == 0
-
-    def passes_probes(self) -> bool:
-        spec = self.pod["spec"]["containers"][0]
-        assert self.container.process.poll() is None, f"{self.name} has exited"
-        ports = {port["name"]: port["containerPort"] for port in spec["ports"]}
-        probes = [spec[kind]["httpGet"] for kind in ["startupProbe", "livenessProbe", "readinessProbe"]]
-        urls = [f"http://{self.container.address}:{ports[it['port']]}{it['path']}" for it in probes]
-        return all(attempt(["curl", "--noproxy", "*", "-f", "-m", "3", url]).returncode == 0 for url in urls)
-
-    def kvctl(self, *arguments: str) -> str:
-        return run([*self.container.enter, "kvctl", "--timeout", "60s", *arguments])
-
-    def members(self) -> list[Object]:
-        members: list[Object] = json.loads(self.kvctl("node", "list", "-o", "json"))["nodes"]
+    def members(self, ordinal: int = 0) -> list[Object]:
+        members: list[Object] = json.loads(self.kvctl(ordinal, "node", "list", "-o", "json"))["nodes"]
         return members
 
+    def take_stops(self) -> list[tuple[str, list[str]]]:
+        stops = self.kubelet.stops
+        self.kubelet.stops = []
+        return stops
 
-def start_nodes(runtime: Runtime, *ordinals: int) -> list[Node]:
-    """The names follow the pods late, as in a cluster: at first they are missing, or have the previous addresses."""
-    nodes = [Node(runtime, ordinal) for ordinal in ordinals]
-    for node in nodes:
-        wait_until("the peer port", node.is_listening)
-    for node in nodes:
-        runtime.publish(node.name, node.container.address)
-    wait_until("the probes", lambda: all(node.passes_probes() for node in nodes))
-    return nodes
+    def job_log(self, job: str) -> str:
+        """The output of the newest pod of a hook."""
+        return max(WORK.glob(f"{self.release}-kvorum-{job}-*.log"), key=os.path.getmtime).read_text()
+
+
+def fails(command: list[str]) -> None:
+    assert attempt(command).returncode != 0, f"{command} succeeded"
 
 
 def check_values() -> None:
-    chart = [f"{DEPLOY}/helm/kvorum", "--set", "image.repository=kvorum"]
+    chart = [CHART, "--set", "image.repository=kvorum"]
     run(["helm", "lint", "--strict", *chart])
     own_secrets = (
         "clusterKey.existingSecret=a,tls.existingSecret=b,tls.existingAdminSecret=c,encryption.existingSecret=d"
     )
     s3 = "backup.enabled=true,backup.destination=s3://a/b,backup.envSecret=e,backup.keySecret=f"
-    for values in ["tls.enabled=false,redis.enabled=true,replicas=1,initialNodes=1", f"{own_secrets},{s3}"]:
+    plain = "tls.enabled=false,redis.enabled=true,replicas=1,initialNodes=1,readiness.mode=ap,clusterFile.content=a"
+    for values in [plain, f"{own_secrets},{s3},update.checkNodes=false,update.imageTag=v2", "update.enabled=false"]:
         manifests = run(["helm", "template", "other", *chart, "--set", values])
         done = attempt([*KUBECTL, "create", "--dry-run=server", "--warnings-as-errors", "-f", "-"], manifests)
         assert done.returncode == 0, done.stderr
-    for values in ["replicas=2", "initialNodes=2", "replica=3", "backup.enabled=true", "tls.existingSecret=a"]:
-        assert attempt(["helm", "template", *chart, "--set", values]).returncode != 0, values
+    wrong = ["replicas=2", "initialNodes=2", "replica=3", "backup.enabled=true", "tls.existingSecret=a"]
+    for values in [*wrong, "clusterFile.prune=true", "update.waitMax=soon"]:
+        fails(["helm", "template", *chart, "--set", values])
     passed("the API server accepts the chart with other values, and the chart refuses wrong ones")
+
+
+def check_upgrade_from_release(db: Cluster) -> None:
+    run(["helm", "install", "db", RELEASED_CHART, "--set", f"image.repository=kvorum,{BACKUP}"])
+    db.wait_ready()
+    db.kvctl(0, "put", "greeting", "hello")
+    db.kvctl(0, "auth", "enable")
+    if copies_zone_labels():
+        assert sorted(member["zone"] for member in db.members()) == ["a", "b", "c"]
+    passed("three restricted pods of the released chart form a cluster with TLS")
+
+    db.kubelet.held.add(db.name(0))
+    db.crash(0)
+    others = db.uids([1, 2])
+    fails([*UPGRADE, *GIVE_UP_SOON])
+    assert db.uids([1, 2]) == others and db.take_stops() == []
+    assert "db-kvorum-0 was replaced and is not ready" in db.job_log("update")
+    db.kubelet.held.clear()
+    db.wait_ready()
+    passed("an upgrade from the released chart touches no running pod while one is down")
+
+
+def check_failure_during_update(db: Cluster) -> None:
+    before = db.uids()
+    upgrade = start("upgrade", UPGRADE)
+    wait_until("the update to begin", lambda: db.kubelet.stops)
+    db.kubelet.unreported.add(db.name(0))
+    db.container(0).process.send_signal(signal.SIGSTOP)
+    wait_until("the update to notice", lambda: " does not answer" in db.job_log("update"))
+    time.sleep(5)
+    assert db.uids([0, 1]) == before[:2] and db.take_stops() == [(db.name(2), [])]
+    db.kvctl(1, "put", "during", "update")
+    db.container(0).process.send_signal(signal.SIGCONT)
+    db.kubelet.unreported.clear()
+    assert upgrade.wait(WAIT_SECONDS_MAX) == 0 and db.take_stops() == [(db.name(1), [])]
+    assert "update" in db.kvctl(0, "get", "during", "--level", "local")
+    passed("an update waits for a machine that fails meanwhile, though its pod still counts as ready")
+
+
+def check_rollbacks(db: Cluster) -> None:
+    before = db.uids()
+    fails([*UPGRADE, "--set", "image.tag=missing", "--timeout", "10s"])
+    run(["helm", "rollback", "db"])
+    assert db.uids() == before
+    passed("an image that cannot be pulled touches no pod")
+
+    fails([*UPGRADE, "--set", "config=nonsense", *GIVE_UP_SOON])
+    assert db.take_stops() == [(db.name(2), [])] and not db.is_ready(2)
+    db.crash(0)
+    db.wait_ready([0, 1])
+    run(["helm", "rollback", "db"])
+    assert db.is_ready(2) and db.uids([0, 1]) == before[:2]
+    passed("a wrong configuration stops one pod, does not reach another that restarts, and is rolled back")
+
+    run([*UPGRADE, "--set", "podAnnotations.restarted=now"])
+    assert db.take_stops() == [(db.name(ordinal), []) for ordinal in [2, 1, 0]]
+    assert "hello" in db.kvctl(0, "get", "greeting")
+    passed("an update stops each pod only while the others are ready")
+
+
+def check_restarts(db: Cluster) -> None:
+    run([*KUBECTL, "delete", "pods", "--selector", "app.kubernetes.io/component=node"])
+    db.wait_ready()
+    assert "hello" in db.kvctl(1, "get", "greeting")
+    passed("all pods return with new addresses")
+
+    [old] = [member["id"] for member in db.members() if member["peer"].startswith(db.name(0))]
+    db.kubelet.held.add(db.name(0))
+    run([*KUBECTL, "delete", "pod", db.name(0)])
+    db.kubelet.runtime.wipe(f"data-{db.name(0)}")
+    db.kubelet.held.clear()
+    wait_until("the new node", lambda: len(db.members(1)) == 4)
+    wait_until("it to serve", lambda: attempt(["curl", "--noproxy", "*", "-f", readyz(db, 0)]).returncode == 0)
+    assert not db.is_ready(0) and api_refuses_eviction(db.name(1))
+    db.kvctl(0, "node", "forget", str(old), "--wait")
+    db.wait_ready()
+    assert {member["id"] for member in db.members()} == {1, 2, 3, 4} - {old}
+    passed("a pod with an empty volume joins as a new node, and no other is evicted until it has the replicas")
+
+
+def readyz(db: Cluster, ordinal: int) -> str:
+    return f"http://{db.container(ordinal).address}:7301/readyz"
+
+
+def api_refuses_eviction(pod: str) -> bool:
+    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    path = f"/api/v1/namespaces/shop/pods/{pod}/eviction"
+    return "disruption budget" in attempt([*KUBECTL, "create", "--raw", path, "-f", "-"], eviction).stderr
+
+
+def check_growth_and_backup(db: Cluster, secrets: list[Object]) -> None:
+    before = db.uids()
+    run([*UPGRADE, "--set", "replicas=4"])
+    db.wait_ready([3])
+    assert len(db.members()) == 4 and "hello" in db.kvctl(3, "get", "greeting")
+    assert db.uids() == before and secrets == chart_secrets()
+    passed("upgrades keep the secrets, and a fourth pod joins")
+
+    run([*KUBECTL, "create", "job", "backup", "--from=cronjob/db-kvorum-backup"])
+    run([*KUBECTL, "wait", "--for=condition=Complete", "--timeout=120s", "job/backup"])
+    assert any(db.kubelet.runtime.volume("backups").glob("db/*"))
+    passed("the CronJob makes an encrypted backup")
+
+
+def chart_secrets() -> list[Object]:
+    return [it["data"] for it in api("GET", "secrets?labelSelector=app.kubernetes.io/name%3Dkvorum")["items"]]
+
+
+def check_cluster_file(kubelet: Kubelet) -> None:
+    small = Cluster(kubelet, "small")
+    file = WORK / "cluster.yaml"
+    helm = ["helm", "upgrade", "--install", "small", CHART, "--set-file", f"clusterFile.content={file}"]
+    helm += ["--set", "image.repository=kvorum,replicas=1,initialNodes=1"]
+    file.write_text("keyspaces:\n  orders: {shard-by: 'hash:2'}\n  carts: {mode: ap}\n")
+    run(helm)
+    small.kvctl(0, "-k", "carts", "put", "a", "1")
+    small.kvctl(0, "auth", "enable")
+    file.write_text("keyspaces:\n  orders: {shard-by: 'hash:2'}\n  stock: {}\n")
+    run(helm)
+    assert all(name in small.kvctl(0, "keyspace", "list") for name in ["orders", "carts", "stock"])
+    run([*helm, "--set", "clusterFile.prune=true"])
+    fails([*small.container(0).enter, "kvctl", "-k", "carts", "get", "a"])
+    file.write_text("keyspaces:\n  orders: {replcas: 1}\n")
+    fails(helm)
+    assert "replcas" in small.job_log("apply")
+    passed("a cluster file is applied after an installation and an upgrade, and prunes only when asked")
 
 
 def main() -> None:
     runtime = Runtime()
     start_control_plane()
     check_values()
+    db = Cluster(Kubelet(runtime), "db")
     run([*KUBECTL, "create", "secret", "generic", "key", f"--from-literal=backup.key={os.urandom(32).hex()}"])
-    run([*HELM, "--set", BACKUP])
-    nodes = start_nodes(runtime, 0, 1, 2)
-    nodes[0].kvctl("put", "greeting", "hello")
-    nodes[0].kvctl("auth", "enable")
-    assert sorted(member["zone"] for member in nodes[0].members()) == ["a", "b", "c"]
-    assert get("pdb", "db-kvorum")["status"]["expectedPods"] == 3
-    passed("three restricted pods in three zones form a cluster with TLS")
-
-    for node in nodes:
-        node.container.stop()
-    nodes = start_nodes(runtime, 0, 1, 2)
-    assert "hello" in nodes[1].kvctl("get", "greeting")
-    passed("all pods return with new addresses")
-
-    nodes[0].container.stop()
-    runtime.wipe("data-db-kvorum-0")
-    nodes[:1] = start_nodes(runtime, 0)
-    nodes[0].kvctl("node", "forget", "1", "--wait")
-    assert [member["id"] for member in nodes[0].members()] == [2, 3, 4]
-    passed("a pod with an empty volume joins as a new node, and takes over the replicas")
-
-    secrets = [secret["data"] for secret in get("secrets", "-l", "app.kubernetes.io/name=kvorum")["items"]]
-    run([*HELM, "--set", f"{BACKUP},replicas=4"])
-    assert secrets == [secret["data"] for secret in get("secrets", "-l", "app.kubernetes.io/name=kvorum")["items"]]
-    [added] = start_nodes(runtime, 3)
-    assert len(added.members()) == 4 and "hello" in added.kvctl("get", "greeting")
-    passed("an upgrade keeps the secrets, and a fourth pod joins")
-
-    run([*KUBECTL, "create", "job", "backup", "--from=cronjob/db-kvorum-backup"])
-    pod = scheduled_pod("--selector", "job-name=backup")
-    assert start_container(runtime, pod).process.wait() == 0, "the backup failed"
-    assert any(runtime.volume("backups").glob("db/*"))
-    passed("the CronJob makes an encrypted backup")
+    check_upgrade_from_release(db)
+    secrets = chart_secrets()
+    check_failure_during_update(db)
+    check_rollbacks(db)
+    check_restarts(db)
+    check_growth_and_backup(db, secrets)
+    check_cluster_file(db.kubelet)
 
 
 main()

@@ -58,10 +58,16 @@ class Mount:
 
 @dataclass
 class Container:
+    name: str
     address: str
     process: "subprocess.Popen[bytes]"
     #: Followed by a command, this runs it as `docker exec` would.
     enter: list[str]
+    command: Sequence[str]
+
+    def restart(self) -> None:
+        """Starts the command again after it has ended, with the same address and volumes."""
+        self.process = start(self.name, [*self.enter, *self.command])
 
     def stop(self) -> None:
         self.process.terminate()
@@ -123,4 +129,5 @@ class Runtime:
         variables = [*self.image["Env"], *(f"{name}={value}" for name, value in env.items())]
         enter = ["nsenter", f"--net=/run/netns/{net}", "chroot", f"--userspec={self.image['User']}", str(root)]
         enter += ["env", "-i", "PATH=/usr/local/bin:/usr/bin:/bin", *variables]
-        return Container(address, start(name, [*enter, *(command or self.image["Cmd"])]), enter)
+        command = command or self.image["Cmd"]
+        return Container(name, address, start(name, [*enter, *command]), enter, command)

@@ -48,6 +48,34 @@ config: ""
 extraEnv: []
 podAnnotations: {}
 
+readiness:
+  # With `ap`, the Service keeps the nodes that reach no majority, for the clients of AP keyspaces.
+  mode: cp
+
+# The Job that replaces the pods, one at a time, after `helm upgrade` and `helm rollback`.
+update:
+  # Without it, a pod keeps its image and configuration until you delete it.
+  enabled: true
+  # Whether it also asks the nodes for their health, and not only Kubernetes for that of the pods.
+  checkNodes: true
+  # How long a new pod must stay ready before the next one stops.
+  minReady: 15s
+  # How long it waits for one pod before it gives up.
+  waitMax: 10m
+  # By default image.tag. Set it if that image's kvctl lacks `cluster update-pods`.
+  imageTag: ""
+  resources:
+    requests: { cpu: 50m, memory: 64Mi }
+
+# A Job runs `kvctl apply` after `helm install` and `helm upgrade`.
+clusterFile:
+  # The file as text: use --set-file clusterFile.content=cluster.yaml, or a `|` block.
+  content: ""
+  # Whether it also removes the keyspaces, roles and users that the file does not list.
+  prune: false
+  resources:
+    requests: { cpu: 50m, memory: 64Mi }
+
 # DoNotSchedule or ScheduleAnyway: what happens to a pod that cannot be spread evenly.
 spread:
   hosts: DoNotSchedule

@@ -39,9 +39,8 @@ app.kubernetes.io/component: node
 {{ .Values.tls.existingAdminSecret | default (printf "%s-admin" (include "kvorum.name" .)) }}
 {{- end }}
 
-{{/* What the pods of nodes and of backups share. It meets the restricted Pod Security Standard. */}}
+{{/* What the pods of nodes and of jobs share. It meets the restricted Pod Security Standard. */}}
 {{- define "kvorum.pod" -}}
-automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -78,4 +77,14 @@ securityContext:
 {{/* Takes the names of a volume and of its Secret. Only the pod's group may read the files. */}}
 {{- define "kvorum.secretVolume" -}}
 - { name: {{ first . }}, secret: { secretName: {{ last . | quote }}, defaultMode: 288 } }
+{{- end }}
+
+{{/* Takes the root, the hook's events and its weight. The Job stays until the next one, for its log. */}}
+{{- define "kvorum.hook" -}}
+labels: {{- include "kvorum.labels" (first .) | nindent 2 }}
+annotations:
+  helm.sh/hook: {{ index . 1 }}
+  helm.sh/hook-weight: {{ last . | quote }}
+  helm.sh/hook-delete-policy: before-hook-creation
+  helm.sh/hook-output-log-policy: hook-failed
 {{- end }}

@@ -22,6 +22,7 @@ spec:
             app.kubernetes.io/component: backup
         spec:
           {{- include "kvorum.pod" . | nindent 10 }}
+          automountServiceAccountToken: false
           restartPolicy: Never
           containers:
             - name: backup

@@ -16,10 +16,13 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
-  # No pod becomes ready alone. Updates still replace one pod at a time.
+  # No pod becomes ready alone.
   podManagementPolicy: Parallel
-  # Lets a restarted node catch up before the next one stops.
-  minReadySeconds: 15
+  # With parallel pods, Kubernetes' rolling update stops one while another is down. update.yaml replaces them instead.
+  updateStrategy:
+    type: OnDelete
+    # Removes the default from a StatefulSet that had a rolling update.
+    rollingUpdate: null
   selector:
     matchLabels: {{- include "kvorum.selector" . | nindent 6 }}
   template:
@@ -29,6 +32,7 @@ spec:
         {{- merge (dict "checksum/config" (sha256sum .Values.config)) .Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "kvorum.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
       priorityClassName: {{ quote .Values.priorityClassName }}
       terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
@@ -44,7 +48,11 @@ spec:
       containers:
         - name: kvd
           {{- include "kvorum.container" . | nindent 10 }}
-          command: [kvd, --config, /etc/kvorum/config/kvd.toml]
+          # A pod keeps its first configuration, so that a wrong one cannot reach a container that merely restarts.
+          command:
+            - sh
+            - -c
+            - test -e /tmp/kvd.toml || cat /etc/kvorum/config/kvd.toml >/tmp/kvd.toml && exec kvd --config /tmp/kvd.toml
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -90,7 +98,10 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /readyz, port: admin }
+            # `replicated` keeps the disruption budget closed while a pod with a new volume lacks its replicas.
+            httpGet:
+              path: /readyz?replicated=true&mode={{ dig "readiness" "mode" "cp" .Values.AsMap }}
+              port: admin
             periodSeconds: 3
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}
