@@ -102,9 +102,19 @@ impl Backups {
 
     /// One attempt, at one node.
     pub async fn read(&self, node: &str, request: proto::BackupReadRequest) -> Result<BackupPages, Failure> {
-        let (pool, limit) = (&self.0.inner().pool, self.0.timeout());
-        let connection = pool.connect(node, None, limit).await?;
-        let pages = answer(node, limit, stub(connection.bulk_channel()).read(request)).await?.into_inner();
+        self.read_on(node, 0, request).await
+    }
+
+    /// As `read`, on the connection to the node that has this number. A node limits the streams of each connection.
+    pub async fn read_on(
+        &self,
+        node: &str,
+        number: usize,
+        request: proto::BackupReadRequest,
+    ) -> Result<BackupPages, Failure> {
+        let limit = self.0.timeout();
+        let channel = self.0.inner().pool.connect(node, None, limit).await?.backup_channel(number);
+        let pages = answer(node, limit, stub(channel).read(request)).await?.into_inner();
         Ok(BackupPages { pages, node: node.to_owned() })
     }
 

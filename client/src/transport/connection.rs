@@ -29,6 +29,7 @@ use kvorum_api::proto;
 use parking_lot::Mutex;
 use proto::{kv_client::KvClient, kv_stream_client::KvStreamClient};
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -70,6 +71,7 @@ pub(crate) struct Connection {
     endpoint: Endpoint,
     channels: ChannelFactory,
     scans: LazyChannel,
+    backups: Mutex<BTreeMap<usize, LazyChannel>>,
     pub(crate) limiter: Arc<InflightLimiter>,
     /// Requests that the node forwards may be waiting for a dead one, and must not crowd out those that it serves.
     pub(crate) forward_limiter: Arc<InflightLimiter>,
@@ -93,6 +95,7 @@ impl Connection {
             endpoint,
             channels,
             scans: LazyChannel::default(),
+            backups: Mutex::default(),
             limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             forward_limiter: InflightLimiter::new(options.in_flight_operations_max, options.in_flight_bytes_max),
             handshakes: SingleFlight::new(),
@@ -121,6 +124,11 @@ impl Connection {
     /// The connection for streams whose readers may be slow.
     pub(crate) fn bulk_channel(&self) -> Channel {
         self.scans.get(|| self.channels.open(&self.address, self.bulk_endpoint()))
+    }
+
+    /// One of the connections for a backup, which may have more streams than one connection allows.
+    pub(crate) fn backup_channel(&self, number: usize) -> Channel {
+        self.backups.lock().entry(number).or_default().get(|| self.channels.open(&self.address, self.bulk_endpoint()))
     }
 
     /// The watch stream, opened on demand.
