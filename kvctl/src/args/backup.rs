@@ -29,6 +29,7 @@ pub struct BackupLocation {
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("chained").multiple(true))]
+#[command(group = clap::ArgGroup::new("repeated").args(["continuous", "every"]).multiple(true))]
 pub struct CreateBackup {
     #[command(flatten)]
     pub location: BackupLocation,
@@ -44,11 +45,14 @@ pub struct CreateBackup {
     /// With --incremental or --continuous: make a full backup once the last is this old
     #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "7d", requires = "chained")]
     pub full_every: Duration,
+    /// With --every or --continuous: exit with an error once backups have failed for this long
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, default_value = "15m", requires = "repeated")]
+    pub retry_for: Duration,
     /// After each backup, prune as `kvctl backup prune --keep` does
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     pub keep: Option<Duration>,
     /// Bytes of rows to read per second at most
-    #[arg(long, value_name = "SIZE", value_parser = parse::size, default_value = "128MiB")]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size, default_value = "512MiB")]
     pub rate: u64,
 }
 

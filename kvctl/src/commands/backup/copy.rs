@@ -3,18 +3,19 @@
 //! **Invariant.** What [`ShardCopy::save`] returns has a cursor that lies exactly behind its files.
 
 use super::{
-    Cluster, RETRY_PAUSE,
-    destination::Destination,
+    RETRY_PAUSE,
+    check::KnownFiles,
+    connections::Connections,
+    destination::{Destination, Written},
     manifest::{Base64, DataFile, FileKind, ShardBackup, Window},
     progress::Progress,
 };
-use crate::exit::print_stderr;
-use bytes::BytesMut;
+use bytes::Bytes;
 use kvorum_api::proto::{self, backup_page::Kind};
-use kvorum_client::{ClientError, Failure, FailureKind};
+use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{Mutex, Semaphore, SemaphorePermit},
+    sync::{Mutex, Semaphore, SemaphorePermit, mpsc},
     time::{Instant, sleep},
 };
 
@@ -22,23 +23,48 @@ use tokio::{
 const SCAN_FILE_BYTES: usize = 8 << 20;
 const CHANGES_FILE_BYTES: usize = 1 << 20;
 
+/// Bytes of pages that all copies together read while they wait for the destination, and pages that one does.
+pub const READ_AHEAD_BYTES: usize = 32 << 20;
+const READ_AHEAD_PAGES: usize = 32;
+
+/// A node that takes this long to fail is tried last by the other copies.
+const STALL_MIN: Duration = Duration::from_secs(1);
+
 /// A node that sends nothing for this long is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// What the copies of one backup share.
 pub struct Shared {
-    pub cluster: Arc<Cluster>,
+    pub connections: Arc<Connections>,
     pub destination: Arc<Destination>,
+    pub files: KnownFiles,
     pub progress: Progress,
     /// One permit for each shard that has not caught up yet.
     pub catching_up: Semaphore,
+    /// One permit for each byte of [`READ_AHEAD_BYTES`].
+    pub read_ahead: Semaphore,
     pub is_continuous: bool,
     /// In the names of the files, so that a run that has lost its lock overwrites none of its successor's.
     pub token: u32,
 }
 
+/// A time in which a shard has sent nothing.
+#[derive(Clone)]
+pub struct Outage {
+    pub since: Instant,
+    what: String,
+    failure: Failure,
+}
+
+impl Outage {
+    pub fn error(self) -> anyhow::Error {
+        anyhow::Error::from(ClientError::from(self.failure)).context(self.what)
+    }
+}
+
 pub struct ShardCopy {
     shared: Arc<Shared>,
+    pub outage: parking_lot::Mutex<Option<Outage>>,
     /// As of the last catalog.
     pub route: parking_lot::Mutex<proto::Shard>,
     /// An AP shard has no cut to wait for, so a single backup needs only its scan.
@@ -61,14 +87,16 @@ struct Buffer {
     kind: FileKind,
     after_ms: u64,
     rows: u64,
-    bytes: BytesMut,
+    /// Protobuf messages that follow each other are one message with all their rows.
+    pages: Vec<Bytes>,
+    bytes: usize,
 }
 
 impl ShardCopy {
     pub fn new(shared: Arc<Shared>, route: proto::Shard, is_ap: bool, directory: &str, backup: ShardBackup) -> Self {
         let state = State { directory: Some(directory.to_owned()), backup, buffer: None, first_ms: None };
         let ends_after_scan = is_ap && !shared.is_continuous;
-        ShardCopy { shared, route: route.into(), ends_after_scan, state: state.into() }
+        ShardCopy { shared, outage: None.into(), route: route.into(), ends_after_scan, state: state.into() }
     }
 
     /// The newest times that can be restored and include every write from before this run.
@@ -94,24 +122,36 @@ impl ShardCopy {
 
     /// Copies until the copy is ended, or the destination fails, or a single backup has waited too long for the shard.
     pub async fn run(self: Arc<Self>, keyspace: String) -> anyhow::Result<()> {
-        let (shared, mut last_page) = (&*self.shared, None);
-        let mut permit = Some(shared.catching_up.acquire().await?);
+        let connections = &self.shared.connections;
+        let mut permit = Some(self.shared.catching_up.acquire().await?);
+        let mut last_page = Instant::now();
         for attempt in 0.. {
-            let (shard, nodes) = {
-                let route = self.route.lock();
-                (route.id, shared.cluster.nodes_for(&route, false))
-            };
-            let since = last_page.get_or_insert_with(Instant::now);
-            let Some(failure) = self.follow(&nodes[attempt % nodes.len()], since, &mut permit).await? else { break };
-            let is_late = since.elapsed() > shared.cluster.timeout;
-            let what = format!("cannot read shard {shard} of keyspace {keyspace}");
+            let route = self.route.lock().clone();
+            let nodes = connections.nodes_for(&route);
+            let node = &nodes[attempt % nodes.len()];
+            let renewals = connections.renewals();
+            let began = Instant::now();
+            let Some(failure) = self.follow(node, &mut last_page, &mut permit).await? else { break };
             if self.state.lock().await.directory.is_none() {
                 break;
-            } else if failure.kind == FailureKind::Denied || is_late && !shared.is_continuous {
-                return Err(anyhow::Error::from(ClientError::from(failure)).context(what));
-            } else if is_late {
-                print_stderr(&format!("warning: {what}, still trying: {failure}"));
-                (*since, permit) = (Instant::now(), None);
+            }
+            if began.max(last_page).elapsed() > STALL_MIN {
+                connections.note_stall(node);
+            }
+            let is_denied = failure.kind == FailureKind::Denied;
+            if is_denied {
+                connections.renew();
+            }
+            let what = format!("cannot read shard {} of keyspace {keyspace}", route.id);
+            let outage = Outage { since: last_page, what, failure };
+            let is_late = last_page.elapsed() > connections.timeout;
+            if is_denied && connections.renewals() == renewals || is_late && !self.shared.is_continuous {
+                return Err(outage.error());
+            }
+            *self.outage.lock() = Some(outage);
+            if is_late {
+                // The other shards must not wait for this one.
+                drop(permit.take());
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -129,29 +169,65 @@ impl ShardCopy {
             let state = self.state.lock().await;
             proto::BackupReadRequest { shard: state.backup.id, cursor: state.backup.cursor.0.clone() }
         };
-        let mut pages = match self.shared.cluster.backups.read(node, request).await {
+        let cluster = self.shared.connections.cluster();
+        let connection = self.shared.connections.reserve_stream(node);
+        let pages = match cluster.backups.read_on(node, *connection, request).await {
             Ok(pages) => pages,
             Err(failure) => return Ok(Some(failure)),
         };
-        loop {
-            let page = match pages.next(SILENCE_MAX).await {
-                Ok(page) => page,
-                Err(failure) => return Ok(Some(failure)),
-            };
-            let is_resolved = page.kind() == Kind::Resolved;
-            self.shared.progress.add(page.row_count.into(), page.rows.len()).await;
-            let mut state = self.state.lock().await;
-            if state.directory.is_none() {
-                return Ok(None);
+        let (sender, mut receiver) = mpsc::channel(READ_AHEAD_PAGES);
+        let store = async {
+            while let Some(received) = receiver.recv().await {
+                let ReadPage { page, _memory } = match received {
+                    Ok(read) => read,
+                    Err(failure) => return Ok(Some(failure)),
+                };
+                let is_resolved = page.kind() == Kind::Resolved;
+                let mut state = self.state.lock().await;
+                if state.directory.is_none() {
+                    break;
+                }
+                state.add(page, &self.shared).await?;
+                *last_page = Instant::now();
+                *self.outage.lock() = None;
+                permit.take_if(|_| is_resolved);
+                if is_resolved && self.ends_after_scan {
+                    state.flush(&self.shared).await?;
+                    break;
+                }
             }
-            state.add(page, &self.shared).await?;
-            *last_page = Instant::now();
-            permit.take_if(|_| is_resolved);
-            if is_resolved && self.ends_after_scan {
-                return state.flush(&self.shared).await.map(|()| None);
-            }
+            anyhow::Ok(None)
+        };
+        tokio::select! {
+            stored = store => stored,
+            never = read_ahead(&self.shared, pages, sender) => match never {},
         }
     }
+}
+
+/// A page with its share of [`READ_AHEAD_BYTES`].
+struct ReadPage<'a> {
+    page: proto::BackupPage,
+    _memory: Option<SemaphorePermit<'a>>,
+}
+
+/// Passes on the pages and then the failure of a stream, so that the node scans on while a file is written.
+async fn read_ahead<'a>(
+    shared: &'a Shared,
+    mut pages: BackupPages,
+    sender: mpsc::Sender<Result<ReadPage<'a>, Failure>>,
+) -> std::convert::Infallible {
+    let failure = loop {
+        let page = match pages.next(SILENCE_MAX).await {
+            Ok(page) => page,
+            Err(failure) => break failure,
+        };
+        shared.progress.add(page.row_count.into(), page.rows.len()).await;
+        let memory = shared.read_ahead.acquire_many(page.rows.len().min(READ_AHEAD_BYTES) as u32).await.ok();
+        drop(sender.send(Ok(ReadPage { page, _memory: memory })).await);
+    };
+    drop(sender.send(Err(failure)).await);
+    std::future::pending().await
 }
 
 impl State {
@@ -171,16 +247,16 @@ impl State {
         };
         let is_changes = kind == FileKind::Changes;
         let bytes_max = if is_changes { CHANGES_FILE_BYTES } else { SCAN_FILE_BYTES };
-        let fits = |buffer: &Buffer| (buffer.kind == FileKind::Changes) == is_changes && buffer.bytes.len() < bytes_max;
+        let fits = |buffer: &Buffer| (buffer.kind == FileKind::Changes) == is_changes && buffer.bytes < bytes_max;
         if kind == FileKind::ScanStart || !self.buffer.as_ref().is_none_or(fits) {
             self.flush(shared).await?;
         }
         // A scan without rows has a file too: it says that the earlier rows are gone.
         if kind == FileKind::ScanStart || page.row_count > 0 {
             let after_ms = self.backup.resolved_ms();
-            let buffer = self.buffer.get_or_insert_with(|| Buffer { kind, after_ms, rows: 0, bytes: BytesMut::new() });
-            // Protobuf messages that follow each other are one message with all their rows.
-            buffer.bytes.extend_from_slice(&page.rows);
+            let buffer = self.buffer.get_or_insert(Buffer { kind, after_ms, rows: 0, pages: Vec::new(), bytes: 0 });
+            buffer.bytes += page.rows.len();
+            buffer.pages.push(page.rows.clone());
             buffer.rows += u64::from(page.row_count);
         }
         self.backup.is_exact &= page.kind() == Kind::Changes;
@@ -204,7 +280,8 @@ impl State {
         let (Some(directory), Some(buffer)) = (&self.directory, &self.buffer) else { return Ok(()) };
         let path = format!("{directory}/{}-{}-{:08x}.rows", self.backup.id, self.backup.files.len(), shared.token);
         // The buffer stays until it is stored, in case this fails or is cancelled.
-        let (bytes, checksum) = shared.destination.put(&path, buffer.bytes.clone().freeze()).await?;
+        let Written { bytes, checksum, tag } = shared.destination.put(&path, buffer.pages.clone()).await?;
+        shared.files.add_written(path.clone(), tag);
         let Buffer { kind, after_ms, rows, .. } = *buffer;
         self.backup.files.push(DataFile { path, kind, after_ms, rows, bytes, checksum });
         self.buffer = None;

@@ -1,37 +1,42 @@
 //! Where backups are kept: a directory or an S3 prefix, with files in their envelopes.
+//!
+//! **Invariant.** No attempt to write or delete in S3 begins while the lock may have run out.
 
 use super::{
     envelope::{self, Envelope, EnvelopeError, FILE_BYTES_MAX},
     manifest::{DataFile, Manifest},
+    s3,
+    store_error::{Action, StoreError},
 };
 use crate::{
     args::BackupLocation,
-    exit::{NotFound, Usage},
+    exit::{NotFound, Usage, print_stderr},
 };
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
-use kvorum_api::proto::BackupRows;
-use object_store::{
-    ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey as S3Key},
-    local::LocalFileSystem,
-    path::Path,
-    prefix::PrefixStore,
-};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvorum_api::{backoff::Backoff, proto::BackupRows};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, local::LocalFileSystem, path::Path};
+use parking_lot::Mutex;
 use prost::Message as _;
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{fs, os::unix::fs::DirBuilderExt as _, path::PathBuf, sync::Arc, time::Duration};
 use thiserror::Error;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
-/// Any of these says where the credentials come from. Without one the library would ask the cloud's metadata address.
-const CREDENTIAL_SOURCES: [S3Key; 5] = [
-    S3Key::AccessKeyId,
-    S3Key::WebIdentityTokenFile,
-    S3Key::ContainerCredentialsRelativeUri,
-    S3Key::ContainerCredentialsFullUri,
-    S3Key::MetadataEndpoint,
-];
+/// A request to S3 is retried for this many times its timeout, so that one that hangs is repeated too.
+const RETRY_TIMEOUTS: u32 = 3;
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// Retries are reported once they have lasted this long, and then at the interval.
+const WARN_AFTER: Duration = Duration::from_secs(2);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+const DELETES_AT_ONCE: usize = 32;
 
 /// A file of a backup is missing or is not what was written.
 #[derive(Clone, Debug, Error)]
@@ -41,14 +46,33 @@ pub struct Damage {
     pub problem: String,
 }
 
+/// A file that was stored.
+pub struct Written {
+    pub bytes: u64,
+    pub checksum: String,
+    /// As [`tag_of`] gives it for a listed file.
+    pub tag: String,
+}
+
 pub struct Destination {
     /// As the user wrote it.
     pub name: String,
     pub store: Arc<dyn ObjectStore>,
     pub directory: Option<PathBuf>,
     /// Until when the lock in S3 is known to be held.
-    pub locked_until: parking_lot::Mutex<Option<Instant>>,
+    pub locked_until: Mutex<Option<Instant>>,
     envelope: Envelope,
+    retry_for: Duration,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+/// A text that changes whenever the file is written: its entity tag, which in a directory is made of its inode, size
+/// and modification time.
+pub fn tag_of(file: &ObjectMeta) -> String {
+    match &file.e_tag {
+        Some(tag) => tag.trim_matches('"').to_owned(),
+        None => file.last_modified.timestamp().to_string(),
+    }
 }
 
 impl Destination {
@@ -56,48 +80,24 @@ impl Destination {
     pub fn open(location: &BackupLocation, timeout: Duration, may_create: bool) -> anyhow::Result<Self> {
         let envelope =
             location.backup_key_file.as_deref().map(Envelope::with_key_file).transpose()?.unwrap_or_default();
-        let (name, locked_until) = (location.destination.clone(), None.into());
-        if let Some(address) = name.strip_prefix("s3://") {
-            return Ok(Destination {
-                store: open_s3(address, timeout)?,
-                name,
-                directory: None,
-                locked_until,
-                envelope,
-            });
-        }
-        if name.contains("://") || name.starts_with("s3:") || name.is_empty() {
-            return Err(Usage(format!("{name:?} is not a destination: name a directory, or s3://BUCKET/PREFIX")).into());
-        }
-        let directory = PathBuf::from(&name);
-        if may_create {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-            made.with_context(|| format!("cannot make the directory {name}"))?;
-        } else if !directory.is_dir() {
-            return Err(NotFound(format!("there is no directory {name}: name the one given to `backup create`")).into());
-        }
-        let store = LocalFileSystem::new_with_prefix(&directory)?.with_fsync(true);
-        Ok(Destination { name, store: Arc::new(store), directory: Some(directory), locked_until, envelope })
-    }
-
-    /// Adds what failed, and the likely fix, to an error of the store.
-    pub fn explain(&self, action: &str, path: &str, error: object_store::Error) -> anyhow::Error {
-        let causes = format!("{:#}", anyhow::Error::from(error));
-        let has = |words: &[&str]| words.iter().any(|word| causes.contains(word));
-        let advice = if has(&["No space left", "quota exceeded", "StorageFull", "507 Insufficient"]) {
-            "the destination is full: make room, as with `kvctl backup prune`, and run the command again"
-        } else if has(&["401 Unauthorized", "403 Forbidden"]) {
-            "the destination refuses the credentials: check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
-        } else if has(&["NoSuchBucket"]) {
-            "there is no such bucket: create it, or correct its name"
-        } else if has(&["timed out"]) {
-            "the destination is too slow or does not answer: check it, or raise --timeout"
-        } else if has(&["error sending request"]) {
-            "the destination cannot be reached: check AWS_ENDPOINT, AWS_REGION and the network"
-        } else {
-            "check the destination and its permissions"
+        let name = location.destination.clone();
+        let mut directory = None;
+        let store = match name.strip_prefix("s3://") {
+            Some(address) => s3::open(address, timeout)?,
+            None => {
+                directory = Some(PathBuf::from(&name));
+                open_directory(&name, may_create)?
+            }
         };
-        anyhow!("cannot {action} {}: {advice} ({causes})", self.shown(path))
+        Ok(Destination {
+            name,
+            store,
+            directory,
+            locked_until: Mutex::new(None),
+            envelope,
+            retry_for: timeout.saturating_mul(RETRY_TIMEOUTS),
+            warned_at: Mutex::new(None),
+        })
     }
 
     /// The full name of a file.
@@ -109,36 +109,92 @@ impl Destination {
         Damage { file: self.shown(path), problem: problem.to_string() }
     }
 
-    fn check_lock(&self) -> anyhow::Result<()> {
-        let is_held = self.locked_until.lock().is_none_or(|until| Instant::now() < until);
-        anyhow::ensure!(is_held, "the lock of {} was not renewed in time: it is slow or unreachable", self.name);
-        Ok(())
+    /// Repeats a request to S3 while it fails in a way that may pass.
+    pub async fn retried<T, F>(&self, action: Action, path: &str, attempt: impl Fn() -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let began = Instant::now();
+        let mut backoff = Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
+        loop {
+            while matches!(action, Action::Write | Action::Delete) && !self.may_write() {
+                let problem = "the lock was not renewed in time: the destination is slow, failing or unreachable";
+                anyhow::ensure!(began.elapsed() < self.retry_for, "cannot {action} {}: {problem}", self.shown(path));
+                sleep(RETRY_PAUSE_MIN).await;
+            }
+            let error = match attempt().await {
+                Ok(result) => return Ok(result),
+                Err(error) => StoreError::new(action, self.shown(path), &error),
+            };
+            if self.directory.is_some() || !error.problem.is_transient() || began.elapsed() >= self.retry_for {
+                return Err(error.into());
+            }
+            if began.elapsed() >= WARN_AFTER {
+                self.warn(&error);
+            }
+            let jitter: f64 = SmallRng::from_os_rng().random_range(0.5..1.0);
+            sleep(backoff.next_delay().mul_f64(jitter)).await;
+        }
     }
 
-    /// Writes a file whole or not at all. Returns its size and checksum.
-    pub async fn put(&self, path: &str, content: Bytes) -> anyhow::Result<(u64, String)> {
-        let (envelope, name) = (self.envelope.clone(), path.to_owned());
-        let file = spawn_blocking(move || envelope.pack(&name, &content)).await??;
-        let written = (file.len() as u64, envelope::checksum(&file));
-        self.check_lock()?;
-        self.store.put(&Path::from(path), file.into()).await.map_err(|error| self.explain("write", path, error))?;
-        Ok(written)
+    /// Reports an error that is being retried, unless another was reported recently.
+    pub fn warn(&self, error: &StoreError) {
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            print_stderr(&format!("warning: still trying: {error}"));
+        }
+    }
+
+    pub fn may_write(&self) -> bool {
+        self.locked_until.lock().is_none_or(|until| Instant::now() < until)
+    }
+
+    /// Writes a file whole or not at all. Its content is the parts, one after the other.
+    pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> anyhow::Result<Written> {
+        let envelope = self.envelope.clone();
+        let name = path.to_owned();
+        let file = spawn_blocking(move || envelope.pack(&name, &parts)).await??;
+        let bytes = file.len() as u64;
+        let checksum = envelope::checksum(&file);
+        let tag = self.put_stored(path, file.into()).await?;
+        Ok(Written { bytes, checksum, tag })
+    }
+
+    /// Writes bytes without an envelope, and returns their tag.
+    pub async fn put_stored(&self, path: &str, file: Bytes) -> anyhow::Result<String> {
+        let location = Path::from(path);
+        let put = || async {
+            let put = self.store.put(&location, file.clone().into()).await?;
+            match put.e_tag {
+                Some(tag) if self.directory.is_none() => Ok(tag.trim_matches('"').to_owned()),
+                // NFS sets the modification time only when the file is synced.
+                _ => self.store.head(&location).await.map(|stored| tag_of(&stored)),
+            }
+        };
+        self.retried(Action::Write, path, put).await
     }
 
     /// The bytes of a file as they are stored; `None` if there is no such file.
     pub async fn get_stored(&self, path: &str) -> anyhow::Result<Option<Bytes>> {
-        let found = match self.store.get(&Path::from(path)).await {
-            Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            found => found.map_err(|error| self.explain("read", path, error))?,
+        let location = Path::from(path);
+        let get = || async {
+            match self.store.get(&location).await {
+                Ok(found) if found.meta.size > FILE_BYTES_MAX as u64 => {
+                    Ok(Err(self.damage(path, "is damaged: it is larger than any file of a backup")))
+                }
+                Ok(found) => found.bytes().await.map(|bytes| Ok(Some(bytes))),
+                Err(object_store::Error::NotFound { .. }) => Ok(Ok(None)),
+                Err(error) => Err(error),
+            }
         };
-        if found.meta.size > FILE_BYTES_MAX as u64 {
-            return Err(self.damage(path, "is damaged: it is larger than any file of a backup").into());
-        }
-        found.bytes().await.map(Some).map_err(|error| self.explain("read", path, error))
+        let found: Result<Option<Bytes>, Damage> = self.retried(Action::Read, path, get).await?;
+        Ok(found?)
     }
 
     async fn unpack(&self, path: &str, file: Bytes) -> anyhow::Result<Vec<u8>> {
-        let (envelope, name) = (self.envelope.clone(), path.to_owned());
+        let envelope = self.envelope.clone();
+        let name = path.to_owned();
         spawn_blocking(move || envelope.open(&name, &file)).await?.map_err(|error| match error {
             EnvelopeError::Damaged => self.damage(path, error).into(),
             _ => Usage(format!("{} {error}", self.shown(path))).into(),
@@ -146,7 +202,7 @@ impl Destination {
     }
 
     pub async fn put_manifest(&self, path: &str, manifest: &Manifest) -> anyhow::Result<()> {
-        self.put(path, serde_json::to_vec(manifest)?.into()).await.map(drop)
+        self.put(path, vec![serde_json::to_vec(manifest)?.into()]).await.map(drop)
     }
 
     pub async fn get_manifest(&self, path: &str) -> anyhow::Result<Option<Manifest>> {
@@ -156,67 +212,69 @@ impl Destination {
         Ok(Some(manifest.ok_or_else(|| self.damage(path, "is not the manifest of this backup"))?))
     }
 
-    /// Reads a data file, and checks it against its manifest.
-    pub async fn get_rows(&self, file: &DataFile) -> anyhow::Result<BackupRows> {
+    /// A data file as it is stored, if it ends with the checksum that its manifest has.
+    async fn get_data(&self, file: &DataFile) -> anyhow::Result<Bytes> {
         let stored = self.get_stored(&file.path).await?.ok_or_else(|| self.damage(&file.path, "is missing"))?;
         if envelope::checksum(&stored) != file.checksum {
             return Err(self.damage(&file.path, EnvelopeError::Damaged).into());
         }
-        let rows = BackupRows::decode(Bytes::from(self.unpack(&file.path, stored).await?)).ok();
+        Ok(stored)
+    }
+
+    /// Reads a data file, and checks its bytes against its manifest without unpacking them.
+    pub async fn check_data(&self, file: &DataFile) -> anyhow::Result<()> {
+        let stored = self.get_data(file).await?;
+        let is_intact = spawn_blocking(move || envelope::checked(&stored).is_some()).await?;
+        anyhow::ensure!(is_intact, self.damage(&file.path, EnvelopeError::Damaged));
+        Ok(())
+    }
+
+    /// Reads a data file, and checks it against its manifest.
+    pub async fn get_rows(&self, file: &DataFile) -> anyhow::Result<BackupRows> {
+        let stored = self.get_data(file).await?;
+        let content = Bytes::from(self.unpack(&file.path, stored).await?);
+        let rows = spawn_blocking(move || BackupRows::decode(content)).await?.ok();
         let rows = rows.filter(|rows| rows.rows.len() as u64 == file.rows);
         Ok(rows.ok_or_else(|| self.damage(&file.path, "is damaged: its rows cannot be read"))?)
     }
 
     /// The names of the directories at the top.
     pub async fn directories(&self) -> anyhow::Result<Vec<String>> {
-        let listed = self.store.list_with_delimiter(None).await.map_err(|error| self.explain("list", "", error))?;
+        let listed = self.retried(Action::List, "", || self.store.list_with_delimiter(None)).await?;
         Ok(listed.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 
-    pub async fn files_in(&self, directory: &str) -> anyhow::Result<Vec<Path>> {
-        let files = self.store.list(Some(&Path::from(directory))).map_ok(|file| file.location);
-        files.try_collect().await.map_err(|error| self.explain("list", directory, error))
+    pub async fn files_in(&self, directory: &str) -> anyhow::Result<Vec<ObjectMeta>> {
+        let prefix = Path::from(directory);
+        self.retried(Action::List, directory, || self.store.list(Some(&prefix)).try_collect::<Vec<_>>()).await
     }
 
     /// A file that is gone already is no error.
     pub async fn delete(&self, paths: Vec<Path>) -> anyhow::Result<()> {
-        self.check_lock()?;
-        let first = paths.first().map(Path::to_string).unwrap_or_default();
-        let mut deleted = self.store.delete_stream(futures::stream::iter(paths).map(Ok).boxed());
-        while let Some(result) = deleted.next().await {
-            match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.explain("delete", &first, error)),
+        stream::iter(paths).map(Ok).try_for_each_concurrent(DELETES_AT_ONCE, |path| self.delete_file(path)).await
+    }
+
+    async fn delete_file(&self, path: Path) -> anyhow::Result<()> {
+        let delete = || async {
+            match self.store.delete(&path).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted,
             }
-        }
-        Ok(())
+        };
+        self.retried(Action::Delete, path.as_ref(), delete).await
     }
 }
 
-fn open_s3(address: &str, timeout: Duration) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
-    let is_bucket = !bucket.is_empty() && bucket.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
-    let Some(prefix) = Path::parse(prefix).ok().filter(|_| is_bucket) else {
-        return Err(Usage(format!("s3://{address} is not a destination: write s3://BUCKET/PREFIX")).into());
-    };
-    let builder = AmazonS3Builder::from_env();
-    if CREDENTIAL_SOURCES.iter().all(|key| builder.get_config_value(key).is_none()) {
-        let fix = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_METADATA_ENDPOINT for an instance's role";
-        return Err(Usage(format!("there are no credentials for s3://{bucket}: {fix}")).into());
+fn open_directory(name: &str, may_create: bool) -> anyhow::Result<Arc<dyn ObjectStore>> {
+    if name.contains("://") || name.starts_with("s3:") || name.is_empty() {
+        return Err(Usage(format!("{name:?} is not a destination: name a directory, or s3://BUCKET/PREFIX")).into());
     }
-    let endpoint = [S3Key::S3Endpoint, S3Key::Endpoint].iter().find_map(|key| builder.get_config_value(key));
-    if let Some(endpoint) = endpoint.as_ref().filter(|it| reqwest::Url::parse(it).map_or(true, |it| !it.has_host())) {
-        return Err(Usage(format!("AWS_ENDPOINT is {endpoint:?}: write it as https://HOST:PORT")).into());
+    let directory = PathBuf::from(name);
+    if may_create {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+        made.with_context(|| format!("cannot make the directory {name}"))?;
+    } else if !directory.is_dir() {
+        return Err(NotFound(format!("there is no directory {name}: name the one given to `backup create`")).into());
     }
-    // Fails only if there is one already.
-    #[allow(deprecated, reason = "ring builds in seconds")]
-    drop(rustls::crypto::ring::default_provider().install_default());
-    let store = builder
-        .with_bucket_name(bucket)
-        .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")))
-        .with_config(S3Key::Client(ClientConfigKey::Timeout), format!("{}ms", timeout.as_millis()))
-        .with_retry(RetryConfig { max_retries: 5, retry_timeout: timeout, ..RetryConfig::default() })
-        .build();
-    let store = store.map_err(|error| Usage(format!("the AWS_* environment variables cannot be used: {error}")))?;
-    Ok(Arc::new(PrefixStore::new(store, prefix)))
+    Ok(Arc::new(LocalFileSystem::new_with_prefix(&directory)?.with_fsync(true)))
 }

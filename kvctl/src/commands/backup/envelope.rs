@@ -8,10 +8,15 @@
 
 use crate::exit::Usage;
 use anyhow::Context as _;
+use bytes::Bytes;
 use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305, XNonce, aead::AeadInPlace as _};
 use rand::TryRngCore as _;
 use sha2::{Digest as _, Sha256};
-use std::{fs::File, io::Read as _, path::Path};
+use std::{
+    fs::File,
+    io::{Read as _, Write as _},
+    path::Path,
+};
 use thiserror::Error;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -59,26 +64,35 @@ impl Envelope {
         Ok(Envelope(Some(XChaCha20Poly1305::new(&Sha256::digest(trimmed)))))
     }
 
-    pub fn pack(&self, path: &str, content: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let mut body = zstd::bulk::compress(content, COMPRESSION_LEVEL)?;
-        let mut file = Vec::with_capacity(body.len() + 64);
+    /// The content is the parts, one after the other.
+    pub fn pack(&self, path: &str, parts: &[Bytes]) -> anyhow::Result<Vec<u8>> {
+        let content_bytes: usize = parts.iter().map(Bytes::len).sum();
+        let mut file = Vec::with_capacity(zstd::zstd_safe::compress_bound(content_bytes) + 64);
         file.extend(MAGIC.iter().chain(&[FORMAT, self.0.is_some().into()]));
-        if let Some(cipher) = &self.0 {
-            let mut nonce = XNonce::default();
+        let mut nonce = XNonce::default();
+        if self.0.is_some() {
             rand::rngs::OsRng.try_fill_bytes(&mut nonce)?;
-            cipher.encrypt_in_place(&nonce, path.as_bytes(), &mut body).ok().context("cannot encrypt")?;
             file.extend_from_slice(&nonce);
         }
-        file.extend_from_slice(&body);
+        let body_start = file.len();
+        let mut encoder = zstd::stream::write::Encoder::new(file, COMPRESSION_LEVEL)?;
+        // `open` needs the size in the frame's header.
+        encoder.set_pledged_src_size(Some(content_bytes as u64))?;
+        for part in parts {
+            encoder.write_all(part)?;
+        }
+        let mut file = encoder.finish()?;
+        if let Some(cipher) = &self.0 {
+            let tag = cipher.encrypt_in_place_detached(&nonce, path.as_bytes(), &mut file[body_start..]);
+            file.extend_from_slice(&tag.ok().context("cannot encrypt")?);
+        }
         file.extend(xxh3_128(&file).to_be_bytes());
         Ok(file)
     }
 
     pub fn open(&self, path: &str, file: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
-        let (checked, checksum) = file.split_last_chunk::<CHECKSUM_BYTES>().ok_or(EnvelopeError::Damaged)?;
-        let intact = checked.strip_prefix(MAGIC).filter(|_| xxh3_128(checked).to_be_bytes() == *checksum);
         let mut decrypted;
-        let body = match (intact.ok_or(EnvelopeError::Damaged)?, &self.0) {
+        let body = match (checked(file).ok_or(EnvelopeError::Damaged)?, &self.0) {
             ([FORMAT, 0, body @ ..], None) => body,
             ([FORMAT, 0, ..], Some(_)) => return Err(EnvelopeError::NotEncrypted),
             ([FORMAT, 1, ..], None) => return Err(EnvelopeError::NoKey),
@@ -98,6 +112,12 @@ impl Envelope {
     }
 }
 
+/// What lies between the magic bytes and the checksum; `None` if either is wrong.
+pub fn checked(file: &[u8]) -> Option<&[u8]> {
+    let (covered, checksum) = file.split_last_chunk::<CHECKSUM_BYTES>()?;
+    covered.strip_prefix(MAGIC).filter(|_| xxh3_128(covered).to_be_bytes() == *checksum)
+}
+
 /// The checksum at the end of a file, which its manifest repeats.
 pub fn checksum(file: &[u8]) -> String {
     crate::output::hex(&file[file.len().saturating_sub(CHECKSUM_BYTES)..])
@@ -114,7 +134,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_and_every_truncation_is_damage() {
         for envelope in [Envelope::default(), keyed(1)] {
-            let file = envelope.pack("a/1-0.rows", b"some rows").unwrap();
+            let file = envelope.pack("a/1-0.rows", &["some ".into(), "rows".into()]).unwrap();
             assert_eq!(envelope.open("a/1-0.rows", &file).unwrap(), b"some rows");
             for at in 0..file.len() {
                 let mut flipped = file.clone();
@@ -126,11 +146,20 @@ mod tests {
     }
 
     #[test]
+    fn empty_and_large_contents_come_back() {
+        let large: Vec<Bytes> = (0..9).map(|byte| vec![byte; 300_000].into()).collect();
+        for parts in [Vec::new(), large] {
+            let file = keyed(1).pack("a", &parts).unwrap();
+            assert!(keyed(1).open("a", &file).unwrap() == parts.concat());
+        }
+    }
+
+    #[test]
     fn encrypted_file_needs_its_key_and_its_path() {
-        let file = keyed(1).pack("a", b"some rows").unwrap();
+        let file = keyed(1).pack("a", &["some rows".into()]).unwrap();
         assert_eq!(keyed(2).open("a", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(keyed(1).open("b", &file), Err(EnvelopeError::WrongKey));
         assert_eq!(Envelope::default().open("a", &file), Err(EnvelopeError::NoKey));
-        assert_eq!(keyed(1).open("a", &Envelope::default().pack("a", b"").unwrap()), Err(EnvelopeError::NotEncrypted));
+        assert_eq!(keyed(1).open("a", &Envelope::default().pack("a", &[]).unwrap()), Err(EnvelopeError::NotEncrypted));
     }
 }

@@ -104,8 +104,11 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
         Some(id) => inventory.chain(destination, inventory.get(destination, id)?)?,
         None => inventory.finished().collect(),
     };
+    let parents: BTreeSet<&String> = inventory.finished().filter_map(|manifest| manifest.parent.as_ref()).collect();
     for state in inventory.0.values().filter(|_| id.is_none()) {
         problems.extend(match state {
+            // Its chain is part of its child's.
+            State::Finished(manifest) if parents.contains(&manifest.id) => None,
             State::Finished(manifest) => inventory.chain(destination, manifest).err().map(|it| it.to_string()),
             State::Damaged(damage) => Some(damage.to_string()),
             State::Unfinished => None,

@@ -67,6 +67,12 @@ impl Inventory {
                 Some(State::Unfinished) | None => return Err(destination.damage(&finished_path(parent), "is missing")),
             }
         }
+        // A copy that was taken from a running continuous backup can have an early state of one of its manifests.
+        let files: usize = chain.iter().map(|manifest| manifest.files().count()).sum();
+        if newest.digest.is_some_and(|digest| digest.files > files as u64) {
+            let problem = "builds on more files than the manifests before it list: one of them is an outdated copy";
+            return Err(destination.damage(&finished_path(&newest.id), problem));
+        }
         Ok(chain)
     }
 }

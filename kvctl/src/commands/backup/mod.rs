@@ -1,13 +1,16 @@
 //! `kvctl backup`: creates, lists, verifies, prunes and restores backups. `docs/internals/backup.md` has the format.
 //!
 //! ```text
-//!   create    schedule ─▶ run ─▶ a copy of each shard ─▶ data files, then the manifest ─▶ destination
+//!   create    schedule ─▶ a checked base ─▶ run ─▶ a copy of each shard ─▶ data files, then the manifest
 //!   restore   inventory ─▶ a manifest and a time ─▶ replay ─▶ loader ─▶ temporary keyspaces ─▶ their names
 //! ```
 //!
 //! **Invariant.** A backup exists once its manifest does, and a manifest is written after the files that it names. Only
 //! `prune` deletes or changes a finished backup.
 
+mod base;
+mod check;
+mod connections;
 mod copy;
 mod destination;
 mod envelope;
@@ -20,21 +23,28 @@ mod progress;
 mod prune;
 mod replay;
 mod restore;
+mod retry;
 mod run;
+mod s3;
 mod schedule;
+mod store_error;
 
 use crate::{
     args::{Backup, Globals},
     output::Output,
 };
+use connections::Connections;
 use destination::Destination;
 use kvorum_api::proto;
-use kvorum_client::admin::Backups;
+use kvorum_client::{Client, Options, Security, admin::Backups};
 use std::{io, process::ExitCode, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a request to the cluster or the destination may take, and how long a shard may be unavailable.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+
+/// How long one call to the cluster may take.
+const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
 /// The pause before a shard is tried at another node.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -44,12 +54,13 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
     let open = |location| Destination::open(location, timeout, false);
     match &command {
         Backup::Create(create) => {
-            let cluster = Cluster::new(globals, timeout)?;
-            schedule::create((cluster, Destination::open(&create.location, timeout, true)?), output, create, only).await
+            let connections = Connections::new(globals, timeout)?;
+            let destination = Destination::open(&create.location, timeout, true)?;
+            Box::pin(schedule::create(connections, destination, output, create, only)).await
         }
         Backup::List(location) => inspect::list(&open(location)?, output).await,
         Backup::Verify(verify) => inspect::verify(&open(&verify.location)?, output, verify.id.as_deref()).await,
-        Backup::Prune(prune) => prune::command(globals, &open(&prune.location)?, output, prune).await,
+        Backup::Prune(prune) => Box::pin(prune::command(globals, &open(&prune.location)?, output, prune)).await,
         Backup::Restore(restore) => {
             let (cluster, destination) = (Cluster::new(globals, timeout)?, open(&restore.location)?);
             Box::pin(restore::restore((&cluster, &destination), output, restore, only.as_deref())).await
@@ -59,7 +70,7 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
 
 /// The cluster that is backed up or restored into.
 struct Cluster {
-    client: kvorum_client::Client,
+    client: Client,
     backups: Backups,
     endpoints: Vec<String>,
     timeout: Duration,
@@ -67,8 +78,21 @@ struct Cluster {
 
 impl Cluster {
     fn new(globals: &Globals, timeout: Duration) -> anyhow::Result<Self> {
-        let client = crate::client(globals, crate::TIMEOUT_LONG / 2)?;
-        Ok(Cluster { backups: client.backups(), client, endpoints: globals.endpoints.clone(), timeout })
+        let request_timeout = globals.timeout.unwrap_or(REQUEST_TIMEOUT_DEFAULT);
+        Cluster::connect(globals.endpoints.clone(), globals.security.clone(), request_timeout, timeout)
+    }
+
+    /// Connects on first use.
+    fn connect(
+        endpoints: Vec<String>,
+        security: Security,
+        request_timeout: Duration,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let traceparent = crate::trace::traceparent();
+        let options = Options { timeout: request_timeout, traceparent, ..Options::default() };
+        let client = Client::new_secure(endpoints.iter().cloned(), options, security)?;
+        Ok(Cluster { backups: client.backups(), client, endpoints, timeout })
     }
 
     /// The nodes to try for a shard: its leader or its other replicas first, and last the endpoints, in case only they

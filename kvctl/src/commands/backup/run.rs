@@ -3,12 +3,12 @@
 //! **Invariant.** A single backup is finished at a time that every shard has resolved and none has a gap at.
 
 use super::{
-    copy::{ShardCopy, Shared},
-    inventory::new_id,
+    copy::{Outage, ShardCopy, Shared},
+    inventory::{new_id, time_of_id},
     manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
 use crate::exit::print_stderr;
-use bytes::Bytes;
+use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
 use prost::Message as _;
@@ -40,30 +40,39 @@ pub struct Run {
     tasks: JoinSet<anyhow::Result<()>>,
     /// Whether the directory has its manifest.
     is_published: bool,
-    /// When a continuous backup first had every shard.
-    pub caught_up_at: Option<Instant>,
+    /// Whether every shard has been resolved, so that the manifest can be published.
+    is_caught_up: bool,
+    /// Whether the shards have had a time in common.
+    has_cut: bool,
+    /// Whether a continuous backup has published such a time.
+    pub is_restorable: bool,
     /// The cluster's clock at the last catalog.
     pub cluster_ms: u64,
     next_save: Instant,
     next_record: Instant,
+    warned_at: Option<Instant>,
 }
 
 impl Run {
     /// Starts copying into the directory of `manifest`, from where its shards are.
     pub async fn start(shared: Shared, manifest: Manifest, catalog: proto::BackupCatalog) -> anyhow::Result<Self> {
-        shared.destination.put_manifest(&unfinished_path(&manifest.id), &manifest).await?;
         let mut run = Run {
             shared: Arc::new(shared),
             manifest,
             copies: BTreeMap::new(),
             tasks: JoinSet::new(),
             is_published: false,
-            caught_up_at: None,
+            is_caught_up: false,
+            has_cut: false,
+            is_restorable: false,
             cluster_ms: 0,
             next_save: Instant::now() + SAVE_INTERVAL,
             next_record: Instant::now(),
+            warned_at: None,
         };
+        run.write_manifest().await?;
         run.follow_catalog(catalog, true).await?;
+        run.follow_protection().await;
         Ok(run)
     }
 
@@ -82,21 +91,55 @@ impl Run {
             if !self.shared.is_continuous && from <= to {
                 return self.finish(to).await.map(|()| true);
             }
-            if self.shared.is_continuous && self.caught_up_at.is_none() {
-                (self.caught_up_at, self.next_save) = (Some(Instant::now()), Instant::now() + SAVE_INTERVAL / 2);
+            self.has_cut |= from <= to;
+            if self.shared.is_continuous && !self.is_caught_up {
+                self.is_caught_up = true;
+                self.next_save = Instant::now() + SAVE_INTERVAL / 2;
                 self.shared.progress.hide();
             }
         }
         if Instant::now() >= self.next_save {
             self.next_save = Instant::now() + SAVE_INTERVAL;
             // The shards that can be read are saved while the cluster's metadata cannot.
-            if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.cluster.backups.catalog()).await {
+            if let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await {
                 self.follow_catalog(catalog, self.shared.is_continuous).await?;
+                let _ = timeout(SAVE_INTERVAL, self.follow_protection()).await;
             }
             self.save().await?;
+            self.is_restorable = self.has_cut;
+            self.warn_of_outages();
         }
         sleep(POLL_INTERVAL).await;
         Ok(false)
+    }
+
+    /// An outage that has kept a continuous backup from storing anything restorable for `limit`: of any shard before
+    /// its first manifest, or of all shards.
+    pub fn standstill(&self, limit: Duration) -> Option<Outage> {
+        let mut outages = self.outages(limit);
+        if self.is_caught_up && outages.len() < self.copies.len() {
+            return None;
+        }
+        outages.pop()
+    }
+
+    fn outages(&self, length_min: Duration) -> Vec<Outage> {
+        let is_long = |outage: &&Outage| outage.since.elapsed() > length_min;
+        self.copies.values().filter_map(|copy| copy.outage.lock().as_ref().filter(is_long).cloned()).collect()
+    }
+
+    fn warn_of_outages(&mut self) {
+        let interval = self.shared.connections.timeout;
+        if !self.shared.is_continuous || self.warned_at.is_some_and(|at| at.elapsed() < interval) {
+            return;
+        }
+        let mut outages = self.outages(interval);
+        let count = outages.len();
+        if let Some(outage) = outages.pop() {
+            self.warned_at = Some(Instant::now());
+            let all = self.copies.len();
+            print_stderr(&format!("warning: still trying {count} of {all} shards: {:#}", outage.error()));
+        }
     }
 
     /// Saves what has been copied, for the next run to continue from.
@@ -114,7 +157,10 @@ impl Run {
         if manifest.only.is_none() {
             manifest.access = catalog.access.into_iter().map(Base64).collect();
         }
-        for kept in manifest.keyspaces.iter_mut().filter(|it| !catalog.keyspaces.iter().any(|now| now.id == it.id)) {
+        let only = manifest.only.as_ref();
+        let selected: Vec<_> =
+            catalog.keyspaces.into_iter().filter(|now| only.is_none_or(|only| *only == now.name)).collect();
+        for kept in manifest.keyspaces.iter_mut().filter(|it| !selected.iter().any(|now| now.id == it.id)) {
             kept.dropped_ms.get_or_insert(catalog.time_ms);
             for shard in &mut kept.shards {
                 if let Some(copy) = self.copies.remove(&shard.id) {
@@ -122,21 +168,17 @@ impl Run {
                 }
             }
         }
-        for keyspace in catalog.keyspaces {
-            let is_wanted = may_add && manifest.only.as_ref().is_none_or(|only| *only == keyspace.name);
+        for keyspace in selected {
             let proto::BackupKeyspace { id, name, created_ms, settings, shards } = keyspace;
-            if is_wanted && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
+            if may_add && !manifest.keyspaces.iter().any(|kept| kept.id == id) {
                 // A restored keyspace gets its name long after it was created.
                 let absent_ms = created_ms.saturating_sub(1).max(last_catalog_ms);
-                manifest.keyspaces.push(KeyspaceBackup {
-                    id,
-                    name,
-                    created_ms,
-                    absent_ms,
-                    ..KeyspaceBackup::default()
-                });
+                manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
             }
             let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
+            // An undropped keyspace goes on where it ended, and may have another name.
+            kept.dropped_ms = None;
+            kept.name = name;
             let settings = settings.unwrap_or_default();
             let is_ap = settings.spec.as_ref().is_some_and(|spec| spec.mode == "ap");
             kept.settings = Base64(settings.encode_to_vec().into());
@@ -158,6 +200,15 @@ impl Run {
         Ok(())
     }
 
+    /// Notes which keyspaces refuse drops. After a failure the last answer stays.
+    async fn follow_protection(&mut self) {
+        let admin = self.shared.connections.cluster().client.admin();
+        let Ok(drops) = admin.drops().await else { return };
+        for keyspace in self.manifest.keyspaces.iter_mut().filter(|keyspace| keyspace.dropped_ms.is_none()) {
+            keyspace.is_protected = drops.protected.contains(&keyspace.name);
+        }
+    }
+
     /// Puts what the copies have stored into the manifest. Their later files go to `next`.
     async fn collect(&mut self, next: Option<&str>) -> anyhow::Result<()> {
         let saved = stream::iter(self.copies.values()).map(|copy| copy.save(next)).buffer_unordered(SAVES_AT_ONCE);
@@ -172,26 +223,36 @@ impl Run {
 
     async fn save(&mut self) -> anyhow::Result<()> {
         let is_full = self.is_published && self.manifest.files().count() >= MANIFEST_FILES_MAX;
-        let next = if is_full { new_id(self.cluster_ms) } else { self.manifest.id.clone() };
+        // The ids must ascend also while the cluster's clock cannot be read.
+        let next_ms = self.cluster_ms.max(time_of_id(&self.manifest.id).unwrap_or(0) + 1);
+        let next = if is_full { new_id(next_ms) } else { self.manifest.id.clone() };
         if is_full {
-            self.shared.destination.put(&unfinished_path(&next), Bytes::new()).await?;
+            self.shared.destination.put(&unfinished_path(&next), Vec::new()).await?;
         }
         self.collect(Some(&next)).await?;
         self.write_manifest().await?;
         if is_full {
+            self.shared.files.close(&self.shared.destination, &self.manifest).await?;
             self.manifest = Manifest { id: next, ..continued(&self.manifest) };
             self.is_published = false;
             self.write_manifest().await?;
         }
         if self.is_published && Instant::now() >= self.next_record {
+            self.shared.files.check_some_ancestors(&self.shared.destination, &self.manifest).await?;
             self.record().await;
         }
         Ok(())
     }
 
     async fn write_manifest(&mut self) -> anyhow::Result<()> {
-        let (destination, id) = (&self.shared.destination, &self.manifest.id);
-        if self.caught_up_at.is_none() {
+        let destination = &self.shared.destination;
+        if self.is_caught_up {
+            let checked = self.shared.files.check_own(destination, &self.manifest).await;
+            checked.context("cannot confirm the files of the backup")?;
+        }
+        self.manifest.digest = Some(self.shared.files.digest(&self.manifest));
+        let id = &self.manifest.id;
+        if !self.is_caught_up {
             return destination.put_manifest(&unfinished_path(id), &self.manifest).await;
         }
         destination.put_manifest(&finished_path(id), &self.manifest).await?;
@@ -215,7 +276,8 @@ impl Run {
                 (shard.windows, shard.is_exact) = (vec![(cut_ms, cut_ms)], false);
             }
         }
-        self.caught_up_at = Some(Instant::now());
+        self.is_caught_up = true;
+        self.shared.files.check_some_ancestors(&self.shared.destination, &self.manifest).await?;
         self.write_manifest().await?;
         self.record().await;
         Ok(())
@@ -226,8 +288,9 @@ impl Run {
         let times = self.manifest.keyspaces.iter().filter_map(|keyspace| Some((keyspace.id, keyspace.newest_ms()?)));
         let times = proto::BackupTimes { time_ms: times.collect() };
         self.next_record = Instant::now() + RECORD_INTERVAL;
-        let limit = if self.shared.is_continuous { SAVE_INTERVAL } else { self.shared.cluster.timeout };
-        if !matches!(timeout(limit, self.shared.cluster.backups.record(times)).await, Ok(Ok(_))) {
+        let limit = if self.shared.is_continuous { SAVE_INTERVAL } else { self.shared.connections.timeout };
+        let cluster = self.shared.connections.cluster();
+        if !matches!(timeout(limit, cluster.backups.record(times)).await, Ok(Ok(_))) {
             print_stderr("warning: the backup is stored, but the cluster could not note its time for the metrics");
         }
     }

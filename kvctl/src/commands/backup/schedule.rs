@@ -1,17 +1,19 @@
-//! `kvctl backup create`: decides which backup to make and when, and reports it.
+//! `kvctl backup create`: makes one backup or keeps making them, reports each, and prunes.
 
 use super::{
-    Cluster,
-    copy::Shared,
-    destination::Destination,
+    base::{self, Base, Request, is_full_due, warn_of_full_backup},
+    connections::Connections,
+    copy::{READ_AHEAD_BYTES, Shared},
+    destination::{Damage, Destination},
     inspect, interruption,
-    inventory::{Inventory, State, new_id},
+    inventory::Inventory,
     lock::locked,
-    manifest::{Manifest, unfinished_path},
+    manifest::Manifest,
     note,
     progress::Progress,
-    prune,
-    run::{Run, SAVE_INTERVAL, continued},
+    prune::{self, Retention},
+    retry::Retries,
+    run::{Run, SAVE_INTERVAL},
     time_text,
 };
 use crate::{
@@ -21,109 +23,175 @@ use crate::{
 };
 use futures::{FutureExt as _, future::BoxFuture};
 use indicatif::HumanCount;
-use kvorum_api::proto;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
-use std::{process::ExitCode, sync::Arc, time::Duration};
+use std::{cell::Cell, process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
     sync::Semaphore,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, timeout},
 };
 
 /// Shards that are scanned at once. Each takes a few MiB here and on its node.
 const SCANS_AT_ONCE: usize = 4;
 
-/// The pause after a failure of a command that keeps running.
-const RESTART_PAUSE: Duration = Duration::from_secs(10);
+/// How long an interrupted command tries to save what it has. Kubernetes kills a pod after 30 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Signals this close together count as one, since some programs signal both a child and its process group.
+const SIGNAL_GAP_MIN: Duration = Duration::from_secs(1);
+
+type Interrupted = futures::future::Shared<BoxFuture<'static, ()>>;
 
 struct Schedule<'a> {
-    cluster: Arc<Cluster>,
+    connections: Arc<Connections>,
     destination: Arc<Destination>,
     output: &'a Output,
     args: &'a CreateBackup,
     only: Option<String>,
-    interrupted: futures::future::Shared<BoxFuture<'static, ()>>,
-    /// Before the first backup a failure is likely a wrong argument, and ends the command.
-    has_succeeded: bool,
+    interrupted: Interrupted,
+    retries: Retries,
+    has_warned_of_encryption: bool,
     /// The cluster's time at the last good backup, and when that was.
     cluster_clock: Option<(u64, Instant)>,
 }
 
 pub async fn create(
-    (cluster, destination): (Cluster, Destination),
+    connections: Connections,
+    destination: Destination,
     output: &Output,
     args: &CreateBackup,
     only: Option<String>,
 ) -> anyhow::Result<ExitCode> {
-    let (cluster, destination) = (Arc::new(cluster), Arc::new(destination));
+    let destination = Arc::new(destination);
     let work = async {
-        let (destination, interrupted) = (destination.clone(), interruption()?.boxed().shared());
-        Schedule { cluster, destination, output, args, only, interrupted, has_succeeded: false, cluster_clock: None }
-            .run()
-            .await
+        let interrupted = interruption()?.boxed().shared();
+        let mut schedule = Schedule {
+            connections: Arc::new(connections),
+            destination: destination.clone(),
+            output,
+            args,
+            only,
+            interrupted: interrupted.clone(),
+            retries: Retries::new(args.retry_for),
+            has_warned_of_encryption: false,
+            cluster_clock: None,
+        };
+        tokio::select! {
+            ended = Box::pin(schedule.run()) => ended,
+            ended = abandon(interrupted) => ended,
+        }
     };
     locked(&destination, output, Box::pin(work)).await
+}
+
+/// Ends a command that was interrupted and still waits for its destination, or that is interrupted again.
+async fn abandon(interrupted: Interrupted) -> anyhow::Result<ExitCode> {
+    interrupted.await;
+    sleep(SIGNAL_GAP_MIN).await;
+    let _ = timeout(STOP_TIMEOUT, interruption()?).await;
+    print_stderr("warning: interrupted before the last rows were stored: the same command continues the backup");
+    Ok(exit::INTERRUPTED.into())
 }
 
 impl Schedule<'_> {
     async fn run(&mut self) -> anyhow::Result<ExitCode> {
         loop {
             let began = Instant::now();
-            let made = if self.args.continuous { self.continuous().await } else { self.single().await };
-            let next = match (made, self.args.every) {
+            let made =
+                if self.args.continuous { Box::pin(self.continuous()).await } else { Box::pin(self.single()).await };
+            let pause = match (made, self.args.every) {
                 (Ok(code), None) => return Ok(code),
-                (Ok(_), Some(every)) => began + every,
-                (Err(error), _) if !self.has_succeeded || !self.args.continuous && self.args.every.is_none() => {
-                    return Err(error);
-                }
+                (Ok(_), Some(every)) => every.saturating_sub(began.elapsed()),
+                (Err(error), _) if !self.keeps_running() || self.is_interrupted() => return Err(error),
                 (Err(error), _) => {
-                    print_stderr(&format!("warning: the backup failed, and is tried again: {error:#}"));
+                    let pause = self.retries.pause_after(error)?;
                     // The destination may be full. If this fails too, so does the next backup.
-                    drop(self.prune().await);
-                    Instant::now() + RESTART_PAUSE
+                    drop(self.prune(None).await);
+                    pause
                 }
             };
-            tokio::select! {
-                biased;
-                () = self.interrupted.clone() => return Ok(ExitCode::SUCCESS),
-                () = sleep_until(next) => {}
+            if self.unless_interrupted(sleep(pause)).await.is_none() {
+                return Ok(ExitCode::SUCCESS);
             }
         }
+    }
+
+    fn keeps_running(&self) -> bool {
+        self.args.continuous || self.args.every.is_some()
     }
 
     fn is_interrupted(&self) -> bool {
         self.interrupted.clone().now_or_never().is_some()
     }
 
+    async fn unless_interrupted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.interrupted.clone() => None,
+            result = work => Some(result),
+        }
+    }
+
     async fn single(&mut self) -> anyhow::Result<ExitCode> {
-        let mut run = self.start(self.args.incremental).await?;
+        let mut may_build_on = self.args.incremental;
+        loop {
+            let Some(run) = self.finished_run(may_build_on).await? else {
+                note(self.output, "interrupted: run the same command again to continue the backup");
+                return Ok(exit::INTERRUPTED.into());
+            };
+            self.cluster_clock = Some((run.cluster_ms, Instant::now()));
+            match self.prune(Some(&run.manifest.id)).await {
+                Ok(Some(damage)) if run.manifest.parent.is_some() => warn_of_full_backup(&damage),
+                Ok(Some(damage)) => return Err(damage.into()),
+                pruned => return self.report(&run.manifest, pruned.map(drop)).map(|()| ExitCode::SUCCESS),
+            }
+            may_build_on = false;
+        }
+    }
+
+    /// `None` if it is interrupted.
+    async fn finished_run(&mut self, may_build_on: bool) -> anyhow::Result<Option<Run>> {
+        let Some(mut run) = self.start(may_build_on).await? else { return Ok(None) };
         while !run.step().await? {
             if self.is_interrupted() {
                 run.stop().await?;
-                note(self.output, "interrupted: run the same command again to continue the backup");
-                return Ok(exit::INTERRUPTED.into());
+                return Ok(None);
             }
         }
-        self.report(&run).await.map(|()| ExitCode::SUCCESS)
+        Ok(Some(run))
     }
 
     /// While a new full backup is made, the old one goes on, so that no moment is missed.
     async fn continuous(&mut self) -> anyhow::Result<ExitCode> {
-        let (mut run, mut previous) = (self.start(true).await?, None::<Run>);
+        let Some(mut run) = self.start(true).await? else { return Ok(ExitCode::SUCCESS) };
+        let mut previous = None::<Run>;
         let mut is_reported = false;
+        let mut is_damaged = false;
         while !self.is_interrupted() {
             run.step().await?;
             if let Some(previous) = &mut previous {
                 previous.step().await?;
             }
-            if !is_reported && run.caught_up_at.is_some_and(|at| at.elapsed() > SAVE_INTERVAL) {
+            if let Some(outage) = previous.as_ref().unwrap_or(&run).standstill(self.args.retry_for) {
+                self.retries.note_failing_since(outage.since);
+                return Err(outage.error());
+            }
+            if !is_reported && run.is_restorable {
                 if let Some(mut previous) = previous.take() {
                     previous.stop().await?;
                 }
+                let was_damaged = is_damaged;
+                let damage = Box::pin(self.report_continuous(&mut run)).await?;
                 is_reported = true;
-                self.report(&run).await?;
+                is_damaged = damage.is_some();
+                match damage {
+                    Some(damage) if was_damaged => return Err(damage.into()),
+                    Some(damage) => warn_of_full_backup(&damage),
+                    None => {}
+                }
             }
-            if is_reported && self.is_full_due(&run.manifest, run.cluster_ms) {
-                previous = Some(std::mem::replace(&mut run, self.start(false).await?));
+            if is_reported && (is_damaged || is_full_due(self.args, &run.manifest, run.cluster_ms)) {
+                let Some(full) = self.start(false).await? else { break };
+                previous = Some(std::mem::replace(&mut run, full));
                 is_reported = false;
             }
         }
@@ -135,111 +203,126 @@ impl Schedule<'_> {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn is_full_due(&self, manifest: &Manifest, now_ms: u64) -> bool {
-        u128::from(now_ms.saturating_sub(manifest.full_ms)) >= self.args.full_every.as_millis()
+    /// Prunes, which may take long, while the run goes on. Reports the backup unless that has found it damaged.
+    async fn report_continuous(&mut self, run: &mut Run) -> anyhow::Result<Option<Damage>> {
+        self.cluster_clock = Some((run.cluster_ms, Instant::now()));
+        let manifest = run.manifest.clone();
+        let is_pruned = Cell::new(false);
+        let prune = async {
+            let pruned = self.prune(Some(&manifest.id)).await;
+            is_pruned.set(true);
+            anyhow::Ok(pruned)
+        };
+        let steps = async {
+            while !is_pruned.get() {
+                run.step().await?;
+            }
+            anyhow::Ok(())
+        };
+        let (pruned, ()) = tokio::try_join!(prune, steps)?;
+        match pruned {
+            Ok(Some(damage)) => Ok(Some(damage)),
+            pruned => self.report(&manifest, pruned.map(drop)).map(|()| None),
+        }
     }
 
-    async fn start(&self, may_build_on: bool) -> anyhow::Result<Run> {
+    /// `None` if it is interrupted.
+    async fn start(&mut self, may_build_on: bool) -> anyhow::Result<Option<Run>> {
+        let interrupted = self.interrupted.clone();
+        tokio::select! {
+            biased;
+            () = interrupted => Ok(None),
+            run = Box::pin(self.new_run(may_build_on)) => run.map(Some),
+        }
+    }
+
+    async fn new_run(&mut self, may_build_on: bool) -> anyhow::Result<Run> {
         let inventory = Inventory::read(&self.destination).await?;
-        let catalog = self.cluster.backups.catalog().await?;
+        let catalog = self.connections.catalog().await?;
         if let Some(only) = self.only.as_ref().filter(|only| !catalog.keyspaces.iter().any(|it| it.name == **only)) {
             return Err(NotFound(format!("there is no keyspace {only:?}: see `kvctl keyspace list`")).into());
         }
-        let manifest = self.first_manifest(&inventory, &catalog, may_build_on).await?;
+        self.read_settings().await;
+        let request = Request { args: self.args, only: self.only.as_deref(), may_build_on };
+        let Base { mut manifest, files } =
+            base::choose(&self.destination, self.output, request, &inventory, &catalog).await?;
+        manifest.is_continuous = self.args.continuous;
         let shared = Shared {
-            cluster: self.cluster.clone(),
+            connections: self.connections.clone(),
             destination: self.destination.clone(),
+            files,
             progress: Progress::new(self.output, "read", Some(self.args.rate)),
             catching_up: Semaphore::new(SCANS_AT_ONCE),
+            read_ahead: Semaphore::new(READ_AHEAD_BYTES),
             is_continuous: self.args.continuous,
             token: SmallRng::from_os_rng().random(),
         };
-        Run::start(shared, Manifest { is_continuous: self.args.continuous, ..manifest }, catalog).await
+        Run::start(shared, manifest, catalog).await
     }
 
-    /// Continues an interrupted backup, or builds on the newest one, or begins a full one.
-    async fn first_manifest(
-        &self,
-        inventory: &Inventory,
-        catalog: &proto::BackupCatalog,
-        may_build_on: bool,
-    ) -> anyhow::Result<Manifest> {
-        let is_alike = |manifest: &Manifest| manifest.is_of(catalog) && manifest.only == self.only;
-        let (id, same) = (new_id(catalog.time_ms), inventory.finished().rfind(|manifest| manifest.is_of(catalog)));
-        let lineage = same.map_or(&id, |manifest| &manifest.lineage).clone();
-        if same.is_none() && inventory.finished().next().is_some() {
-            let (name, consequence) = (&self.destination.name, "a restore from it needs --backup or --at");
-            print_stderr(&format!("warning: {name} has backups of another cluster: from now on {consequence}"));
+    /// A backup does not depend on the settings.
+    async fn read_settings(&mut self) {
+        let is_encrypted = self.connections.read_settings().await;
+        if self.has_warned_of_encryption || self.args.location.backup_key_file.is_some() {
+            return;
         }
-        for (other, state) in inventory.0.iter().rev() {
-            let (manifest, is_finished) = match state {
-                State::Finished(manifest) => (Some(manifest.clone()), true),
-                State::Unfinished => match self.destination.get_manifest(&unfinished_path(other)).await {
-                    Err(error) if error.is::<exit::Usage>() => return Err(error),
-                    checkpoint => (checkpoint.ok().flatten(), false),
-                },
-                State::Damaged(_) => (None, false),
-            };
-            let Some(manifest) = manifest.filter(is_alike) else { continue };
-            let is_full = !is_finished && manifest.parent.is_none();
-            // A continuous backup first catches up, so that its pause leaves no gap.
-            let is_due = !self.args.continuous && self.is_full_due(&manifest, catalog.time_ms);
-            if !is_full && (!may_build_on || is_due) {
-                break;
+        let fix = "make a key with `openssl rand -hex 32`, and give it with --backup-key-file and a new destination";
+        match is_encrypted {
+            Ok(false) => {}
+            Ok(true) => {
+                self.has_warned_of_encryption = true;
+                print_stderr(&format!(
+                    "warning: the cluster encrypts its data at rest, but this backup is not encrypted: {fix}"
+                ));
             }
-            if let Err(damage) = self.check_files(inventory, &manifest).await? {
-                print_stderr(&format!("warning: making a full backup, because {damage}"));
-                break;
-            }
-            if is_finished {
-                return Ok(Manifest { id, ..continued(&manifest) });
-            }
-            note(self.output, &format!("continuing the interrupted backup {other}"));
-            return Ok(manifest);
+            Err(error) => print_stderr(&format!(
+                "warning: this backup is not encrypted, and whether the cluster's data is could not be read: {error}"
+            )),
         }
-        let (cluster, only) = (catalog.cluster.clone(), self.only.clone());
-        Ok(Manifest { id, cluster, lineage, only, full_ms: catalog.time_ms, ..Manifest::default() })
     }
 
-    /// Whether the files that a new backup would build on are there. `verify` reads them.
-    async fn check_files(&self, inventory: &Inventory, newest: &Manifest) -> anyhow::Result<Result<(), String>> {
-        let chain = match inventory.chain(&self.destination, newest) {
-            Ok(chain) => chain,
-            Err(damage) => return Ok(Err(damage.to_string())),
-        };
-        for manifest in chain {
-            let stored = self.destination.files_in(&manifest.id).await?;
-            let stored: std::collections::BTreeSet<&str> = stored.iter().map(AsRef::as_ref).collect();
-            if let Some(missing) = manifest.files().find(|file| !stored.contains(&*file.path)) {
-                return Ok(Err(self.destination.damage(&missing.path, "is missing").to_string()));
+    /// A command that keeps running goes on although it could not print or prune.
+    fn report(&mut self, manifest: &Manifest, pruned: anyhow::Result<()>) -> anyhow::Result<()> {
+        self.retries.note_success();
+        match self.print(manifest).and(pruned) {
+            Err(error) if self.keeps_running() => {
+                print_stderr(&format!("warning: the backup is stored, but: {error:#}"));
+                Ok(())
             }
+            reported => reported,
         }
-        Ok(Ok(()))
     }
 
-    async fn report(&mut self, run: &Run) -> anyhow::Result<()> {
-        self.has_succeeded = true;
-        self.cluster_clock = Some((run.cluster_ms, Instant::now()));
-        let manifest = &run.manifest;
+    fn print(&self, manifest: &Manifest) -> anyhow::Result<()> {
         if self.output.format == OutputFormat::Json {
-            self.output.json(&inspect::backup_json(manifest))?;
-        } else {
-            let rows = HumanCount(manifest.files().map(|file| file.rows).sum());
-            let bytes = parse::bytes(manifest.files().map(|file| file.bytes).sum());
-            let time = manifest.windows(None).last().map(|it| format!(", as of {}", time_text(it.1)));
-            let (kind, id, keyspaces) = (manifest.kind(), &manifest.id, inspect::keyspace_names(manifest));
-            let time = time.unwrap_or_default();
-            self.output.line(&format!("{kind} backup {id} of {keyspaces}: {rows} rows in {bytes}{time}"))?;
+            return self.output.json(&inspect::backup_json(manifest));
         }
-        self.prune().await
+        let rows = HumanCount(manifest.files().map(|file| file.rows).sum());
+        let bytes = parse::bytes(manifest.files().map(|file| file.bytes).sum());
+        let time = manifest.windows(None).last().map(|it| format!(", as of {}", time_text(it.1))).unwrap_or_default();
+        let keyspaces = inspect::keyspace_names(manifest);
+        let kind = manifest.kind();
+        self.output.line(&format!("{kind} backup {} of {keyspaces}: {rows} rows in {bytes}{time}", manifest.id))
     }
 
-    async fn prune(&self) -> anyhow::Result<()> {
-        if let Some(keep) = self.args.keep {
-            let cluster_ms = self.cluster_clock.map(|(read_ms, at)| read_ms + at.elapsed().as_millis() as u64);
-            let deleted = prune::prune(&self.destination, keep, cluster_ms, false).await?;
-            deleted.iter().for_each(|id| note(self.output, &format!("deleted backup {id}")));
+    /// Returns the damage if it finds that the backup `current` cannot be restored.
+    async fn prune(&self, current: Option<&str>) -> anyhow::Result<Option<Damage>> {
+        let Some(keep) = self.args.keep else { return Ok(None) };
+        let cluster_ms = self.cluster_clock.map(|(read_ms, at)| read_ms + at.elapsed().as_millis() as u64);
+        let work = Box::pin(prune::prune(&self.destination, self.output, Retention { keep, cluster_ms, current }));
+        let Some(pruned) = self.unless_interrupted(work).await.transpose()? else { return Ok(None) };
+        for id in &pruned.deleted {
+            note(self.output, &format!("deleted backup {id}"));
         }
-        Ok(())
+        let mut own = None;
+        for (id, damage) in pruned.damaged {
+            // A continuous backup may have gone on under a later id.
+            if current.is_some_and(|current| id.as_str() >= current) {
+                own = Some(damage);
+            } else {
+                print_stderr(&format!("warning: {}", prune::kept_text(&id, &damage)));
+            }
+        }
+        Ok(own)
     }
 }

@@ -43,7 +43,7 @@ async fn killed_backup_is_continued_and_killed_restore_leaves_nothing_under_its_
     let backup = Background::start(&cluster, &["backup", "create", &place, "--rate", "200KiB"], &[]);
     // The first files come with the first checkpoint.
     wait_until("data files", || async {
-        let directory = fs::read_dir(&place).ok()?.next()?.ok()?.path();
+        let directory = fs::read_dir(&place).ok()?.flatten().map(|entry| entry.path()).find(|path| path.is_dir())?;
         let written = |path: PathBuf| fs::metadata(path).and_then(|it| it.modified()).ok();
         let mut files = fs::read_dir(&directory).ok()?.flatten().map(|file| file.path());
         let first = written(files.find(|file| file.extension().is_some_and(|it| it == "rows"))?)?;
@@ -109,7 +109,6 @@ async fn wrong_keys_and_arguments_and_a_full_disk_harm_no_backup() {
     }
     run(&["create", &place, "--backup-key-file", &short]).await.refused(&["32 to 4096 bytes"]);
     run(&["create", "ftp://host/path"]).await.refused(&["s3://BUCKET/PREFIX"]);
-    run(&["create", "s3://bucket/path"]).await.refused(&["no credentials"]);
     run(&["create", &place, "--full-every", "1d"]).await.refused(&["--incremental"]);
     run(&["restore", &place, "--at", "yesterday"]).await.refused(&["2026-03-01T14:05:09Z"]);
     run(&["list", &place, "-k", "default"]).await.refused(&["--keyspace"]);

@@ -1,11 +1,14 @@
 //! `kvctl backup` against real nodes.
 
 mod bank;
+mod checks;
 mod failures;
+mod mock_s3;
 mod moments;
 mod restoring;
 mod resuming;
 mod s3;
+mod schedules;
 mod tokens;
 
 use crate::cluster::{
