@@ -22,6 +22,9 @@ use tokio::{
 /// whether it is only slow.
 const SUSPECT_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// A replica that stays cut off ends its subscriptions more often than this.
+const CUT_OFF_REPEAT_MAX: Duration = Duration::from_secs(10);
+
 /// What all followers of one watch share.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -55,6 +58,16 @@ pub(super) struct Follower {
     /// The nodes whose subscriptions ended, which are tried after the others; the latest is last.
     avoid: Vec<Address>,
     marks: watch::Receiver<u64>,
+    cut_off: Option<CutOff>,
+}
+
+/// A replica that keeps reporting that it misses changes, while no other can take over.
+#[derive(Debug)]
+struct CutOff {
+    address: Address,
+    /// Its first report, or the last that was passed on.
+    since: Instant,
+    latest: Instant,
 }
 
 impl Follower {
@@ -64,7 +77,7 @@ impl Follower {
         position: Option<proto::ShardPosition>,
         marks: watch::Receiver<u64>,
     ) -> Self {
-        Follower { shared, shard, position, subscription: None, avoid: Vec::new(), marks }
+        Follower { shared, shard, position, subscription: None, avoid: Vec::new(), marks, cut_off: None }
     }
 
     /// The next update, from whichever replica can give it.
@@ -86,18 +99,44 @@ impl Follower {
                 // Subscribing again finds out what it means.
                 ended => {
                     let address = subscription.address().clone();
-                    if let Err(failure) = ended {
+                    if let Err(failure) = &ended {
                         // The breaker then counts one broken stream once, however many shards it carried.
                         let failed_at = subscription.stream_ended_at().unwrap_or_else(Instant::now);
-                        self.shared.inner.pool.record_failure(&address, &failure, failed_at);
+                        self.shared.inner.pool.record_failure(&address, failure, failed_at);
                     }
                     self.subscription = None;
                     self.avoid.retain(|earlier| *earlier != address);
-                    self.avoid.push(address);
+                    self.avoid.push(address.clone());
+                    if let Err(failure) = ended
+                        && failure.is("NO_QUORUM")
+                        && self.note_cut_off(address)
+                    {
+                        return Err(Interruption::Unavailable(Box::new(failure.without_effect())));
+                    }
                 }
             }
         }
         Box::pin(self.subscribe(true)).await
+    }
+
+    /// Returns whether the caller must be told. A lone AP replica accepts the subscription again each time, so the
+    /// search for another never times out.
+    fn note_cut_off(&mut self, address: Address) -> bool {
+        let now = Instant::now();
+        match &mut self.cut_off {
+            Some(cut_off) if cut_off.address == address && now - cut_off.latest <= CUT_OFF_REPEAT_MAX => {
+                cut_off.latest = now;
+                let is_due = now - cut_off.since >= self.shared.timeout;
+                if is_due {
+                    cut_off.since = now;
+                }
+                is_due
+            }
+            _ => {
+                self.cut_off = Some(CutOff { address, since: now, latest: now });
+                false
+            }
+        }
     }
 
     /// Finds a replica that continues from the position, and returns its first update. With `wait_for_all`, a position

@@ -279,6 +279,26 @@ async fn ap_watch_needs_a_changelog_and_never_goes_back() {
 }
 
 #[tokio::test]
+async fn ap_watch_on_a_lone_replica_says_so_and_goes_on() {
+    let (mut cluster, _) = start(3, "", &["--mode", "ap", "--changes", "--shard-by", "hash:1"]).await;
+    let options = Options { timeout: Duration::from_secs(2), ..Options::default() };
+    let keyspace = Client::connect(cluster.endpoints(), options).await.unwrap().keyspace("k");
+    let mut watch = wait_until("the watch", || async { keyspace.watch("a").await.ok() }).await;
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    loop {
+        if let Event::Stalled(_, failure) = next_event(&mut watch).await.unwrap()
+            && failure.message.contains("reaches only 1 of its 3 replicas")
+        {
+            break;
+        }
+    }
+    let keyspace = keyspace.leaderless();
+    wait_until("a put", || async { keyspace.put("a", "1").ack(kvorum_client::WriteAck::One).await.ok() }).await;
+    assert_eq!(next_change(&mut watch).await.key, "a");
+}
+
+#[tokio::test]
 async fn count_zero_prints_a_cursor_that_resumes_from_a_file() {
     let (cluster, keyspace) = start(1, "", &[]).await;
     let file = cluster.root().join("cursor");
