@@ -1,20 +1,24 @@
 //! Progress checker: every operation succeeds within the milliseconds that it gives as its value.
 //!
 //! This holds only while a majority of every shard is healthy, so an operation that overlaps a fault marked
-//! `ends_majority` is not judged.
+//! `ends_majority` is not judged. Nor is an AP watch during a partition: if it has delivered a write that only the
+//! cut-off replica holds, it waits for that replica, since another could deliver an older value.
 
 use super::{
     coverage::Coverage,
     report::{Finding, InvalidHistory, Options, Report},
 };
-use crate::history::{Fault, History, Value};
+use crate::history::{Fault, History, Operation, Value};
 
 /// The field of a fault's start record that exempts operations from their time limits.
 pub const ENDS_MAJORITY: &str = "ends_majority";
 
-fn is_exempted_by(fault: &Fault, invoked_ns: u64, ended_ns: u64) -> bool {
-    let overlaps = fault.from_ns <= ended_ns && fault.until_ns.is_none_or(|until_ns| invoked_ns <= until_ns);
-    overlaps && fault.value.field(ENDS_MAJORITY) == Some(&Value::Bool(true))
+fn is_exempted_by(fault: &Fault, operation: &Operation, ended_ns: u64) -> bool {
+    if fault.from_ns > ended_ns || fault.until_ns.is_some_and(|until_ns| until_ns < operation.invoked_ns) {
+        return false;
+    }
+    let is_ap_watch = operation.name == "watch" && operation.key.as_deref().is_some_and(|key| key.starts_with("ap-"));
+    fault.value.field(ENDS_MAJORITY) == Some(&Value::Bool(true)) || is_ap_watch && fault.name.starts_with("partition")
 }
 
 /// Checks a history of operations with time limits.
@@ -27,7 +31,7 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
             return Err(InvalidHistory(format!("line {line}: value: write the time limit in milliseconds")));
         };
         let Some(ended_ns) = operation.ended_ns else { continue };
-        if history.faults.iter().any(|fault| is_exempted_by(fault, operation.invoked_ns, ended_ns)) {
+        if history.faults.iter().any(|fault| is_exempted_by(fault, operation, ended_ns)) {
             continue;
         }
         checked += 1;
@@ -68,5 +72,18 @@ mod tests {
             check(&history, &Options::default()).unwrap().findings.len()
         };
         assert_eq!((findings_with(true), findings_with(false)), (1, 2));
+    }
+
+    #[test]
+    fn partition_exempts_only_ap_watches() {
+        let findings_of = |keyspace: &str, fault: &str| {
+            let mut history = history("1-5 c1 watch 5 fail");
+            history.operations[0].key = Some(keyspace.to_owned());
+            history.faults.push(Fault { name: fault.to_owned(), value: Value::Nil, from_ns: 4, until_ns: Some(10) });
+            check(&history, &Options::default()).unwrap().findings.len()
+        };
+        assert_eq!(findings_of("ap-progress", "partition one"), 0);
+        assert_eq!(findings_of("progress", "partition one"), 1);
+        assert_eq!(findings_of("ap-progress", "pause one"), 1);
     }
 }
