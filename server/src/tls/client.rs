@@ -238,6 +238,13 @@ impl ClientTls {
         Ok(())
     }
 
+    /// When the certificate that clients see expires, in Unix seconds.
+    pub(crate) fn expires_s(&self) -> i64 {
+        let state = self.state.lock();
+        let own = state.loaded.expiries.iter().find(|expiry| expiry.port == Some("client"));
+        own.map_or(i64::MAX, |expiry| expiry.at_s)
+    }
+
     pub(super) fn expiries(&self) -> Vec<Expiry> {
         let mut state = self.state.lock();
         let mut expiries = state.clients.overdue(now_s());
