@@ -1,8 +1,8 @@
 //! Applies each keyspace's row cache policy, and reports the cache's statistics and metrics.
 
 use crate::frontend::router::RoutingTable;
-use kvorum_api::proto;
-use kvorum_consensus::metadata::ClusterMap;
+use kvorum_api::{RowCachePolicy, proto};
+use kvorum_consensus::metadata::{ClusterMap, KeyspaceRow};
 use kvorum_storage::{Blocking, Engine, engine::ReadSource};
 use metrics::gauge;
 use std::{collections::BTreeMap, sync::Arc};
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 pub async fn follow_policies(engine: Arc<dyn Engine>, blocking: Blocking, mut maps: watch::Receiver<Arc<ClusterMap>>) {
     loop {
         let policies: BTreeMap<_, _> =
-            maps.borrow_and_update().keyspaces.values().map(|row| (row.id, row.options.row_cache)).collect();
+            maps.borrow_and_update().keyspaces.values().map(|row| (row.id, policy_of(row))).collect();
         let engine = engine.clone();
         // Switching a keyspace off visits every entry.
         blocking.run(move || engine.row_cache().iter().for_each(|cache| cache.set_policies(&policies))).await;
@@ -20,6 +20,11 @@ pub async fn follow_policies(engine: Arc<dyn Engine>, blocking: Blocking, mut ma
             return;
         }
     }
+}
+
+/// The rows of a restore would push out those that clients read.
+fn policy_of(row: &KeyspaceRow) -> RowCachePolicy {
+    if row.options.is_restoring { RowCachePolicy::Off } else { row.options.row_cache }
 }
 
 /// The statistics of every keyspace. Visits every entry, so it belongs on a blocking thread.
