@@ -38,6 +38,16 @@ fn outcomes_by_shard(plan: &Value) -> Vec<(u64, String)> {
     shards.map(|shard| (shard["shard"].as_u64().unwrap(), shard["fate"].as_str().unwrap().to_owned())).collect()
 }
 
+async fn assert_recovery_is_reported(survivor: &[String]) {
+    wait_until("doctor to ask for new nodes", || async {
+        let report = kvctl_at(survivor, &["doctor"]).await.out;
+        report.contains("3 replicas need as many nodes: add 2 nodes").then_some(())
+    })
+    .await;
+    let events = kvctl_at(survivor, &["cluster", "events", "--category", "recovery"]).await.ok();
+    assert!(events.out.contains("recovered without nodes 2, 3"), "{events:?}");
+}
+
 #[tokio::test]
 async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     let mut cluster = Cluster::start_with(3, |_| FAST_RECOVERY.to_owned()).await;
@@ -87,13 +97,7 @@ async fn survivor_is_recovered_keeps_its_data_and_is_re_replicated() {
     assert_eq!(recovery["lost"], serde_json::json!([2, 3]), "{report}");
     assert!(recovery["shards"].as_array().unwrap().iter().all(|shard| shard["from_node"] == 1), "{report}");
 
-    wait_until("doctor to ask for new nodes", || async {
-        let report = kvctl_at(&survivor, &["doctor"]).await.out;
-        report.contains("3 replicas need as many nodes: add 2 nodes").then_some(())
-    })
-    .await;
-    let events = kvctl_at(&survivor, &["cluster", "events", "--category", "recovery"]).await.ok();
-    assert!(events.out.contains("recovered without nodes 2, 3"), "{events:?}");
+    assert_recovery_is_reported(&survivor).await;
 
     // A node that was declared lost is rejected when it returns, and exits.
     cluster.node(2).start();
