@@ -41,9 +41,8 @@ use std::{
 /// Per-row overhead in a write batch: kind, column family, lengths.
 const ROW_OVERHEAD_BYTES: usize = 12;
 
-/// The bytes that an estimate reads to measure small ranges: this total, shared evenly within these bounds.
+/// The bytes that an estimate reads to measure small ranges: in total, shared evenly, and of one range.
 const COUNTED_BYTES_TOTAL: u64 = 2 << 20;
-const COUNTED_BYTES_MIN: u64 = 8 << 10;
 const COUNTED_BYTES_MAX: u64 = 64 << 10;
 
 type Handles<'db> = [Arc<BoundColumnFamily<'db>>; ColumnFamily::ALL.len()];
@@ -324,7 +323,7 @@ impl Engine for RocksEngine {
     fn estimate(&self, column: ColumnFamily, ranges: &[KeyRange]) -> Vec<u64> {
         let mut sizes = ffi::estimate(self.database.db(), self.database.handle(column), ranges);
         // RocksDB measures in whole blocks and samples its memtables, so a range with few rows often comes out as 0.
-        let bytes_max = (COUNTED_BYTES_TOTAL / ranges.len().max(1) as u64).clamp(COUNTED_BYTES_MIN, COUNTED_BYTES_MAX);
+        let bytes_max = (COUNTED_BYTES_TOTAL / ranges.len().max(1) as u64).clamp(1, COUNTED_BYTES_MAX);
         for (size, range) in sizes.iter_mut().zip(ranges) {
             if *size < bytes_max
                 && let Ok(counted) = self.count_bytes(column, range, bytes_max)
