@@ -23,6 +23,8 @@ const DISK_FREE_PERCENT_MIN: u64 = 10;
 const OPEN_FILES_MIN: u64 = 16_384;
 const OPERATOR_AGE_MAX_MS: u64 = 10 * 60_000;
 const REPLICAS_SAFE: u32 = 3;
+/// Of the final name, within the temporary name of a restore.
+const RESTORE_NAME_BYTES_MAX: usize = 40;
 /// More keyspaces with one replica share a finding.
 const SINGLE_REPLICA_FINDINGS_MAX: usize = 8;
 
@@ -105,7 +107,9 @@ pub fn node_id(node: &NodeSample) -> u64 {
 #[must_use]
 pub fn restore_target(keyspace: &str) -> Option<&str> {
     let (target, checksum) = keyspace.strip_prefix("restoring-")?.rsplit_once('-')?;
-    is_hex(checksum, 8).then_some(target)
+    // The checksum is that of the whole name, which cannot be checked if the name was cut.
+    let is_cut = target.len() == RESTORE_NAME_BYTES_MAX && is_hex(checksum, 8);
+    (is_cut || checksum == format!("{:08x}", crc32fast::hash(target.as_bytes()))).then_some(target)
 }
 
 /// Whether a keyspace holds the progress of a restore, and never gets a name of its own.
@@ -222,6 +226,7 @@ impl Findings {
                     ("replicas_differ", "`kvctl shard describe ID`, then `kvctl shard move` the odd one".into())
                 }
                 "cut_off" => ("node_unready", "start the other nodes, or check the network to their peer ports".into()),
+                "repairing" => ("repair", "start any node that is down, and wait: `kvctl repair status`".to_owned()),
                 // The checks of the shards report what holds them up.
                 "held_up" => continue,
                 _ => ("node_unready", details.clone()),
@@ -559,7 +564,7 @@ mod tests {
             ("warning certificate", |it| set_metric(it, "kv_server_expiring_client_certificates 2")),
             ("error audit", |it| set_metric(it, "kv_server_audit_failing 1")),
             ("", |it| set_metric(it, "kv_server_audit_failing 0")),
-            ("warning restore", |it| it.sample.keyspaces[0].name = "restoring-k-0badcafe".to_owned()),
+            ("warning restore", |it| it.sample.keyspaces[0].name = "restoring-k-0862575d".to_owned()),
             ("warning config_drift", |it| set(it, "encryption.key_file", "(set)")),
             ("warning tls", |it| set(it, "node.insecure", "true")),
             ("warning backup", |it| it.backup_ages = Ok([("k".to_owned(), 2 * DAY)].into())),
@@ -600,9 +605,9 @@ mod tests {
 
     #[test]
     fn only_temporary_names_are_restores() {
-        assert_eq!(restore_target("restoring-my-shop-0badcafe"), Some("my-shop"));
-        assert_eq!(restore_target("restoring-old-pictures"), None);
-        assert!(is_restore_checkpoint("restoring-checkpoint-0123456789abcdef-0badcafe"));
-        assert!(!is_restore_checkpoint("restoring-checkpoint-a-0badcafe"));
+        assert_eq!(restore_target("restoring-my-shop-ef5fd659"), Some("my-shop"));
+        assert_eq!(restore_target("restoring-orders-20261229"), None);
+        assert!(is_restore_checkpoint("restoring-checkpoint-0123456789abcdef-9b2151a4"));
+        assert!(!is_restore_checkpoint("restoring-checkpoint-a-02d9f257"));
     }
 }
