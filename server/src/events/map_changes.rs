@@ -39,8 +39,9 @@ fn dated(before: &ClusterMap, after: &ClusterMap) -> Vec<EventRecord> {
             records.push(EventRecord { time_ms, keyspace: name.clone(), ..record });
         };
         if old.is_none() && row.options.is_restoring {
+            // A node that starts after the restore finds a creation. Under one key, this text sorts first and stays.
             let text = format!("a restore into keyspace {name} began");
-            add(row.created_ms, record(format!("restoring/{id}"), "restore_started", text));
+            add(row.created_ms, record(format!("created/{id}"), "restore_started", text));
         } else if old.is_none() {
             let text = format!("keyspace {name} was created");
             add(row.created_ms, record(format!("created/{id}"), "keyspace_created", text));

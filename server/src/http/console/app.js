@@ -153,7 +153,8 @@ async function check(signal) {
   for (; !signal.aborted; await sleep(200)) {
     if (!state?.sample || document.body.classList.contains("stale")) continue;
     const key = healthKey(state.sample);
-    if (key === last.key && Date.now() - last.time < CHECK_INTERVAL_MS) continue;
+    const isChecked = state.checked.findings || state.checked.problem;
+    if (isChecked && key === last.key && Date.now() - last.time < CHECK_INTERVAL_MS) continue;
     const checked = await getSlowly("findings", {}, signal);
     if (signal.aborted) return;
     last = { key, time: Date.now() };
@@ -171,6 +172,7 @@ async function poll() {
     showStale(next.problem);
     if (next.problem) {
       if (state) state.history = [...state.history.filter((it) => it.rates), { time: Date.now() }];
+      if (state) state.checked = {};
     } else {
       const isFirst = !state;
       [state, nav.hidden] = [next, false];

@@ -4,7 +4,7 @@ import { needsMonitor, pending } from "./api.js";
 import { badge, card, code, link, muted, stack, table } from "./dom.js";
 import { filterField, matches } from "./filter.js";
 import { duration, size, time } from "./format.js";
-import { keyspaceBytes } from "./monitor.js";
+import { totalBytes } from "./monitor.js";
 
 const STATES = { none: ["warn", "no backup"], old: ["warn", "too old"], recent: ["good", "recent"] };
 
@@ -15,7 +15,7 @@ export const backupSources = () => ({ backups: ["backups"] });
 export function backupsPage({ sample }, { backups }) {
   if (!sample) return [needsMonitor("backups")];
   if (pending(backups)) return [pending(backups)];
-  const sizes = new Map(sample.keyspaces.map((it) => [it.name, keyspaceBytes(it, sample)]));
+  const sizes = new Map(sample.keyspaces.map((it) => [it.name, totalBytes(it.shards)]));
   const name = (it) => link("keyspaces", it.keyspace, it.keyspace);
   const restores = table(
     "Restores",

@@ -8,7 +8,7 @@ import { eventCard } from "./events.js";
 import { filterField, isFiltered, matches } from "./filter.js";
 import { findingSummary } from "./findings.js";
 import { count, duration, plural, rate, shown, size } from "./format.js";
-import { HISTORY_MS, SHARD_STATES, keyspaceBytes, shardBytes, sum } from "./monitor.js";
+import { HISTORY_MS, SHARD_STATES, shardBytes, totalBytes } from "./monitor.js";
 import { nodeLink, nodeTable } from "./nodes.js";
 
 function tiles({ nodes, keyspaces, rates }) {
@@ -25,7 +25,7 @@ function tiles({ nodes, keyspaces, rates }) {
     tile("Requests a second", rate(rates && rates.reads + rates.writes)),
     tile("Latency, p99", duration(rates?.p99)),
     tile("Errors a second", rate(rates?.errors), rates?.errors > 0 && "bad"),
-    tile("Data, one copy", size(sum(keyspaces, (keyspace) => keyspace.bytes))),
+    tile("Data, one copy", size(totalBytes(shards))),
   );
 }
 
@@ -69,9 +69,9 @@ function merged({ keyspaces, sample }) {
     const byId = new Map(sampled?.shards.map((shard) => [shard.id, shard]));
     const merge = (shard) => {
       const known = byId.get(shard.id);
-      return known ? { ...shard, leader: null, ...known, bytes: shardBytes(known, sample) } : shard;
+      return known ? { ...shard, leader: null, ...known, bytes: shardBytes(known) } : shard;
     };
-    return { ...sampled, name, spec, bytes: sampled && keyspaceBytes(sampled, sample), shards: shards.map(merge) };
+    return { ...sampled, name, spec, bytes: sampled && totalBytes(sampled.shards), shards: shards.map(merge) };
   });
 }
 

@@ -87,14 +87,12 @@ export const SHARD_STATES = {
   healthy: ["good", "healthy"],
 };
 
-// The size of a shard; null if no node that holds it answers.
-export function shardBytes(shard, sample) {
-  const isReported = sample.nodes.some((node) => node.status && shard.nodes.includes(node.description.id));
-  return isReported ? shard.bytes : null;
-}
+// The size of a shard; null if no replica may have reported it.
+export const shardBytes = (shard) => (shard.bytes === 0 && shard.health === "no_majority" ? null : shard.bytes);
 
-export const keyspaceBytes = (keyspace, sample) =>
-  keyspace.shards.some((shard) => shardBytes(shard, sample) != null) ? keyspace.bytes : null;
+// null unless the size of every shard is known.
+export const totalBytes = (shards) =>
+  shards.some((shard) => shardBytes(shard) == null) ? null : sum(shards, (shard) => shard.bytes);
 
 const shardStates = (sample) => new Set(sample.keyspaces.flatMap((it) => it.shards.map((shard) => shard.health)));
 
@@ -111,7 +109,8 @@ export function verdict(sample, { findings, problem }) {
   if (!sample.metadata_available || states.has("no_majority") || states.has("no_leader")) {
     return ["bad", `Unavailable${cause}`];
   }
-  if (cause || states.has("under_replicated")) return ["warn", `Degraded${cause}`];
+  const isImpaired = ({ status }) => status && (!status.ready || status.degraded.length > 0);
+  if (cause || states.has("under_replicated") || sample.nodes.some(isImpaired)) return ["warn", `Degraded${cause}`];
   if (!findings) return problem ? ["warn", "Not checked"] : ["muted", "Checking…"];
   return findings.length > 0 ? ["warn", plural(findings.length, "warning")] : ["good", "Healthy"];
 }

@@ -7,7 +7,7 @@ use crate::{
     observability::http::metrics_page,
     open_files::OpenFiles,
 };
-use kvorum_api::proto;
+use kvorum_api::{proto, text};
 use std::{collections::BTreeMap, fs, path::Path};
 
 /// The sections whose values are reported. Of any other, a sample says only whether a key is set.
@@ -45,8 +45,15 @@ pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample 
     resources.keyspace_requests =
         context.frontend.router.table().keyspaces().map(|it| (it.row.name.clone(), it.stats.requests())).collect();
     resources.drift = drift(context);
+    let mut status = node_status(context).await;
+    // These replicas answer, so their shards count as healthy.
+    let repairing = node.replicas().ap_replicas().iter().filter(|replica| replica.needs_repair()).count();
+    if repairing > 0 {
+        let replicas = text::plural(repairing, "AP replica");
+        status.degraded.push(format!("repairing: after a crash, {replicas} cannot take writes until repaired"));
+    }
     proto::NodeSample {
-        status: Some(node_status(context).await),
+        status: Some(status),
         unready: context.unready_reasons(&node.status()),
         requests: counters::requests(&page),
         resources: Some(resources),
