@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 impl Rules {
     /// Adds what only `backup` has. A token comes with its user, since one name may stand for two users. With
-    /// `has_same_users` it also comes to a user that the cluster has with the same roles and password.
+    /// `has_same_users` it also comes to a user that the cluster has with the same roles and password hash.
     pub fn restore(&mut self, backup: &Rules, has_same_users: bool) -> RestoreAccessReply {
         let mut reply =
             RestoreAccessReply { was_enabled: backup.enabled, is_enabled: self.enabled, ..Default::default() };

@@ -3,7 +3,7 @@
 use crate::frontend::router::{Keyspace, ShardRoute};
 use bytes::Bytes;
 use kvorum_api::{
-    Refused, Sharding, Stamp, Version, VersionVector,
+    MergeRule, Refused, Sharding, Stamp, Version, VersionVector,
     limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_CEILING},
     proto::{self, backup_page, backup_row::Kind},
 };
@@ -131,5 +131,12 @@ pub fn restored_row(
     if !route.row.range.contains(&key) {
         return Err(malformed("of another shard"));
     }
-    Ok(RestoredRow { key, version, values: row.values, expires_ms: row.expires_ms })
+    let mut values = row.values;
+    // Several siblings are loaded by one operation that replaces equal values, so that a batch can be repeated.
+    if let [only] = &values[..]
+        && keyspace.row.merge == MergeRule::Siblings
+    {
+        values.push(only.clone());
+    }
+    Ok(RestoredRow { key, version, values, expires_ms: row.expires_ms })
 }

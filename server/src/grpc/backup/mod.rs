@@ -175,9 +175,6 @@ impl proto::backup_server::Backup for BackupService {
         let begin = async {
             let (name, settings) = (temporary_name(&request.name), request.settings.unwrap_or_default());
             check_name(&request.name)?;
-            if table.keyspace(&request.name).is_ok() {
-                return Err(AdminError::Exists { what: format!("keyspace {:?}", request.name) });
-            }
             let mut spec = keyspace_options::parsed(settings.spec, settings.options, None)?;
             spec.options.is_restoring = true;
             if table.keyspace(&name).is_ok_and(|left| left.row.options.is_restoring) {

@@ -1,6 +1,7 @@
 //! Restores that are stopped, and finished by the same command.
 
 use super::*;
+use kvorum_api::proto;
 
 /// The saved checkpoint of the only restore, once `is_reached` holds for it.
 async fn checkpoint(client: &Client, is_reached: impl Fn(&Value) -> bool) -> Value {
@@ -96,4 +97,30 @@ async fn restore_that_has_named_some_keyspaces_is_finished_at_its_own_moment() {
     let again = kvctl(&target, &[&copy[..], &["--restart"]].concat()).await.ok();
     assert!(again.err.contains("dropping what an interrupted restore"), "{again:?}");
     assert_eq!(keyspace_names(&restored).await, ["copy", "default", "orders"]);
+}
+
+#[tokio::test]
+async fn empty_keyspaces_of_the_configuration_make_way_and_large_siblings_can_be_loaded_twice() {
+    let configured = "[[keyspaces]]\nname = \"orders\"\n[[keyspaces]]\nname = \"spare\"\n";
+    let ((source, client), target) = tokio::join!(start(1), Cluster::start_with(1, |_| configured.to_owned()));
+    let restored = connect(&target);
+    let place = destination(&source);
+    client.admin().create_keyspace("orders", KeyspaceSpec::default()).await.unwrap();
+    fill(&client, "orders", 0..3, 10).await;
+    kvctl(&source, &["backup", "create", &place]).await.ok();
+    kvctl(&target, &["backup", "restore", &place]).await.ok();
+    assert_eq!(keyspace_names(&restored).await, ["default", "orders", "spare"]);
+    assert_eq!(entries(&restored, "orders").await, entries(&client, "orders").await);
+
+    let spec = KeyspaceSpec { shards: 1, value_bytes_max: 1_000, ..ap("siblings") };
+    let settings = proto::BackupSettings { spec: Some(spec), options: None };
+    let request = proto::BeginRestoreRequest { name: "drafts".into(), settings: Some(settings) };
+    let drafts = restored.backups().begin_restore(request).await.unwrap();
+    let values = vec![vec![7; 900].into()];
+    let row = proto::BackupRow { key: "a".into(), version: vec![0; 24].into(), values, ..Default::default() };
+    let load = proto::LoadRequest { shard: drafts.shards[0].id, rows: vec![row] };
+    let address = target.nodes[0].address();
+    wait_until("the shard", || async { restored.backups().load(&address, load.clone()).await.ok() }).await;
+    restored.backups().load(&address, load).await.unwrap();
+    assert_eq!(entries(&restored, &drafts.name).await[0].values.len(), 1);
 }

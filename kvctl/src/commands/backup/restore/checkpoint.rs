@@ -27,8 +27,10 @@ const VALUE_BYTES_MAX: u64 = 4 << 20;
 pub struct Saved {
     /// The run that wrote it.
     pub run: u64,
-    /// The arguments that decide what is restored.
-    pub arguments: String,
+    /// The arguments that say what is restored, and under which name.
+    pub target: String,
+    /// The arguments that chose the backup and the time.
+    pub selection: String,
     pub backup: String,
     pub time_ms: u64,
     /// Whether the backup was of another cluster, as found before the restore changed anything.
@@ -66,10 +68,12 @@ pub struct Checkpoint<'a> {
     pub saved: Mutex<Saved>,
 }
 
-/// The arguments that must be equal for a restore to be continued.
-pub fn arguments(request: Request<'_>) -> String {
-    let args = request.args;
-    serde_json::json!([request.only, args.name, args.at, args.id, args.replicas]).to_string()
+pub fn target_of(request: Request<'_>) -> String {
+    serde_json::json!([request.only, request.args.name, request.args.replicas]).to_string()
+}
+
+pub fn selection_of(request: Request<'_>) -> String {
+    serde_json::json!([request.args.at, request.args.id]).to_string()
 }
 
 /// Restores to one name share a checkpoint, so that a later one cleans up after an earlier one.

@@ -136,26 +136,32 @@ impl<'a> Request<'a> {
     /// The keyspaces of which the destination has newer data than `choice` restores, with their newest times. A time
     /// that the user named leaves nothing out.
     pub fn newer(self, inventory: &'a Inventory, choice: &Choice<'_>) -> BTreeMap<&'a str, u64> {
-        let mut newer = BTreeMap::new();
         if self.args.at.is_some() {
-            return newer;
+            return BTreeMap::new();
         }
-        let chosen = choice.chain[0];
-        let only = self.only.or(chosen.only.as_deref());
+        let only = self.only.or(choice.chain[0].only.as_deref());
+        let mut newer = self.moments(inventory, choice.chain[0]);
+        newer.retain(|name, time_ms| only.is_none_or(|only| *name == only) && *time_ms > choice.time_ms + LAG_MS_MAX);
+        newer
+    }
+
+    /// The moment that `-k` gives of each keyspace that is not dropped, from `chosen` or a later backup of its cluster.
+    fn moments(self, inventory: &'a Inventory, chosen: &Manifest) -> BTreeMap<&'a str, u64> {
+        let mut moments = BTreeMap::new();
         for manifest in inventory.finished() {
             let is_named = self.args.id.as_ref().is_none_or(|id| *id == manifest.id);
-            if !is_named || manifest.lineage != chosen.lineage || manifest.id < chosen.id && !manifest.is_continuous {
+            let is_dropped = |name: &str| !chosen.keyspaces.iter().any(|it| it.name == name && it.dropped_ms.is_none());
+            if !is_named || manifest.lineage != chosen.lineage {
                 continue;
             }
             for (keyspace, time_ms) in manifest.moments() {
-                let is_wanted = only.is_none_or(|only| keyspace.name == only) && keyspace.dropped_ms.is_none();
-                if is_wanted && time_ms > choice.time_ms + LAG_MS_MAX {
-                    let newest_ms = newer.entry(keyspace.name.as_str()).or_insert(time_ms);
+                if keyspace.dropped_ms.is_none() && (manifest.id >= chosen.id || !is_dropped(&keyspace.name)) {
+                    let newest_ms = moments.entry(keyspace.name.as_str()).or_insert(time_ms);
                     *newest_ms = time_ms.max(*newest_ms);
                 }
             }
         }
-        newer
+        moments
     }
 
     /// Warnings about what `choice` leaves out, and about what does not fit it.
@@ -164,17 +170,10 @@ impl<'a> Request<'a> {
         let manifest = choice.chain[0];
         let time = time_text(choice.time_ms);
         let newer = self.newer(inventory, choice);
-        let mut behind = BTreeMap::new();
-        let mut apart = BTreeMap::new();
-        for (keyspace, time_ms) in manifest.moments() {
-            if keyspace.dropped_ms.is_none() && time_ms <= choice.time_ms + LAG_MS_MAX {
-                behind.insert(keyspace.name.as_str(), time_ms);
-            }
-            if keyspace.dropped_ms.is_none() && time_ms != choice.time_ms {
-                apart.insert(keyspace.name.as_str(), time_ms);
-            }
-        }
+        let mut others = self.moments(inventory, manifest);
+        others.retain(|name, _| self.only != Some(*name));
         if !newer.is_empty() {
+            let mut behind = others.clone();
             behind.retain(|name, _| !newer.contains_key(name));
             let mut cause = String::new();
             if self.only.is_none() && !behind.is_empty() {
@@ -186,17 +185,19 @@ impl<'a> Request<'a> {
                 listed(&newer)
             ));
         }
-        let is_live = choice.keyspaces.iter().all(|(keyspace, _)| keyspace.dropped_ms.is_none());
-        apart.retain(|name, _| self.only != Some(*name));
-        if self.only.is_some() && self.args.at.is_none() && is_live && !apart.is_empty() {
+        others.retain(|name, time_ms| {
+            *time_ms != choice.time_ms && manifest.keyspaces.iter().any(|keyspace| keyspace.name == *name)
+        });
+        if self.only.is_some() && self.args.at.is_none() && !others.is_empty() {
+            let shared = manifest.windows(None).into_iter().rfind(|(from, _)| *from <= choice.time_ms);
             let mut fix = String::new();
-            if let Some(shared_ms) = manifest.newest_moment(None) {
-                fix = format!(": to have them fit, restore each with --at {}", time_text(shared_ms));
+            if let Some((_, to)) = shared {
+                fix = format!(": to have them fit, restore each with --at {}", time_text(to.min(choice.time_ms)));
             }
             warnings.push(format!(
                 "this restores the moment {time}, but the backup of {} ends at another, so a transaction between \
                  them may be restored in part{fix}",
-                listed(&apart)
+                listed(&others)
             ));
         }
         warnings

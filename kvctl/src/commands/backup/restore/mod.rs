@@ -82,16 +82,20 @@ impl<'a> Restore<'a> {
         output: &'a Output,
         inventory: &'a Inventory,
     ) -> anyhow::Result<Self> {
-        // Mistakes in the arguments are reported without a cluster.
-        let chosen = request.choose(inventory)?;
-        let catalog = cluster.backups.catalog().await?;
+        // Backups made since an interrupted restore began must not keep it from continuing.
+        let chosen = request.choose(inventory);
+        let catalog = match cluster.backups.catalog().await {
+            Ok(catalog) => catalog,
+            Err(error) => return Err(chosen.err().unwrap_or_else(|| error.into())),
+        };
         let active_nodes = catalog.active_nodes;
         let mut earlier = Checkpoint::find(cluster, request).await?;
         let saved = earlier.as_ref().map(|checkpoint| checkpoint.saved.lock().clone()).unwrap_or_default();
-        if saved.arguments == checkpoint::arguments(request)
+        let is_chosen = chosen.as_ref().is_ok_and(|it| it.chain[0].id == saved.backup && it.time_ms == saved.time_ms);
+        if saved.target == checkpoint::target_of(request)
+            && (is_chosen || saved.selection == checkpoint::selection_of(request))
             && !request.args.restart
             && let Ok(choice) = request.choice(inventory, &saved.backup, saved.time_ms)
-            && choice.chain[0].lineage == chosen.chain[0].lineage
             && let Some(checkpoint) = earlier.take()
         {
             let restore = Restore { cluster, request, output, choice, checkpoint, active_nodes };
@@ -102,6 +106,7 @@ impl<'a> Restore<'a> {
             note(output, &format!("continuing the interrupted restore {state}; --restart would begin it again"));
             return Ok(restore);
         }
+        let chosen = chosen?;
         let names = chosen.keyspaces.iter().map(|(_, name)| (*name, None)).collect();
         names::check(cluster, &catalog.keyspaces, &names).await?;
         if let Some(earlier) = earlier {
@@ -109,7 +114,8 @@ impl<'a> Restore<'a> {
             earlier.remove().await?;
         }
         let saved = Saved {
-            arguments: checkpoint::arguments(request),
+            target: checkpoint::target_of(request),
+            selection: checkpoint::selection_of(request),
             backup: chosen.chain[0].id.clone(),
             time_ms: chosen.time_ms,
             is_other_cluster: !chosen.chain[0].is_of(&catalog),
@@ -226,6 +232,9 @@ impl<'a> Restore<'a> {
         if self.request.only.is_none() && self.request.args.name.is_none() && !manifest.access.is_empty() {
             let is_other_cluster = self.checkpoint.saved.lock().is_other_cluster;
             restored = access::restore(self.cluster, manifest, is_other_cluster).await?;
+            if restored.tokens > 0 {
+                note(self.output, "note: revoke again the restored tokens that were revoked after the backup");
+            }
         }
         names::give(self.cluster, &self.names()).await?;
         let admin = self.cluster.client.admin();
