@@ -1,20 +1,22 @@
 //! The text that describes a change in the audit log. Strings in it are quoted as in JSON.
 
 use super::{Need, token::hex};
-use kvorum_api::proto::{Grant, change_auth_request::Change};
+use kvorum_api::{
+    limits::ACCESS_LIST_MAX,
+    proto::{Grant, change_auth_request::Change},
+};
 use prost_reflect::{DynamicMessage, Value};
-
-/// Elements of one list; the rest are counted.
-const LISTED_MAX: usize = 16;
+use std::collections::BTreeSet;
 
 #[must_use]
 pub fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-fn listed(elements: impl ExactSizeIterator<Item = String>) -> String {
-    let more = elements.len().saturating_sub(LISTED_MAX);
-    let list = elements.take(LISTED_MAX).collect::<Vec<_>>().join(", ");
+/// As many as a role or user can have; the rest are counted.
+pub fn listed(elements: impl ExactSizeIterator<Item = String>) -> String {
+    let more = elements.len().saturating_sub(ACCESS_LIST_MAX);
+    let list = elements.take(ACCESS_LIST_MAX).collect::<Vec<_>>().join(", ");
     if more == 0 { list } else { format!("{list} and {more} more") }
 }
 
@@ -30,7 +32,7 @@ pub fn of_change(change: &Change) -> String {
         Change::Enable(_) => "enable access control".to_owned(),
         Change::Disable(_) => "disable access control".to_owned(),
         Change::AddUser(user) => {
-            let roles = listed(user.roles.iter().map(|role| quoted(role)));
+            let roles = listed(user.roles.iter().map(|role| quoted(role)).collect::<BTreeSet<_>>().into_iter());
             let password = if user.password.is_empty() { "" } else { " and a password" };
             format!("add user {} with roles [{roles}]{password}", quoted(&user.name))
         }
@@ -113,6 +115,13 @@ fn of_value(value: &Value) -> String {
 mod tests {
     use super::*;
     use kvorum_api::proto;
+
+    #[test]
+    fn repeated_roles_hide_no_other() {
+        let roles = [vec!["a".to_owned(); 99], vec!["admin".to_owned()]].concat();
+        let user = proto::change_auth_request::User { name: "u".to_owned(), roles, password: "secret".to_owned() };
+        assert_eq!(of_change(&Change::AddUser(user)), r#"add user "u" with roles ["a", "admin"] and a password"#);
+    }
 
     #[test]
     fn request_is_described_by_the_fields_that_it_sets() {

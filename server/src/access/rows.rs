@@ -4,6 +4,7 @@
 //!
 //! **Invariant.** No secret is stored: a password as its argon2 hash, a token as its SHA-256.
 
+use super::{Need, grant::is_monitor};
 use bytes::Bytes;
 use kvorum_api::proto::{KeyspaceQuota, RevokedCertificate, RoleDescription, TokenDescription, UserDescription};
 use prost::Message as _;
@@ -47,6 +48,10 @@ pub struct Token {
 struct Row {
     #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
     kind: Option<Kind>,
+    /// Whether a role has the monitor grant. An older build, into which a backup may be restored, skips this field;
+    /// among the role's grants it would take it for a right to see the bounds of all shards.
+    #[prost(bool, tag = 7)]
+    has_monitor: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -71,10 +76,16 @@ impl Rules {
     pub fn decode(rows: &BTreeMap<u128, Bytes>) -> Self {
         let mut rules = Rules::default();
         for value in rows.values() {
-            match Row::decode(value.clone()).ok().and_then(|row| row.kind) {
+            let row = Row::decode(value.clone()).unwrap_or_default();
+            match row.kind {
                 Some(Kind::Enabled(_)) | None => rules.enabled = true,
                 Some(Kind::User(user)) => drop(rules.users.insert(user.description.name.clone(), user)),
-                Some(Kind::Role(role)) => drop(rules.roles.insert(role.name.clone(), role)),
+                Some(Kind::Role(mut role)) => {
+                    if row.has_monitor {
+                        role.grants.push(Need::MONITOR.to_grant());
+                    }
+                    rules.roles.insert(role.name.clone(), role);
+                }
                 Some(Kind::Token(token)) => drop(rules.tokens.insert(token.description.id.clone(), token)),
                 Some(Kind::Quota(quota)) => drop(rules.quotas.insert(quota.keyspace, quota.bytes_max)),
                 Some(Kind::Revoked(row)) => drop(rules.revoked_certificates.insert(row.sha256, row.expires_ms)),
@@ -94,8 +105,13 @@ impl Rules {
 
     fn encode(&self) -> BTreeMap<u128, Bytes> {
         let mut rows = BTreeMap::new();
-        let mut put = |tag: u8, name: &[u8], kind: Kind| {
-            rows.insert(digest_id(&[&[tag], name]), Row { kind: Some(kind) }.encode_to_vec().into());
+        let mut put = |tag: u8, name: &[u8], mut kind: Kind| {
+            let mut has_monitor = false;
+            if let Kind::Role(role) = &mut kind {
+                has_monitor = role.grants.iter().any(is_monitor);
+                role.grants.retain(|grant| !is_monitor(grant));
+            }
+            rows.insert(digest_id(&[&[tag], name]), Row { kind: Some(kind), has_monitor }.encode_to_vec().into());
         };
         if self.enabled {
             put(1, b"", Kind::Enabled(true));
@@ -139,7 +155,7 @@ mod tests {
 
     #[test]
     fn monitor_grant_golden_bytes() {
-        let role = Bytes::from_static(&[0x1a, 7, 0x0a, 1, b'r', 0x12, 2, 0x08, 4]);
+        let role = Bytes::from_static(&[0x1a, 3, 0x0a, 1, b'r', 0x38, 1]);
         let rows = BTreeMap::from([(digest_id(&[b"\x03r"]), role)]);
         let rules = Rules::decode(&rows);
         assert_eq!(rules.roles["r"].grants, [kvorum_api::Permission::Monitor.on("", "")]);

@@ -17,9 +17,11 @@ use crate::{
     grpc::error::{self, txn_failure},
     observability::{metrics::Op, requests::within},
 };
+use futures::future::try_join_all;
 use kvorum_api::{KeyspaceId, Mode, Permission, Refused, Stamp, frame::Failure, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
 use std::{collections::BTreeSet, slice, time::Duration};
+use tokio::time::Instant;
 
 /// One admitted call about transactions or leases. Its methods fail with the failure to send.
 pub struct TxnCall<'a> {
@@ -74,12 +76,19 @@ impl<'a> TxnCall<'a> {
         let keyspace = requested.first().map(|(keyspace, _)| keyspace.clone()).unwrap_or_default();
         let attached = self.leases_to_check(&requested);
         let actions = self.actions(requested).await?;
-        for (keyspace, lease) in attached {
-            Box::pin(self.check_may_attach(&keyspace, lease)).await?;
+        let mut timeout = self.timeout;
+        if !attached.is_empty() {
+            let started = Instant::now();
+            let mut checks = Vec::new();
+            for (keyspace, lease) in &attached {
+                checks.push(self.check_may_attach(keyspace, *lease));
+            }
+            try_join_all(checks).await?;
+            timeout = timeout.saturating_sub(started.elapsed());
         }
         let keys: Vec<_> = actions.iter().map(|(_, action)| convert::key_of(action)).collect();
         let request = Request { id, principal: self.session.author(), reservation, actions };
-        let work = Box::pin(self.frontend.node.transactions().transact(request, self.timeout));
+        let work = Box::pin(self.frontend.node.transactions().transact(request, timeout));
         // It is observed in the keyspace of its first operation.
         let header = RequestHeader { keyspace, trace: self.trace.clone(), ..RequestHeader::default() };
         let mut reply = match self.frontend.resolve(header) {

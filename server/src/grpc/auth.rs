@@ -146,8 +146,11 @@ impl AuthService {
             (Rules::decode(&(0..).zip(request.access).collect()), proto::RestoreAccessReply::default());
         let edit = |session: &Session<'_>, rules: &mut Rules| {
             session.check(ADMIN)?;
+            let missing: Vec<&String> = backup.tokens.keys().filter(|id| !rules.tokens.contains_key(*id)).collect();
             reply = rules.restore(&backup, metadata.contains_key("kvorum-restore-tokens"));
-            Ok(format!("restore {} users and {} roles from a backup", reply.users, reply.roles))
+            let added: Vec<String> = missing.into_iter().filter(|id| rules.tokens.contains_key(*id)).cloned().collect();
+            let tokens = detail::listed(added.into_iter());
+            Ok(format!("restore {} users, {} roles and the tokens [{tokens}] from a backup", reply.users, reply.roles))
         };
         self.commit(&caller(&self.0.access, &extensions), &metadata, edit).await?;
         Ok(reply)

@@ -262,7 +262,7 @@ impl proto::query_server::Query for QueryService {
         let caller = caller(&self.facts.frontend.access, request.extensions());
         let session = caller.session()?;
         let read = Need::read(&request.get_ref().keyspace, &[]);
-        let is_monitor = !session.allows(read) && session.allows(Need::MONITOR);
+        let is_monitor = read.met_by(session.grants()).is_none() && session.allows(Need::MONITOR);
         if !is_monitor {
             session.check(read)?;
         }

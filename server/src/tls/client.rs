@@ -134,7 +134,8 @@ impl Loaded {
         config.alpn_protocols = vec![b"h2".to_vec()];
         let leaf = ParsedCertificate::try_from(&own.key.cert[0])?;
         let flaw = verify(&leaf, &[], &RootCertStore::empty()).filter(|why| !is_of_other_ca(why));
-        let mut doubts = Vec::from_iter(doubt_of_name(&leaf, address));
+        let mut doubts = Vec::new();
+        doubts.extend(doubt_of_name(&leaf, address));
         if let Some(roots) = roots.filter(|_| flaw.is_none()) {
             doubts.extend(doubt_of_issuer(&leaf, &own.key.cert[1..], &roots));
         }

@@ -22,11 +22,13 @@ pub struct Expiry {
     pub(super) fix: &'static str,
     /// Unix seconds.
     pub(super) at_s: i64,
+    /// A CA that the node's own chain does not need. Bundles keep such ones after they have expired.
+    pub(super) is_optional: bool,
 }
 
-/// The certificate with which each user connected last, so that a renewal replaces its predecessor.
+/// The certificates with which users have connected, by digest.
 #[derive(Default)]
-pub(super) struct ClientCertificates(BTreeMap<String, Seen>);
+pub(super) struct ClientCertificates(BTreeMap<[u8; 32], Seen>);
 
 struct Seen {
     /// Shared with the connections that presented it.
@@ -37,27 +39,37 @@ struct Seen {
 impl ClientCertificates {
     /// Returns the certificate for its connection to hold.
     pub(super) fn add(&mut self, certificate: ClientCertificate, now_s: i64) -> Arc<ClientCertificate> {
-        let certificate = match self.0.get(&certificate.name) {
-            Some(seen) if seen.certificate.sha256 == certificate.sha256 => seen.certificate.clone(),
-            None if self.0.len() >= CLIENTS_MAX => return Arc::new(certificate),
-            _ => Arc::new(certificate),
-        };
-        self.0.insert(certificate.name.clone(), Seen { certificate: certificate.clone(), in_use_s: now_s });
-        certificate
+        let certificate = Arc::new(certificate);
+        if self.0.len() >= CLIENTS_MAX && !self.0.contains_key(&certificate.sha256) {
+            return certificate;
+        }
+        let seen = self.0.entry(certificate.sha256).or_insert(Seen { certificate, in_use_s: now_s });
+        seen.in_use_s = now_s;
+        seen.certificate.clone()
     }
 
-    /// Those that are in use and should have been renewed.
+    /// Those that should have been renewed, and are on a connection, or were lately and have no successor.
     pub(super) fn overdue(&mut self, now_s: i64) -> Vec<Expiry> {
-        for seen in self.0.values_mut().filter(|seen| Arc::strong_count(&seen.certificate) > 1) {
-            seen.in_use_s = now_s;
+        let mut latest_ms = BTreeMap::<String, u64>::new();
+        for seen in self.0.values() {
+            let latest = latest_ms.entry(seen.certificate.name.clone()).or_default();
+            *latest = seen.certificate.expires_ms.max(*latest);
         }
-        self.0.retain(|_, seen| now_s - seen.in_use_s < CLIENT_IDLE_MAX_S);
+        self.0.retain(|_, seen| {
+            if Arc::strong_count(&seen.certificate) > 1 {
+                seen.in_use_s = now_s;
+                return true;
+            }
+            now_s - seen.in_use_s < CLIENT_IDLE_MAX_S
+                && seen.certificate.expires_ms == latest_ms[&seen.certificate.name]
+        });
         let overdue = self.0.values().filter(|seen| seen.certificate.overdue_from_s <= now_s);
         let expiry = |seen: &Seen| Expiry {
             port: None,
             subject: format!("the client certificate of user {}", quoted(&seen.certificate.name)),
             fix: "renew it with `kvctl cert issue USER --dir DIR --renew`, and restart its client",
             at_s: (seen.certificate.expires_ms / 1_000) as i64,
+            is_optional: false,
         };
         overdue.map(expiry).collect()
     }
@@ -72,15 +84,20 @@ impl ExpiryWarnings {
     pub fn report(&mut self, expiries: &[Expiry], now_s: i64) {
         let of_clients = expiries.iter().filter(|expiry| expiry.port.is_none()).count();
         gauge!("kv_server_expiring_client_certificates").set(of_clients as f64);
-        for expiry in expiries {
+        let mut first_s = BTreeMap::new();
+        for expiry in expiries.iter().filter(|expiry| !expiry.is_optional || now_s <= expiry.at_s) {
             if let Some(port) = expiry.port {
-                gauge!("kv_server_certificate_expiry_timestamp_seconds", "port" => port).set(expiry.at_s as f64);
+                let first = first_s.entry(port).or_insert(expiry.at_s);
+                *first = expiry.at_s.min(*first);
             }
             if !self.is_due(expiry, now_s) {
                 continue;
             }
             let text = format!("{} {}: {}", expiry.subject, expiry_text(expiry.at_s - now_s), expiry.fix);
             if expiry.at_s < now_s { tracing::error!("{text}") } else { tracing::warn!("{text}") }
+        }
+        for (port, at_s) in first_s {
+            gauge!("kv_server_certificate_expiry_timestamp_seconds", "port" => port).set(at_s as f64);
         }
         self.0.retain(|(_, at_s), days| *days - days_left(*at_s, now_s) <= 1);
     }
@@ -101,7 +118,7 @@ mod tests {
 
     #[test]
     fn warning_is_due_once_a_day_and_at_the_expiry() {
-        let expiry = Expiry { port: None, subject: String::new(), fix: "", at_s: 100 * DAY_S };
+        let expiry = Expiry { port: None, subject: String::new(), fix: "", at_s: 100 * DAY_S, is_optional: false };
         let mut warnings = ExpiryWarnings::default();
         let times = [0, 71 * DAY_S + 1, 71 * DAY_S + 2, 72 * DAY_S + 1, 100 * DAY_S, 100 * DAY_S + 1];
         assert_eq!(times.map(|now_s| warnings.is_due(&expiry, now_s)), [false, true, false, true, true, true]);
@@ -112,7 +129,7 @@ mod tests {
         let certificate = |number: u8, overdue_from_s| ClientCertificate {
             name: "app".to_owned(),
             sha256: [number; 32],
-            expires_ms: u64::MAX,
+            expires_ms: number.into(),
             overdue_from_s,
         };
         let mut seen = ClientCertificates::default();
@@ -121,8 +138,10 @@ mod tests {
         assert_eq!([seen.overdue(DAY_S).len(), seen.overdue(9 * DAY_S).len()], [0, 1]);
         drop(connection);
         assert_eq!([seen.overdue(10 * DAY_S).len(), seen.overdue(11 * DAY_S).len()], [1, 0]);
-        seen.add(certificate(1, 9 * DAY_S), 12 * DAY_S);
+        let connection = seen.add(certificate(1, 9 * DAY_S), 12 * DAY_S);
         seen.add(certificate(2, 99 * DAY_S), 12 * DAY_S);
+        assert_eq!(seen.overdue(12 * DAY_S).len(), 1, "another instance still uses the old one");
+        drop(connection);
         assert!(seen.overdue(12 * DAY_S).is_empty());
     }
 }

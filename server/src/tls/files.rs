@@ -79,7 +79,7 @@ impl PemFile {
     }
 
     /// The expiry of each CA after the first `skipped` certificates. Of one that was issued again, the later counts.
-    fn authorities(&self, skipped: usize, port: &'static str) -> Vec<Expiry> {
+    fn authorities(&self, skipped: usize, port: &'static str, issuers: &[String]) -> Vec<Expiry> {
         let mut by_name = BTreeMap::new();
         for der in self.certificates().unwrap_or_default().iter().skip(skipped) {
             if let Ok((_, certificate)) = x509_parser::parse_x509_certificate(der) {
@@ -92,6 +92,7 @@ impl PemFile {
             subject: format!("the CA certificate {} in {} {}", quoted(&name), self.field, self.file.display()),
             fix: "replace it, or remove it if nothing uses it",
             at_s,
+            is_optional: !issuers.contains(&name),
         };
         by_name.into_iter().map(expiry).collect()
     }
@@ -151,7 +152,7 @@ impl PemIdentity {
         Ok(OwnCertificate { key: Arc::new(key), expires_s: until.timestamp() })
     }
 
-    /// The expiry of `own`, and of the CA of its chain or of `ca` that expires first, with their metric's labels.
+    /// The expiry of `own`, and of the CAs of its chain and of `ca`, with their metric's labels.
     pub(super) fn expiries(
         &self,
         own: &OwnCertificate,
@@ -163,10 +164,14 @@ impl PemIdentity {
             subject: format!("the certificate {} {}", self.chain.field, self.chain.file.display()),
             fix: "renew it with `kvctl cert issue` or your CA, and replace it and its key; the node reloads them",
             at_s: own.expires_s,
+            is_optional: false,
         }];
-        let mut authorities = self.chain.authorities(1, ca_port);
-        authorities.extend(ca.into_iter().flat_map(|ca| ca.authorities(0, ca_port)));
-        expiries.extend(authorities.into_iter().min_by_key(|expiry| expiry.at_s));
+        let parsed = own.key.cert.iter().filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
+        let issuers: Vec<String> = parsed.map(|(_, certificate)| certificate.issuer().to_string()).collect();
+        expiries.extend(self.chain.authorities(1, ca_port, &issuers));
+        if let Some(ca) = ca {
+            expiries.extend(ca.authorities(0, ca_port, &issuers));
+        }
         expiries
     }
 }

@@ -139,10 +139,15 @@ impl<'a> NewNode<'a> {
         }
         let mut auth = self.copied("auth", &["allow_anonymous"], str::to_owned);
         auth.extend(self.copied("auth", &["stale_max"], quoted));
-        auth.extend(self.setting("auth.policy_file").map(|_| r#"policy_file = "policy.rego""#.to_owned()));
+        if self.setting("auth.policy_file").is_some() {
+            auth.push(r#"policy_file = "policy.rego""#.to_owned());
+        }
         section("auth", auth);
-        let mut audit = self.copied("audit", &["data_access"], str::to_owned);
-        audit.extend(self.setting("audit.file").map(|_| r#"file = "audit.jsonl""#.to_owned()));
+        let mut audit = self.copied("audit", &["data_access", "files_max"], str::to_owned);
+        audit.extend(self.copied("audit", &["file_bytes_max"], quoted));
+        if self.setting("audit.file").is_some() {
+            audit.push(r#"file = "audit.jsonl""#.to_owned());
+        }
         section("audit", audit);
         section("http", self.copied("http", &["hosts"], str::to_owned));
         if self.ports.contains_key("redis") {
@@ -165,6 +170,10 @@ impl<'a> NewNode<'a> {
             let own = self.members[0].settings.get(&format!("node.listen_{listener}"));
             let is_local = matches!(listener, "http" | "redis") && own.is_some_and(|own| is_loopback(host_of(own)));
             let ip = if listener == "admin" || is_local { admin_ip(&self.host) } else { listen_ip(&self.host) };
+            if listener == "admin" && own.is_some_and(|own| !is_loopback(host_of(own))) {
+                text +=
+                    "# The other nodes open this port, which has no TLS, to the network: for /metrics and /readyz.\n";
+            }
             text += &format!("listen_{listener} = \"{}\"\n", SocketAddr::new(ip, *port));
         }
         for listener in ["client", "peer"] {

@@ -14,7 +14,7 @@ use std::{
 
 const UNSYNCED_BYTES_MAX: usize = 256 << 10;
 /// What a power loss can damage: the unsynced bytes and one batch of the longest lines.
-const TAIL_BYTES: u64 = 4 << 20;
+const TAIL_BYTES: u64 = 32 << 20;
 
 /// The end of the chain.
 #[derive(Clone, Deserialize)]
@@ -101,6 +101,10 @@ impl LogFile {
             open = Some(Open { file, length });
         }
         Ok((LogFile { path, config, open, unsynced_bytes: UNSYNCED_BYTES_MAX }, head))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.as_ref().is_none_or(|open| open.length == 0)
     }
 
     /// Closes the file if another program has changed it or taken it from the path, and says which.

@@ -34,6 +34,8 @@ use tokio::{
 const QUEUE_MAX: usize = 16_384;
 const BATCH_MAX: usize = 256;
 const TEXT_CHARS_MAX: usize = 1_024;
+/// Holds all grants of a role, with names and prefixes of usual lengths.
+const ADMIN_TEXT_CHARS_MAX: usize = 8_192;
 /// How often an idle log checks its file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Denials are limited to 100 a second after a burst, so that a flood cannot push the history out of the files.
@@ -130,8 +132,12 @@ fn count_dropped(dropped: &AtomicU64, events: u64) {
 
 impl Event {
     fn cut(mut self) -> Self {
+        let chars_max = if self.event == "admin" { ADMIN_TEXT_CHARS_MAX } else { TEXT_CHARS_MAX };
         for text in self.user.iter_mut().chain([&mut self.detail]) {
-            text.truncate(text.char_indices().nth(TEXT_CHARS_MAX).map_or(text.len(), |(at, _)| at));
+            if let Some((at, _)) = text.char_indices().nth(chars_max) {
+                text.truncate(at);
+                text.push('…');
+            }
         }
         self
     }
@@ -149,7 +155,9 @@ struct Writer {
 impl Writer {
     fn resume(path: PathBuf, config: config::Audit, node: NodeId) -> io::Result<Self> {
         let (file, head) = LogFile::resume(path, config)?;
-        Ok(Writer { file, node, head, change: None, is_failing: false })
+        // The chain comes from a rotated file, and records after that may have been taken.
+        let change = if head.seq > 0 && file.is_empty() { Some("found missing or empty") } else { None };
+        Ok(Writer { file, node, head, change, is_failing: false })
     }
 
     /// Also runs without events, so that a new file holds the head of the chain before the node restarts.
@@ -290,6 +298,17 @@ mod tests {
             assert_eq!(lines[1]["detail"], format!("the file was {change} after seq 1"));
             assert!(lines.len() == 3 && is_chained(&lines), "{lines:?}");
         }
+    }
+
+    #[test]
+    fn start_without_the_file_is_recorded() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("audit.jsonl");
+        write_one(&mut writer_at(&path), &AtomicU64::new(0));
+        fs::rename(&path, rotated(&path, 1)).unwrap();
+        write_one(&mut writer_at(&path), &AtomicU64::new(0));
+        let lines = records(&fs::read_to_string(&path).unwrap());
+        assert_eq!(lines[0]["detail"], "the file was found missing or empty after seq 1");
     }
 
     #[test]

@@ -44,6 +44,8 @@ async fn certificates_of_node_ca_and_client_warn_before_they_expire() {
     let mut node = node_in(&home, &ca);
     let at = home.root.path();
     write_identity(at, "node", &ca.issue_with("node", &["127.0.0.1"], |params| params.not_after = in_days(10)));
+    let unused = TestCa::with(|params| params.not_after = in_days(-9));
+    home.write("ca.pem", &(unused.pem() + &ca.pem()));
     write_identity(at, "app", &ca.issue_with("app", &[], |params| params.not_after = in_days(5)));
     node.start();
     node.ready().await;
