@@ -59,7 +59,7 @@ async fn cluster_follows_its_file() {
 async fn killed_apply_is_finished_by_the_next(cluster: &Cluster) {
     let before = dump(cluster).await;
     let plan = with_file(cluster, &["diff", "--exit-code"], FILE).await;
-    assert!(plan.code == 4 && plan.out.ends_with("8 changes to apply\n"), "{plan:?}");
+    assert!(plan.code == 4 && plan.out.ends_with("9 changes to apply\n"), "{plan:?}");
     assert_eq!(dump(cluster).await, before);
 
     let mut command = Command::new(program());
@@ -71,7 +71,8 @@ async fn killed_apply_is_finished_by_the_next(cluster: &Cluster) {
     apply.wait().unwrap();
     assert_eq!(first.unwrap().unwrap(), plan.out.lines().next().unwrap());
 
-    with_file(cluster, &["apply"], FILE).await.ok();
+    let rest = with_file(cluster, &["apply"], FILE).await.ok().out;
+    assert!(!rest.contains("create keyspace \"010\""), "{rest}");
     assert_eq!(with_file(cluster, &["apply"], FILE).await.ok().out, "no changes\n");
     let orders = kvctl_json(cluster, &["keyspace", "describe", "orders"]).await;
     assert_eq!(orders["protected"], true);
@@ -84,7 +85,8 @@ async fn killed_apply_is_finished_by_the_next(cluster: &Cluster) {
 }
 
 async fn dump_changes_nothing(cluster: &Cluster) {
-    kvctl(cluster, &["keyspace", "create", "restoring-orders-0a1b2c3d"]).await.ok();
+    kvctl(cluster, &["keyspace", "create", "restoring-carts-0a1b2c3d"]).await.ok();
+    with_file(cluster, &["apply"], "keyspaces: {carts: {}}").await.refused(&["its restore has not finished"]);
     let yaml = dump(cluster).await;
     assert!(yaml.contains("\n  \"010\":\n") && !yaml.contains("restoring"), "{yaml}");
     let json = kvctl_json(cluster, &["dump"]).await.to_string();
@@ -157,12 +159,19 @@ async fn only_prune_removes(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn node_without_a_majority_gives_a_dump_with_a_warning_and_no_plan() {
+async fn outages_stop_an_apply_and_leave_the_dump() {
     let mut cluster = Cluster::start(3).await;
-    let path = cluster.root().join("cluster.yaml");
-    fs::write(&path, dump(&cluster).await).unwrap();
-    cluster.node(2).kill();
+    with_file(&cluster, &["apply"], "keyspaces: {spread: {shard-by: 'hash:3', replicas: 1}}").await.ok();
     cluster.node(3).kill();
+    let text = "keyspaces: {default: {changes: new}}\n# end of file\n";
+    let stopped = with_file(&cluster, &["apply", "--prune", "--yes", "-o", "json"], text).await;
+    assert!(matches!(stopped.code, 5..=7) && stopped.err.contains("could not drop keyspace spread"), "{stopped:?}");
+    assert_eq!(stopped.json()["changes"][0]["action"], "alter_keyspace");
+    assert_eq!(stopped.json()["pending"], json!([{"action": "drop_keyspace", "name": "spread"}]));
+
+    let path = cluster.root().join("cluster.yaml");
+    fs::write(&path, kvctl_at(&cluster.endpoints()[..1], &["dump"]).await.ok().out).unwrap();
+    cluster.node(2).kill();
     let survivor = &cluster.endpoints()[..1];
     let apply = ["apply", "-f", path.to_str().unwrap(), "--timeout", "2s"];
     let (applied, dumped) = tokio::join!(kvctl_at(survivor, &apply), kvctl_at(survivor, &["dump", "--timeout", "2s"]));

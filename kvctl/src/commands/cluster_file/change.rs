@@ -8,7 +8,7 @@ use super::{
 use crate::commands::{auth::print::grants_text, keyspace::drops};
 use kvorum_client::{
     Client, ClientError,
-    admin::{Admin, DropOptions, KeyspaceDescription, KeyspaceOptions, KeyspaceSpec},
+    admin::{DropOptions, KeyspaceDescription},
     auth::Grant,
 };
 use serde_json::{Value, json};
@@ -26,6 +26,7 @@ pub enum Action {
     /// With the settings that the file gives.
     CreateKeyspace(Box<Settings>, Vec<(&'static str, Value)>),
     AlterKeyspace(Box<Settings>, Vec<Difference>),
+    Protect(bool),
     DropKeyspace,
     /// In bytes; 0 is none.
     SetKeyspaceQuota {
@@ -83,6 +84,8 @@ impl Change {
                 let text = |it: &Difference| format!("{} {} -> {}", it.setting, flow(&it.from), flow(&it.to));
                 format!("~ alter keyspace {name}: {}", differences.iter().map(text).collect::<Vec<_>>().join(", "))
             }
+            Action::Protect(true) => format!("+ protect keyspace {name}"),
+            Action::Protect(false) => format!("- unprotect keyspace {name}"),
             Action::DropKeyspace => format!("- drop keyspace {name}"),
             Action::SetKeyspaceQuota { from, to } => quota_text(&format!("keyspace {name}"), *from, *to, size_text),
             Action::AddRole => format!("+ add role {name}"),
@@ -110,6 +113,8 @@ impl Change {
                 let settings = differences.iter().map(|it| (it.setting, json!({ "from": it.from, "to": it.to })));
                 ("alter_keyspace", json!({ "settings": Value::from_iter(settings) }))
             }
+            Action::Protect(true) => ("protect_keyspace", json!({})),
+            Action::Protect(false) => ("unprotect_keyspace", json!({})),
             Action::DropKeyspace => ("drop_keyspace", json!({})),
             Action::SetKeyspaceQuota { from, to } => ("set_keyspace_quota", quota(from, to)),
             Action::AddRole => ("add_role", json!({})),
@@ -138,7 +143,10 @@ impl Change {
 
     /// Whether it needs the admin grant on its keyspace, rather than on the cluster.
     pub fn is_of_keyspace(&self) -> bool {
-        matches!(self.action, Action::CreateKeyspace(..) | Action::AlterKeyspace(..) | Action::DropKeyspace)
+        matches!(
+            self.action,
+            Action::CreateKeyspace(..) | Action::AlterKeyspace(..) | Action::Protect(_) | Action::DropKeyspace
+        )
     }
 
     pub async fn make(&self, client: &Client, aftermath: &mut Aftermath) -> Result<(), ClientError> {
@@ -149,12 +157,13 @@ impl Change {
             Action::CreateKeyspace(settings, _) => {
                 let created = admin.create_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
                 aftermath.created.insert(name.clone(), created);
-                if settings.protect == Some(true) {
-                    admin.protect_keyspace(name, true).await?;
-                }
                 return Ok(());
             }
-            Action::AlterKeyspace(settings, _) => return alter(&admin, name, settings).await,
+            Action::AlterKeyspace(settings, _) => {
+                admin.alter_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
+                return Ok(());
+            }
+            Action::Protect(protect) => return admin.protect_keyspace(name, *protect).await,
             Action::DropKeyspace => {
                 let outcome = admin.drop_keyspace_with(name, DropOptions::default()).await?;
                 aftermath.notes.push(drops::undo_note(name, outcome.undrop_within));
@@ -177,16 +186,6 @@ impl Change {
         // A node that has confirmed this change has the earlier ones too.
         aftermath.unconfirmed_nodes = reply.unconfirmed_nodes;
         Ok(())
-    }
-}
-
-async fn alter(admin: &Admin, name: &str, settings: &Settings) -> Result<(), ClientError> {
-    if settings.spec != KeyspaceSpec::default() || settings.options != KeyspaceOptions::default() {
-        admin.alter_keyspace_with(name, settings.spec.clone(), settings.options.clone()).await?;
-    }
-    match settings.protect {
-        Some(protect) => admin.protect_keyspace(name, protect).await,
-        None => Ok(()),
     }
 }
 

@@ -33,7 +33,7 @@ pub struct ClusterFile {
 /// What the end of a file tells about whether it is whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// It has [`END_MARK`], or is enclosed in braces as JSON is.
+    /// It ends with [`END_MARK`], or is enclosed in braces as JSON is.
     Whole,
     #[default]
     LineBreak,
@@ -74,7 +74,7 @@ impl ClusterFile {
             return Err(Problems::one(last_line, format!("the dump is cut off, as \"{END_MARK}\" is missing: {fix}")));
         }
         let mut file = ClusterFile::default();
-        if is_marked || text.trim_start().starts_with('{') {
+        if text.trim_end().lines().last() == Some(END_MARK) || text.trim_start().starts_with('{') {
             file.ending = Ending::Whole;
         } else if !text.ends_with('\n') {
             file.ending = Ending::WithinLine(last_line);

@@ -33,12 +33,14 @@ use file::{ClusterFile, FILE_BYTES_MAX};
 use kvorum_client::{
     Client,
     auth::{Grant, Permission},
+    doctor::restore_target,
 };
 use plan::{Input, Plan};
 use serde_json::{Value, json};
 use state::State;
 use std::{
     cmp::Ordering,
+    collections::BTreeMap,
     fs::File,
     io::{self, Read},
     process::ExitCode,
@@ -54,7 +56,7 @@ const KEPT_SHOWN_MAX: usize = 10;
 
 /// Whether this is the temporary name of a keyspace whose restore runs or was interrupted.
 fn is_being_restored(keyspace: &str) -> bool {
-    keyspace.starts_with("restoring-")
+    restore_target(keyspace).is_some()
 }
 
 fn is_cluster_admin(grant: &Grant) -> bool {
@@ -105,11 +107,14 @@ impl<'a> Comparison<'a> {
     async fn plan(&self) -> anyhow::Result<Planned> {
         let mut client = client(self.globals, self.timeout)?;
         let caller = state::caller(&client).await?;
+        let mut tokens = BTreeMap::new();
         if state::is_administrator(&caller) {
-            let current = state::current_client(self.globals, self.timeout).await;
-            client = current.context("cannot read the current state of the cluster")?;
+            let current = state::catch_up(self.globals, self.timeout).await;
+            let current = current.context("cannot read the current state of the cluster")?;
+            client = current.client;
+            tokens = current.tokens;
         }
-        let state = state::read(&client, caller).await?;
+        let state = State { tokens, ..state::read(&client, caller).await? };
         let mut plan = Plan::of(Input { file: &self.file, state: &state, is_pruning: self.is_pruning });
         // A policy can forbid what the grants allow.
         for change in plan.changes.iter().filter(|change| state.caller.enabled && change.is_of_keyspace()) {
@@ -151,8 +156,8 @@ async fn diff(globals: &Globals, output: &Output, args: Diff) -> anyhow::Result<
 async fn dump(globals: &Globals, output: &Output) -> anyhow::Result<ExitCode> {
     let mut client = client(globals, TIMEOUT_DEFAULT)?;
     let caller = state::caller(&client).await?;
-    match state::current_client(globals, TIMEOUT_DEFAULT).await {
-        Ok(current) => client = current,
+    match state::catch_up(globals, TIMEOUT_DEFAULT).await {
+        Ok(current) => client = current.client,
         // A cluster that has lost its majority is when a dump is needed most.
         Err(error) => print_stderr(&format!("warning: this dump may lack recent changes: {error}")),
     }

@@ -4,7 +4,7 @@
 //! has just caught up with the metadata group.
 
 use super::{ADMIN_ROLE, is_cluster_admin, settings::Settings};
-use crate::{args::Globals, client, client_of};
+use crate::{args::Globals, client, client_of, commands::auth::stored_token::StoredToken};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_client::{
     Client, ClientError, FailureKind,
@@ -24,6 +24,8 @@ pub struct State {
     /// `None` if the caller may not read it.
     pub access: Option<Access>,
     pub caller: WhoAmIReply,
+    /// By id. Empty unless they were read with [`catch_up`].
+    pub tokens: BTreeMap<String, StoredToken>,
     pub active_nodes: usize,
     pub feature_version: u32,
 }
@@ -55,34 +57,43 @@ fn or_default_if_unimplemented<T: Default>(reply: Result<T, ClientError>) -> Res
     }
 }
 
-/// A client that tries first the endpoint that was the fastest to catch up with the metadata group.
-pub async fn current_client(globals: &Globals, timeout: Duration) -> Result<Client, ClientError> {
-    let attempts = globals.endpoints.iter().map(|endpoint| catch_up(globals, endpoint, timeout));
+/// The result of [`catch_up`].
+pub struct Current {
+    /// Tries first the endpoint that was the fastest to catch up.
+    pub client: Client,
+    pub tokens: BTreeMap<String, StoredToken>,
+}
+
+/// Waits until one of the endpoints has caught up with the metadata group.
+pub async fn catch_up(globals: &Globals, timeout: Duration) -> Result<Current, ClientError> {
+    let attempts = globals.endpoints.iter().map(|endpoint| catch_up_at(globals, endpoint, timeout));
     let mut attempts: FuturesUnordered<_> = attempts.collect();
     let mut last_error = None;
     while let Some(attempt) = attempts.next().await {
         match attempt {
-            Ok(first) => {
-                let mut endpoints = globals.endpoints.clone();
-                endpoints.sort_by_key(|endpoint| endpoint != first);
-                return client_of(globals, endpoints, timeout);
-            }
+            Ok(current) => return Ok(current),
             Err(error) => last_error = Some(error),
         }
     }
     match last_error {
         Some(error) => Err(error),
-        None => client(globals, timeout),
+        None => Ok(Current { client: client(globals, timeout)?, tokens: BTreeMap::new() }),
     }
 }
 
-/// Returns the endpoint once it has caught up. The catalog is the one lookup for which a node must do that.
-async fn catch_up<'a>(globals: &Globals, endpoint: &'a str, timeout: Duration) -> Result<&'a str, ClientError> {
+/// The catalog is the one lookup for which a node must catch up.
+async fn catch_up_at(globals: &Globals, endpoint: &str, timeout: Duration) -> Result<Current, ClientError> {
     let node = client_of(globals, vec![endpoint.to_owned()], timeout)?;
-    match node.backups().catalog().await {
-        Err(error) if is_behind(&error) => Err(error),
-        _ => Ok(endpoint),
-    }
+    let rules = match node.backups().catalog().await {
+        Ok(catalog) => catalog.access,
+        Err(error) if is_behind(&error) => return Err(error),
+        Err(_) => Vec::new(),
+    };
+    let tokens = rules.iter().filter_map(|rule| StoredToken::of(rule));
+    let tokens = tokens.map(|token| (token.description.id.clone(), token)).collect();
+    let mut endpoints = globals.endpoints.clone();
+    endpoints.sort_by_key(|other| other != endpoint);
+    Ok(Current { client: client_of(globals, endpoints, timeout)?, tokens })
 }
 
 /// Whether the node could not catch up. It has other reasons to refuse the catalog: its clock, its release, a policy.

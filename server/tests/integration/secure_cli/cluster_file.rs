@@ -38,12 +38,21 @@ fn secure_cluster_is_rebuilt_by_one_restore_and_one_apply() {
 
 fn rights_are_checked_before_any_change(home: &Home, app_token: &str) {
     let as_app = format!("apply -f cluster.yaml --token {app_token}");
+    let before = home.ok("dump").out;
+    home.ok("auth user add leaver --roles admin");
+    let creator = home.ok("auth token create --ttl 1h --for leaver").out;
+    let created = home.ok(&format!("auth token create --ttl 30m --for admin --token {}", creator.trim())).out;
+    let prune = "apply -f cluster.yaml --prune --yes";
+    home.fails(&format!("{prune} --token {}", created.trim()), 2, "lock out its caller, as removing user leaver");
+    assert!(home.ok(prune).err.contains("removing user leaver revokes token"));
+
     home.write("cluster.yaml", FILE);
-    home.fails("apply -f cluster.yaml --prune --yes", 2, "would lock out its caller, admin");
+    home.fails(prune, 2, "would lock out its caller, admin");
     home.fails(&as_app, 8, "user app lacks admin on the cluster");
     home.fails(&format!("dump --token {app_token}"), 8, "user app lacks admin on the cluster");
     home.write("cluster.yaml", "keyspaces:\n  orders: {changes: new}\n  other: {}\n");
     home.fails(&as_app, 8, "line 3: keyspace other: user app lacks admin on it");
+    assert_eq!(home.ok("dump").out, before);
     home.write("cluster.yaml", "keyspaces:\n  orders: {changes: new}\n");
     assert_eq!(home.ok(&as_app).out, "~ alter keyspace orders: changes keys -> new\n1 change applied\n");
 }

@@ -1,30 +1,19 @@
 //! Restores the users, roles and tokens of a backup, and names those that are left out.
 
 use crate::{
-    commands::backup::{Cluster, manifest::Manifest},
+    commands::{
+        auth::stored_token::StoredToken,
+        backup::{Cluster, manifest::Manifest},
+    },
     exit::print_stderr,
     output::escaped,
 };
 use anyhow::Context as _;
 use kvorum_api::proto::{self, TokenDescription};
-use prost::Message as _;
 use std::collections::BTreeSet;
 
 /// Tokens that one warning names.
 const TOKENS_SHOWN: usize = 20;
-
-/// As much of a stored access rule as identifies a token.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Rule {
-    #[prost(message, optional, tag = 4)]
-    token: Option<StoredToken>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct StoredToken {
-    #[prost(message, required, tag = 1)]
-    description: TokenDescription,
-}
 
 #[derive(Default)]
 pub struct Restored {
@@ -69,7 +58,7 @@ pub async fn restore(cluster: &Cluster, manifest: &Manifest, is_other_cluster: b
 }
 
 fn token_of(row: &[u8]) -> Option<TokenDescription> {
-    Some(Rule::decode(row).ok()?.token?.description)
+    Some(StoredToken::of(row)?.description)
 }
 
 fn warn_of_tokens(left_out: &[TokenDescription], is_other_cluster: bool) {

@@ -12,8 +12,8 @@ use crate::commands::cluster_file::{
     yaml::quoted,
 };
 use kvorum_api::limits::{ACCESS_LIST_MAX, ACCESS_ROWS_MAX};
-use kvorum_client::auth::{Grant, Permission};
-use std::collections::BTreeMap;
+use kvorum_client::auth::{Grant, Permission, TokenDescription};
+use std::{collections::BTreeMap, iter::successors};
 
 /// The first feature versions with access control, and with the `monitor` grant.
 const ACCESS_VERSION: u32 = 4;
@@ -53,6 +53,7 @@ pub fn plan(input: Input<'_>, plan: &mut Plan) {
     planner.check_count("users", &file.users, &access.users);
     if is_pruning && state.caller.enabled {
         planner.check_lockout();
+        planner.check_tokens();
     }
 }
 
@@ -208,6 +209,25 @@ impl Planner<'_> {
             let line = self.input.file.users.as_ref().and_then(|users| users.get(caller)).map(|entry| entry.line);
             let fix = "list that user under users with a role that has admin on the cluster, or run as another user";
             self.plan.problems.add(line, format!("--prune would lock out its caller, {}: {fix}", quoted(caller)));
+        }
+    }
+
+    /// Removing a user revokes the tokens that were created with its tokens, for any user.
+    fn check_tokens(&mut self) {
+        let Input { file, state, .. } = self.input;
+        for token in state.tokens.values().filter(|token| !is_unlisted(&file.users, &token.description.user)) {
+            let ancestors = successors(Some(token), |token| state.tokens.get(&token.parent)).take(state.tokens.len());
+            let mut creators = ancestors.map(|token| &token.description.user);
+            let Some(creator) = creators.find(|user| is_unlisted(&file.users, user)) else { continue };
+            let TokenDescription { id, user, expires_ms, .. } = &token.description;
+            let loss = format!("removing user {} revokes token {id} of user {}", quoted(creator), quoted(user));
+            let caller = &state.caller;
+            if caller.method == "token" && caller.user == *user && caller.expires_ms == Some(*expires_ms) {
+                let fix = "use a token that was created with a certificate or a password";
+                self.plan.problems.add(None, format!("--prune would lock out its caller, as {loss}: {fix}"));
+            } else {
+                self.plan.warnings.push(loss);
+            }
         }
     }
 

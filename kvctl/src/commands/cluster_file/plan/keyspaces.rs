@@ -10,7 +10,7 @@ use crate::commands::cluster_file::{
     yaml::{flow, quoted},
 };
 use kvorum_api::{Mode, limits::CLUSTER_SHARDS_MAX};
-use kvorum_client::auth::Permission;
+use kvorum_client::{auth::Permission, doctor::restore_target};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -55,8 +55,12 @@ impl Listed<'_> {
         let Some(wanted) = self.parse(&mut given, plan) else { return };
         let mut values = wanted.values();
         self.check_rules(&wanted, &given, values.iter().cloned().collect(), plan);
-        values.retain(|(name, _)| given.iter().any(|setting| setting.name == *name));
+        values.retain(|(name, _)| *name != "protect" && given.iter().any(|setting| setting.name == *name));
+        let is_protected = wanted.protect == Some(true);
         plan.changes.push(Change::new(self.name, Action::CreateKeyspace(Box::new(wanted), values)));
+        if is_protected {
+            plan.changes.push(Change::new(self.name, Action::Protect(true)));
+        }
         let name = self.name;
         if self.state.dropped.contains(name) {
             plan.warnings.push(format!(
@@ -64,10 +68,11 @@ impl Listed<'_> {
                  but needs --as after that"
             ));
         }
-        let restoring = format!("restoring-{name:.40}");
-        let is_its_restore = |other: &String| other.rsplit_once('-').is_some_and(|(start, _)| start == restoring);
-        if self.state.keyspaces.keys().any(is_its_restore) {
-            plan.warnings.push(format!("a restore of {name} has not finished, and apply creates it empty"));
+        let target = format!("{name:.40}");
+        if let Some(other) = self.state.keyspaces.keys().find(|other| restore_target(other) == Some(target.as_str())) {
+            let fix =
+                format!("run that `kvctl backup restore` again, or give it up with `kvctl keyspace drop {other}`");
+            self.refuse(self.entry.line, &format!("its restore has not finished: {fix}"), plan);
         }
     }
 
@@ -95,7 +100,7 @@ impl Listed<'_> {
         let Some(wanted) = self.parse(&mut given, plan) else { return };
         let mut after: BTreeMap<&'static str, Value> = current.values().into_iter().collect();
         let mut changed = Vec::new();
-        let mut differences = Vec::new();
+        let mut differences: Vec<Difference> = Vec::new();
         for (name, to) in wanted.values() {
             let Some(setting) = given.iter().find(|setting| setting.name == name) else { continue };
             if after[name] == to {
@@ -116,10 +121,14 @@ impl Listed<'_> {
             let schema = given.iter().find(is_new).filter(|_| after["schema"] != "").cloned();
             changed.extend(schema);
         }
-        if changed.is_empty() {
+        self.check_rules(&wanted, &changed, after, plan);
+        // Protection has a request of its own.
+        if let Some(protect) = differences.extract_if(.., |difference| difference.setting == "protect").next() {
+            plan.changes.push(Change::new(self.name, Action::Protect(protect.to == true)));
+        }
+        if differences.is_empty() {
             return;
         }
-        self.check_rules(&wanted, &changed, after, plan);
         match Settings::of_alter(&changed) {
             Ok(request) => {
                 plan.changes.push(Change::new(self.name, Action::AlterKeyspace(Box::new(request), differences)));
@@ -184,7 +193,10 @@ pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Pl
         plan.kept.push(Change::new(name, Action::DropKeyspace));
         has_drops = true;
     }
-    let keeps_one = listed.keys().any(|name| state.keyspaces.contains_key(name));
+    if is_pruning && has_drops && state.feature_version < 5 {
+        plan.warnings.push("a drop is final until `kvctl cluster upgrade finalize` has been run".to_owned());
+    }
+    let keeps_one = listed.keys().any(|name| name != DEFAULT_KEYSPACE && state.keyspaces.contains_key(name));
     let is_known_whole = file.ending == Ending::Whole && !listed.is_empty();
     if is_pruning && has_drops && !keeps_one && !is_known_whole {
         let fix = format!(
@@ -192,6 +204,6 @@ pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Pl
              line \"{END_MARK}\""
         );
         plan.problems
-            .add(None, format!("the file lists no keyspace of this cluster, so --prune would drop all: {fix}"));
+            .add(None, format!("--prune would drop all keyspaces but default, as the file lists none of them: {fix}"));
     }
 }

@@ -10,7 +10,7 @@ mod rules;
 mod tests;
 
 use super::{
-    change::Change,
+    change::{Action, Change},
     file::{ClusterFile, Ending},
     problems::Problems,
     state::State,
@@ -43,13 +43,15 @@ impl Plan {
         // Last, because a drop fails while one of its shards is down, which must not hold up a revocation.
         keyspaces::drop_unlisted(input, &mut plan);
         if input.is_pruning {
+            let has_removals = !plan.kept.is_empty();
+            plan.changes.append(&mut plan.kept);
+            let is_revocation = |change: &Change| matches!(change.action, Action::Revoke(_));
             if let Ending::WithinLine(line) = input.file.ending
-                && !plan.kept.is_empty()
+                && (has_removals || plan.changes.iter().any(is_revocation))
             {
                 let fix = "end the line, so that --prune can remove what the file does not list";
                 plan.problems.add(line, format!("there is no line break, so the file may be cut off: {fix}"));
             }
-            plan.changes.append(&mut plan.kept);
         }
         plan
     }

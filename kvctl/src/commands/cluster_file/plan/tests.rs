@@ -56,7 +56,13 @@ fn pruning_never_locks_its_caller_out() {
 fn pruning_distrusts_a_file_that_may_be_cut_off() {
     let state = state();
     assert!(pruning(&state, "keyspaces:\n  default: {}").unwrap_err()[0].starts_with("line 2: there is no line break"));
-    for text in ["keyspaces: {}\n", "keyspaces: {}\n# end of file\n", "keyspaces:\n  carts: {}\n"] {
+    for text in [
+        "keyspaces: {}\n",
+        "keyspaces: {}\n# end of file\n",
+        "keyspaces:\n  carts: {}\n",
+        "keyspaces:\n  default: {}\n",
+        "keyspaces:\n# end of file\n  carts: {}\n",
+    ] {
         assert!(pruning(&state, text).unwrap_err()[0].contains("would drop all"), "{text}");
     }
     let renamed = pruning(&state, "keyspaces:\n  carts: {}\n# end of file").unwrap();

@@ -1,0 +1,26 @@
+//! Decodes the tokens among the stored access rules, which the catalog and a backup hold.
+
+use kvorum_api::proto::TokenDescription;
+use prost::Message as _;
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Rule {
+    #[prost(message, optional, tag = 4)]
+    token: Option<StoredToken>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StoredToken {
+    #[prost(message, required, tag = 1)]
+    pub description: TokenDescription,
+    /// The id of the token that created this one, and with which it is revoked; empty = none.
+    #[prost(string, tag = 3)]
+    pub parent: String,
+}
+
+impl StoredToken {
+    /// `None` for a rule of another kind.
+    pub fn of(rule: &[u8]) -> Option<Self> {
+        Rule::decode(rule).ok()?.token
+    }
+}
