@@ -65,6 +65,20 @@ impl HealthSnapshot {
                 let why = self.unready.get(node).map_or_else(String::new, |why| format!(": {why}"));
                 return Some(format!("node {node} is not ready{why}"));
             }
+        }
+        self.shard_problem()
+    }
+
+    /// Why some shard cannot spare a replica. `None` also if a node takes no part in its shards: those then lack a
+    /// replica anyway, and stopping that node costs nothing more.
+    pub fn shard_problem_with_all_present(&self) -> Option<String> {
+        let is_out = |why: &String| why.starts_with("poisoned") || why.starts_with("cut_off");
+        let is_present = |id: u64| self.statuses.get(&id).is_some_and(|status| !status.degraded.iter().any(is_out));
+        if self.nodes.iter().flatten().all(|node| is_present(node.id)) { self.shard_problem() } else { None }
+    }
+
+    fn shard_problem(&self) -> Option<String> {
+        for (node, status) in &self.statuses {
             if let Some(under_replicated) = status.short.first() {
                 return Some(format!("as node {node} sees it, {under_replicated}"));
             }

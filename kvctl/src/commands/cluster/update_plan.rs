@@ -1,7 +1,7 @@
 //! The next step of a rolling update in Kubernetes, as a pure function of the pods and the cluster's health.
 //!
 //! **Invariant.** A pod whose `kvd` runs is replaced only while all other pods are ready and their nodes healthy. A
-//! stopped pod, which may yet recover, does not get a template under which `kvd` is known not to start.
+//! stopped pod, which may yet recover, does not get a template under which `kvd` is known to fail.
 
 use super::kubernetes::{Pod, PodState, StatefulSet};
 
@@ -20,12 +20,14 @@ pub struct NodeHealth {
     pub problem: Option<String>,
     /// The peer addresses of the nodes that are silent, unready or degraded; `None` if no node answers.
     pub troubled: Option<Vec<String>>,
+    /// Why even a troubled node, which still votes, must not stop.
+    pub shard_problem: Option<String>,
 }
 
 impl NodeHealth {
     /// For a caller that goes by the pods alone.
     pub fn assumed() -> Self {
-        NodeHealth { problem: None, troubled: Some(Vec::new()) }
+        NodeHealth { problem: None, troubled: Some(Vec::new()), shard_problem: None }
     }
 }
 
@@ -33,11 +35,18 @@ pub fn next_step(set: &StatefulSet, health: &NodeHealth) -> Step {
     let is_wanted = |pod: &&Pod| pod.ordinal < set.replicas && pod.state != PodState::Terminating;
     let (outdated, updated): (Vec<&Pod>, Vec<&Pod>) =
         set.pods.iter().filter(is_wanted).partition(|pod| pod.is_outdated);
-    let Some(highest) = outdated.first() else { return Step::Done };
+    let unproven = updated.first().copied().filter(|_| updated.iter().all(|pod| pod.state != PodState::Ready));
+    let wait_for = |pod: &Pod| Step::Wait(format!("{} has the new template and is not ready", pod.name));
+    let Some(highest) = outdated.first() else { return unproven.map_or(Step::Done, wait_for) };
     let stopped: Vec<Pod> = outdated.iter().copied().filter(|pod| pod.state == PodState::Stopped).cloned().collect();
     if !stopped.is_empty() {
-        if !updated.is_empty() && updated.iter().all(|pod| pod.state == PodState::Stopped) {
-            return Step::Wait(format!("{} has the new template and does not start", updated[0].name));
+        // A pod that runs without a majority is unready under any template.
+        let running = outdated.iter().chain(&updated).filter(|pod| pod.state != PodState::Stopped).count() as u64;
+        let lacks_majority = running <= set.replicas / 2 && updated.iter().any(|pod| pod.state == PodState::Unready);
+        if let Some(pod) = unproven
+            && !lacks_majority
+        {
+            return wait_for(pod);
         }
         // All at once, because none of them becomes ready without a majority.
         return Step::Replace(stopped);
@@ -48,9 +57,12 @@ pub fn next_step(set: &StatefulSet, health: &NodeHealth) -> Step {
     if let Some(why) = other_pod_down(set, next) {
         return Step::Wait(why);
     }
+    if let Some(why) = &health.shard_problem {
+        return Step::Wait(why.clone());
+    }
     if let Some(why) = &health.problem {
         let is_only_trouble = match &health.troubled {
-            Some(addresses) => troubled.is_some() && addresses.iter().all(|address| is_address_of(address, next)),
+            Some(addresses) => !addresses.is_empty() && addresses.iter().all(|address| is_address_of(address, next)),
             None => set.replicas == 1 && next.state == PodState::Unready,
         };
         if !is_only_trouble {
@@ -122,7 +134,10 @@ mod tests {
             ("uur", "db-0 is not ready"),
             ("srr", "replace [0]"),
             ("sss", "replace [2, 1, 0]"),
-            ("srS", "db-2 has the new template and does not start"),
+            ("srS", "db-2 has the new template and is not ready"),
+            ("srU", "db-2 has the new template and is not ready"),
+            ("Uss", "replace [2, 1]"),
+            ("SSS", "db-2 has the new template and is not ready"),
             ("RRs", "replace [2]"),
         ] {
             assert_eq!(described(&stateful_set(states), &NodeHealth::assumed()), expected, "{states}");
@@ -136,14 +151,18 @@ mod tests {
         let problem = Some("unhealthy".to_owned());
         let step = |states: &str, ordinals: &[u64]| {
             let troubled = Some(ordinals.iter().map(|ordinal| format!("db-{ordinal}.db-nodes:7201")).collect());
-            described(&stateful_set(states), &NodeHealth { problem: problem.clone(), troubled })
+            described(&stateful_set(states), &NodeHealth { problem: problem.clone(), troubled, shard_problem: None })
         };
         assert_eq!(step("rrr", &[]), "unhealthy", "a replica lags");
         assert_eq!(step("Rrr", &[0]), "unhealthy");
         assert_eq!(step("rrr", &[0]), "replace [0]");
         assert_eq!(step("rrr", &[0, 1]), "unhealthy");
         assert_eq!(step("Rur", &[0, 1]), "unhealthy");
-        let silent = NodeHealth { problem: problem.clone(), troubled: None };
+        assert_eq!(step("urr", &[]), "unhealthy");
+        let troubled = Some(vec!["db-0.db-nodes:7201".to_owned()]);
+        let lagging = NodeHealth { problem: problem.clone(), troubled, shard_problem: Some("lag".to_owned()) };
+        assert_eq!(described(&stateful_set("rrr"), &lagging), "lag");
+        let silent = NodeHealth { problem: problem.clone(), troubled: None, shard_problem: None };
         assert_eq!(described(&stateful_set("urr"), &silent), "unhealthy");
         assert_eq!(described(&stateful_set("u"), &silent), "replace [0]");
     }

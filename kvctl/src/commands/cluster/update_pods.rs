@@ -113,7 +113,11 @@ impl Update {
             return NodeHealth::assumed();
         }
         let snapshot = HealthSnapshot::collect(&self.admin).await;
-        NodeHealth { problem: snapshot.problem(), troubled: snapshot.troubled_peer_addresses() }
+        NodeHealth {
+            problem: snapshot.problem(),
+            troubled: snapshot.troubled_peer_addresses(),
+            shard_problem: snapshot.shard_problem_with_all_present(),
+        }
     }
 
     /// Why the last step is not over yet.
