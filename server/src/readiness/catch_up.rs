@@ -232,9 +232,9 @@ impl CatchUp {
         lags.into_iter().max_by_key(|lag| lag.is_served_elsewhere)
     }
 
-    /// A lag that no other member's replica is assumed to share.
+    /// A lag behind every member that serves.
     fn lag_behind_any(&self, members: &[ReplicaRow], why: &str) -> Lag {
-        Lag { why: why.to_owned(), is_served_elsewhere: members.iter().any(|row| self.survey.is_ready(row.node)) }
+        Lag { why: why.to_owned(), is_served_elsewhere: members.iter().any(|row| self.survey.is_serving(row)) }
     }
 
     /// Asks the live peers of the AP replicas for their version vectors, once each.

@@ -13,8 +13,11 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 /// A follower that has reached an older commit index of its leader is still working off a backlog.
 const STALENESS_MAX: Duration = Duration::from_secs(5);
 
-/// After this long, a replica has its group woken whatever is known of the others.
+/// After this long, a replica that lags has its group woken without waiting for the remaining members to answer.
 const WAKE_AFTER: Duration = Duration::from_secs(3);
+
+/// The same for a replica that could not be compared with a majority. One survey that times out must not wake all.
+const WAKE_UNCOMPARED_AFTER: Duration = Duration::from_secs(7);
 
 /// What a replica or the map lacks.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,7 +81,9 @@ impl CpProgress {
     /// For a replica that lags: whether it has to wake the group. An active group reaches it unasked.
     pub fn needs_wake(&self) -> bool {
         let is_asleep = self.local.is_hibernated && self.peers.iter().all(|peer| peer.log.is_hibernated);
-        (is_asleep && self.peers.len() + 1 == self.members) || self.elapsed > WAKE_AFTER
+        let compared = self.peers.len() + 1;
+        let delay = if compared >= majority(self.members) { WAKE_AFTER } else { WAKE_UNCOMPARED_AFTER };
+        (is_asleep && compared == self.members) || self.elapsed > delay
     }
 }
 
@@ -133,6 +138,7 @@ mod tests {
 
         let alone = of_three(equal, &[]);
         assert!(alone.lag().is_some_and(|lag| !lag.is_served_elsewhere) && !alone.needs_wake());
+        assert!(!CpProgress { elapsed: WAKE_AFTER * 2, ..alone }.needs_wake());
         let behind = of_three(equal, &[ahead, ahead]);
         let why = "has applied 9 of 12 entries".to_owned();
         assert_eq!(behind.lag(), Some(Lag { why, is_served_elsewhere: true }));

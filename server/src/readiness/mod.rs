@@ -36,7 +36,6 @@ const COMPARING: &str = "catching_up: comparing its replicas with the other node
 pub struct Reasons {
     /// This is the node's readiness wherever no mode is named.
     pub cp: Vec<String>,
-    /// A subset of `cp`.
     pub ap: Vec<String>,
 }
 
@@ -67,8 +66,9 @@ pub struct Readiness {
 struct CatchUpState {
     /// What the node still lacks; empty once it has caught up.
     lags: Vec<String>,
-    /// Whether this catch-up follows the start. AP clients are served during later ones, as during the partition.
+    /// Whether no catch-up has ended yet. AP clients are served during later ones, as during the partition.
     is_first: bool,
+    was_disk_full: bool,
     last_tick: Instant,
 }
 
@@ -82,7 +82,7 @@ impl Readiness {
             journal,
             tls,
             latest: watch::Sender::new(Reasons::for_all(lags.clone())),
-            state: Mutex::new(CatchUpState { lags, is_first: true, last_tick: Instant::now() }),
+            state: Mutex::new(CatchUpState { lags, is_first: true, was_disk_full: false, last_tick: Instant::now() }),
         })
     }
 
@@ -92,7 +92,14 @@ impl Readiness {
         let mut reasons = Reasons::for_all(self.faults(status, &table.map));
         let degraded = |kind: &str| status.degraded.iter().find(|why| why.starts_with(kind)).cloned();
         match degraded("cut_off") {
-            Some(why) => reasons.cp.push(why),
+            Some(why) => {
+                // Such replicas refuse all requests until their peers have repaired them.
+                let replicas = self.frontend.node.replicas().ap_replicas();
+                if !replicas.is_empty() && replicas.iter().all(|replica| replica.needs_repair()) {
+                    reasons.ap.push(format!("{why}, and its AP replicas need repair after a crash"));
+                }
+                reasons.cp.push(why);
+            }
             None => self.add_lags(&mut reasons),
         }
         reasons.cp.extend(degraded("clock_unconfirmed"));
@@ -111,10 +118,10 @@ impl Readiness {
         reasons
     }
 
-    /// The first reason that the last check found.
+    /// The answer of the last check.
     #[must_use]
-    pub fn latest_reason(&self, mode: Mode) -> Option<String> {
-        self.latest.borrow().of(mode).first().cloned()
+    pub fn was_ready(&self, mode: Mode) -> bool {
+        self.latest.borrow().of(mode).is_empty()
     }
 
     #[must_use]
@@ -177,7 +184,7 @@ impl Readiness {
         }
     }
 
-    /// Follows the catch-up after the start, and again after each pause or partition. Never returns.
+    /// Follows the catch-up after the start, and again after each pause, partition or full disk. Never returns.
     pub async fn follow_catch_up(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -196,9 +203,14 @@ impl Readiness {
         let mut catch_up = CatchUp::new(self.frontend.clone());
         loop {
             let lags = catch_up.round().await;
-            let is_done = lags.is_empty();
-            self.state.lock().lags = lags;
-            if is_done {
+            if !lags.is_empty() {
+                self.state.lock().lags = lags;
+            } else if self.frontend.node.cut_off_reason().is_none() {
+                {
+                    let mut state = self.state.lock();
+                    state.lags.clear();
+                    state.is_first = false;
+                }
                 tracing::info!(after_ms = catch_up.elapsed().as_millis() as u64, "caught up with the other nodes");
                 self.check(&self.frontend.node.status());
                 return;
@@ -211,16 +223,18 @@ impl Readiness {
         while !self.is_interrupted().await {}
     }
 
-    /// Waits for one tick. If the process was paused meanwhile or is cut off, the node counts as behind from then on.
+    /// Waits for one tick. If the node is cut off, was paused, or has free space again, it counts as behind.
     async fn is_interrupted(&self) -> bool {
         sleep(TICK_INTERVAL).await;
         let is_cut_off = self.frontend.node.cut_off_reason().is_some();
+        let is_disk_full = self.frontend.node.is_disk_full();
         let mut state = self.state.lock();
-        let is_interrupted = is_cut_off || state.last_tick.elapsed() > PAUSE_MAX;
+        let has_space_again = state.was_disk_full && !is_disk_full;
+        let is_interrupted = is_cut_off || has_space_again || state.last_tick.elapsed() > PAUSE_MAX;
+        state.was_disk_full = is_disk_full;
         state.last_tick = Instant::now();
         if is_interrupted {
             state.lags = vec![COMPARING.to_owned()];
-            state.is_first = false;
         }
         is_interrupted
     }

@@ -8,7 +8,10 @@ use futures::future::join_all;
 use kvorum_api::{NodeId, ReplicaId, proto};
 use kvorum_client::Client;
 use kvorum_consensus::metadata::ReplicaRow;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::timeout;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,6 +26,8 @@ struct Answer {
     is_ready: bool,
     map_revision: u64,
     logs: BTreeMap<ReplicaId, LogState>,
+    /// The AP replicas that await a full repair with every peer, as they do after a crash.
+    unrepaired: BTreeSet<ReplicaId>,
 }
 
 impl Survey {
@@ -54,6 +59,11 @@ impl Survey {
         self.nodes.get(&node).is_some_and(|answer| answer.is_ready)
     }
 
+    /// Whether a replica is on a ready node, and is not itself being repaired after a crash.
+    pub fn is_serving(&self, row: &ReplicaRow) -> bool {
+        self.nodes.get(&row.node).is_some_and(|answer| answer.is_ready && !answer.unrepaired.contains(&row.replica))
+    }
+
     pub fn nodes_with_map_after(&self, revision: u64) -> Vec<NodeId> {
         self.nodes.iter().filter(|(_, answer)| answer.map_revision > revision).map(|(node, _)| *node).collect()
     }
@@ -68,7 +78,11 @@ impl Survey {
 impl Answer {
     fn of(status: &proto::NodeStatusReply) -> Answer {
         let mut logs = BTreeMap::new();
+        let mut unrepaired = BTreeSet::new();
         for replica in &status.replicas {
+            if replica.reconciling.as_ref().is_some_and(|it| it.others.iter().all(|other| other.doubted)) {
+                unrepaired.insert(ReplicaId(replica.replica));
+            }
             let log = LogState {
                 applied: replica.applied_index,
                 last: replica.last_log_index.max(replica.applied_index),
@@ -76,7 +90,7 @@ impl Answer {
             };
             logs.insert(ReplicaId(replica.replica), log);
         }
-        Answer { is_ready: status.ready, map_revision: status.map_revision, logs }
+        Answer { is_ready: status.ready, map_revision: status.map_revision, logs, unrepaired }
     }
 }
 

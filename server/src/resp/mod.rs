@@ -69,12 +69,11 @@ impl Server {
     /// for the node's health. redis-py treats `LOADING` as a broken connection.
     fn check_ready(&self, db: usize) -> reply::Result<()> {
         let mode = self.frontend.router.table().keyspace(&self.databases[db]).map_or(Mode::Cp, |it| it.row.mode);
-        match self.readiness.latest_reason(mode) {
-            Some(why) => {
-                Err(reply::Error { code: "LOADING", message: format!("this node is not ready: {why}").into() })
-            }
-            None => Ok(()),
+        if self.readiness.was_ready(mode) {
+            return Ok(());
         }
+        // The reasons name keyspaces that the caller may have no right to see.
+        Err(reply::Error::fixed("LOADING", "this node is not ready: /readyz on its admin port says why"))
     }
 
     fn random(&self) -> u64 {

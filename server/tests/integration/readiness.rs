@@ -18,6 +18,10 @@ databases = ["default", "carts"]
 name = "carts"
 mode = "ap"
 [[keyspaces]]
+name = "unsynced"
+mode = "ap"
+durability = "interval:100ms"
+[[keyspaces]]
 name = "idle"
 shard_by = "hash:10"
 "#;
@@ -95,6 +99,8 @@ async fn returned_node_is_ready_only_with_what_it_missed() {
     cluster.node(3).ready().await;
     assert_eq!(local_value(&cluster.nodes[2], "late", "key").await.as_deref(), Some("value"));
     assert_has_rows(&cluster.nodes[2], "while down").await;
+    // A replica refuses writes until it is repaired.
+    cluster.node(3).kv().put(calls::put_in("unsynced", "after", "the crash")).await.unwrap();
     for node in &mut cluster.nodes {
         node.ready().await;
         assert_eq!(idle_terms(node).await, terms, "an idle shard was woken");
@@ -160,9 +166,13 @@ async fn failing_shards_leave_a_node_ready_and_a_lost_majority_does_so_only_for_
     wait_for_health(node, "", ServingStatus::NotServing).await;
     let (code, why) = http(node.ports.admin, "/readyz").unwrap();
     assert_eq!((code, why.as_str()), (503, "cut_off: 2 of 5 nodes live, as seen from here\n"));
-    assert!(ping(node, 0).starts_with("-LOADING this node is not ready: cut_off"));
+    assert!(ping(node, 0).starts_with("-LOADING this node is not ready"));
     assert_eq!(http(node.ports.admin, "/readyz?mode=ap").unwrap().0, 200);
     assert_eq!(ping(node, 1), "+PONG");
     wait_for_health(node, "ap", ServingStatus::Serving).await;
     assert_eq!(http(node.ports.admin, "/readyz?mode=AP").unwrap().0, 400);
+
+    cluster.node(third).start();
+    cluster.node(1).ready().await;
+    assert_eq!(ping(&cluster.nodes[0], 0), "+PONG");
 }
