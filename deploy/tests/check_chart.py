@@ -146,6 +146,11 @@ def check_rollbacks(db: Cluster) -> None:
     assert db.is_ready(2) and db.uids([0, 1]) == before[:2]
     passed("a wrong configuration stops one pod, does not reach another that restarts, and is rolled back")
 
+    fails([*UPGRADE, "--set", "config=nonsense", *GIVE_UP_SOON, "--atomic"])
+    db.wait_ready()
+    assert db.take_stops() == [(db.name(2), [])] and db.uids([0, 1]) == before[:2]
+    passed("with --atomic, Helm rolls that back by itself")
+
     run([*UPGRADE, "--set", "podAnnotations.restarted=now"])
     assert db.take_stops() == [(db.name(ordinal), []) for ordinal in [2, 1, 0]]
     assert "hello" in db.kvctl(0, "get", "greeting")
@@ -188,7 +193,8 @@ def check_growth_and_backup(db: Cluster, secrets: list[Object]) -> None:
     db.wait_ready([3])
     assert len(db.members()) == 4 and "hello" in db.kvctl(3, "get", "greeting")
     assert db.uids() == before and secrets == chart_secrets()
-    passed("upgrades keep the secrets, and a fourth pod joins")
+    assert "several pods" in attempt([*UPGRADE, "--set", "replicas=2,initialNodes=1"]).stderr
+    passed("upgrades keep the secrets, a fourth pod joins, and two cannot be removed at once")
 
     run([*KUBECTL, "create", "job", "backup", "--from=cronjob/db-kvorum-backup"])
     run([*KUBECTL, "wait", "--for=condition=Complete", "--timeout=120s", "job/backup"])

@@ -2,6 +2,10 @@
 {{- if and .Values.replicas (lt (int .Values.replicas) (int .Values.initialNodes)) }}
 {{- fail "replicas is below initialNodes, so the cluster would never form: raise it, or set initialNodes to 1" }}
 {{- end }}
+{{- $installed := dig "spec" "replicas" 0 (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) | int }}
+{{- if and .Values.replicas (lt (add1 .Values.replicas) $installed) }}
+{{- fail (printf "lowering replicas from %d stops several pods at once: lower it by one in each upgrade" $installed) }}
+{{- end }}
 {{- $secrets := dict "key" (.Values.clusterKey.existingSecret | default (printf "%s-cluster-key" $name)) }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $secrets "tls" (.Values.tls.existingSecret | default (printf "%s-tls" $name)) }}
