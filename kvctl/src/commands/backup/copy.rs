@@ -1,5 +1,8 @@
 //! Copies one shard: follows its pages from any replica, and writes them as data files.
 //!
+//! An open stream makes its shard log a barrier at short intervals, and hundreds would starve the shards that are still
+//! to be scanned. So in a backup of many shards, a copy that has caught up pauses until a later time is needed.
+//!
 //! **Invariant.** What [`ShardCopy::save`] returns has a cursor that lies exactly behind its files.
 
 use super::{
@@ -15,7 +18,7 @@ use kvorum_api::proto::{self, backup_page::Kind};
 use kvorum_client::{ClientError, Failure, FailureKind, admin::BackupPages};
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{Mutex, Semaphore, SemaphorePermit, mpsc},
+    sync::{Mutex, Semaphore, SemaphorePermit, mpsc, watch},
     time::{Instant, sleep},
 };
 
@@ -26,6 +29,9 @@ const CHANGES_FILE_BYTES: usize = 1 << 20;
 /// Bytes of pages that all copies together read while they wait for the destination, and pages that one does.
 pub const READ_AHEAD_BYTES: usize = 32 << 20;
 const READ_AHEAD_PAGES: usize = 32;
+
+/// After this many pauses a copy stays open, so that the cut is found however the windows move.
+const PAUSES_MAX: u32 = 4;
 
 /// A node that takes this long to fail is tried last by the other copies.
 const STALL_MIN: Duration = Duration::from_secs(1);
@@ -44,6 +50,9 @@ pub struct Shared {
     /// One permit for each byte of [`READ_AHEAD_BYTES`].
     pub read_ahead: Semaphore,
     pub is_continuous: bool,
+    pub has_many_shards: bool,
+    /// The time that every shard must resolve; 0 until each has resolved one.
+    pub needed_ms: watch::Sender<u64>,
     /// In the names of the files, so that a run that has lost its lock overwrites none of its successor's.
     pub token: u32,
 }
@@ -69,6 +78,8 @@ pub struct ShardCopy {
     pub route: parking_lot::Mutex<proto::Shard>,
     /// An AP shard has no cut to wait for, so a single backup needs only its scan.
     pub ends_after_scan: bool,
+    /// Not in AP, where each new stream scans again.
+    may_pause: bool,
     state: Mutex<State>,
 }
 
@@ -80,6 +91,22 @@ struct State {
     buffer: Option<Buffer>,
     /// The first time resolved in this run. No write that was acknowledged before the run is later.
     first_ms: Option<u64>,
+}
+
+/// What a copy keeps from one stream to the next.
+struct Attempts<'a> {
+    /// Held until the shard has caught up.
+    permit: Option<SemaphorePermit<'a>>,
+    last_page: Instant,
+    pauses: u32,
+}
+
+/// Why a stream is no longer read.
+enum StreamEnd {
+    Finished,
+    /// With the last resolved time.
+    Paused(u64),
+    Failed(Failure),
 }
 
 /// The rows of the next file.
@@ -96,7 +123,8 @@ impl ShardCopy {
     pub fn new(shared: Arc<Shared>, route: proto::Shard, is_ap: bool, directory: &str, backup: ShardBackup) -> Self {
         let state = State { directory: Some(directory.to_owned()), backup, buffer: None, first_ms: None };
         let ends_after_scan = is_ap && !shared.is_continuous;
-        ShardCopy { shared, outage: None.into(), route: route.into(), ends_after_scan, state: state.into() }
+        let may_pause = shared.has_many_shards && !is_ap;
+        ShardCopy { shared, outage: None.into(), route: route.into(), ends_after_scan, may_pause, state: state.into() }
     }
 
     /// The newest times that can be restored and include every write from before this run.
@@ -123,15 +151,30 @@ impl ShardCopy {
     /// Copies until the copy is ended, or the destination fails, or a single backup has waited too long for the shard.
     pub async fn run(self: Arc<Self>, keyspace: String) -> anyhow::Result<()> {
         let connections = &self.shared.connections;
-        let mut permit = Some(self.shared.catching_up.acquire().await?);
-        let mut last_page = Instant::now();
-        for attempt in 0.. {
+        let permit = Some(self.shared.catching_up.acquire().await?);
+        let mut attempts = Attempts { permit, last_page: Instant::now(), pauses: 0 };
+        let mut failures = 0;
+        loop {
             let route = self.route.lock().clone();
             let nodes = connections.nodes_for(&route);
-            let node = &nodes[attempt % nodes.len()];
+            let node = &nodes[failures % nodes.len()];
             let renewals = connections.renewals();
             let began = Instant::now();
-            let Some(failure) = self.follow(node, &mut last_page, &mut permit).await? else { break };
+            let failure = match self.follow(node, &mut attempts).await? {
+                StreamEnd::Finished => break,
+                StreamEnd::Paused(resolved_ms) => {
+                    let mut needed_ms = self.shared.needed_ms.subscribe();
+                    while *needed_ms.borrow_and_update() <= resolved_ms {
+                        needed_ms.changed().await?;
+                    }
+                    let permit = Some(self.shared.catching_up.acquire().await?);
+                    attempts = Attempts { permit, last_page: Instant::now(), pauses: attempts.pauses + 1 };
+                    continue;
+                }
+                StreamEnd::Failed(failure) => failure,
+            };
+            failures += 1;
+            let last_page = attempts.last_page;
             if self.state.lock().await.directory.is_none() {
                 break;
             }
@@ -151,20 +194,22 @@ impl ShardCopy {
             *self.outage.lock() = Some(outage);
             if is_late {
                 // The other shards must not wait for this one.
-                drop(permit.take());
+                attempts.permit = None;
             }
             sleep(RETRY_PAUSE).await;
         }
         Ok(())
     }
 
-    /// Stores the pages of one node. Returns why it sends no more, or `None` if the copy has ended.
-    async fn follow(
-        &self,
-        node: &str,
-        last_page: &mut Instant,
-        permit: &mut Option<SemaphorePermit<'_>>,
-    ) -> anyhow::Result<Option<Failure>> {
+    /// Whether to pause at a resolved time. A shard that has changed during a pause stays open: its changelog may lack
+    /// overwritten values, so each further pause could move its window past those of the others.
+    fn should_pause(&self, pauses: u32, has_changed: bool) -> bool {
+        let is_first_pass = *self.shared.needed_ms.borrow() == 0;
+        self.may_pause && (is_first_pass || !self.shared.is_continuous && !has_changed && pauses < PAUSES_MAX)
+    }
+
+    /// Stores the pages of one node.
+    async fn follow(&self, node: &str, attempts: &mut Attempts<'_>) -> anyhow::Result<StreamEnd> {
         let request = {
             let state = self.state.lock().await;
             proto::BackupReadRequest { shard: state.backup.id, cursor: state.backup.cursor.0.clone() }
@@ -173,30 +218,38 @@ impl ShardCopy {
         let connection = self.shared.connections.reserve_stream(node);
         let pages = match cluster.backups.read_on(node, *connection, request).await {
             Ok(pages) => pages,
-            Err(failure) => return Ok(Some(failure)),
+            Err(failure) => return Ok(StreamEnd::Failed(failure)),
         };
         let (sender, mut receiver) = mpsc::channel(READ_AHEAD_PAGES);
         let store = async {
+            let mut has_changed = false;
             while let Some(received) = receiver.recv().await {
                 let ReadPage { page, _memory } = match received {
                     Ok(read) => read,
-                    Err(failure) => return Ok(Some(failure)),
+                    Err(failure) => return Ok(StreamEnd::Failed(failure)),
                 };
                 let is_resolved = page.kind() == Kind::Resolved;
+                has_changed |= !is_resolved;
                 let mut state = self.state.lock().await;
                 if state.directory.is_none() {
                     break;
                 }
                 state.add(page, &self.shared).await?;
-                *last_page = Instant::now();
+                attempts.last_page = Instant::now();
                 *self.outage.lock() = None;
-                permit.take_if(|_| is_resolved);
-                if is_resolved && self.ends_after_scan {
+                if !is_resolved {
+                    continue;
+                }
+                attempts.permit = None;
+                if self.ends_after_scan {
                     state.flush(&self.shared).await?;
                     break;
                 }
+                if self.should_pause(attempts.pauses, has_changed) {
+                    return Ok(StreamEnd::Paused(state.backup.resolved_ms()));
+                }
             }
-            anyhow::Ok(None)
+            anyhow::Ok(StreamEnd::Finished)
         };
         tokio::select! {
             stored = store => stored,

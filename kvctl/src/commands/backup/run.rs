@@ -31,6 +31,12 @@ const MANIFEST_FILES_MAX: usize = 1_024;
 
 const SAVES_AT_ONCE: usize = 16;
 
+/// Further copies that may catch up at once after the scans, since a paused one has little to read.
+const RESUMES_AT_ONCE: usize = 12;
+
+/// How long a continuous backup that is stopped waits for its shards. Longer than a node's barriers are apart.
+const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(8);
+
 pub struct Run {
     shared: Arc<Shared>,
     /// As last saved.
@@ -91,8 +97,17 @@ impl Run {
             if !self.shared.is_continuous && from <= to {
                 return self.finish(to).await.map(|()| true);
             }
-            self.has_cut |= from <= to;
-            if self.shared.is_continuous && !self.is_caught_up {
+            let needed_ms = if self.shared.is_continuous { u64::MAX } else { from };
+            let last_needed_ms = *self.shared.needed_ms.borrow();
+            if last_needed_ms == 0 {
+                self.shared.catching_up.add_permits(RESUMES_AT_ONCE);
+            }
+            if last_needed_ms != needed_ms {
+                self.shared.needed_ms.send_replace(needed_ms);
+            }
+            // A copy that is still paused has only a single time.
+            self.has_cut |= from < to || windows.is_empty();
+            if self.shared.is_continuous && !self.is_caught_up && (self.has_cut || !self.shared.has_many_shards) {
                 self.is_caught_up = true;
                 self.next_save = Instant::now() + SAVE_INTERVAL / 2;
                 self.shared.progress.hide();
@@ -140,6 +155,24 @@ impl Run {
             let all = self.copies.len();
             print_stderr(&format!("warning: still trying {count} of {all} shards: {:#}", outage.error()));
         }
+    }
+
+    /// Waits until the shards that can be read have resolved the present, so that a stop loses no earlier write.
+    pub async fn wait_for_last_writes(&self) {
+        if !self.is_caught_up {
+            return;
+        }
+        let Ok(Ok(catalog)) = timeout(SAVE_INTERVAL, self.shared.connections.catalog()).await else {
+            return sleep(SAVE_INTERVAL / 2).await;
+        };
+        let resolved = async {
+            for copy in self.copies.values() {
+                while copy.window().await.is_none_or(|(_, to)| to < catalog.time_ms) && copy.outage.lock().is_none() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+        };
+        let _ = timeout(LAST_WRITES_TIMEOUT, resolved).await;
     }
 
     /// Saves what has been copied, for the next run to continue from.

@@ -13,7 +13,7 @@ use super::{
     progress::Progress,
     prune::{self, Retention},
     retry::Retries,
-    run::{Run, SAVE_INTERVAL},
+    run::Run,
     time_text,
 };
 use crate::{
@@ -26,12 +26,15 @@ use indicatif::HumanCount;
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use std::{cell::Cell, process::ExitCode, sync::Arc, time::Duration};
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     time::{Instant, sleep, timeout},
 };
 
 /// Shards that are scanned at once. Each takes a few MiB here and on its node.
 const SCANS_AT_ONCE: usize = 4;
+
+/// With more shards than this, copies pause while they wait for the others.
+const FEW_SHARDS_MAX: usize = 32;
 
 /// How long an interrupted command tries to save what it has. Kubernetes kills a pod after 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -195,8 +198,7 @@ impl Schedule<'_> {
                 is_reported = false;
             }
         }
-        // The writes up to the signal are resolved within this time.
-        sleep(SAVE_INTERVAL / 2).await;
+        previous.as_ref().unwrap_or(&run).wait_for_last_writes().await;
         for mut run in previous.into_iter().chain([run]) {
             run.stop().await?;
         }
@@ -247,6 +249,8 @@ impl Schedule<'_> {
         let Base { mut manifest, files } =
             base::choose(&self.destination, self.output, request, &inventory, &catalog).await?;
         manifest.is_continuous = self.args.continuous;
+        let selected = catalog.keyspaces.iter().filter(|it| self.only.as_ref().is_none_or(|only| it.name == *only));
+        let shards: usize = selected.map(|keyspace| keyspace.shards.len()).sum();
         let shared = Shared {
             connections: self.connections.clone(),
             destination: self.destination.clone(),
@@ -255,6 +259,8 @@ impl Schedule<'_> {
             catching_up: Semaphore::new(SCANS_AT_ONCE),
             read_ahead: Semaphore::new(READ_AHEAD_BYTES),
             is_continuous: self.args.continuous,
+            has_many_shards: shards > FEW_SHARDS_MAX,
+            needed_ms: watch::Sender::new(0),
             token: SmallRng::from_os_rng().random(),
         };
         Run::start(shared, manifest, catalog).await
