@@ -104,15 +104,15 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
         Some(id) => inventory.chain(destination, inventory.get(destination, id)?)?,
         None => inventory.finished().collect(),
     };
-    let parents: BTreeSet<&String> = inventory.finished().filter_map(|manifest| manifest.parent.as_ref()).collect();
-    for state in inventory.0.values().filter(|_| id.is_none()) {
-        problems.extend(match state {
-            // Its chain is part of its child's.
-            State::Finished(manifest) if parents.contains(&manifest.id) => None,
-            State::Finished(manifest) => inventory.chain(destination, manifest).err().map(|it| it.to_string()),
-            State::Damaged(damage) => Some(damage.to_string()),
-            State::Unfinished => None,
-        });
+    if id.is_none() {
+        for head in inventory.heads() {
+            problems.extend(inventory.chain(destination, head).err().map(|damage| damage.to_string()));
+        }
+        for state in inventory.0.values() {
+            if let State::Damaged(damage) = state {
+                problems.insert(damage.to_string());
+            }
+        }
     }
     if manifests.is_empty() && problems.is_empty() {
         return Err(NotFound(format!("{} has no finished backup", destination.name)).into());

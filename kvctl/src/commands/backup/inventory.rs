@@ -7,7 +7,7 @@ use super::{
 use crate::exit::NotFound;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const ID_TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 const READS_AT_ONCE: usize = 16;
@@ -27,6 +27,15 @@ pub fn new_id(time_ms: u64) -> String {
     format!("{}-{:04x}", time.format(ID_TIME_FORMAT), SmallRng::from_os_rng().random::<u16>())
 }
 
+/// An id just above this one.
+pub fn successor(id: &str) -> String {
+    let (time, suffix) = id.split_once('-').unwrap_or_default();
+    match u16::from_str_radix(suffix, 16).ok().and_then(|suffix| suffix.checked_add(1)) {
+        Some(suffix) => format!("{time}-{suffix:04x}"),
+        None => new_id(time_of_id(id).unwrap_or(0) + 1),
+    }
+}
+
 /// When a backup began; `None` if this is not the name of one.
 pub fn time_of_id(id: &str) -> Option<u64> {
     let (time, _) = id.split_once('-').filter(|(_, random)| random.len() == 4)?;
@@ -35,6 +44,16 @@ pub fn time_of_id(id: &str) -> Option<u64> {
 
 impl Inventory {
     pub async fn read(destination: &Destination) -> anyhow::Result<Self> {
+        let inventory = Inventory::read_once(destination).await?;
+        // A running backup may have completed a manifest and begun the next between the reads of the two.
+        let is_torn = |head: &Manifest| head.is_continuous && inventory.chain(destination, head).is_err();
+        if inventory.heads().into_iter().any(is_torn) {
+            return Inventory::read_once(destination).await;
+        }
+        Ok(inventory)
+    }
+
+    async fn read_once(destination: &Destination) -> anyhow::Result<Self> {
         let ids = destination.directories().await?.into_iter().filter(|name| time_of_id(name).is_some());
         let states =
             stream::iter(ids).map(|id| async { anyhow::Ok(state(destination, &id).await?.map(|it| (id, it))) });
@@ -44,6 +63,12 @@ impl Inventory {
 
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
         self.0.values().filter_map(|state| if let State::Finished(manifest) = state { Some(manifest) } else { None })
+    }
+
+    /// The finished backups that no other builds on.
+    pub fn heads(&self) -> Vec<&Manifest> {
+        let parents: BTreeSet<&String> = self.finished().filter_map(|manifest| manifest.parent.as_ref()).collect();
+        self.finished().filter(|manifest| !parents.contains(&manifest.id)).collect()
     }
 
     pub fn get(&self, destination: &Destination, id: &str) -> anyhow::Result<&Manifest> {
@@ -93,4 +118,18 @@ async fn state(destination: &Destination, id: &str) -> anyhow::Result<Option<Sta
     }
     let is_empty = destination.files_in(id).await?.is_empty();
     Ok((!is_empty).then(|| State::Damaged(destination.damage(&finished_path(id), "is missing"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_sorts_between_an_id_and_later_times() {
+        for id in ["20260301T140509.000Z-0009", "20260301T140509.000Z-ffff"] {
+            let next = successor(id);
+            assert!(id < next.as_str() && next < new_id(time_of_id(id).unwrap() + 2), "{next}");
+            assert!(time_of_id(&next).is_some(), "{next}");
+        }
+    }
 }

@@ -142,10 +142,23 @@ async fn plan(destination: &Destination, output: &Output, retention: Retention<'
     Ok(plan)
 }
 
-/// The newest backup of each cluster, and of each keyspace that is backed up alone.
+/// The newest backup of each cluster, and of each keyspace that is backed up alone. If it has no moment of all its
+/// keyspaces, as after the loss of a shard, also the newest that has one.
 fn newest_backups(inventory: &Inventory) -> Vec<&Manifest> {
-    let newest: BTreeMap<_, _> = inventory.finished().map(|it| ((&it.lineage, &it.only), it)).collect();
-    newest.into_values().collect()
+    let mut newest = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut restorable = BTreeSet::new();
+    for manifest in inventory.finished().rev() {
+        let group = (&manifest.lineage, &manifest.only);
+        let is_first_restorable = !restorable.contains(&group) && !manifest.windows(None).is_empty();
+        if is_first_restorable {
+            restorable.insert(group);
+        }
+        if seen.insert(group) || is_first_restorable {
+            newest.push(manifest);
+        }
+    }
+    newest
 }
 
 /// Newest first.
@@ -183,7 +196,10 @@ fn unneeded(inventory: &Inventory, keep_from_ms: u64, current: Option<&str>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::backup::inventory::new_id;
+    use crate::commands::backup::{
+        inventory::new_id,
+        manifest::{KeyspaceBackup, ShardBackup},
+    };
 
     #[test]
     fn newest_and_recent_backups_stay_with_their_parents() {
@@ -212,5 +228,17 @@ mod tests {
         assert_eq!(unneeded(&inventory, 9_000, Some(&ids[3])), [&*ids[2], &*ids[1]]);
         inventory.0.insert(ids[4].clone(), State::Damaged(Damage { file: String::new(), problem: String::new() }));
         assert!(unneeded(&inventory, 9_000, None).is_empty());
+    }
+
+    #[test]
+    fn backup_without_a_moment_replaces_none() {
+        let backups = [[(1, 1), (1, 1)], [(2, 2), (2, 2)], [(3, 3), (4, 4)]].map(|windows| {
+            let shards = windows.map(|window| ShardBackup { windows: vec![window], ..ShardBackup::default() });
+            let keyspaces = vec![KeyspaceBackup { shards: shards.into(), ..KeyspaceBackup::default() }];
+            let id = new_id(windows[0].0);
+            (id.clone(), State::Finished(Manifest { id, keyspaces, ..Manifest::default() }))
+        });
+        let oldest = backups[0].0.clone();
+        assert_eq!(unneeded(&Inventory(backups.into()), 9_000, None), [oldest]);
     }
 }

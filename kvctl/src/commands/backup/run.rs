@@ -4,10 +4,10 @@
 
 use super::{
     copy::{Outage, ShardCopy, Shared},
-    inventory::{new_id, time_of_id},
+    inventory::{new_id, successor},
     manifest::{Base64, KeyspaceBackup, Manifest, ShardBackup, finished_path, unfinished_path},
 };
-use crate::exit::print_stderr;
+use crate::exit::{NotFound, print_stderr};
 use anyhow::Context as _;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvorum_api::proto;
@@ -52,6 +52,10 @@ pub struct Run {
     has_cut: bool,
     /// Whether a continuous backup has published such a time.
     pub is_restorable: bool,
+    /// Whether a new full backup has begun. Its id must stay the highest, which marks the backup to continue.
+    pub is_superseded: bool,
+    /// Whether a keyspace is back that the published manifest has as dropped, or under another name.
+    has_undrop: bool,
     /// The cluster's clock at the last catalog.
     pub cluster_ms: u64,
     next_save: Instant,
@@ -71,6 +75,8 @@ impl Run {
             is_caught_up: false,
             has_cut: false,
             is_restorable: false,
+            is_superseded: false,
+            has_undrop: false,
             cluster_ms: 0,
             next_save: Instant::now() + SAVE_INTERVAL,
             next_record: Instant::now(),
@@ -121,6 +127,7 @@ impl Run {
                 let _ = timeout(SAVE_INTERVAL, self.follow_protection()).await;
             }
             self.save().await?;
+            self.check_keyspace_exists()?;
             self.is_restorable = self.has_cut;
             self.warn_of_outages();
         }
@@ -136,6 +143,15 @@ impl Run {
             return None;
         }
         outages.pop()
+    }
+
+    fn check_keyspace_exists(&self) -> Result<(), NotFound> {
+        match &self.manifest.only {
+            Some(only) if self.shared.is_continuous && self.copies.is_empty() => {
+                Err(NotFound(format!("keyspace {only} was dropped: its backup ends here")))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn outages(&self, length_min: Duration) -> Vec<Outage> {
@@ -191,8 +207,17 @@ impl Run {
             manifest.access = catalog.access.into_iter().map(Base64).collect();
         }
         let only = manifest.only.as_ref();
-        let selected: Vec<_> =
+        let mut selected: Vec<_> =
             catalog.keyspaces.into_iter().filter(|now| only.is_none_or(|only| *only == now.name)).collect();
+        if self.is_published {
+            // The next manifest adds such a keyspace anew, so that the times of this one stay as they are.
+            let is_undropped = |now: &proto::BackupKeyspace| {
+                let kept = manifest.keyspaces.iter().find(|kept| kept.id == now.id);
+                kept.is_some_and(|kept| kept.dropped_ms.is_some() || kept.name != now.name)
+            };
+            self.has_undrop = selected.iter().any(is_undropped);
+            selected.retain(|now| !is_undropped(now));
+        }
         for kept in manifest.keyspaces.iter_mut().filter(|it| !selected.iter().any(|now| now.id == it.id)) {
             kept.dropped_ms.get_or_insert(catalog.time_ms);
             for shard in &mut kept.shards {
@@ -209,7 +234,7 @@ impl Run {
                 manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
             }
             let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
-            // An undropped keyspace goes on where it ended, and may have another name.
+            // Before the manifest is published, an undropped keyspace goes on where it ended, and may have another name.
             kept.dropped_ms = None;
             kept.name = name;
             let settings = settings.unwrap_or_default();
@@ -255,10 +280,9 @@ impl Run {
     }
 
     async fn save(&mut self) -> anyhow::Result<()> {
-        let is_full = self.is_published && self.manifest.files().count() >= MANIFEST_FILES_MAX;
-        // The ids must ascend also while the cluster's clock cannot be read.
-        let next_ms = self.cluster_ms.max(time_of_id(&self.manifest.id).unwrap_or(0) + 1);
-        let next = if is_full { new_id(next_ms) } else { self.manifest.id.clone() };
+        let has_many_files = self.manifest.files().count() >= MANIFEST_FILES_MAX;
+        let is_full = self.is_published && (has_many_files || self.has_undrop);
+        let next = if is_full { self.next_id() } else { self.manifest.id.clone() };
         if is_full {
             self.shared.destination.put(&unfinished_path(&next), Vec::new()).await?;
         }
@@ -268,6 +292,7 @@ impl Run {
             self.shared.files.close(&self.shared.destination, &self.manifest).await?;
             self.manifest = Manifest { id: next, ..continued(&self.manifest) };
             self.is_published = false;
+            self.has_undrop = false;
             self.write_manifest().await?;
         }
         if self.is_published && Instant::now() >= self.next_record {
@@ -275,6 +300,12 @@ impl Run {
             self.record().await;
         }
         Ok(())
+    }
+
+    /// The ids ascend also while the cluster's clock cannot be read.
+    fn next_id(&self) -> String {
+        let next = successor(&self.manifest.id);
+        if self.is_superseded { next } else { next.max(new_id(self.cluster_ms)) }
     }
 
     async fn write_manifest(&mut self) -> anyhow::Result<()> {

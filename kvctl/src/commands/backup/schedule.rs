@@ -169,6 +169,7 @@ impl Schedule<'_> {
         let mut previous = None::<Run>;
         let mut is_reported = false;
         let mut is_damaged = false;
+        let mut given_up_at = None::<Instant>;
         while !self.is_interrupted() {
             run.step().await?;
             if let Some(previous) = &mut previous {
@@ -177,6 +178,14 @@ impl Schedule<'_> {
             if let Some(outage) = previous.as_ref().unwrap_or(&run).standstill(self.args.retry_for) {
                 self.retries.note_failing_since(outage.since);
                 return Err(outage.error());
+            }
+            if let Some(outage) = run.standstill(self.args.retry_for)
+                && let Some(healthy) = previous.take()
+            {
+                print_stderr(&format!("warning: the new full backup is put off: {:#}", outage.error()));
+                std::mem::replace(&mut run, healthy).stop().await?;
+                is_reported = true;
+                given_up_at = Some(Instant::now());
             }
             if !is_reported && run.is_restorable {
                 if let Some(mut previous) = previous.take() {
@@ -192,8 +201,10 @@ impl Schedule<'_> {
                     None => {}
                 }
             }
-            if is_reported && (is_damaged || is_full_due(self.args, &run.manifest, run.cluster_ms)) {
+            let may_begin = is_reported && given_up_at.is_none_or(|at| at.elapsed() > self.args.retry_for);
+            if may_begin && (is_damaged || is_full_due(self.args, &run.manifest, run.cluster_ms)) {
                 let Some(full) = self.start(false).await? else { break };
+                run.is_superseded = true;
                 previous = Some(std::mem::replace(&mut run, full));
                 is_reported = false;
             }

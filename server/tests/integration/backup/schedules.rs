@@ -70,6 +70,10 @@ async fn continuous_backup_replaces_a_lost_file_follows_an_undrop_and_exits_with
     client.keyspace("orders").put("a", "1").await.unwrap();
     let arguments = ["backup", "create", &place, "--continuous", "--retry-for", "3s", "--timeout", "3s"];
     let mut backup = Background::start(&cluster, &arguments, &[]);
+    let other = format!("{place}-orders");
+    let arguments = ["backup", "create", &other, "--continuous", "-k", "orders", "--retry-for", "1s"];
+    let mut single = Background::start(&cluster, &arguments, &[]);
+    finished(&other, 1).await;
     let first = finished(&place, 1).await.remove(0);
     for file in files_of(&place, &first).iter().filter(|file| file.extension().is_some_and(|it| it == "rows")) {
         fs::remove_file(file).unwrap();
@@ -83,11 +87,13 @@ async fn continuous_backup_replaces_a_lost_file_follows_an_undrop_and_exits_with
     })
     .await;
     client.admin().undrop_keyspace("orders", UndropOptions::default().new_name("back")).await.unwrap();
-    wait_until("the undrop to be noted", || async {
-        let keyspaces = finished(&place, 2).await[1]["keyspaces"].as_array()?.clone();
-        keyspaces.iter().any(|keyspace| keyspace["name"] == "back" && !is_dropped(keyspace)).then_some(())
+    wait_until("the undropped keyspace to be stored", || async {
+        let keyspaces = finished(&place, 3).await[2]["keyspaces"].as_array()?.clone();
+        keyspaces.iter().any(|keyspace| keyspace["name"] == "back" && keyspace["times"][0].is_object()).then_some(())
     })
     .await;
+    assert_eq!(single.exit_code().await, 3);
+    kvctl(&cluster, &["backup", "restore", &place, "-k", "orders", "--as", "before"]).await.ok();
     kvctl(&cluster, &["backup", "restore", &place, "-k", "back", "--as", "copy"]).await.ok();
     assert_eq!(entries(&client, "copy").await[0].value, "1");
 
