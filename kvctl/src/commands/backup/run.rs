@@ -234,7 +234,7 @@ impl Run {
                 manifest.keyspaces.push(KeyspaceBackup { id, created_ms, absent_ms, ..KeyspaceBackup::default() });
             }
             let Some(kept) = manifest.keyspaces.iter_mut().find(|kept| kept.id == id) else { continue };
-            // Before the manifest is published, an undropped keyspace goes on where it ended, and may have another name.
+            // In an unpublished manifest an undropped keyspace goes on where it ended, perhaps under another name.
             kept.dropped_ms = None;
             kept.name = name;
             let settings = settings.unwrap_or_default();
