@@ -80,12 +80,12 @@ async fn killed_apply_is_finished_by_the_next(cluster: &Cluster) {
     assert_eq!(orders["wish"]["read_level"], "bounded:2000ms");
     assert_eq!(kvctl_json(cluster, &["quota", "list"]).await["keyspaces"][0]["bytes_max"], 10_000_000_000_u64);
     let roles = kvctl(cluster, &["auth", "role", "list"]).await.ok().out;
-    assert!(roles.contains("monitor on the cluster; read,write on orders prefix \"eu: #1/\""), "{roles}");
+    assert!(roles.contains("read,write on orders prefix \"eu: #1/\"; monitor on the cluster"), "{roles}");
     kvctl(cluster, &["-k", "010", "put", "a", "b"]).await.ok();
 }
 
 async fn dump_changes_nothing(cluster: &Cluster) {
-    kvctl(cluster, &["keyspace", "create", "restoring-carts-0a1b2c3d"]).await.ok();
+    kvctl(cluster, &["keyspace", "create", "restoring-carts-4e004aac"]).await.ok();
     with_file(cluster, &["apply"], "keyspaces: {carts: {}}").await.refused(&["its restore has not finished"]);
     let yaml = dump(cluster).await;
     assert!(yaml.contains("\n  \"010\":\n") && !yaml.contains("restoring"), "{yaml}");

@@ -9,7 +9,9 @@ use super::{
 };
 use crate::args::security::{rate_or_none, size_or_none};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use kvorum_api::limits::{ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX};
+use kvorum_api::limits::{
+    ACCESS_LIST_MAX, ACCESS_NAME_BYTES_MAX, CLUSTER_SHARDS_MAX, KEY_BYTES_MAX, KEYSPACE_NAME_BYTES_MAX,
+};
 use kvorum_client::auth::{Grant, Permission};
 use std::collections::BTreeMap;
 
@@ -149,6 +151,11 @@ impl Reader {
             self.add(node, &format!("{kind}s has no names below it: {fix}"));
             return section;
         };
+        // No section can be longer, and checking the entries takes seconds.
+        if entries.len() > CLUSTER_SHARDS_MAX {
+            self.add(node, &format!("{} {kind}s are more than a cluster holds", entries.len()));
+            return section;
+        }
         let mut lines = BTreeMap::new();
         for (name, value) in entries {
             self.subject = format!("{kind} {}: ", shown(name));
@@ -422,6 +429,10 @@ mod tests {
             ("keyspaces:\n", 1, "has no names below it"),
             ("keyspaces:\n  - name: a\n", 1, "without a dash"),
             ("keyspaces:\n\ta: {}\n", 2, "indent with spaces"),
+            ("keyspaces:\n  a:\n    mode:\u{a0}ap\n    replicas: 1\n", 3, "no-break space"),
+            ("```yaml\nkeyspaces: {}\n```\n", 1, "Markdown fence"),
+            ("// prod\n{\n  \"keyspaces\": {}\n}\n", 1, "a comment begins with #"),
+            (&format!("keyspaces:\n{}", "  a:\n".repeat(CLUSTER_SHARDS_MAX + 1)), 1, "more than a cluster holds"),
             ("keyspaces:\n  a: {}\n  a: {}\n", 3, "also in line 2"),
             ("keyspaces:\n  Orders: {}\n", 2, "a-z, 0-9 and -"),
             ("keyspaces:\n  a:\n  replicas: 3\n", 3, "check the indentation"),

@@ -65,7 +65,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
 
 /// The one document of `text`; `None` if it holds nothing.
 pub fn parse(text: &str) -> Result<Option<Node>, Problems> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), tree_bytes: 0 };
+    let mut reader = Reader { text, parser: Parser::new_from_str(text), anchors: BTreeMap::new(), tree_bytes: 0 };
     let mut document = None;
     loop {
         let (event, line) = reader.next_event()?;
@@ -83,6 +83,7 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problems> {
 }
 
 struct Reader<'a> {
+    text: &'a str,
     parser: Parser<'a, StrInput<'a>>,
     /// Each anchored node, with what it adds to `tree_bytes`.
     anchors: BTreeMap<usize, (Content, usize)>,
@@ -94,7 +95,7 @@ impl<'a> Reader<'a> {
         loop {
             match self.parser.next_event() {
                 None => return Ok((Event::StreamEnd, 0)),
-                Some(Err(error)) => return Err(explain(&error)),
+                Some(Err(error)) => return Err(explain(&error, self.text)),
                 Some(Ok((Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _))) => {}
                 Some(Ok((event, span))) => return Ok((event, span.start.line())),
             }
@@ -205,7 +206,20 @@ fn refuse_lookalikes(text: &str, line: usize) -> Result<(), Problems> {
     Ok(())
 }
 
-fn explain(error: &ScanError) -> Problems {
+fn explain(error: &ScanError, text: &str) -> Problems {
+    // The parser notices these only later, or describes them in its own terms.
+    for (index, line) in text.lines().take(error.marker().line()).map(str::trim_ascii_start).enumerate() {
+        let problem = if line.starts_with("```") {
+            "this is a Markdown fence: remove it, and the one at the end"
+        } else if line.starts_with("//") {
+            "a comment begins with #, not with //"
+        } else if !line.starts_with('#') && (line.starts_with('\u{a0}') || line.contains(":\u{a0}")) {
+            "there is a no-break space: type a plain space instead"
+        } else {
+            continue;
+        };
+        return Problems::one(index + 1, problem);
+    }
     let fix = match error.kind() {
         ErrorKind::TabNotAllowed
         | ErrorKind::TabInBlockIndentation

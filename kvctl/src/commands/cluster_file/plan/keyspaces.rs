@@ -4,7 +4,6 @@ use super::{Input, Plan, rules};
 use crate::commands::cluster_file::{
     change::{Action, Change, Difference},
     file::{END_MARK, Ending, KeyspaceEntry},
-    is_being_restored,
     settings::{Setting, Settings, is_alterable},
     state::State,
     yaml::{flow, quoted},
@@ -16,6 +15,9 @@ use std::collections::BTreeMap;
 
 /// Every cluster begins with it and commands use it without `-k`, so files seldom list it. It is never pruned.
 const DEFAULT_KEYSPACE: &str = "default";
+
+/// Whatever may belong to a restore, of any release, is never pruned either.
+const RESTORING_PREFIX: &str = "restoring-";
 
 /// A keyspace of the file.
 struct Listed<'a> {
@@ -183,7 +185,7 @@ pub fn drop_unlisted(Input { file, state, is_pruning }: Input<'_>, plan: &mut Pl
     let Some(listed) = &file.keyspaces else { return };
     let mut has_drops = false;
     for (name, keyspace) in &state.keyspaces {
-        if listed.contains_key(name) || name == DEFAULT_KEYSPACE || is_being_restored(name) {
+        if listed.contains_key(name) || name == DEFAULT_KEYSPACE || name.starts_with(RESTORING_PREFIX) {
             continue;
         }
         if is_pruning && keyspace.settings.protect == Some(true) {

@@ -35,7 +35,9 @@ impl Keyspace<'_> {
             "replicas" => return self.replicas_problem(),
             "split-at" => return self.split_problem(),
             "schema" if is_columnar => return self.schema_problem(),
-            "schema" if !self.is("schema", &[""]) => "it describes the columnar mirror: write columnar: true as well",
+            "schema" if !self.is("schema", &[""]) => {
+                "it describes the columnar mirror: remove it, or write columnar: true"
+            }
             "value-bytes-max" if self.wanted.spec.value_bytes_max > VALUE_BYTES_CEILING as u64 => {
                 return Some(format!("the limit is {}", size_text(VALUE_BYTES_CEILING as u64)));
             }
