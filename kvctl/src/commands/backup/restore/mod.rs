@@ -66,7 +66,7 @@ pub async fn restore(
         print_stderr(&format!("warning: {warning}"));
     }
     tokio::select! {
-        finished = Box::pin(restore.run()) => restore.report(&inventory, &finished?),
+        finished = Box::pin(restore.run(&inventory)) => finished,
         () = interruption()? => {
             note(output, &format!("interrupted: {HOW_TO_CONTINUE}"));
             Ok(exit::INTERRUPTED.into())
@@ -130,7 +130,7 @@ impl<'a> Restore<'a> {
         self.choice.keyspaces.iter().map(|(_, name)| (*name, saved.keyspaces.get(*name).map(|it| it.id))).collect()
     }
 
-    async fn run(&self) -> anyhow::Result<access::Restored> {
+    async fn run(&self, inventory: &Inventory) -> anyhow::Result<ExitCode> {
         if let Err(error) = Box::pin(self.fill()).await {
             if is_final(&error) && self.discard().await {
                 return Err(error.context("nothing was restored"));
@@ -138,10 +138,12 @@ impl<'a> Restore<'a> {
             return Err(unfinished(error));
         }
         let restored = Box::pin(self.publish()).await.map_err(unfinished)?;
+        // Without the checkpoint the same command is a conflict, so the result is printed first.
+        let reported = self.report(inventory, &restored);
         if let Err(error) = self.checkpoint.remove().await {
             print_stderr(&format!("warning: the checkpoint stays until the same command is run again: {error:#}"));
         }
-        Ok(restored)
+        reported
     }
 
     /// Returns whether all that this restore made is gone.
