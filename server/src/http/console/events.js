@@ -31,7 +31,7 @@ const TONES = {
 };
 
 const COLUMNS = [
-  ["Time", (it) => time(it.time_ms)],
+  ["Time", (it) => time(it.time_ms), "time"],
   ["Kind", (it) => badge(TONES[it.kind] ?? "muted", shown(it.kind).replaceAll("_", " ")), "wide-only"],
   ["Event", (it) => shown(it.message, 1000), "wrap rest"],
 ];

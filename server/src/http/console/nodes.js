@@ -44,7 +44,7 @@ function tiles(node) {
     "div",
     { class: "tiles" },
     tile("State", word, tone),
-    tile("Leads, of its replicas", `${status ? node.leaders : "–"} of ${description.replicas}`),
+    tile("Shards that it leads", `${status ? node.leaders : "–"} of ${description.replicas}`),
     tile("Requests a second", rate(rates?.requests)),
     tile("Latency, p99", duration(rates?.p99)),
     tile("CPU", percent(rates?.cpu)),
