@@ -11,7 +11,10 @@ use std::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
+/// The balancer is off, because it wakes idle shards to move their leaders.
 const KEYSPACES: &str = r#"
+[balance]
+enabled = false
 [redis]
 databases = ["default", "carts"]
 [[keyspaces]]
