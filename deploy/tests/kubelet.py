@@ -127,6 +127,9 @@ class Kubelet:
         known = status.get("containerStatuses", [{}])[0]
         if status["phase"] == phase and all(known.get(key) == container[key] for key in ["started", "ready"]):
             return
+        # The machine may have failed during the probe.
+        if metadata["name"] in self.unreported:
+            return
         conditions = [{"type": "Ready", "status": str(pod.is_ready)}]
         status = {"phase": phase, "conditions": conditions, "containerStatuses": [container]}
         patch = {"metadata": {"resourceVersion": metadata["resourceVersion"]}, "status": status}
