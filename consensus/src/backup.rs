@@ -34,8 +34,11 @@ const PAGE_ROWS_MAX: usize = 4_096;
 /// Bytes of values that one page of changes reads from the rows.
 const FILLED_BYTES_MAX: usize = 4 << 20;
 
-/// How often a reader that has caught up resolves a new time.
+/// How often a reader that has caught up resolves a new time. Each is a log entry, so the interval grows with the
+/// readers on the node, up to a time that no client takes for silence.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(400);
+const BARRIER_INTERVAL_PER_READER: Duration = Duration::from_millis(20);
+const BARRIER_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long an AP replica waits for all others before it settles for a quorum.
@@ -110,6 +113,7 @@ pub struct ShardReader {
     /// A barrier that is resolved once the changes up to its point are read.
     pending: Option<(Stamp, Point)>,
     next_barrier: Instant,
+    barrier_interval: Duration,
 }
 
 impl ShardReader {
@@ -130,7 +134,24 @@ impl ShardReader {
         }
         position.next_seq.into_iter().for_each(|next_seq| subscription.seek(next_seq));
         let (snapshot, pending, next_barrier) = (None, None, Instant::now());
-        Ok(ShardReader { node, shard, mode, replica, subscription, position, snapshot, pending, next_barrier })
+        let barrier_interval = BARRIER_INTERVAL;
+        Ok(ShardReader {
+            node,
+            shard,
+            mode,
+            replica,
+            subscription,
+            position,
+            snapshot,
+            pending,
+            next_barrier,
+            barrier_interval,
+        })
+    }
+
+    /// Slows the barriers down for the number of readers that the node has now.
+    pub fn set_readers(&mut self, readers: u32) {
+        self.barrier_interval = (BARRIER_INTERVAL_PER_READER * readers).clamp(BARRIER_INTERVAL, BARRIER_INTERVAL_MAX);
     }
 
     /// The position after the last page.
@@ -190,7 +211,7 @@ impl ShardReader {
                 stamp
             }
         };
-        self.next_barrier = Instant::now() + BARRIER_INTERVAL;
+        self.next_barrier = Instant::now() + self.barrier_interval;
         Ok((stamp, self.subscription.head()))
     }
 

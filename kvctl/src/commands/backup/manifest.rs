@@ -13,6 +13,10 @@ const SKEW_MS: u64 = 60_000;
 /// How far behind the others a keyspace of a continuous backup may end while it is available.
 pub const LAG_MS_MAX: u64 = 2_000;
 
+/// Nodes with many shards resolve times less often, which raises that limit up to the ceiling.
+const LAG_MS_PER_SHARD: u64 = 25;
+const LAG_MS_CEILING: u64 = 7_000;
+
 /// The first and the last millisecond of a period.
 pub type Window = (u64, u64);
 
@@ -206,7 +210,11 @@ impl Manifest {
     /// The moment to which each keyspace is restored alone: the newest that it shares with the others. In a continuous
     /// backup one that was unavailable at the end holds no other back, and has its own last moment.
     pub fn moments(&self) -> Vec<(&KeyspaceBackup, u64)> {
-        let lag_ms_max = if self.is_continuous { LAG_MS_MAX } else { u64::MAX };
+        let mut lag_ms_max = u64::MAX;
+        if self.is_continuous {
+            let shards: u64 = self.keyspaces.iter().map(|keyspace| keyspace.shards.len() as u64).sum();
+            lag_ms_max = (shards * LAG_MS_PER_SHARD).clamp(LAG_MS_MAX, LAG_MS_CEILING);
+        }
         let mut moments: Vec<_> = self.keyspaces.iter().filter_map(|it| Some((it, it.newest_ms()?))).collect();
         let end_ms = moments.iter().map(|(_, newest_ms)| *newest_ms).max().unwrap_or(0);
         let is_current = |keyspace: &KeyspaceBackup, newest_ms: u64| {

@@ -28,13 +28,19 @@ use kvorum_consensus::{
     metadata::{AccessChange, MetadataCommand, NodeState, check_name},
 };
 use prost::Message as _;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 use tonic::{Request, Response, Status};
 
 const ADMIN: Need<'static> = Need::cluster(kvorum_api::Permission::Admin);
 
 /// How long a call waits for the newest cluster map.
 const MAP_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Each stream of `Read` holds a reference, so that they are counted.
+static READERS: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -140,15 +146,17 @@ impl proto::backup_server::Backup for BackupService {
         let position = convert::position(cursor, origin).map_err(|refused| error::refused(&refused))?;
         let reader = ShardReader::open(frontend.node.clone(), (shard, keyspace.row.mode), position).await;
         let reader = Box::new(reader.map_err(|failure| read_status(shard, failure))?);
-        let pages = stream::try_unfold((reader, frontend), move |(mut reader, frontend)| async move {
+        let state = (reader, frontend, Arc::clone(&READERS));
+        let pages = stream::try_unfold(state, move |(mut reader, frontend, readers)| async move {
             let map = frontend.node.map();
             let incarnation = map.shards.get(&shard).map(|row| row.incarnation);
             if frontend.is_draining() || incarnation != Some(origin.incarnation) || map.drop_of(shard).is_some() {
                 let why = "the node is stopping, or the shard was dropped or recovered".to_owned();
                 return Err(error::read_error(&ReadError::Stopped { shard, why }));
             }
+            reader.set_readers(Arc::strong_count(&readers) as u32 - 1);
             let page = reader.next().await.map_err(|failure| read_status(shard, failure))?;
-            Ok(Some((convert::page(page, reader.position(), origin), (reader, frontend))))
+            Ok(Some((convert::page(page, reader.position(), origin), (reader, frontend, readers))))
         });
         Ok(Response::new(pages.boxed()))
     }
