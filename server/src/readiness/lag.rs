@@ -65,7 +65,9 @@ impl CpProgress {
         }
         // Every majority has each acknowledged write in one of its logs. So no leader is needed for this proof.
         let not_ahead = self.peers.iter().filter(|peer| peer.log.last <= applied).count();
-        if is_hibernated && last <= applied && not_ahead + 1 >= majority(self.members) {
+        // A replica that is not bootstrapped yet looks hibernated too, but cannot serve.
+        let is_bootstrapped = applied > 0;
+        if is_hibernated && is_bootstrapped && last <= applied && not_ahead + 1 >= majority(self.members) {
             return None;
         }
         let target = self.peers.iter().map(|peer| peer.log.applied).max().unwrap_or(0);
@@ -135,6 +137,8 @@ mod tests {
         assert_eq!(of_three(equal, &[equal]).lag(), None);
         assert_eq!(of_three(equal, &[equal, hibernated(9, 10)]).lag(), None, "entry 10 was never committed");
         assert!(of_three(hibernated(9, 10), &[equal, equal]).lag().is_some(), "its own log is not applied");
+        let empty = hibernated(0, 0);
+        assert!(of_three(empty, &[empty, empty]).lag().is_some(), "the group is not bootstrapped");
 
         let alone = of_three(equal, &[]);
         assert!(alone.lag().is_some_and(|lag| !lag.is_served_elsewhere) && !alone.needs_wake());

@@ -218,7 +218,8 @@ impl Writer {
         }
         let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(time_ms) * 1_000_000).ok();
         let time = time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_default();
-        let (start, line) = (lines.len(), Line { seq: head.seq + 1, time, node: self.node.0, event, prev: &head.hash });
+        let start = lines.len();
+        let line = Line { seq: head.seq + 1, time, node: self.node.0, event, prev: &head.hash };
         serde_json::to_writer(&mut *lines, &line).expect("a line has only strings and numbers");
         lines.pop();
         *head = Head { seq: head.seq + 1, hash: hex(&Sha256::digest(&lines[start..])) };
