@@ -26,8 +26,34 @@ const ROW_OVERHEAD_BYTES: usize = 128;
 const SHARDS_AT_ONCE: usize = 4;
 const BATCHES_AT_ONCE: usize = 8;
 
+/// Clients' requests queue behind the batches in flight, so a cluster that has clients gets smaller ones.
+const SHARED_BATCH_BYTES: usize = 128 << 10;
+
 /// Under a rate limit a batch is at most this part of a second's bytes, so that the checkpoint keeps up.
 const BATCHES_PER_SECOND_MIN: u64 = 4;
+
+/// How much is sent at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pace {
+    batch_bytes: usize,
+    batches: usize,
+}
+
+impl Pace {
+    /// `is_shared` says that the cluster has keyspaces besides those that are restored.
+    pub fn new(is_shared: bool, nodes: u32, bytes_per_second: Option<u64>) -> Self {
+        let mut pace = Pace { batch_bytes: BATCH_BYTES, batches: BATCHES_AT_ONCE };
+        if is_shared {
+            // With three replicas, each node then works on about two.
+            pace =
+                Pace { batch_bytes: SHARED_BATCH_BYTES, batches: (nodes as usize * 2 / 3).clamp(2, BATCHES_AT_ONCE) };
+        }
+        if let Some(rate) = bytes_per_second {
+            pace.batch_bytes = (rate / BATCHES_PER_SECOND_MIN).min(pace.batch_bytes as u64) as usize;
+        }
+        pace
+    }
+}
 
 /// How far the replay of a shard of the backup is acknowledged.
 #[derive(Clone, Copy, Default, Deserialize, Serialize)]
@@ -40,7 +66,7 @@ pub struct Loader<'a> {
     cluster: &'a Cluster,
     destination: &'a Destination,
     progress: &'a Progress,
-    bytes_per_second: Option<u64>,
+    pace: Pace,
     routes: Vec<proto::Shard>,
     sharding: Sharding,
     has_counters: bool,
@@ -55,7 +81,7 @@ impl<'a> Loader<'a> {
         cluster: &'a Cluster,
         destination: &'a Destination,
         progress: &'a Progress,
-        bytes_per_second: Option<u64>,
+        pace: Pace,
         keyspace: &proto::KeyspaceDescription,
         routes: Vec<proto::Shard>,
     ) -> Self {
@@ -64,11 +90,11 @@ impl<'a> Loader<'a> {
             cluster,
             destination,
             progress,
-            bytes_per_second,
+            pace,
             sharding: Sharding::parse(&spec.shard_by).unwrap_or(Sharding::Range),
             has_counters: spec.merge == "counter",
             failures: routes.iter().map(|_| AtomicUsize::new(0)).collect(),
-            in_flight: Semaphore::new(BATCHES_AT_ONCE),
+            in_flight: Semaphore::new(pace.batches),
             routes,
         }
     }
@@ -101,7 +127,7 @@ impl<'a> Loader<'a> {
         let read = self.replay(files, time_ms, position.rows, sender);
         let write = async {
             let batches = stream::poll_fn(|context| receiver.poll_recv(context));
-            let mut acknowledged = batches.map(|rows| self.send_all(rows)).buffered(BATCHES_AT_ONCE);
+            let mut acknowledged = batches.map(|rows| self.send_all(rows)).buffered(self.pace.batches);
             while let Some(rows) = acknowledged.try_next().await? {
                 position.rows += rows;
                 advance(position);
@@ -121,8 +147,6 @@ impl<'a> Loader<'a> {
         mut rows_to_skip: u64,
         sender: mpsc::Sender<Vec<BackupRow>>,
     ) -> anyhow::Result<()> {
-        let rate_bytes = self.bytes_per_second.map_or(u64::MAX, |rate| rate / BATCHES_PER_SECOND_MIN);
-        let batch_bytes_max = rate_bytes.min(BATCH_BYTES as u64) as usize;
         let mut replay = Replay::new(time_ms);
         let read = |file| async move { self.destination.get_rows(file).await.map(|stored| (file, stored.rows)) };
         let mut files = stream::iter(files).map(read).buffered(2);
@@ -139,7 +163,7 @@ impl<'a> Loader<'a> {
                 }
                 batch_bytes += bytes_of(&row) + ROW_OVERHEAD_BYTES;
                 batch.push(row);
-                if batch_bytes >= batch_bytes_max {
+                if batch_bytes >= self.pace.batch_bytes {
                     sender.send(std::mem::take(&mut batch)).await?;
                     batch_bytes = 0;
                 }
@@ -207,5 +231,19 @@ fn clamp_counter(row: &mut BackupRow) {
         let clamped = if number < 0 { i64::MIN } else { i64::MAX };
         print_stderr(&format!("warning: counter {} was {number}, and is restored as {clamped}", escaped(&row.key)));
         *value = clamped.to_string().into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_with_clients_or_a_rate_limit_gets_less_at_once() {
+        let in_flight_kib = |pace: Pace| pace.batch_bytes * pace.batches / 1_024;
+        assert_eq!(in_flight_kib(Pace::new(false, 3, None)), 4_096);
+        assert_eq!(in_flight_kib(Pace::new(true, 3, None)), 256);
+        assert_eq!(in_flight_kib(Pace::new(true, 30, None)), 1_024);
+        assert_eq!(Pace::new(false, 3, Some(4_000)).batch_bytes, 1_000);
     }
 }

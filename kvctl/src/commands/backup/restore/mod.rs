@@ -18,7 +18,7 @@ use super::{
     destination::{Damage, Destination},
     interruption,
     inventory::Inventory,
-    loader::{Loader, ShardPosition},
+    loader::{Loader, Pace, ShardPosition},
     manifest::KeyspaceBackup,
     note,
     progress::Progress,
@@ -166,10 +166,14 @@ impl<'a> Restore<'a> {
         }
         self.checkpoint.save().await?;
         let progress = Progress::new(self.output, "restored", self.request.args.rate);
+        let names = self.names();
+        let is_other = |name: &str| !names.contains_key(name) && !name.starts_with(temporary::PREFIX);
+        let is_shared = existing.iter().any(|keyspace| is_other(&keyspace.name));
+        let pace = Pace::new(is_shared, self.active_nodes, self.request.args.rate);
         let loaded = Notify::new();
         let load_all = async {
             for (backup, name, keyspace) in &unloaded {
-                self.load(backup, name, keyspace, &progress).await?;
+                self.load(backup, name, keyspace, &progress, pace).await?;
             }
             loaded.notify_one();
             anyhow::Ok(())
@@ -213,10 +217,10 @@ impl<'a> Restore<'a> {
         name: &str,
         keyspace: &KeyspaceDescription,
         progress: &Progress,
+        pace: Pace,
     ) -> anyhow::Result<()> {
         let routes = temporary::routes(self.cluster, keyspace).await?;
-        let rate = self.request.args.rate;
-        let loader = Loader::new(self.cluster, self.request.destination, progress, rate, keyspace, routes);
+        let loader = Loader::new(self.cluster, self.request.destination, progress, pace, keyspace, routes);
         let positions = self.checkpoint.saved.lock().keyspaces[name].shards.clone();
         let shards = self.choice.files_of(backup).into_iter().zip(positions).collect();
         let advance = |shard: usize, position: ShardPosition| {
