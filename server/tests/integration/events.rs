@@ -30,6 +30,8 @@ async fn events_are_listed_once_and_outlast_restarts() {
     // The first leader that a node sees is no change, so the first transfer may go unnoticed.
     wait_until("a new leader of default/1", || async {
         kvctl(&cluster, &["shard", "transfer-leader", "default/1"]).await;
+        // Nodes look once a second, and would miss a leadership that has moved back by then.
+        tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
         let elections = events(&cluster, 1, &["-k", "default", "--category", "leader"]).await;
         elections.iter().any(|event| event.ends_with("became the leader of shard default/1")).then_some(())
     })
