@@ -206,7 +206,9 @@ mod tests {
     proptest! {
         #[test]
         fn ids_are_assigned_in_order_of_first_occurrence(words in proptest::collection::vec(0_u64..300, 0..2_000)) {
-            let (mut pairs, mut texts, mut known) = (WordInterner::default(), TextInterner::default(), BTreeMap::new());
+            let mut pairs = WordInterner::default();
+            let mut texts = TextInterner::default();
+            let mut known = BTreeMap::new();
             for word in words {
                 let next = known.len() as u32;
                 let id = *known.entry(word).or_insert(next);

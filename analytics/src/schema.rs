@@ -155,8 +155,8 @@ fn parse_origin(text: &str) -> Result<ColumnSource, SchemaError> {
         "key" => inside.parse().map(ColumnSource::KeyPart).map_err(|_| unknown()),
         "bytes" => {
             let (offset, end) = inside.split_once("..").ok_or_else(unknown)?;
-            let (offset, end): (u32, u32) =
-                (offset.parse().map_err(|_| unknown())?, end.parse().map_err(|_| unknown())?);
+            let offset: u32 = offset.parse().map_err(|_| unknown())?;
+            let end: u32 = end.parse().map_err(|_| unknown())?;
             let width = end.checked_sub(offset).filter(|width| *width > 0).ok_or_else(unknown)?;
             Ok(ColumnSource::Bytes { offset, width })
         }

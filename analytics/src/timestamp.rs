@@ -42,7 +42,9 @@ pub fn parse(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     let number = |from: usize, to: usize| digits(bytes.get(from..to)?);
     let at = |index: usize| bytes.get(index).copied();
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
+    let year = number(0, 4)?;
+    let month = number(5, 7)?;
+    let day = number(8, 10)?;
     let is_date = at(4) == Some(b'-') && at(7) == Some(b'-') && (1..=12).contains(&month);
     if !is_date || civil(days(year, month, day)) != (year, month, day) {
         return None;
@@ -51,7 +53,8 @@ pub fn parse(text: &str) -> Option<i64> {
     if bytes.len() == 10 {
         return Some(midnight);
     }
-    let (hour, minute) = (number(11, 13)?, number(14, 16)?);
+    let hour = number(11, 13)?;
+    let minute = number(14, 16)?;
     if !matches!(at(10), Some(b'T' | b't' | b' ')) || at(13) != Some(b':') || hour > 23 || minute > 59 {
         return None;
     }
@@ -129,9 +132,13 @@ pub fn parse_as(text: &str, format: &str) -> Option<i64> {
 /// Formats a timestamp in UTC, with microseconds only if they are not zero.
 #[must_use]
 pub fn format(micros: i64) -> String {
-    let (date, rest) = (civil(micros.div_euclid(DAY_MICROS)), micros.rem_euclid(DAY_MICROS));
-    let (seconds, fraction) = (rest / 1_000_000, rest % 1_000_000);
-    let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+    let date = civil(micros.div_euclid(DAY_MICROS));
+    let rest = micros.rem_euclid(DAY_MICROS);
+    let seconds = rest / 1_000_000;
+    let fraction = rest % 1_000_000;
+    let hour = seconds / 3_600;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     let (year, month, day) = date;
     let whole = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
     if fraction == 0 { format!("{whole}Z") } else { format!("{whole}.{fraction:06}Z") }

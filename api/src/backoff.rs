@@ -34,7 +34,8 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_the_maximum() {
-        let (min, max) = (Duration::from_millis(20), Duration::from_millis(100));
+        let min = Duration::from_millis(20);
+        let max = Duration::from_millis(100);
         let mut backoff = Backoff::new(min, max);
         assert_eq!([(); 5].map(|()| backoff.next_delay().as_millis()), [20, 40, 80, 100, 100]);
         assert_eq!([0, 2, u32::MAX].map(|doublings| delay(min, max, doublings).as_millis()), [20, 80, 100]);

@@ -92,7 +92,8 @@ impl<E: FromLengthError> ByteReader<E> {
     /// Reads how many items follow, each of at least `bytes_min` bytes. The caller can safely allocate for them.
     pub fn count(&mut self, bytes_min: usize) -> Result<usize, E> {
         let count = self.u32()? as usize;
-        let (needed, left) = (count.saturating_mul(bytes_min), self.unread.len());
+        let needed = count.saturating_mul(bytes_min);
+        let left = self.unread.len();
         if needed <= left { Ok(count) } else { self.fail(LengthError::Count { count, needed, left }) }
     }
 

@@ -465,7 +465,8 @@ mod tests {
     /// An AP write with too few acknowledgements may or may not become visible, and is not retried.
     #[test]
     fn under_acknowledged_ap_write_is_unknown_and_not_retried() {
-        let (shard, ack) = (ShardId(1), WriteAck::Quorum);
+        let shard = ShardId(1);
+        let ack = WriteAck::Quorum;
         let before = WriteError::TooFewReplicas { shard, ack, living: 1, replicas: 3 };
         assert_eq!(before.effect(), Effect::None);
         assert_eq!(before.to_string(), "shard 1 has 1 of 3 replicas within reach, and quorum takes 2");

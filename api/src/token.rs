@@ -80,7 +80,8 @@ impl SessionToken {
     /// The token that covers one reply from a shard of `keyspace`.
     #[must_use]
     pub fn of(keyspace: KeyspaceId, receipt: &Receipt) -> Self {
-        let (shard, incarnation) = (receipt.shard, receipt.incarnation);
+        let shard = receipt.shard;
+        let incarnation = receipt.incarnation;
         let mut token = SessionToken { stamp: receipt.stamp, ..SessionToken::new(keyspace) };
         match receipt.mode {
             Mode::Cp => drop(token.shards.insert(shard, ShardPosition { incarnation, position: receipt.position })),
@@ -159,7 +160,8 @@ impl SessionToken {
         if !matches!(format, FORMAT_POSITIONS | FORMAT_VECTORS) {
             return invalid("unknown format version");
         }
-        let (keyspace, stamp) = (KeyspaceId(bytes.get_u32()), Stamp(bytes.get_u64()));
+        let keyspace = KeyspaceId(bytes.get_u32());
+        let stamp = Stamp(bytes.get_u64());
         let count = usize::from(bytes.get_u16());
         let token = SessionToken { stamp, ..SessionToken::new(keyspace) };
         if format == FORMAT_VECTORS {
@@ -187,7 +189,8 @@ impl SessionToken {
 fn decode_vectors(mut bytes: &[u8], count: usize) -> Option<BTreeMap<ShardId, ShardVector>> {
     let mut vectors = BTreeMap::new();
     for _ in 0..count {
-        let (shard, incarnation) = (ShardId(bytes.try_get_u64().ok()?), bytes.try_get_u32().ok()?);
+        let shard = ShardId(bytes.try_get_u64().ok()?);
+        let incarnation = bytes.try_get_u32().ok()?;
         vectors.insert(shard, ShardVector { incarnation, writes: VersionVector::decode_from(&mut bytes)? });
     }
     (bytes.is_empty() && count > 0 && vectors.len() == count).then_some(vectors)

@@ -90,7 +90,8 @@ fn split<'a>(text: &'a str, marks: &[char], units: Units, example: &'static str)
     if let Some((_, length)) = units.iter().find(|(name, _)| *name == unit) {
         return Ok((number, *length));
     }
-    let (text, known) = (text.to_owned(), units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
+    let text = text.to_owned();
+    let known = units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
     Err(match unit {
         "" => UnitError::NoUnit { text, known, example },
         unit => UnitError::UnknownUnit { text, unit: unit.to_owned(), known, example },

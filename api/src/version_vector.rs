@@ -259,7 +259,8 @@ impl VersionVector {
     /// The inverse of [`VersionVector::encode_into`], consuming its bytes. Returns `None` for malformed or
     /// non-canonical input.
     pub fn decode_from(bytes: &mut impl Buf) -> Option<Self> {
-        let (mut retired, mut runs) = (BTreeMap::new(), BTreeMap::new());
+        let mut retired = BTreeMap::new();
+        let mut runs = BTreeMap::new();
         let mut before = None;
         for _ in 0..bytes.try_get_u16().ok()? {
             let actor = Actor { node: NodeId(bytes.try_get_u64().ok()?), start: StartCount(bytes.try_get_u64().ok()?) };
@@ -326,7 +327,8 @@ mod tests {
     }
 
     fn vector_of(runs: &[(u64, u64, u64)]) -> (VersionVector, BTreeSet<(u64, u64)>) {
-        let (mut vector, mut dots) = (VersionVector::new(), BTreeSet::new());
+        let mut vector = VersionVector::new();
+        let mut dots = BTreeSet::new();
         for (node, first, more) in runs {
             vector.add_run(actor(*node), *first, first + more);
             dots.extend((*first..=first + more).map(|number| (*node, number)));
@@ -349,7 +351,8 @@ mod tests {
         /// A vector is a set, and its bytes depend on the set alone.
         #[test]
         fn vector_behaves_as_a_set_of_dots(left in runs(), right in runs()) {
-            let ((mut one, ones), (two, twos)) = (vector_of(&left), vector_of(&right));
+            let (mut one, ones) = vector_of(&left);
+            let (two, twos) = vector_of(&right);
             prop_assert_eq!(one.covers(&two), ones.is_superset(&twos));
             for node in 1..3 {
                 for number in 1..26 {
@@ -360,7 +363,8 @@ mod tests {
                 let contiguous = (0..).find(|number| !ones.contains(&(node, number + 1)));
                 prop_assert_eq!(Some(one.contiguous_max(actor(node))), contiguous);
                 for kept in [0, 3, 9] {
-                    let (mut cut, below) = (one.clone(), ones.iter().filter(|(of, at)| *of != node || *at <= kept));
+                    let mut cut = one.clone();
+                    let below = ones.iter().filter(|(of, at)| *of != node || *at <= kept);
                     cut.cut(actor(node), kept);
                     prop_assert_eq!(&cut, &vector_of(&below.map(|(of, at)| (*of, *at, 0)).collect::<Vec<_>>()).0);
                 }
@@ -414,7 +418,8 @@ mod tests {
     proptest! {
         #[test]
         fn retired_actors_are_fully_covered(left in retired_case(), right in retired_case()) {
-            let ((mut one, ones), (two, twos)) = (vector_of_case(&left), vector_of_case(&right));
+            let (mut one, ones) = vector_of_case(&left);
+            let (two, twos) = vector_of_case(&right);
             prop_assert_eq!(VersionVector::decode_from(&mut &bytes_of(&one)[..]), Some(one.clone()));
             prop_assert!(!one.covers(&two) || ones.is_superset(&twos));
             let mut other = two.clone();

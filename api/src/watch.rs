@@ -112,7 +112,8 @@ mod tests {
             other in prop::collection::vec(prop::sample::select(vec![0u8, 1, 254, 255]), 1..4),
             is_prefix: bool,
         ) {
-            let (filter, other) = (KeyFilter::new(key.into(), is_prefix), Bytes::from(other));
+            let filter = KeyFilter::new(key.into(), is_prefix);
+            let other = Bytes::from(other);
             prop_assert_eq!(filter.placement_range(Sharding::Range).contains(&other), filter.matches(&other));
             let placed = Sharding::Hash.placement_key(&other);
             prop_assert!(!filter.matches(&other) || filter.placement_range(Sharding::Hash).contains(&placed));

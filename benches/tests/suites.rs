@@ -145,7 +145,8 @@ fn suite_writes_json_lines_report_and_document_section() {
                  [[budgets]]\nwhat = \"syncs\"\ncell = \"mix\"\ndriver = \"unary\"\nfigure = \"syncs-per-write\"\n\
                  floor = 1.0\naim = 0.5\n";
     let output = kvload(home.path(), suite, &["--document", "doc.md"]);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let lines = fs::read_to_string(home.path().join("out/cells.jsonl")).unwrap();
     let cells: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();

@@ -118,7 +118,8 @@ async fn settle(client: &Client, order: &str, item: &str, count: i64, is_paid: b
 /// Delivers each event at least once: it is deleted only after it was copied, and a relay that restarts begins with the
 /// events that are left. A second copy overwrites the first. A real relay would not stop.
 async fn relay(client: &Client, mut events: usize) -> Result<(), Box<dyn Error>> {
-    let (outbox, feed) = (client.keyspace(OUTBOX), client.keyspace(FEED).leaderless());
+    let outbox = client.keyspace(OUTBOX);
+    let feed = client.keyspace(FEED).leaderless();
     let mut watch = outbox.watch_prefix("").initial().await?;
     while events > 0 {
         let Some(Event::Change(Change { key, entry, .. })) = watch.try_next().await? else { continue };

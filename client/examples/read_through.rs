@@ -24,7 +24,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Runs the example in a keyspace of its own, and drops that.
 pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
     client.admin().create_keyspace(KEYSPACE, KeyspaceSpec::default()).await?;
-    let (settings, bound) = (client.keyspace(KEYSPACE), Duration::from_millis(500));
+    let settings = client.keyspace(KEYSPACE);
+    let bound = Duration::from_millis(500);
     settings.put("flags/theme", "light").await?;
     let options = CacheOptions::new(Strategy::ReadThrough, bound).refresh_ahead(true);
     let flags = settings.near_cache_of_prefix("flags/", options).await?;

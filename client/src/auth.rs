@@ -112,7 +112,8 @@ impl Auth {
         ttl: Duration,
         scope: Vec<Grant>,
     ) -> Result<Token, ClientError> {
-        let (user, ttl_ms) = (user.unwrap_or_default().to_owned(), ttl.as_millis().try_into().unwrap_or(u64::MAX));
+        let user = user.unwrap_or_default().to_owned();
+        let ttl_ms = ttl.as_millis().try_into().unwrap_or(u64::MAX);
         let explain = explainer(&scope);
         let request = proto::CreateTokenRequest { user, ttl_ms, scope };
         let send = async |channel, budget| stub(channel).create_token(with_timeout(request.clone(), budget)).await;

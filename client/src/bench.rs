@@ -19,14 +19,19 @@ use tonic::transport::Endpoint;
 
 /// Queues one put per pair, round-robin over four shards, and returns the encoded frames.
 pub fn batch(puts: &[(Bytes, Bytes)]) -> Vec<Bytes> {
-    let (mut batcher, inflight, now) = (Batcher::default(), InflightWrites::new(), Instant::now());
-    let (keyspace, deadline): (Arc<str>, _) = ("orders".into(), now + Duration::from_secs(5));
+    let mut batcher = Batcher::default();
+    let inflight = InflightWrites::new();
+    let now = Instant::now();
+    let keyspace: Arc<str> = "orders".into();
+    let deadline = now + Duration::from_secs(5);
     let mut waiting = Vec::with_capacity(puts.len());
     for (sequence, (key, value)) in (1..).zip(puts.iter().cloned()) {
         let operation = Operation::Put { key, value, ttl_ms: None, condition: Condition::None, return_previous: false };
         let body =
             Body::Single { request: Some(RequestIdSuffix { sequence, first_sent: Stamp::default() }), operation };
-        let (keyspace, shard, (reply, response)) = (keyspace.clone(), Some(ShardId(sequence % 4)), oneshot::channel());
+        let keyspace = keyspace.clone();
+        let shard = Some(ShardId(sequence % 4));
+        let (reply, response) = oneshot::channel();
         batcher.push(QueuedCall {
             keyspace,
             shard,

@@ -569,7 +569,8 @@ mod tests {
         let metadata = [("effect", "none"), ("retry", "elsewhere"), ("shard_entry", &entry)];
         let from_status = server_failure(Code::FailedPrecondition, &metadata);
         let metadata = metadata.map(|(name, field_value)| (name.to_owned(), field_value.to_owned()));
-        let (reason, message) = ("REASON".to_owned(), "text".to_owned());
+        let reason = "REASON".to_owned();
+        let message = "text".to_owned();
         let framed = frame::Failure { code: 9, reason, message, metadata: metadata.into() };
         assert_eq!(Failure::from_frame(&framed, "n1"), from_status);
         assert_eq!(from_status.shard_entry(), Some(shard));

@@ -113,7 +113,8 @@ impl Client {
         operations: Vec<proto::Operation>,
         within: Duration,
     ) -> Result<Reply<proto::WriteReply>, Failure> {
-        let (inner, started) = (&*self.inner, Instant::now());
+        let inner = &*self.inner;
+        let started = Instant::now();
         let identity = if id.is_some() { Identity::None } else { Identity::Fresh };
         let writing = WriteContext { identity, ack, ..self.keyspace(&header.keyspace).write_context() };
         let write = WriteCall::new(writing, Body::Batch(operations.clone()));
@@ -323,7 +324,8 @@ impl Call for ForwardedGet<'_> {
     }
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
+        let header = self.header.to_proto(sending, None);
+        let level = Some(level_to_proto(Some(self.level)));
         let request = with_timeout(proto::GetRequest { header, key: self.key.clone(), level }, sending.budget);
         let reply = sending.node.kv().get(request).await;
         Ok(Reply::Unary(reply.map_err(|status| Failure::from_status(&status, &sending.node.address))?.into_inner()))
@@ -362,7 +364,8 @@ impl Call for ForwardedScan<'_> {
     }
 
     async fn send(&self, _inner: &Inner, sending: &Attempt) -> Result<Self::Reply, Failure> {
-        let (header, level) = (self.header.to_proto(sending, None), Some(level_to_proto(Some(self.level))));
+        let header = self.header.to_proto(sending, None);
+        let level = Some(level_to_proto(Some(self.level)));
         crate::kv::scan::open(sending, proto::ScanRequest { header, level, ..self.request.clone() }, self.skips_leased)
             .await
     }

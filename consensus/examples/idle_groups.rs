@@ -57,7 +57,8 @@ fn used_kib(cluster: &TestCluster) -> u64 {
 }
 
 async fn report(cluster: &TestCluster, what: &str, empty_kib: u64, groups: u64) {
-    let (before, ticks) = (Instant::now(), cpu_ticks());
+    let before = Instant::now();
+    let ticks = cpu_ticks();
     sleep(Duration::from_secs(10)).await;
     let share = (cpu_ticks() - ticks) as f64 / before.elapsed().as_secs_f64();
     let kib = used_kib(cluster);

@@ -133,7 +133,9 @@ impl ShardReader {
             position.next_seq = None;
         }
         position.next_seq.into_iter().for_each(|next_seq| subscription.seek(next_seq));
-        let (snapshot, pending, next_barrier) = (None, None, Instant::now());
+        let snapshot = None;
+        let pending = None;
+        let next_barrier = Instant::now();
         let barrier_interval = BARRIER_INTERVAL;
         Ok(ShardReader {
             node,
@@ -244,7 +246,8 @@ impl ShardReader {
         let (rows, snapshot) = self.subscription.blocking(read).await?;
         match (rows.last(), self.position.scan.take()) {
             (Some(last), Some((_, coverage))) => {
-                (self.position.scan, self.snapshot) = (Some((last.key.clone(), coverage)), Some(snapshot));
+                self.position.scan = Some((last.key.clone(), coverage));
+                self.snapshot = Some(snapshot);
             }
             (_, scan) => self.position.covered = scan.unwrap_or_default().1,
         }
@@ -291,7 +294,9 @@ fn records_of(
     mode: Mode,
     changes: &Changes,
 ) -> Result<(Vec<Record>, bool, u64), SourceError> {
-    let (mut records, mut has_gaps, mut filled_bytes) = (Vec::new(), false, 0);
+    let mut records = Vec::new();
+    let mut has_gaps = false;
+    let mut filled_bytes = 0;
     for change in changes.iter() {
         if filled_bytes > FILLED_BYTES_MAX {
             return Ok((records, has_gaps, change.seq));
@@ -378,9 +383,11 @@ fn malformed(problem: String) -> Refused {
 }
 
 fn command_of(row: RestoredRow, rule: MergeRule, now_ms: u64) -> Result<WriteCommand, Refused> {
-    let (key, ttl_ms) = (row.key, row.expires_ms.map(|expires_ms| expires_ms - now_ms));
+    let key = row.key;
+    let ttl_ms = row.expires_ms.map(|expires_ms| expires_ms - now_ms);
     let operation = |value: Bytes| {
-        let (key, return_previous) = (key.clone(), false);
+        let key = key.clone();
+        let return_previous = false;
         let condition = match rule {
             MergeRule::Lww | MergeRule::Set => Condition::Always,
             MergeRule::Siblings => Condition::Seen(VersionVector::new()),

@@ -202,7 +202,8 @@ impl HardStateWriter {
         let recovered_batch = BatchNumber(journal.status().last_synced.0.saturating_sub(1));
         let boot_history = at_start.boots.clone().begin(start, boot_nonce, recovered_batch);
         let revision = watch::Sender::new(0);
-        let (erased, fenced_nodes) = (at_start.erased_serial, parking_lot::Mutex::new(at_start.fenced.clone()));
+        let erased = at_start.erased_serial;
+        let fenced_nodes = parking_lot::Mutex::new(at_start.fenced.clone());
         Ok(HardStateWriter {
             journal,
             fenced_nodes,
@@ -325,7 +326,8 @@ impl HardStateWriter {
     async fn write(&self, bound: Stamp, peers: &Peers) -> Result<(), StorageError> {
         let (peer_boots, revision) = peers.boots();
         let erased_serial = self.erased_serial();
-        let (own_boots, fenced_nodes) = (self.boot_history.clone(), self.fenced_nodes());
+        let own_boots = self.boot_history.clone();
+        let fenced_nodes = self.fenced_nodes();
         let hard_state =
             NodeHardState { bound, peers: peer_boots, boots: own_boots, erased_serial, fenced: fenced_nodes };
         let (done, receiver) = oneshot::channel();
@@ -388,7 +390,8 @@ pub(crate) fn put_fenced_nodes(writer: &mut Writer, fenced: &FencedNodes) {
 }
 
 pub(crate) fn fenced_nodes(reader: &mut Reader) -> Result<FencedNodes, StorageError> {
-    let (id, lost) = (recovery_id(reader)?, nodes(reader)?);
+    let id = recovery_id(reader)?;
+    let lost = nodes(reader)?;
     let has_metadata = reader.flags(HAS_METADATA)? & HAS_METADATA != 0;
     Ok(FencedNodes { id, lost, metadata: if has_metadata { Some(recovered_shard(reader)?) } else { None } })
 }

@@ -77,7 +77,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn senders_share_one_rate() {
-        let (limiter, start) = (RateLimiter::new(1_000), Instant::now());
+        let limiter = RateLimiter::new(1_000);
+        let start = Instant::now();
         join_all((0..4).map(|_| async {
             for _ in 0..5 {
                 limiter.take(250).await;
@@ -91,7 +92,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_waiter_returns_its_share() {
-        let (limiter, start) = (RateLimiter::new(1_000), Instant::now());
+        let limiter = RateLimiter::new(1_000);
+        let start = Instant::now();
         limiter.take(1_000).await;
         for _ in 0..10 {
             assert!(
@@ -106,7 +108,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn zero_rate_is_unlimited() {
-        let (unlimited, start) = (RateLimiter::new(0), Instant::now());
+        let unlimited = RateLimiter::new(0);
+        let start = Instant::now();
         unlimited.take(usize::MAX).await;
         assert_eq!(start.elapsed(), Duration::ZERO);
     }

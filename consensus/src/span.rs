@@ -48,7 +48,10 @@ impl TraceContext {
             let is_hex = |field: &&str| field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             u128::from_str_radix(fields.next().filter(|field| field.len() == digits).filter(is_hex)?, 16).ok()
         };
-        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, hex(16)? as u64, hex(2)?);
+        let version = hex(2)?;
+        let trace_id = hex(32)?;
+        let span_id = hex(16)? as u64;
+        let flags = hex(2)?;
         // Later versions may append fields.
         let is_complete = rest.is_empty() || (version > 0 && rest.starts_with(b"-"));
         let is_valid = is_complete && version != 0xff && trace_id != 0 && span_id != 0;
@@ -132,7 +135,8 @@ impl Span {
     /// first trace; the others link to it.
     #[must_use]
     pub fn shared<'a>(name: &'static str, contexts: impl Iterator<Item = &'a Bytes>) -> (Span, Bytes) {
-        let (mut span, mut first) = (Span::default(), None);
+        let mut span = Span::default();
+        let mut first = None;
         for parent in contexts.filter_map(|text| TraceContext::sampled(text)) {
             first.get_or_insert(parent);
             span.join(name, Kind::Internal, parent);
@@ -144,7 +148,9 @@ impl Span {
     fn join(&mut self, name: &'static str, kind: Kind, parent: TraceContext) {
         let is_new = self.0.last().is_none_or(|last| last.parent != parent);
         let Some(recorder) = RECORDER.get().filter(|_| is_new) else { return };
-        let (id, link, started) = (recorder.span_id(), self.context(), Instant::now());
+        let id = recorder.span_id();
+        let link = self.context();
+        let started = Instant::now();
         self.0.push(SpanRecord { name, kind, parent, id, link, started, attributes: Vec::new(), error: None });
     }
 
@@ -201,7 +207,8 @@ mod tests {
         assert_eq!(parse(SAMPLED).unwrap().to_string(), SAMPLED);
         assert_eq!(parse(&format!("01{}-more", &SAMPLED[2..])), parse(SAMPLED));
         let zero = SAMPLED.replace("b7ad6b7169203331", "0000000000000000");
-        let (long, signed) = (format!("{SAMPLED}-more"), SAMPLED.replace("-0a", "-+a"));
+        let long = format!("{SAMPLED}-more");
+        let signed = SAMPLED.replace("-0a", "-+a");
         for invalid in
             ["", "00-1-2-01", &SAMPLED.to_uppercase(), &SAMPLED.replacen("00", "ff", 1), &zero, &long, &signed]
         {

@@ -104,7 +104,8 @@ async fn connect(address: SocketAddr) -> Result<TcpStream> {
 async fn round_trips(address: SocketAddr) -> Result<(f64, f64)> {
     let mut stream = connect(address).await?;
     stream.write_u8(b'e').await?;
-    let (request, mut response) = ([7; REQUEST_BYTES], [0; REQUEST_BYTES]);
+    let request = [7; REQUEST_BYTES];
+    let mut response = [0; REQUEST_BYTES];
     let mut times = Vec::with_capacity(ROUND_TRIPS);
     for _ in 0..ROUND_TRIPS {
         let sent = Instant::now();

@@ -398,7 +398,8 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>> {
             count => Ok(1..=count),
         },
         Some((first, end)) => {
-            let (first, end) = (number(first)?, number(end)?);
+            let first = number(first)?;
+            let end = number(end)?;
             if end <= first {
                 bail!("{text:?} names no seed: the end of a range is exclusive");
             }

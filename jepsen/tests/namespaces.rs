@@ -86,12 +86,14 @@ fn traffic(network: &Arc<dyn Network>, link: Link) -> LinkStats {
 async fn one_way_cuts_and_link_faults_apply_and_are_cleaned_up() {
     let _host = HOST.lock().await;
     let Some(network) = namespaces().await else { return };
-    let (forward, back) = (Link::between(2, 1), Link::between(1, 2));
+    let forward = Link::between(2, 1);
+    let back = Link::between(1, 2);
     assert!(can_connect(&network).await);
     assert!(traffic(&network, forward).passed_bytes >= 40 && traffic(&network, back).resets == 1);
 
     network.cut(forward);
-    let (before, before_back) = (traffic(&network, forward), traffic(&network, back));
+    let before = traffic(&network, forward);
+    let before_back = traffic(&network, back);
     assert!(!can_connect(&network).await);
     let meanwhile = traffic(&network, forward).since(&before);
     assert!(meanwhile.passed_bytes == 0 && meanwhile.dropped_bytes > 0, "{meanwhile:?}");
@@ -99,7 +101,8 @@ async fn one_way_cuts_and_link_faults_apply_and_are_cleaned_up() {
     network.uncut(forward);
 
     network.cut(back);
-    let (before, before_back) = (traffic(&network, forward), traffic(&network, back));
+    let before = traffic(&network, forward);
+    let before_back = traffic(&network, back);
     assert!(!can_connect(&network).await);
     assert!(traffic(&network, forward).since(&before).passed_bytes > 0, "the request arrives");
     assert!(traffic(&network, back).since(&before_back).dropped_bytes > 0, "the reply is dropped");

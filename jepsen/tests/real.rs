@@ -57,7 +57,8 @@ fn leader_kill_and_partition_lose_no_acknowledged_write_while_credentials_rotate
     let Some(_kvd) = kvd() else { return };
     let home = tempfile::tempdir().unwrap();
     let output = jepsen(home.path(), &["run", "smoke", "--seed", "3", "--secure", "--out", "run"]);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let run = home.path().join("run");
     let result = result_of(&run);
@@ -157,7 +158,8 @@ fn one_way_partition_in_namespaces_drops_packets_and_passes() {
     fs::write(home.path().join("unheard.yaml"), experiment).unwrap();
     let arguments = ["run", "unheard.yaml", "--seed", "11", "--network", "namespaces", "--out", "run"];
     let output = jepsen(home.path(), &arguments);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let result = result_of(&home.path().join("run"));
     assert_eq!(result["network"]["name"], "network namespaces");
@@ -202,7 +204,8 @@ fn acknowledged_writes_survive_power_loss() {
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("dark.yaml"), POWER_LOSS_EXPERIMENT).unwrap();
     let output = jepsen(home.path(), &["run", "dark.yaml", "--seed", "2", "--out", "run"]);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let result = fs::read_to_string(home.path().join("run/result.json")).unwrap();
     let result: Value = serde_json::from_str(&result).unwrap();
@@ -253,7 +256,8 @@ fn campaign_records_runs_and_ledger_sums_them() {
         arguments.extend(["--runs", "1", "--experiments", "smoke", "--run-seconds", "8", "--first-seed", "5"]);
     }
     let output = jepsen(home.path(), &arguments);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{out}\n{err}");
     let totals = text(&jepsen(home.path(), &["ledger", "ledger.jsonl"]).stdout);
     assert!(totals.contains("simulated: 2 seeds") && totals.contains("0 failed"), "{totals}");
@@ -368,7 +372,8 @@ fn latency_claim_fails_in_an_outage_and_faults_that_test_nothing_are_vacuous() {
                 - {fault: kill, target: all, every: 1s, hold: 2500ms}\n";
     let file = short_experiment(home.path(), more);
     let output = jepsen(home.path(), &["run", file, "--seed", "1", "--network", "proxies"]);
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{out}\n{err}");
     assert!(out.contains("p99_ms below 5000: infinite, because operations failed"), "{out}");
     assert!(out.contains("vacuous: the fault upgrade all never took effect"), "{out}");

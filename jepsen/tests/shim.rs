@@ -114,7 +114,8 @@ fn synced_file_may_vanish_if_directory_is_unsynced() {
 fn unsynced_removal_and_rename_may_be_undone() {
     let script = "printf one > a && printf two > b && sync a b && sync . && mv a b && rm b";
     let names = |fixture: &Fixture| {
-        let (a, b) = (fixture.read("a"), fixture.read("b"));
+        let a = fixture.read("a");
+        let b = fixture.read("b");
         Some(format!("{} {}", a.as_deref().unwrap_or("-"), b.as_deref().unwrap_or("-")))
     };
     let Some(found) = outcomes_after_power_loss(script, names) else { return };
@@ -157,7 +158,10 @@ fn unsynced_truncate_and_mkdir_may_be_undone() {
     let both = |fixture: &Fixture| Some(format!("{:?} {:?}", fixture.read("f"), fixture.read("d/x")));
     let Some(found) = outcomes_after_power_loss(script, both) else { return };
     let text = |f: &str, x: &str| Some(format!("{f} {x}"));
-    let (full, cut, there, gone) = ("Some(\"12345\")", "Some(\"\")", "Some(\"x\")", "None");
+    let full = "Some(\"12345\")";
+    let cut = "Some(\"\")";
+    let there = "Some(\"x\")";
+    let gone = "None";
     assert_eq!(found, [text(full, there), text(full, gone), text(cut, there), text(cut, gone)].into());
 }
 
@@ -221,7 +225,8 @@ fn wall_clock_follows_offset_and_strobe() {
         let output = fixture.run(script);
         String::from_utf8_lossy(&output.stdout).trim().parse().unwrap()
     };
-    let (now, day) = (seconds("date +%s"), 86_400);
+    let now = seconds("date +%s");
+    let day = 86_400;
     fixture.shim.set_clock(-day * 1_000_000_000, 0, 0).unwrap();
     assert!((seconds("date +%s") + day - now).abs() < 60);
     assert!(fixture.shim.count(Counter::ClockReads) > 0);

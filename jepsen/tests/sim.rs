@@ -114,7 +114,8 @@ fn seeds_exercise_every_transaction_workload() {
             let Some(at) = missing.iter().position(|model| file.strip_suffix(".jsonl") == Some(model)) else {
                 continue;
             };
-            let (history, check) = (History::from_records(records).unwrap(), check::find(missing[at]).unwrap());
+            let history = History::from_records(records).unwrap();
+            let check = check::find(missing[at]).unwrap();
             if (check.run)(&history, &check::Options::default()).unwrap().coverage.checked > 5 {
                 missing.remove(at);
             }

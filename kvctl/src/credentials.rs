@@ -92,10 +92,12 @@ fn without_overridden_variables(mut credentials: Credentials, matches: &ArgMatch
     let given = |flag| is_given(matches, flag);
     if given("cert") || given("token") || given("token_file") || given("user") {
         if !given("cert") && !given("key_file") {
-            (credentials.cert, credentials.key_file) = (None, None);
+            credentials.cert = None;
+            credentials.key_file = None;
         }
         if !given("user") && !given("password_file") {
-            (credentials.user, credentials.password_file) = (None, None);
+            credentials.user = None;
+            credentials.password_file = None;
         }
         credentials.token.take_if(|_| !given("token"));
         credentials.token_file.take_if(|_| !given("token_file"));
@@ -110,8 +112,8 @@ impl Credentials {
         if self.cert.is_some() || self.token.is_some() || self.token_file.is_some() || self.user.is_some() {
             return Credentials { cacert, ..self };
         }
-        let (key_file, password_file) =
-            (self.key_file.or(stored.key_file), self.password_file.or(stored.password_file));
+        let key_file = self.key_file.or(stored.key_file);
+        let password_file = self.password_file.or(stored.password_file);
         Credentials { cacert, key_file, password_file, ..stored }
     }
 

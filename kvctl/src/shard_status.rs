@@ -122,7 +122,8 @@ fn differences_of(
     changes: &str,
     leases: Option<bool>,
 ) -> Vec<String> {
-    let (node, replica) = (entry.node, entry.replica);
+    let node = entry.node;
+    let replica = entry.replica;
     let mut differences = Vec::new();
     if replica.epoch != shard.epoch {
         differences.push(format!("epoch {} on node {node}, wished {}", replica.epoch, shard.epoch));

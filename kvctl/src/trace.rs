@@ -92,7 +92,8 @@ fn start(matches: &ArgMatches) -> Option<SpanData> {
 
 fn parse(traceparent: &str) -> Option<SpanContext> {
     let [_, trace_id, span_id, flags] = traceparent.split('-').collect::<Vec<_>>()[..] else { return None };
-    let (trace_id, span_id) = (TraceId::from_hex(trace_id).ok()?, SpanId::from_hex(span_id).ok()?);
+    let trace_id = TraceId::from_hex(trace_id).ok()?;
+    let span_id = SpanId::from_hex(span_id).ok()?;
     let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
     let context = SpanContext::new(trace_id, span_id, flags, true, TraceState::NONE);
     (traceparent.len() == 55 && context.is_valid()).then_some(context)

@@ -75,7 +75,8 @@ fn explain_goes_to_stderr_and_kept_columns_are_read_back() {
 #[test]
 fn bad_input_exits_2_with_one_line_naming_the_location() {
     let directory = tempfile::tempdir().unwrap();
-    let (sample, ragged) = (sample(), file(&directory, "ragged.csv", b"a,b\n1,2\n3\n"));
+    let sample = sample();
+    let ragged = file(&directory, "ragged.csv", b"a,b\n1,2\n3\n");
     let whole = fs::read(&sample).unwrap();
     let truncated = file(&directory, "truncated.csv.gz", &whole[..whole.len() / 2]);
     let large = file(&directory, "large.csv", b"n\n9223372036854775807\n1\n");

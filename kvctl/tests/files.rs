@@ -298,7 +298,8 @@ fn correlate_follows_time_and_keeps_series_with_gaps() {
         let text = rows.iter().fold("day,A,B,C\n".to_owned(), |text, row| format!("{text}2025-03-{row}\n"));
         kvctl_among(&[("a.csv", text.as_bytes())], "correlate|--from|a.csv|--window|3|-q").0
     };
-    let (ascending, descending) = (matrix(days.iter().collect()), matrix(days.iter().rev().collect()));
+    let ascending = matrix(days.iter().collect());
+    let descending = matrix(days.iter().rev().collect());
     assert!(ascending.out == descending.out && ascending.out.lines().count() == 4, "{}", descending.out);
     descending.mentions(&["`day` descends", "`C`", "`null`"]);
 }
@@ -308,7 +309,8 @@ fn endless_input_is_refused_at_its_limit() {
     let endless = |line: &str, start: &'static [u8], filler: u8| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
         let mut child = command.args(line.split('|')).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let (mut stdin, block) = (child.stdin.take().unwrap(), vec![filler; 1 << 20]);
+        let mut stdin = child.stdin.take().unwrap();
+        let block = vec![filler; 1 << 20];
         stdin.write_all(start).unwrap();
         let mebibytes = (0..200).take_while(|_| stdin.write_all(&block).is_ok()).count();
         drop(stdin);

@@ -457,7 +457,8 @@ fn failed_import_reports_cause_and_progress() {
 /// Keys and values of any bytes, through a file, a gzipped file and a pipe.
 #[test]
 fn export_and_import_round_trip() {
-    let (from, to) = (Fake::start(1), Fake::start(1));
+    let from = Fake::start(1);
+    let to = Fake::start(1);
     kvctl_with_input(&from, &["put", "text", "-"], "a\n\"b\"\u{0}ü".as_bytes());
     kvctl_with_input(&from, &["put", "bytes", "-"], &[0xff, 0x00, b'\n']);
     let binary = b"{\"key_base64\":\"/wA=\",\"value\":\"\"}\n";

@@ -62,7 +62,8 @@ pub fn ranges(title: &str, rows: &[(String, String, Spread)]) -> String {
             .build_cartesian_2d(across, 0.5 - rows.len() as f64..0.5)?;
         let mut mesh = chart.configure_mesh();
         mesh.disable_y_mesh().bold_line_style(GRID).label_style(FONT).x_label_formatter(&label).draw()?;
-        let (mut names, base_y) = (Vec::new(), area.get_base_pixel().1);
+        let mut names = Vec::new();
+        let base_y = area.get_base_pixel().1;
         for (number, (group, name, spread)) in rows.iter().enumerate() {
             if !names.contains(&name) {
                 names.push(name);
@@ -115,7 +116,8 @@ pub fn timeline(title: &str, unit: &str, seconds: f64, series: &[Series], shades
     let svg = render(title, 180, |area| {
         let most = series.iter().flat_map(|series| series.values.iter().flatten()).copied().fold(1.0, f64::max);
         let mut chart = builder(area, 24).build_cartesian_2d(0.0..seconds.max(1.0), 0.0..most)?;
-        let (x_label, y_label) = (|x: &f64| format!("{} s", label(x)), |y: &f64| format!("{} {unit}", label(y)));
+        let x_label = |x: &f64| format!("{} s", label(x));
+        let y_label = |y: &f64| format!("{} {unit}", label(y));
         let mut mesh = chart.configure_mesh();
         mesh.disable_x_mesh().max_light_lines(0).bold_line_style(GRID).label_style(FONT).y_labels(5);
         mesh.x_label_formatter(&x_label).y_label_formatter(&y_label).draw()?;
@@ -132,7 +134,9 @@ pub fn timeline(title: &str, unit: &str, seconds: f64, series: &[Series], shades
         for shade in shades {
             let (x, y) = chart.backend_coord(&(shade.from_s.min(seconds), most));
             let (right, bottom) = chart.backend_coord(&(shade.until_s.min(seconds), 0.0));
-            let (width, height, tooltip) = ((right - x).max(2), bottom - y, escape(&shade.tooltip));
+            let width = (right - x).max(2);
+            let height = bottom - y;
+            let tooltip = escape(&shade.tooltip);
             let _ = writeln!(
                 overlay,
                 "<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"#d33\" opacity=\".15\">\
@@ -162,7 +166,8 @@ fn builder<'a, 'b>(area: &'a Area<'b>, bottom: u32) -> ChartBuilder<'a, 'static,
 }
 
 fn legend(area: &Area<'_>, number: usize, name: &str, colour: RGBColor) -> Drawn {
-    let (x, y) = (WIDTH as i32 - 145, 8 + 18 * number as i32);
+    let x = WIDTH as i32 - 145;
+    let y = 8 + 18 * number as i32;
     area.draw(&Circle::new((x, y), 4, colour.filled()))?;
     area.draw_text(name, &text_style(HPos::Left), (x + 10, y))
 }
@@ -214,7 +219,8 @@ mod tests {
 
     #[test]
     fn text_is_escaped_and_any_value_is_drawn() {
-        let (text, spread) = ("<b>", [0.0, 1.0, f64::INFINITY]);
+        let text = "<b>";
+        let spread = [0.0, 1.0, f64::INFINITY];
         let line = Sweep { name: text.to_owned(), points: vec![(0.0, spread)] };
         let row = (text.to_owned(), text.to_owned(), spread);
         for svg in [timeline_of(text, &[]), sweep(text, text, &[line]), sweep(text, text, &[]), ranges(text, &[row])] {

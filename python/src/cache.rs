@@ -42,7 +42,8 @@ impl Cache {
     }
 
     fn put(&self, key: Data, value: Data, ttl: Option<Seconds>) -> PyResult<Op> {
-        let (cache, ttl) = (self.0.get()?.clone(), ttl.map(convert::ttl).transpose()?);
+        let cache = self.0.get()?.clone();
+        let ttl = ttl.map(convert::ttl).transpose()?;
         Ok(Op::new(async move {
             match ttl {
                 Some(ttl) => cache.put_with_ttl(key.0, value.0, ttl).await?,

@@ -56,7 +56,8 @@ impl Client {
         let security = settings.identity.into_iter().fold(security, |it, (chain, key)| it.identity_pem(chain.0, key.0));
         let security = settings.token.into_iter().fold(security, Security::token);
         let security = settings.login.into_iter().fold(security, |it, (user, password)| it.password(user, password));
-        let (endpoints, options) = (settings.endpoints, Options { timeout: settings.timeout.0, ..Options::default() });
+        let endpoints = settings.endpoints;
+        let options = Options { timeout: settings.timeout.0, ..Options::default() };
         Ok(Op::new(async move {
             let client = kvorum_client::Client::connect_secure(endpoints, options, security).await?;
             Ok(Client(Owned::new(client.with_routing(routing))))
@@ -75,7 +76,8 @@ impl Client {
         ack: Option<&str>,
         timeout: Option<Seconds>,
     ) -> PyResult<Keyspace> {
-        let (handle, level) = (self.0.get()?.keyspace(name), level.map(convert::level).transpose()?);
+        let handle = self.0.get()?.keyspace(name);
+        let level = level.map(convert::level).transpose()?;
         let handle = level.into_iter().fold(handle, kvorum_client::Keyspace::with_level);
         let handle = timeout.into_iter().fold(handle, |handle, timeout| handle.with_timeout(timeout.0));
         let unknown = || invalid("ack is one, local_quorum, quorum or all");
@@ -83,8 +85,8 @@ impl Client {
     }
 
     fn create_keyspace(&self, name: String, spec: Spec) -> PyResult<Op> {
-        let (admin, Spec { mode, shard_by, shards, replicas, merge, changes, columnar }) =
-            (self.0.get()?.admin(), spec);
+        let admin = self.0.get()?.admin();
+        let Spec { mode, shard_by, shards, replicas, merge, changes, columnar } = spec;
         let spec = KeyspaceSpec { mode, shard_by, shards, replicas, merge, changes, ..KeyspaceSpec::default() };
         Ok(Op::new(async move {
             match columnar {

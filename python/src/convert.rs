@@ -145,6 +145,7 @@ pub fn request_id(text: Option<&str>) -> PyResult<Option<RequestId>> {
 }
 
 pub fn entry(Entry { key, value, values, version, expires_ms }: Entry) -> Deferred {
-    let (values, expires) = (values.into_iter().map(Data).collect::<Vec<_>>(), expires_ms.map(|ms| ms as f64 / 1e3));
+    let values = values.into_iter().map(Data).collect::<Vec<_>>();
+    let expires = expires_ms.map(|ms| ms as f64 / 1e3);
     Deferred::record("Entry", (Data(key), Data(value), version.to_string(), expires, values))
 }

@@ -158,7 +158,8 @@ pub struct Unknown(Owned<(Slot, JoinSet<()>)>);
 
 impl Unknown {
     fn new(call: Call) -> Self {
-        let (call, mut expiry) = (Arc::new(Mutex::new(Some(call))), JoinSet::new());
+        let call = Arc::new(Mutex::new(Some(call)));
+        let mut expiry = JoinSet::new();
         let weak = Arc::downgrade(&call);
         let expire = async move {
             tokio::time::sleep(RETRY_WINDOW).await;

@@ -90,7 +90,8 @@ impl Keyspace {
     }
 
     fn get_many(&self, keys: Vec<Data>) -> PyResult<Op> {
-        let (handle, keys) = (self.handle()?.clone(), keys.into_iter().map(|key| key.0).collect::<Vec<_>>());
+        let handle = self.handle()?.clone();
+        let keys = keys.into_iter().map(|key| key.0).collect::<Vec<_>>();
         Ok(Op::new(async move {
             let replies = handle.get_many(keys).await.into_iter();
             replies.map(|reply| Ok(reply?.entry.map(|entry| Data(entry.value)))).collect::<Result<Vec<_>, Error>>()
@@ -98,7 +99,8 @@ impl Keyspace {
     }
 
     fn put(&self, key: Data, value: Data, ttl: Option<Seconds>, test: Option<Test>, id: Option<&str>) -> PyResult<Op> {
-        let (handle, ttl) = (self.handle()?, ttl.map(convert::ttl).transpose()?);
+        let handle = self.handle()?;
+        let ttl = ttl.map(convert::ttl).transpose()?;
         if let Some(ack) = self.ack(test.is_some() || id.is_some())? {
             return Ok(version(ttl.into_iter().fold(handle.leaderless().put(key.0, value.0).ack(ack), Write::ttl)));
         }
@@ -118,7 +120,8 @@ impl Keyspace {
     }
 
     fn increment(&self, key: Data, by: i64, id: Option<&str>) -> PyResult<Op> {
-        let (handle, id) = (self.handle()?, convert::request_id(id)?);
+        let handle = self.handle()?;
+        let id = convert::request_id(id)?;
         let increment = match self.ack(id.is_some())? {
             Some(ack) => handle.counters().increment(key.0, by).ack(ack).into_future(),
             None => id.into_iter().fold(handle.increment(key.0, by), Write::request_id).into_future(),
@@ -172,7 +175,8 @@ impl Keyspace {
         filter: String,
         select: Vec<String>,
     ) -> PyResult<Stream> {
-        let ((prefix, start, end, after), (reverse, keys_only)) = (bounds, flags);
+        let (prefix, start, end, after) = bounds;
+        let (reverse, keys_only) = flags;
         let mut scan = self.handle()?.scan().full_scan().limit(limit);
         let setters: [fn(Scan, bytes::Bytes) -> Scan; 4] = [Scan::prefix, Scan::start, Scan::end, Scan::after];
         for (set, bound) in setters.into_iter().zip([prefix, start, end, after]) {
@@ -195,7 +199,8 @@ impl Keyspace {
 
     /// The stream, and the cursor of its start. `flags` are `is_prefix`, `initial`, `previous` and `keys_only`.
     fn watch(&self, key: Data, start: &str, flags: [bool; 4]) -> PyResult<Op> {
-        let (handle, [is_prefix, flags @ ..]) = (self.handle()?, flags);
+        let handle = self.handle()?;
+        let [is_prefix, flags @ ..] = flags;
         let watch = if is_prefix { handle.watch_prefix(key.0) } else { handle.watch(key.0) };
         let watch = watch.from(start.parse::<Start>().map_err(|error| invalid(error.to_string()))?);
         let setters = [Watch::initial, Watch::previous, Watch::keys_only].into_iter().zip(flags);
@@ -310,7 +315,9 @@ fn event(event: Event) -> Option<Deferred> {
     match event {
         Event::Change(Change { kind, key, version, entry, previous, is_initial, transaction, cursor, .. }) => {
             let [entry, previous] = [entry, previous].map(|image| image.entry().cloned().map(convert::entry));
-            let (kind, version, cursor) = (kind.to_string(), version.to_string(), cursor.to_string());
+            let kind = kind.to_string();
+            let version = version.to_string();
+            let cursor = cursor.to_string();
             Some(Deferred::record(
                 "Change",
                 (kind, Data(key), version, entry, previous, is_initial, transaction, cursor),

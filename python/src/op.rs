@@ -71,7 +71,8 @@ impl Op {
 
     /// The result in a tuple; or `None`, and `token` appears in `wakeups` when polling again may help.
     fn poll<'py>(&self, py: Python<'py>, wakeups: &Wakeups, token: u64) -> PyResult<Option<(Bound<'py, PyAny>,)>> {
-        let (mut pending, waker) = (self.take()?, Waker::from(Arc::new(Wakeup(wakeups.0.clone(), token))));
+        let mut pending = self.take()?;
+        let waker = Waker::from(Arc::new(Wakeup(wakeups.0.clone(), token)));
         let polled = {
             let (future, runtime) = pending.get_mut()?;
             let _runtime = runtime.enter();

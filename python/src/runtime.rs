@@ -14,7 +14,8 @@ pub fn handle() -> Handle {
     // Locked only with the GIL, so never during a fork.
     static RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
     Handle::try_current().unwrap_or_else(|_| {
-        let (mut current, process) = (RUNTIME.lock(), std::process::id());
+        let mut current = RUNTIME.lock();
+        let process = std::process::id();
         current.take_if(|(owner, _)| *owner != process);
         let start = || {
             let runtime =

@@ -127,7 +127,8 @@ impl Transaction {
 /// The attempts of an interactive transaction. The stream ends once the last one has committed, or has failed with
 /// consistent reads. The client's loop runs in a task, so that it renews its reservation while Python computes.
 pub fn attempts(client: Client, options: TransactOptions) -> Stream {
-    let ((sender, mut receiver), mut task) = (mpsc::channel(1), JoinSet::new());
+    let (sender, mut receiver) = mpsc::channel(1);
+    let mut task = JoinSet::new();
     let attempts = sender.clone();
     let body = move |txn| {
         let attempts = attempts.clone();
@@ -202,7 +203,8 @@ impl Attempt {
     }
 
     fn holding(&self, lock: &Lock) -> PyResult<Op> {
-        let (txn, lock) = (self.txn()?, lock.held()?);
+        let txn = self.txn()?;
+        let lock = lock.held()?;
         Ok(Op::new(async move { Ok(txn.holding(&lock).await.map(|()| NONE)?) }))
     }
 
@@ -261,7 +263,8 @@ impl Lock {
     }
 
     fn release(&self) -> PyResult<Op> {
-        let (lock, keyspace) = (self.lock.get()?.lock().take(), self.keyspace.get()?.clone());
+        let lock = self.lock.get()?.lock().take();
+        let keyspace = self.keyspace.get()?.clone();
         Ok(Op::new(async move {
             match lock.map(Arc::try_unwrap) {
                 None => {}

@@ -84,7 +84,8 @@ impl Acceptor {
                         }
                     }
                     (socket, remote, slot) = acceptor.next() => {
-                        let (shaking, watched_bytes) = (Box::pin(handshake(socket)), acceptor.watched_bytes);
+                        let shaking = Box::pin(handshake(socket));
+                        let watched_bytes = acceptor.watched_bytes;
                         pending.add(remote, async move {
                             Ok(timeout(HANDSHAKE_TIMEOUT, shaking).await??.accepted(slot, watched_bytes))
                         });

@@ -12,7 +12,8 @@ pub fn memory_limit() -> Option<u64> {
 }
 
 fn limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let (groups, mounts) = (read(Path::new("/proc/self/cgroup"))?, read(Path::new("/proc/self/mountinfo"))?);
+    let groups = read(Path::new("/proc/self/cgroup"))?;
+    let mounts = read(Path::new("/proc/self/mountinfo"))?;
     let mut limits = Vec::new();
     for (mount, group) in mounts.lines().filter_map(|line| memory_group(line, &groups)) {
         for directory in group.ancestors().take_while(|directory| directory.starts_with(&mount)) {
@@ -36,7 +37,8 @@ fn memory_group(line: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
         _ => return None,
     };
     let mut fields = mount.split(' ').skip(3);
-    let (root, mount) = (fields.next()?, Path::new(fields.next()?));
+    let root = fields.next()?;
+    let mount = Path::new(fields.next()?);
     let mut groups = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, group) = groups.find(|(controllers, _)| controllers.split(',').any(|name| name == controller))?;
     // In a container, the root of the mount is often the group itself.
@@ -70,7 +72,8 @@ mod tests {
 
     #[test]
     fn version_1_finds_its_group_at_the_root_of_the_mount() {
-        let (groups, file) = ("5:cpu,cpuacct:/b\n4:memory:/docker/a\n0::/\n", "memory/memory.limit_in_bytes");
+        let groups = "5:cpu,cpuacct:/b\n4:memory:/docker/a\n0::/\n";
+        let file = "memory/memory.limit_in_bytes";
         assert_eq!(limit(groups, V1, &[(file, "6000\n")]), Some(6_000));
         assert_eq!(limit(groups, V1, &[(file, "9223372036854771712\n")]), None);
         assert_eq!(limit("", "", &[]), None);

@@ -90,7 +90,8 @@ impl<I> Connection<I> {
 
 impl<I: Unpin> AsyncRead for Connection<I> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let before = buffer.filled().len();
         if let Some(revocation) = &this.revocation {
             revocation.reader.register(context.waker());
         }

@@ -29,7 +29,8 @@ pub fn idle_probe() -> IdleProbe {
 }
 
 fn yield_until_idle(deadline: Instant, mut yield_cpu: impl FnMut()) {
-    let (mut fast_yields, mut yielded_at) = (0, Instant::now());
+    let mut fast_yields = 0;
+    let mut yielded_at = Instant::now();
     while fast_yields < FAST_YIELDS_MIN && yielded_at < deadline {
         yield_cpu();
         let now = Instant::now();

@@ -73,7 +73,8 @@ struct Credentials {
 
 impl Credentials {
     fn reload(mut self) -> Self {
-        let (before, NodeTls { peer, client }) = (self.key_file.keys.accepted(), &self.tls);
+        let before = self.key_file.keys.accepted();
+        let NodeTls { peer, client } = &self.tls;
         let errors = [
             self.key_file.reload().err().map(|error| error.to_string()),
             peer.reload().err().map(|error| error.to_string()),

@@ -33,7 +33,8 @@ pub fn stats(engine: &dyn Engine, table: &RoutingTable) -> proto::RowCacheStatsR
     let usages = cache.usage_by_keyspace();
     let keyspaces = table.keyspaces().map(|keyspace| {
         let row = &keyspace.row;
-        let (state, usage) = (cache.keyspace(row.id), usages.get(&row.id).copied().unwrap_or_default());
+        let state = cache.keyspace(row.id);
+        let usage = usages.get(&row.id).copied().unwrap_or_default();
         proto::KeyspaceRowCache {
             keyspace: row.name.clone(),
             policy: state.policy().to_string(),

@@ -71,7 +71,8 @@ pub async fn run(config: Config, options: Options, recorder: PrometheusHandle) -
     log_startup(&config, &identity);
     let _exporter = otlp::start(&config.tracing, identity.cluster, identity.node).map_err(Fatal::of)?;
     let key_file = KeyFile::new(startup.keys.clone(), options.key_file(&config), directory.path());
-    let (tls, hangups) = (startup.tls.clone(), signal(SignalKind::hangup()).map_err(Fatal::of)?);
+    let tls = startup.tls.clone();
+    let hangups = signal(SignalKind::hangup()).map_err(Fatal::of)?;
 
     let server =
         Server::build((config.clone(), recorder.clone()), &directory, disk, startup, gossip_port, clock).await?;
@@ -130,7 +131,8 @@ async fn unready_health() -> HealthReporter {
 }
 
 fn disk_monitor(config: &Config, directory: &DataDirectory) -> Arc<DiskMonitor> {
-    let (free_from, storage) = (config.fault.disk_free_from.clone(), &config.storage);
+    let free_from = config.fault.disk_free_from.clone();
+    let storage = &config.storage;
     Arc::new(DiskMonitor::new(directory.path(), free_from, storage.low_water, storage.ballast))
 }
 

@@ -90,7 +90,8 @@ impl Server {
         }
         let storage = Storage::open(&config, directory.path()).map_err(|error| Fatal::of(disk.explain(&error)))?;
         let listed = config.initial_members.iter().map(|member| (member.id, member.peer.clone()));
-        let (cluster_keys, peer_tls) = (startup.keys.clone(), &startup.tls.peer);
+        let cluster_keys = startup.keys.clone();
+        let peer_tls = &startup.tls.peer;
         let transport = TcpTransport::new(identity.cluster, listed.collect(), startup.seeds.clone(), peer_tls.clone());
         let env = Env {
             engine: storage.engine,

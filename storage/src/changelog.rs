@@ -166,10 +166,12 @@ impl Change {
             5 => ChangeKind::RemoveAbsent,
             other => return Err(reader.format_error(format!("kind {other}"))),
         };
-        let (version, time_ms) = (reader.version()?, reader.u64()?);
+        let version = reader.version()?;
+        let time_ms = reader.u64()?;
         let request = if flags & HAS_REQUEST != 0 { Some((reader.u128()?, reader.u64()?)) } else { None };
         let transaction = if flags & HAS_TRANSACTION != 0 { Some(TxnId(reader.version()?)) } else { None };
-        let (principal, key) = (reader.bytes()?, reader.bytes()?);
+        let principal = reader.bytes()?;
+        let key = reader.bytes()?;
         let new = if flags & HAS_NEW != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         let old = if flags & HAS_OLD != 0 { Some(Entry::decode(reader.bytes()?)?) } else { None };
         reader.end()?;

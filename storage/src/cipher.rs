@@ -86,8 +86,10 @@ impl Cipher {
 
     /// Appends the stored form of `value`.
     pub(crate) fn encrypt_into(&self, place: Place<'_>, value: &[u8], stored: &mut Vec<u8>) {
-        let (number, counter) = (self.keys.len() - 1, self.counter.fetch_add(1, Ordering::Relaxed));
-        let ((nonce, associated), start) = (place.bind(counter.to_be_bytes()), stored.len());
+        let number = self.keys.len() - 1;
+        let counter = self.counter.fetch_add(1, Ordering::Relaxed);
+        let (nonce, associated) = place.bind(counter.to_be_bytes());
+        let start = stored.len();
         stored.put_slice(value);
         let tag = self.keys[number].aead().encrypt_in_place_detached(&nonce.into(), associated, &mut stored[start..]);
         stored.put_slice(&tag.expect("a value is shorter than the 64 GiB that GCM allows"));
@@ -160,7 +162,8 @@ pub(crate) mod tests {
     #[test]
     fn equal_values_never_encrypt_alike_and_later_runs_read_them() {
         let runs = Runs::default();
-        let (first, second) = (runs.start(), runs.start());
+        let first = runs.start();
+        let second = runs.start();
         let stored = [&first, &first, &second].map(|cipher| cipher.encrypt(ROW, b"the same value"));
         let [a, b, c] = [0, 1, 2].map(|at| &stored[at][..14]);
         assert!(a != b && b != c && a != c);

@@ -93,14 +93,18 @@ mod tests {
 
     #[test]
     fn copy_of_rows_resumes_after_a_power_loss() {
-        let (from, disk, runs, mut batch) = (MemEngine::fresh(), EngineDisk::new(), Runs::default(), Batch::new());
+        let from = MemEngine::fresh();
+        let disk = EngineDisk::new();
+        let runs = Runs::default();
+        let mut batch = Batch::new();
         for column in [ColumnFamily::Data, ColumnFamily::Meta] {
             (0..3).for_each(|length| batch.put(column, vec![0; length], vec![length as u8; CHUNK_BYTES]));
         }
         from.write(&batch).unwrap();
         // Each run keeps one row, and fails at the next.
         let failures = (0..10).take_while(|_| {
-            let (to, mut writes) = (Encrypted::<Arc<dyn Engine>>::new(disk.open(), runs.start()), 0);
+            let to = Encrypted::<Arc<dyn Engine>>::new(disk.open(), runs.start());
+            let mut writes = 0;
             let copied = rows(&*from, &to, &mut |_| {
                 writes += 1;
                 if writes == 2 {
@@ -117,7 +121,8 @@ mod tests {
 
     #[test]
     fn copy_of_a_journal_has_every_group_and_is_durable() {
-        let (disk, runs) = (MemDisk::new(), Runs::default());
+        let disk = MemDisk::new();
+        let runs = Runs::default();
         let from = MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
         let entries = (1..=5).map(|index| LogRecord { index, term: 2, payload: "marker".repeat(80_000).into() });
         from.append(GroupId(1), entries.collect(), Completion::None).unwrap();

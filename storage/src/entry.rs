@@ -272,7 +272,8 @@ pub(crate) mod tests {
 
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
-        let (version, rule) = (Version::default(), MergeRule::Lww);
+        let version = Version::default();
+        let rule = MergeRule::Lww;
         let valid = Entry { version, value: Some("value".into()), expires_ms: Some(4), number: 5, rule }.encode();
         let crdt = Entry::from_crdt(MergeRule::Set, version, 5, &sample_set()).encode();
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {

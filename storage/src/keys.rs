@@ -462,7 +462,8 @@ mod tests {
             key in proptest::collection::vec(any::<u8>(), 0..9)
         ) {
             prop_assume!(shard != other);
-            let (own, foreign) = (spec(shard, 7), spec(other, 8));
+            let own = spec(shard, 7);
+            let foreign = spec(other, 8);
             for (column, key) in keys_of(own, &key, number, client) {
                 let holds = |spec| {
                     let mut ranges = shard_ranges(spec, Some(&PlacementRange::all()));
@@ -505,7 +506,9 @@ mod tests {
             shard in edge(), replica in edge(), other in edge(),
             key in proptest::collection::vec(any::<u8>(), 0..4), after in proptest::collection::vec(any::<u8>(), 0..4),
         ) {
-            let (shard, replica, other) = (ShardId(shard), ReplicaId(replica), ReplicaId(other));
+            let shard = ShardId(shard);
+            let replica = ReplicaId(replica);
+            let other = ReplicaId(other);
             let hint = hint_key(shard, replica, &key);
             prop_assert_eq!(hint_range(shard, other, None).contains(&hint), replica == other);
             prop_assert_eq!(hint_range(shard, replica, Some(&after)).contains(&hint), key > after);

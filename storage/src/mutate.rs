@@ -17,7 +17,8 @@ use bytes::Bytes;
 pub fn mutate(valid: &[u8], script: &[u8]) -> Vec<u8> {
     let mut bytes = valid.to_vec();
     for op in script.chunks_exact(4) {
-        let (offset, value) = (usize::from(u16::from_be_bytes([op[0], op[1]])), op[3]);
+        let offset = usize::from(u16::from_be_bytes([op[0], op[1]]));
+        let value = op[3];
         if op[2] % 8 == 7 {
             bytes.insert(offset % (bytes.len() + 1), value);
             continue;

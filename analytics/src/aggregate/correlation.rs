@@ -15,7 +15,8 @@ pub struct Correlation {
 }
 
 fn triangle_index(one: usize, other: usize) -> usize {
-    let (large, small) = (one.max(other), one.min(other));
+    let large = one.max(other);
+    let small = one.min(other);
     large * (large + 1) / 2 + small
 }
 
@@ -56,7 +57,8 @@ impl Correlation {
             *self = later.clone();
             return;
         }
-        let (mine, theirs) = (self.count as f64, later.count as f64);
+        let mine = self.count as f64;
+        let theirs = later.count as f64;
         let all = mine + theirs;
         let distances: Vec<f64> = later.means.iter().zip(&self.means).map(|(one, other)| one - other).collect();
         for large in 0..self.means.len() {

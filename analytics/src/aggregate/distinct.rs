@@ -102,7 +102,8 @@ fn sigma(mut x: f64) -> f64 {
     if x >= 1.0 {
         return f64::INFINITY;
     }
-    let (mut y, mut z) = (1.0, x);
+    let mut y = 1.0;
+    let mut z = x;
     loop {
         x *= x;
         let before = z;
@@ -118,7 +119,8 @@ fn tau(mut x: f64) -> f64 {
     if x <= 0.0 || x >= 1.0 {
         return 0.0;
     }
-    let (mut y, mut z) = (1.0, 1.0 - x);
+    let mut y = 1.0;
+    let mut z = 1.0 - x;
     loop {
         x = x.sqrt();
         let before = z;
@@ -155,7 +157,8 @@ mod tests {
         };
         for (cut, end) in [(10, 20), (500, 1_100), (100, 3_000), (2_900, 3_000), (1_500, 3_000)] {
             let whole = sketch(0..end);
-            let (mut left, mut right) = (sketch(0..cut), sketch(cut / 2..end));
+            let mut left = sketch(0..cut);
+            let mut right = sketch(cut / 2..end);
             let before = left.clone();
             left.merge(&right);
             right.merge(&before);

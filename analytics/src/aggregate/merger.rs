@@ -22,7 +22,8 @@ impl Merger {
         let mut bytes = partial.bytes();
         while let Some((mut earlier, _)) = self.stack.pop_if(|(_, earlier)| *earlier <= 2 * bytes) {
             earlier.merge(partial, limits)?;
-            (bytes, partial) = (earlier.bytes(), earlier);
+            bytes = earlier.bytes();
+            partial = earlier;
         }
         self.stack.push((partial, bytes));
         Ok(())

@@ -213,7 +213,8 @@ pub fn hash(value: &Value) -> u64 {
 pub fn add_top(counts: &mut BTreeMap<Value, u64>, value: Value, times: u64, limits: &Limits) -> Result<(), QueryError> {
     *counts.entry(value).or_default() += times;
     if counts.len() > limits.top_values_max {
-        let (limit, limit_value) = ("top_values_max", limits.top_values_max);
+        let limit = "top_values_max";
+        let limit_value = limits.top_values_max;
         return Err(QueryError::Limit { what: "the distinct values of top_k", limit, limit_value });
     }
     Ok(())

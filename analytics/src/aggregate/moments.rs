@@ -38,7 +38,8 @@ impl Moments {
             *self = *later;
             return;
         }
-        let (mine, theirs) = (self.count as f64, later.count as f64);
+        let mine = self.count as f64;
+        let theirs = later.count as f64;
         let distance = later.mean - self.mean;
         let all = mine + theirs;
         self.mean += distance * (theirs / all);

@@ -64,8 +64,8 @@ impl Partial {
                     std::cmp::Ordering::Less => true,
                     std::cmp::Ordering::Greater => false,
                     std::cmp::Ordering::Equal => {
-                        let (mut one, other) =
-                            (mine.next().expect("it was peeked"), theirs.next().expect("it was peeked"));
+                        let mut one = mine.next().expect("it was peeked");
+                        let other = theirs.next().expect("it was peeked");
                         for (state, more) in one.states.iter_mut().zip(&other.states) {
                             state.merge(more, limits)?;
                         }

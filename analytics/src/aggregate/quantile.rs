@@ -85,7 +85,8 @@ mod tests {
             numbers.iter().for_each(|number| quantile.add(*number, 1));
             numbers.sort_by(f64::total_cmp);
             let index = ((rank * numbers.len() as f64).ceil() as usize).clamp(1, numbers.len()) - 1;
-            let (exact, got) = (numbers[index], quantile.at(rank).unwrap());
+            let exact = numbers[index];
+            let got = quantile.at(rank).unwrap();
             prop_assert!((exact - got).abs() <= exact.abs() / 512.0, "{exact} {got}");
         }
 

@@ -48,8 +48,10 @@ fn rows() -> impl Strategy<Value = Vec<(Option<i64>, f64, f64)>> {
 proptest! {
     #[test]
     fn merged_parts_equal_the_whole(rows in rows(), one: prop::sample::Index, other: prop::sample::Index) {
-        let (a, b) = (one.index(rows.len() + 1), other.index(rows.len() + 1));
-        let (first, last) = (a.min(b), a.max(b));
+        let a = one.index(rows.len() + 1);
+        let b = other.index(rows.len() + 1);
+        let first = a.min(b);
+        let last = a.max(b);
         for aggregate in aggregates() {
             let limits = Limits::default();
             let parts = [&rows[..first], &rows[first..last], &rows[last..]].map(|part| state(&aggregate, part));

@@ -168,7 +168,8 @@ impl<'a> Reader<'a> {
         if tag == MISSING {
             return Some(Value::Missing);
         }
-        let (kind, word) = (*ValueType::ALL.get(usize::from(tag))?, self.word()?);
+        let kind = *ValueType::ALL.get(usize::from(tag))?;
+        let word = self.word()?;
         Some(match kind {
             ValueType::Text => Value::Text(std::str::from_utf8(self.bytes(usize::try_from(word).ok()?)?).ok()?.into()),
             kind => Value::of_pattern(kind, word),
@@ -193,7 +194,8 @@ impl<'a> Reader<'a> {
             State::Moments(it) => (it.count, it.mean, it.squares) = (self.count()?, self.float()?, self.float()?),
             State::Quantile(quantile) => {
                 for _ in 0..self.count()? {
-                    let (cell, count) = (i32::from_be_bytes(self.array()?), self.count()?);
+                    let cell = i32::from_be_bytes(self.array()?);
+                    let count = self.count()?;
                     quantile.count.checked_add(count).filter(|total| *total < 1 << 48)?;
                     quantile.add_cell(cell, count);
                 }

@@ -226,7 +226,8 @@ impl<'a> Reader<'a> {
 
     fn column(&mut self, rows: usize) -> Result<Column, DecodeError> {
         let kind = *ValueType::ALL.get(usize::from(self.byte()?)).ok_or(DecodeError::Malformed("kind of a column"))?;
-        let (missing, nans) = (self.u32()?, self.u32()?);
+        let missing = self.u32()?;
+        let nans = self.u32()?;
         let ends = match self.byte()? {
             0 => None,
             1 => Some((self.u64()?, self.u64()?)),
@@ -394,7 +395,11 @@ fn read_header(input: &mut impl Read) -> Result<Schema, DecodeError> {
         header.resize(start + 14, 0);
         read_exact(input, &mut header[start..], "the schema")?;
         let number = |at: usize| u32::from_be_bytes(header[start + at..start + at + 4].try_into().expect("four bytes"));
-        let (kind, tag, first, second, length) = (header[start], header[start + 1], number(2), number(6), number(10));
+        let kind = header[start];
+        let tag = header[start + 1];
+        let first = number(2);
+        let second = number(6);
+        let length = number(10);
         if length > 1 << 16 || fields.len() >= COLUMNS_MAX {
             return Err(DecodeError::Checksum("the schema".to_owned()));
         }

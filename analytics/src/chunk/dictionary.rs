@@ -13,7 +13,8 @@ impl Dictionary {
     /// Builds a dictionary; `None` if the strings are not strictly ascending.
     #[must_use]
     pub fn of_sorted<'a>(sorted: impl IntoIterator<Item = &'a str>) -> Option<Dictionary> {
-        let (mut texts, mut last) = (Texts::default(), None);
+        let mut texts = Texts::default();
+        let mut last = None;
         for entry in sorted {
             if last.is_some_and(|last| last >= entry) {
                 return None;

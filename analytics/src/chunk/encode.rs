@@ -157,7 +157,8 @@ fn runs_within(patterns: &[u64], bytes_max: usize) -> Option<Encoding> {
     if (changes + 1) * 12 >= bytes_max {
         return None;
     }
-    let (mut ends, mut values) = (Vec::with_capacity(changes + 1), Vec::with_capacity(changes + 1));
+    let mut ends = Vec::with_capacity(changes + 1);
+    let mut values = Vec::with_capacity(changes + 1);
     for (row, pattern) in (1_u32..).zip(patterns) {
         if values.last() == Some(pattern) {
             *ends.last_mut()? = row;

@@ -35,7 +35,8 @@ pub struct Centred {
 
 impl Centred {
     fn new(series: &Series, first: usize, rows: usize) -> Centred {
-        let (count, level) = (series.len(), Level::detect());
+        let count = series.len();
+        let level = Level::detect();
         let padded_rows = rows.next_multiple_of(LANES);
         let mut numbers = vec![0.0; padded_rows * count.next_multiple_of(LEFT * RIGHT)];
         let mut has_gaps = Vec::with_capacity(count);
@@ -64,7 +65,8 @@ impl Centred {
 
     /// The dot product of every pair of columns, as a row-major matrix, computed on `threads` threads.
     pub fn products(&self, threads: usize) -> Vec<f64> {
-        let (count, level) = (self.has_gaps.len(), Level::detect());
+        let count = self.has_gaps.len();
+        let level = Level::detect();
         let bands = count.div_ceil(LEFT);
         let is_small = count * count / 2 * self.rows < PRODUCTS_MIN;
         let threads = if is_small { 1 } else { threads.clamp(1, bands) };
@@ -82,7 +84,8 @@ impl Centred {
         let mut products = vec![0.0; count * count];
         for (band, sums) in done {
             for (index, sum) in sums.iter().enumerate() {
-                let (one, other) = (band * LEFT + index % LEFT, index / LEFT);
+                let one = band * LEFT + index % LEFT;
+                let other = index / LEFT;
                 if one <= other && other < count {
                     products[one * count + other] = *sum;
                     products[other * count + one] = *sum;
@@ -118,7 +121,8 @@ pub fn matrix<E>(
     products: impl FnOnce(&Centred) -> Result<Vec<f64>, E>,
 ) -> Result<Matrix, E> {
     let centred = Centred::new(series, first, rows);
-    let (count, products) = (series.len(), products(&centred)?);
+    let count = series.len();
+    let products = products(&centred)?;
     let roots: Vec<f64> = (0..count).map(|column| products[column * (count + 1)].sqrt()).collect();
     let mut coefficients = vec![f64::NAN; count * count];
     for one in 0..count {
@@ -167,7 +171,8 @@ impl Work for Tile<'_> {
     fn work(self) -> Self::Output {
         let blocks = self.left[0].len() / LANES;
         // Slicing all columns to one length removes the bounds checks from the loop.
-        let (left, right) = (self.left.map(|column| &column.as_chunks::<LANES>().0[..blocks]), self.right);
+        let left = self.left.map(|column| &column.as_chunks::<LANES>().0[..blocks]);
+        let right = self.right;
         let right = right.map(|column| &column.as_chunks::<LANES>().0[..blocks]);
         let mut sums = [[[0.0_f64; LANES]; LEFT]; RIGHT];
         for block in 0..blocks {

@@ -228,16 +228,22 @@ pub fn matrix_by_loop(series: &Series, first: usize, rows: usize) -> Matrix {
 /// Pearson's coefficient of the rows where both have a value, in two passes.
 fn pair(left: &[f64], right: &[f64]) -> Option<f64> {
     let both = || left.iter().zip(right).filter(|(left, right)| !left.is_nan() && !right.is_nan());
-    let (mut count, mut sum_left, mut sum_right) = (0.0, 0.0, 0.0);
+    let mut count = 0.0;
+    let mut sum_left = 0.0;
+    let mut sum_right = 0.0;
     for (left, right) in both() {
         count += 1.0;
         sum_left += left;
         sum_right += right;
     }
-    let (mean_left, mean_right) = (sum_left / count, sum_right / count);
-    let (mut squares_left, mut squares_right, mut products) = (0.0, 0.0, 0.0);
+    let mean_left = sum_left / count;
+    let mean_right = sum_right / count;
+    let mut squares_left = 0.0;
+    let mut squares_right = 0.0;
+    let mut products = 0.0;
     for (left, right) in both() {
-        let (left, right) = (left - mean_left, right - mean_right);
+        let left = left - mean_left;
+        let right = right - mean_right;
         squares_left += left * left;
         squares_right += right * right;
         products += left * right;

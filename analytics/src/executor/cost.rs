@@ -114,7 +114,8 @@ impl CostModel {
     /// Moves the device's rates back towards their initial values while it is not used, so that a device that was slow
     /// for a while is tried again.
     pub fn relax(&mut self) {
-        let (initial, rates) = (Rates::default(), &mut self.rates);
+        let initial = Rates::default();
+        let rates = &mut self.rates;
         for (rate, initial) in [(&mut rates.device, initial.device), (&mut rates.transfer, initial.transfer)] {
             *rate = rate.max((*rate * 1.01).min(initial));
         }
@@ -162,7 +163,8 @@ mod tests {
 
     #[test]
     fn device_that_was_slow_is_tried_again() {
-        let (mut model, warm) = (CostModel::default(), Forecast::default());
+        let mut model = CostModel::default();
+        let warm = Forecast::default();
         (0..40).for_each(|_| model.observe_device(1 << 30, &warm, Duration::from_secs(1)));
         assert!(!model.estimate(1 << 30, &warm, 2).is_device_faster());
         (0..300).for_each(|_| model.relax());

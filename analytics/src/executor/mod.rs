@@ -249,7 +249,8 @@ impl Executor {
         if let Some(reason) = self.device_stats().and_then(|stats| stats.lost) {
             return on_cpu(format!("the GPU was lost: {reason}"));
         }
-        let (bytes, threads) = (pruned(query, chunks).1.bytes, self.cpu.threads());
+        let bytes = pruned(query, chunks).1.bytes;
+        let threads = self.cpu.threads();
         let mut state = self.state();
         state.model.relax();
         let model = state.model;

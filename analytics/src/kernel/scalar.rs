@@ -26,7 +26,8 @@ impl Kernel for Scalar {
         if query.groups.is_empty() {
             groups.insert(Vec::new(), states(query));
         }
-        let (mut cost, columns) = (Cost::default(), query.columns());
+        let mut cost = Cost::default();
+        let columns = query.columns();
         for chunk in chunks {
             cost.rows += chunk.rows() as u64;
             cost.bytes += columns.iter().map(|column| chunk.columns()[*column].bytes() as u64).sum::<u64>();

@@ -77,7 +77,10 @@ fn push_row(builder: &mut Builder, row: usize, rng: &mut impl FnMut() -> u64) {
     let names = ["JFK", "LGA", "EWR", "", "grüß"];
     let special = [f64::INFINITY, f64::NEG_INFINITY, -0.0];
     let gap = |rng: u64, cell| if rng.is_multiple_of(11) { Cell::Missing } else { cell };
-    let (a, b, c, d) = (rng(), rng(), rng(), rng());
+    let a = rng();
+    let b = rng();
+    let c = rng();
+    let d = rng();
     let x = if a.is_multiple_of(997) && row > 100 { special[b as usize % 3] } else { (b % 2_001) as f64 / 50.0 - 20.0 };
     let place = format!("place {}", c % 97);
     let cells = [

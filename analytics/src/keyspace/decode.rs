@@ -117,7 +117,8 @@ impl Decoder {
     }
 
     fn add_column(&mut self, column: ColumnSpec) {
-        let (index, name) = (self.columns.len(), column.name());
+        let index = self.columns.len();
+        let name = column.name();
         self.reads_json |= column.reads_json();
         if !column.reads_json() {
             self.positional.extend((!column.is_key()).then_some(index));

@@ -104,7 +104,8 @@ impl Plan {
         if select.len() > COLUMNS_MAX {
             return Err(limit("the selected columns", "columns_max", COLUMNS_MAX));
         }
-        let (mut selected, mut offset) = (Vec::new(), 1);
+        let mut selected = Vec::new();
+        let mut offset = 1;
         for name in select {
             let index = columns.iter().position(|column| column.spec.name() == name).unwrap_or_else(|| {
                 let place = SourceLocation { part: "select", line: 1, column: offset };

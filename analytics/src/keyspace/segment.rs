@@ -262,7 +262,8 @@ impl SegmentBuilder {
             classes: OnceLock::new(),
         };
         let fields: Vec<StoredField> = fields.into_iter().map(finish).collect();
-        let (not_json, expiry) = (not_json.finish(rows), expiry.map(|column| column.finish(rows)));
+        let not_json = not_json.finish(rows);
+        let expiry = expiry.map(|column| column.finish(rows));
         let memory = fields.iter().map(StoredField::memory).sum::<usize>()
             + expiry.as_ref().map_or(0, Column::bytes)
             + bitmap_bytes(not_json.as_ref())
@@ -287,7 +288,9 @@ struct StoredField {
 /// The values of `columns` as one column of `kind`; no two of them have a value in the same row. What does not convert
 /// is missing.
 pub fn convert(columns: &[Column], kind: ValueType, rows: usize) -> Column {
-    let (mut patterns, mut present, mut texts) = (vec![0; rows], Selection::none(rows), TextInterner::default());
+    let mut patterns = vec![0; rows];
+    let mut present = Selection::none(rows);
+    let mut texts = TextInterner::default();
     for column in columns {
         let mut from_text = |text: &str| match kind {
             ValueType::Text => Some(u64::from(texts.intern(text))),

@@ -57,7 +57,8 @@ impl Sealed {
     fn new(builder: SegmentBuilder, deleted: Bitmap) -> Sealed {
         let segment = builder.finish();
         let deleted = deleted.finish(segment.rows).map(Arc::new);
-        let (live, next_expiry) = (segment.live_rows(deleted.as_deref()) as usize, segment.first_expiry());
+        let live = segment.live_rows(deleted.as_deref()) as usize;
+        let next_expiry = segment.first_expiry();
         Sealed { segment: Arc::new(segment), deleted, live, next_expiry }
     }
 
@@ -233,7 +234,8 @@ impl Table {
         if inputs.is_empty() {
             return false;
         }
-        let (target, mut merged) = (self.segments.free_slot(), SegmentBuilder::default());
+        let target = self.segments.free_slot();
+        let mut merged = SegmentBuilder::default();
         for slot in inputs {
             let input = self.segments.slots[slot].take().expect("inputs are sealed");
             let rows: Vec<usize> = (0..input.segment.rows).filter(|row| input.is_live(*row)).collect();
@@ -268,7 +270,8 @@ impl Table {
             smaller -= sealed.live;
             if is_idle { sealed.live <= smaller * 4 } else { sealed.live * 3 <= smaller }
         });
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         let fits = |(_, sealed): &&(usize, &Sealed)| {
             rows += sealed.live;
             bytes += sealed.segment.memory();

@@ -14,7 +14,8 @@ use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
 fn plan(aggregates: &str, filter: Option<&str>, groups: Option<&str>, schema: Option<&Schema>) -> Plan {
-    let (filter, group_by) = (filter.unwrap_or_default(), groups.unwrap_or_default());
+    let filter = filter.unwrap_or_default();
+    let group_by = groups.unwrap_or_default();
     let clauses = Clauses { aggregates, filter, group_by, ..Clauses::default() };
     Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX).unwrap(), &[], schema).unwrap()
 }
@@ -31,7 +32,8 @@ fn answer(plan: &Plan, shards: &[View]) -> Result<Json, String> {
     shards.iter().for_each(|view| profile.add(&view.profile()));
     let kinds = plan.resolve(&profile).map_err(|error| error.to_string())?;
     let bound = plan.bind(&kinds).map_err(|error| error.to_string())?;
-    let (limits, mut merger) = (Limits::default(), Merger::default());
+    let limits = Limits::default();
+    let mut merger = Merger::default();
     for view in shards {
         merger
             .push(Cpu::new(1).scan(bound.program.query(), &view.chunks(&kinds), &limits).unwrap().0, &limits)
@@ -133,7 +135,8 @@ fn fields_beyond_the_column_limit_are_not_answered_from_the_table() {
 
 #[test]
 fn compaction_bounds_memory_and_old_views_stay_valid() {
-    let (mut table, plan) = (Table::new(None, 7), plan("count(), sum(n)", None, None, None));
+    let mut table = Table::new(None, 7);
+    let plan = plan("count(), sum(n)", None, None, None);
     let rows = CHUNK_ROWS as u64 + 10;
     let fill = |table: &mut Table, n: u64| {
         for key in 0..rows {
@@ -143,7 +146,8 @@ fn compaction_bounds_memory_and_old_views_stay_valid() {
         while table.compact(true) {}
     };
     fill(&mut table, 1);
-    let (before, bytes) = (table.view(&plan).unwrap(), table.bytes());
+    let before = table.view(&plan).unwrap();
+    let bytes = table.bytes();
     assert_eq!(before.chunks(&[ValueType::I64]).len(), 2);
     fill(&mut table, 2);
     assert!(table.bytes() < bytes * 3 / 2, "{} after {bytes}", table.bytes());
@@ -181,7 +185,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #[test]
     fn table_equals_a_sharded_scan_of_the_live_rows(steps in steps(), shards in 1..5_usize) {
-        let (mut table, mut model, mut now) = (Table::new(None, 1), BTreeMap::new(), 0);
+        let mut table = Table::new(None, 1);
+        let mut model = BTreeMap::new();
+        let mut now = 0;
         for step in steps {
             now += 1;
             match step {

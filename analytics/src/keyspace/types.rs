@@ -74,7 +74,8 @@ impl TypeCounts {
 
     /// Adds the counts of other rows.
     pub fn add(&mut self, other: TypeCounts) {
-        let (mine, theirs) = (self.to_array(), other.to_array());
+        let mine = self.to_array();
+        let theirs = other.to_array();
         *self = TypeCounts::from_array(std::array::from_fn(|index| mine[index] + theirs[index]));
     }
 
@@ -92,7 +93,8 @@ impl TypeCounts {
     /// numbers or booleans and at least half of the values read as such. `None` if there is no value.
     #[must_use]
     pub fn kind(self, usage: Usage) -> Option<ValueType> {
-        let (all, numbers) = (self.scalars(), self.integers + self.floats);
+        let all = self.scalars();
+        let numbers = self.integers + self.floats;
         let needs_numbers = usage == Usage::Number || (usage == Usage::Order && self.codes == 0);
         Some(match () {
             () if all == 0 => return None,

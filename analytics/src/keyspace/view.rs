@@ -68,7 +68,8 @@ impl View {
     /// Splits it into consecutive views of at most `rows_max` rows, or one segment if that has more.
     #[must_use]
     pub fn split(self, rows_max: usize) -> Vec<View> {
-        let (mut views, mut rows): (Vec<View>, usize) = (Vec::new(), 0);
+        let mut views: Vec<View> = Vec::new();
+        let mut rows: usize = 0;
         for part in self.parts {
             rows += part.0.rows;
             match views.last_mut() {

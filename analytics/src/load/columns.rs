@@ -49,7 +49,8 @@ impl Collected {
         if self.profile.is_null(cell) {
             return;
         }
-        let (is_marker, known) = (self.profile.count_marker(cell, line), self.texts.texts().len());
+        let is_marker = self.profile.count_marker(cell, line);
+        let known = self.texts.texts().len();
         let code = self.texts.intern(cell);
         if code as usize == known && !is_marker {
             self.profile.observe_value(cell, line);
@@ -79,7 +80,8 @@ impl Collected {
     }
 
     fn seal(&mut self, rows: usize) {
-        let (interner, mut codes) = (std::mem::take(&mut self.texts), std::mem::take(&mut self.codes));
+        let interner = std::mem::take(&mut self.texts);
+        let mut codes = std::mem::take(&mut self.codes);
         let texts = interner.texts();
         if texts.is_empty() {
             return self.pieces.push(Piece::Nulls);
@@ -102,7 +104,8 @@ impl Collected {
 
     /// The column of each chunk, whose sizes are `rows`.
     pub fn finish(self, column: &ColumnType, rows: &[usize]) -> (Vec<Column>, ColumnReport) {
-        let (kind, mut report) = (column.kind, ColumnReport::default());
+        let kind = column.kind;
+        let mut report = ColumnReport::default();
         let convert_piece = |(piece, &rows): (Piece, &usize)| match piece {
             Piece::Nulls => Column::nulls(kind, rows),
             Piece::Integers(integers) if kind == ValueType::I64 => integers,
@@ -111,8 +114,8 @@ impl Collected {
                 let mut codes = vec![0; rows];
                 packed.unpack(0, &mut codes);
                 let texts: Vec<_> = texts.iter().map(|text| column.normalized(text)).collect();
-                let (cells, mut kept): (Vec<_>, _) =
-                    (texts.iter().map(|it| column.read(it)).collect(), TextInterner::default());
+                let cells: Vec<_> = texts.iter().map(|it| column.read(it)).collect();
+                let mut kept = TextInterner::default();
                 let entries = cells.iter().map(|cell| match cell {
                     Some(Cell::Pattern(pattern)) => Some(*pattern),
                     Some(Cell::Text(text)) => Some(u64::from(kept.intern(text))),
@@ -167,7 +170,8 @@ impl Collection {
 
 /// Reads all rows, and keeps the cells of the columns for which `is_wanted` holds.
 pub fn collect(reader: &mut Reader, is_wanted: impl Fn(&str) -> bool) -> Result<Collection, ReadError> {
-    let (new_profile, mut names) = (reader.profile_factory(), TextInterner::default());
+    let new_profile = reader.profile_factory();
+    let mut names = TextInterner::default();
     let collected = |profile: Profile, chunks| {
         let is_wanted = is_wanted(&profile.name);
         Collected::new(profile, is_wanted, chunks)
@@ -177,7 +181,9 @@ pub fn collect(reader: &mut Reader, is_wanted: impl Fn(&str) -> bool) -> Result<
         // Of two Parquet columns with one name, the last counts.
         columns.retain(|column| names.texts().len() == names.intern(&column.profile.name) as usize);
     }
-    let (mut chunks, mut row, mut is_over_limit) = (Vec::new(), 0, columns.len() > COLUMNS_MAX);
+    let mut chunks = Vec::new();
+    let mut row = 0;
+    let mut is_over_limit = columns.len() > COLUMNS_MAX;
     while let Some((line, record)) = reader.next_record()?.filter(|_| !is_over_limit) {
         match record {
             Record::Cells(cells) => {

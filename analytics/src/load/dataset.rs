@@ -88,12 +88,16 @@ impl Dataset {
         if is_sorted {
             typed.sort_by(|one, other| one.0.profile.name.cmp(&other.0.profile.name));
         }
-        let (mut fields, mut pieces) = (Vec::new(), vec![Vec::new(); chunks.len()]);
+        let mut fields = Vec::new();
+        let mut pieces = vec![Vec::new(); chunks.len()];
         for (column, column_type) in typed {
-            let (name, kind) = (column.profile.name.clone(), column_type.kind);
+            let name = column.profile.name.clone();
+            let kind = column_type.kind;
             let (columns, counts) = column.finish(&column_type, &chunks);
             if let Some((line, text)) = &counts.first_malformed {
-                let (shown, count, text) = (quoted(&name), counts.malformed, quoted(text));
+                let shown = quoted(&name);
+                let count = counts.malformed;
+                let text = quoted(text);
                 let message =
                     format!("{shown}: {count} cells are no {kind} and count as missing, first {text} in line {line}");
                 warnings.push(Warning { column: Some(name.clone()), message });
@@ -139,7 +143,8 @@ impl Dataset {
             Some(_) => return,
         };
         let name = self.store.schema().fields()[column].name.clone();
-        let (profile, mut problems) = (self.profiles.get(&name), Vec::new());
+        let profile = self.profiles.get(&name);
+        let mut problems = Vec::new();
         if counts.mismatched(kind) > 0 {
             let first = profile.and_then(|profile| profile.first_text.as_ref());
             let first = first.map(|cell| format!(", first {cell}; {}", remedy(&cell.text))).unwrap_or_default();

@@ -139,7 +139,8 @@ pub fn load(path: &Path, options: &Options) -> Result<(Store, Report), LoadError
         Some(Format::Chunks) => (Some(reader::Format::Chunks), None),
         None => (None, None),
     };
-    let (nulls, schema) = (options.missing.clone(), options.schema.clone());
+    let nulls = options.missing.clone();
+    let schema = options.schema.clone();
     let read = ReadOptions { format, delimiter, nulls, schema, ..ReadOptions::default() };
     let invalid =
         |problem| LoadError::File { path: path.to_owned(), error: io::Error::new(io::ErrorKind::InvalidData, problem) };

@@ -95,9 +95,10 @@ impl Dataset {
     ) -> Result<(Partial, Explain), ExecuteError> {
         let group_bytes: usize = program.query().aggregates.iter().map(|it| State::new(it).bytes()).sum();
         let groups_max = Limits::default().groups_max.min(GROUP_BYTES_MAX / group_bytes);
-        let (chunks, limits) =
-            (self.store.chunks(), Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() });
-        let (mut merger, mut total): (_, Option<Explain>) = (Merger::default(), None);
+        let chunks = self.store.chunks();
+        let limits = Limits { groups_max, top_values_max: usize::MAX, ..Limits::default() };
+        let mut merger = Merger::default();
+        let mut total: Option<Explain> = None;
         for batch in chunks.chunks(chunks_per_call).chain(chunks.is_empty().then_some(&[][..])) {
             let prepared = batch.iter().map(|chunk| program.prepare(chunk)).collect::<Result<Vec<_>, _>>()?;
             let (partial, mut explain) =

@@ -143,7 +143,8 @@ impl Reader<'_> {
             "count" if self.arguments.is_empty() => plain(Function::Count, Vec::new(), ValueType::I64),
             "count" => plain(Function::Count, vec![self.any(0, 1)?], ValueType::I64),
             "count_if" | "countif" => {
-                let (condition, one) = (self.it.condition(self.syntax_of(0, 1)?)?, Expr::Constant(Value::I64(1)));
+                let condition = self.it.condition(self.syntax_of(0, 1)?)?;
+                let one = Expr::Constant(Value::I64(1));
                 plain(Function::Count, vec![choice(self.it, vec![condition], vec![one], self.syntax)?], ValueType::I64)
             }
             "count_distinct" => self.distinct()?,
@@ -231,7 +232,8 @@ impl Reader<'_> {
     }
 
     fn histogram(&self) -> Result<Call, QueryError> {
-        let (low, high) = (self.constant(1, 4)?, self.constant(2, 4)?);
+        let low = self.constant(1, 4)?;
+        let high = self.constant(2, 4)?;
         let bins = self.count(3, 4, "bins_max", self.limits.bins_max)?;
         if !(low.is_finite() && high.is_finite() && low < high) {
             return Err(self.refuse("a histogram reaches from a number up to a larger one"));
@@ -245,7 +247,8 @@ impl Reader<'_> {
             return Err(self.refuse("a correlation is between two columns or more"));
         }
         if columns > self.limits.matrix_columns_max {
-            let (limit, limit_value) = ("matrix_columns_max", self.limits.matrix_columns_max);
+            let limit = "matrix_columns_max";
+            let limit_value = self.limits.matrix_columns_max;
             return Err(QueryError::Limit { what: "the columns of a correlation", limit, limit_value });
         }
         let arguments = (0..columns).map(|place| self.float(place, columns)).collect::<Result<_, _>>()?;
@@ -278,7 +281,8 @@ impl Reader<'_> {
     }
 
     fn checked_number(&self, expr: Expr, place: usize) -> Result<Expr, QueryError> {
-        let (syntax, kind) = (self.arguments[place], expr.kind());
+        let syntax = self.arguments[place];
+        let kind = expr.kind();
         match kind {
             ValueType::I64 | ValueType::F64 => Ok(expr),
             _ => Err(self.it.mismatch(format!("`{}` takes numbers, `{syntax}` is {kind}", self.name), syntax)),
@@ -355,12 +359,14 @@ fn nth(counts: &BTreeMap<Value, u64>, position: u64) -> Option<&Value> {
 
 fn interpolated(counts: &BTreeMap<Value, u64>, rank: f64) -> Option<Value> {
     let position = counts.values().sum::<u64>().checked_sub(1)? as f64 * rank;
-    let (low, high) = (nth(counts, position as u64)?, nth(counts, position.ceil() as u64)?);
+    let low = nth(counts, position as u64)?;
+    let high = nth(counts, position.ceil() as u64)?;
     let share = position.fract();
     if let (Value::Timestamp(low), Value::Timestamp(high)) = (low, high) {
         return Some(Value::Timestamp(low.saturating_add((high.abs_diff(*low) as f64 * share).round() as i64)));
     }
-    let (low, high) = (float_of(low)?, float_of(high)?);
+    let low = float_of(low)?;
+    let high = float_of(high)?;
     Some(Value::F64(if low == high { low } else { low * (1.0 - share) + high * share }))
 }
 

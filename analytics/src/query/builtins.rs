@@ -158,7 +158,8 @@ fn round_float(number: f64, digits: i64) -> f64 {
 }
 
 fn round_integer(number: i64, digits: i64) -> Option<i64> {
-    let (number, scale) = (i128::from(number), 10_i128.pow(digits.min(0).unsigned_abs().min(30) as u32));
+    let number = i128::from(number);
+    let scale = 10_i128.pow(digits.min(0).unsigned_abs().min(30) as u32);
     ((number + number.signum() * (scale / 2)) / scale * scale).try_into().ok()
 }
 
@@ -173,7 +174,8 @@ fn slice(text: &str, start: i64, end: i64) -> Option<Value> {
 
 /// The characters that `left` and `right` keep: a negative count leaves that many out.
 fn kept(arguments: &[Value]) -> i64 {
-    let (length, count) = (length(text(&arguments[0])), integer(&arguments[1]));
+    let length = length(text(&arguments[0]));
+    let count = integer(&arguments[1]);
     if count < 0 { (length + count).max(0) } else { count.min(length) }
 }
 
@@ -213,7 +215,8 @@ fn split_part(text: &str, separator: &str, position: i64) -> Option<Value> {
 }
 
 fn strftime(value: &Value, format: &str) -> Option<Value> {
-    let (mut text, format) = (String::new(), format.replace("%f", "%6f").replace("%g", "%3f"));
+    let mut text = String::new();
+    let format = format.replace("%f", "%6f").replace("%g", "%3f");
     write!(text, "{}", time(value)?.and_utc().format(&format)).ok()?;
     (text.len() <= GROWN_BYTES_MAX).then(|| Value::Text(text.into()))
 }
@@ -280,7 +283,8 @@ fn add(value: &Value, count: i64, unit: &str) -> Option<Value> {
     Some(Value::Timestamp(match Unit::named(unit)? {
         Unit::Micros(step) => integer(value).checked_add(count.checked_mul(step)?)?,
         Unit::Months(step) => {
-            let (time, months) = (time(value)?, Months::new(count.checked_mul(step)?.unsigned_abs().try_into().ok()?));
+            let time = time(value)?;
+            let months = Months::new(count.checked_mul(step)?.unsigned_abs().try_into().ok()?);
             let moved = if count < 0 { time.checked_sub_months(months) } else { time.checked_add_months(months) };
             moved?.and_utc().timestamp_micros()
         }

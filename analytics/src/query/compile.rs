@@ -50,7 +50,8 @@ impl Statement {
     /// # Errors
     /// An unknown column or function, or operands that do not fit.
     pub fn compile(&self, schema: &Schema, options: CompileOptions) -> Result<Program, QueryError> {
-        let (rows, outputs) = (Scope::new(schema.len()), Scope::new(OUTPUT_COMPUTED_FIRST));
+        let rows = Scope::new(schema.len());
+        let outputs = Scope::new(OUTPUT_COMPUTED_FIRST);
         let (keys, groups, calls) = Default::default();
         Compiler { statement: self, schema, options, rows, outputs, keys, groups, calls }.compile()
     }
@@ -127,7 +128,8 @@ impl<'a> Compiler<'a> {
 
     /// Makes `expr` part of the group key, and returns its place there.
     fn key(&self, expr: Expr, term: &Term) -> Result<Expr, QueryError> {
-        let (kind, column) = (expr.kind(), self.column_of(expr, term)?);
+        let kind = expr.kind();
+        let column = self.column_of(expr, term)?;
         let mut keys = self.keys.borrow_mut();
         let index = keys.iter().position(|key| *key == column).unwrap_or(keys.len());
         if index == keys.len() {
@@ -217,7 +219,8 @@ fn share_states(calls: Vec<(String, Call)>) -> (Vec<Aggregate>, Vec<(String, Cal
         let same = aggregates.iter().position(|it| it.function == call.function && it.arguments == call.arguments);
         let index = same.unwrap_or(aggregates.len());
         if same.is_none() {
-            let (function, arguments) = (call.function.clone(), call.arguments.clone());
+            let function = call.function.clone();
+            let arguments = call.arguments.clone();
             aggregates.push(Aggregate { function, arguments, name: name.clone() });
         }
         shared.push((name, call, index));

@@ -104,7 +104,8 @@ impl Computed {
                 Some(value) => value,
                 None if *is_try => Value::Missing,
                 None => {
-                    let (value, kind) = (quoted(&text_of(&values[0])), self.kind);
+                    let value = quoted(&text_of(&values[0]));
+                    let kind = self.kind;
                     return Err(fail(format!("{value} cannot be cast to {kind}; try_cast makes it null")));
                 }
             },

@@ -93,7 +93,8 @@ impl DatePart {
     /// The part of a timestamp, by the proleptic Gregorian calendar (days-from-civil after Hinnant).
     #[must_use]
     pub fn of(self, micros: i64) -> i64 {
-        let (days, rest) = (micros.div_euclid(86_400_000_000), micros.rem_euclid(86_400_000_000));
+        let days = micros.div_euclid(86_400_000_000);
+        let rest = micros.rem_euclid(86_400_000_000);
         if self == DatePart::Hour {
             return rest / 3_600_000_000;
         }
@@ -298,7 +299,8 @@ pub fn whole(number: f64) -> Option<i64> {
 fn arithmetic(operator: Arithmetic, left: &Value, right: &Value, place: &SourceLocation) -> Result<Value, QueryError> {
     Ok(match (left, right) {
         (Value::I64(left), Value::I64(right)) => {
-            let (left, right) = (*left, *right);
+            let left = *left;
+            let right = *right;
             let exact = match operator {
                 Arithmetic::Add => left.checked_add(right),
                 Arithmetic::Subtract => left.checked_sub(right),

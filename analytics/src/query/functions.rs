@@ -143,7 +143,8 @@ pub fn choice(
     results: Vec<Expr>,
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
-    let ((results, kind), mut conditions) = (unify(it, results, syntax)?, conditions.into_iter());
+    let (results, kind) = unify(it, results, syntax)?;
+    let mut conditions = conditions.into_iter();
     let arms = results.into_iter().flat_map(|result| conditions.next().into_iter().chain([result])).collect();
     it.computed(Operation::Case, arms, kind, syntax)
 }
@@ -166,7 +167,8 @@ pub fn cast(
     (expr, data_type, cast_kind): (&Syntax, &DataType, &CastKind),
     syntax: &Syntax,
 ) -> Result<Expr, QueryError> {
-    let (inner, name) = (it.expr(expr)?, data_type.to_string().to_lowercase());
+    let inner = it.expr(expr)?;
+    let name = data_type.to_string().to_lowercase();
     let refuse = || it.mismatch(format!("there is no cast from {} to {data_type}", inner.kind()), syntax);
     let kind = match name.split(['(', ' ']).next().unwrap_or_default() {
         "bigint" | "int" | "integer" | "smallint" | "tinyint" | "int8" | "int4" | "int64" | "i64" => ValueType::I64,

@@ -91,7 +91,8 @@ fn location_in(part: &'static str, text: &str, location: Location) -> SourceLoca
 
 pub(super) fn tokens(part: &'static str, text: &str, limits: &Limits) -> Result<Vec<TokenWithSpan>, QueryError> {
     if text.len() > limits.query_bytes_max {
-        let (limit, limit_value) = ("query_bytes_max", limits.query_bytes_max);
+        let limit = "query_bytes_max";
+        let limit_value = limits.query_bytes_max;
         return Err(QueryError::Limit { what: "the bytes of a query", limit, limit_value });
     }
     let tokens = Tokenizer::new(&DuckDbDialect {}, text).tokenize_with_location();
@@ -132,7 +133,8 @@ fn syntax_error(error: ParserError, fallback: SourceLocation, part: &'static str
     let message = match error {
         ParserError::TokenizerError(message) | ParserError::ParserError(message) => message,
         ParserError::RecursionLimitExceeded => {
-            let (limit, limit_value) = ("depth_max", limits.depth_max);
+            let limit = "depth_max";
+            let limit_value = limits.depth_max;
             return QueryError::Limit { what: "the levels of an expression", limit, limit_value };
         }
     };

@@ -87,7 +87,8 @@ impl Program {
         if self.row_columns.list.is_empty() && !self.selects_rows {
             return Ok(chunk.clone());
         }
-        let (mut rows, wanted) = (self.matching(chunk)?, self.offset.saturating_add(self.limit));
+        let mut rows = self.matching(chunk)?;
+        let wanted = self.offset.saturating_add(self.limit);
         if self.selects_rows && wanted < rows.len() {
             rows = self.best_rows(chunk, rows, wanted)?;
         }
@@ -119,7 +120,8 @@ impl Program {
     fn extended(&self, chunk: &Chunk, rows: &[usize], needed: &[usize]) -> Result<Chunk, QueryError> {
         let mut deleted = Selection::all(chunk.rows());
         rows.iter().for_each(|row| deleted.remove(*row));
-        let (mut columns, mut bytes) = (chunk.columns().to_vec(), 0);
+        let mut columns = chunk.columns().to_vec();
+        let mut bytes = 0;
         columns.truncate(self.row_columns.first);
         let unused = Column::nulls(ValueType::I64, chunk.rows());
         for (index, computed) in (self.row_columns.first..).zip(&self.row_columns.list) {
@@ -132,7 +134,8 @@ impl Program {
                 let value = if deleted.contains(row) { Value::Missing } else { self.value(chunk, row, index)? };
                 bytes += if let Value::Text(text) = &value { text.len() } else { 8 };
                 if bytes > COMPUTED_BYTES_MAX {
-                    let (what, limit) = ("the bytes computed for 65,536 rows", "computed_bytes_max");
+                    let what = "the bytes computed for 65,536 rows";
+                    let limit = "computed_bytes_max";
                     return Err(QueryError::Limit { what, limit, limit_value: COMPUTED_BYTES_MAX });
                 }
                 builder.push(0, cell_of(&value));
@@ -157,7 +160,8 @@ impl Program {
     /// # Errors
     /// An expression fails for one of the groups.
     pub fn finish(&self, partial: &Partial) -> Result<ResultSet, QueryError> {
-        let (mut rows, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut rows = Vec::new();
+        let mut seen = BTreeSet::new();
         for group in partial.groups() {
             let aggregates = self.calls.iter().map(|(_, call, state)| call.value(&group.states[*state]));
             let inputs: Vec<Value> = group.key.iter().cloned().chain(aggregates).collect();

@@ -107,8 +107,10 @@ fn against_zone(operator: Comparison, chunk: &Chunk, column: usize, value: &Valu
     if zone.nans > 0 || is_nan(value) {
         return PruneResult::Perhaps;
     }
-    let (of_min, of_max) = (zone.min.cmp(value), zone.max.cmp(value));
-    let (holds_min, holds_max) = (operator.holds(of_min), operator.holds(of_max));
+    let of_min = zone.min.cmp(value);
+    let of_max = zone.max.cmp(value);
+    let holds_min = operator.holds(of_min);
+    let holds_max = operator.holds(of_max);
     let is_one_value = zone.min == zone.max;
     let verdict = match operator {
         Comparison::Equal if of_min.is_gt() || of_max.is_lt() => PruneResult::Never,

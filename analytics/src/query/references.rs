@@ -73,7 +73,8 @@ struct Collector<'a> {
 impl Collector<'_> {
     fn walk(&mut self, syntax: &Syntax, context: Context, sees_aliases: bool) -> Result<(), QueryError> {
         let Some(name) = column_name(syntax) else {
-            let (operands, sees_aliases) = (operands(syntax), sees_aliases && !is_aggregate(syntax));
+            let operands = operands(syntax);
+            let sees_aliases = sees_aliases && !is_aggregate(syntax);
             let contexts = contexts(syntax, &operands, context);
             return operands.iter().zip(contexts).try_for_each(|(it, context)| self.walk(it, context, sees_aliases));
         };
@@ -90,7 +91,8 @@ impl Collector<'_> {
             let place = source_location(self.part, name.span.start);
             self.references.push(Reference { name: name.value, place, expected, usage, is_sort_key: false });
         } else {
-            let (limit, limit_value) = ("columns_max", self.columns_max);
+            let limit = "columns_max";
+            let limit_value = self.columns_max;
             return Err(QueryError::Limit { what: "the columns of a query", limit, limit_value });
         }
         Ok(())

@@ -138,7 +138,8 @@ impl Statement {
                 place: SourceLocation { part: "aggregates", line: 1, column: 1 },
             });
         }
-        (statement.filter, statement.having) = (expression("where", filter)?, expression("having", having)?);
+        statement.filter = expression("where", filter)?;
+        statement.having = expression("having", having)?;
         let mut leading = Vec::new();
         for Item { term, alias } in items("group by", group_by)? {
             let term = statement.group_term(term)?;
@@ -177,7 +178,8 @@ impl Statement {
     pub fn parse(text: &str, columns: &[String]) -> Result<Statement, QueryError> {
         let (query, select, table) = parse_select(text)?;
         let term = |syntax| Term { syntax, part: QUERY };
-        let (filter, having) = (select.selection.map(term), select.having.map(term));
+        let filter = select.selection.map(term);
+        let having = select.having.map(term);
         let mut statement = Statement { table, filter, having, bytes: text.len(), ..Statement::default() };
         for item in select.projection {
             match item {
@@ -293,7 +295,8 @@ impl Statement {
     /// The same within an expression, where a column goes before an alias. Without a schema, the column is known to
     /// exist only if the item itself uses it, as in `x // 10 as x`.
     pub(crate) fn aliased(&self, syntax: &Syntax) -> Option<&Term> {
-        let (term, name) = (&self.item_named(syntax)?.term, column_name(bare(syntax))?);
+        let term = &self.item_named(syntax)?.term;
+        let name = column_name(bare(syntax))?;
         let is_itself = |node| column_name(node).filter(|other| other.value.eq_ignore_ascii_case(&name.value));
         (term.has_aggregate() || find(&term.syntax, &is_itself).is_none()).then_some(term)
     }
@@ -330,7 +333,8 @@ impl Statement {
         let item = self.item_at(&term)?.or_else(|| Some(&self.item_named(&term.syntax)?.term)).cloned();
         let is_item = item.is_some();
         let term = item.map_or(Ok(term), |item| self.copied(item))?;
-        let (is_descending, nulls_first) = (options.sort == Some(OrderBySort::Desc), options.nulls_first == Some(true));
+        let is_descending = options.sort == Some(OrderBySort::Desc);
+        let nulls_first = options.nulls_first == Some(true);
         self.order.push(SortTerm { term, is_item, is_descending, nulls_first });
         Ok(())
     }
@@ -373,7 +377,8 @@ fn clause<T>(
 
 /// The parser does not limit chains such as `1 + 1 + …`, whose trees are as deep as they are long.
 fn check_terms(tokens: &[TokenWithSpan], part: &'static str, terms_max: usize) -> Result<(), QueryError> {
-    let (mut depth, mut terms) = (0_usize, 0);
+    let mut depth = 0_usize;
+    let mut terms = 0;
     for token in tokens {
         match &token.token {
             Token::LParen | Token::LBracket | Token::LBrace => depth += 1,

@@ -41,8 +41,10 @@ impl StringPredicate {
 
 /// Greedy matching that backtracks only to the last `%`, so it takes O(text × pattern) for any pattern.
 fn matches(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    let (mut at, mut in_text) = (0, 0);
+    let pattern: Vec<char> = pattern.chars().collect();
+    let text: Vec<char> = text.chars().collect();
+    let mut at = 0;
+    let mut in_text = 0;
     let mut resume: Option<(usize, usize)> = None;
     while in_text < text.len() {
         match pattern.get(at) {
@@ -55,7 +57,8 @@ fn matches(pattern: &str, text: &str) -> bool {
             _ => match resume {
                 Some((after, from)) => {
                     resume = Some((after, from + 1));
-                    (at, in_text) = (after, from + 1);
+                    at = after;
+                    in_text = from + 1;
                 }
                 None => return false,
             },

@@ -250,7 +250,8 @@ impl Translator<'_> {
             UnaryOperator::Minus if is_number(operand.kind()) => {
                 let zero = if operand.kind() == ValueType::F64 { Value::F64(0.0) } else { Value::I64(0) };
                 let place = self.place(syntax.span().start);
-                let (left, right) = (Box::new(Expr::Constant(zero)), Box::new(operand));
+                let left = Box::new(Expr::Constant(zero));
+                let right = Box::new(operand);
                 Ok(Expr::Arithmetic { operator: Arithmetic::Subtract, left, right, place })
             }
             _ => Err(self.unknown(syntax)),
@@ -298,7 +299,8 @@ impl Translator<'_> {
                 return self.computed(Operation::Concat { skips_nulls: false }, texts, ValueType::Text, syntax);
             }
             BinaryOperator::And | BinaryOperator::Or => {
-                let (one, other) = (Box::new(self.condition(left)?), Box::new(self.condition(right)?));
+                let one = Box::new(self.condition(left)?);
+                let other = Box::new(self.condition(right)?);
                 let is_and = *operator == BinaryOperator::And;
                 return Ok(if is_and { Expr::And(one, other) } else { Expr::Or(one, other) });
             }
@@ -319,9 +321,11 @@ impl Translator<'_> {
         right: &Syntax,
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
-        let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
+        let mut one = self.expr(left)?;
+        let mut other = self.expr(right)?;
         if (one.kind(), other.kind(), operator) == (ValueType::Timestamp, ValueType::Timestamp, Arithmetic::Subtract) {
-            (one, other) = (Expr::Micros(Box::new(one)), Expr::Micros(Box::new(other)));
+            one = Expr::Micros(Box::new(one));
+            other = Expr::Micros(Box::new(other));
         }
         if (one.kind(), other.kind()) == (ValueType::Timestamp, ValueType::I64) {
             let message = format!("`{left}` is timestamp, not a number: write `interval {right} day` to move it");
@@ -333,7 +337,8 @@ impl Translator<'_> {
             }
         }
         if operator == Arithmetic::Divide || one.kind() != other.kind() {
-            (one, other) = (as_float(one), as_float(other));
+            one = as_float(one);
+            other = as_float(other);
         }
         let place = self.place(syntax.span().start);
         Ok(Expr::Arithmetic { operator, left: Box::new(one), right: Box::new(other), place })
@@ -346,9 +351,12 @@ impl Translator<'_> {
         mut right: &'s Syntax,
         syntax: &Syntax,
     ) -> Result<Expr, QueryError> {
-        let (mut one, mut other) = (self.expr(left)?, self.expr(right)?);
+        let mut one = self.expr(left)?;
+        let mut other = self.expr(right)?;
         if one.constant().is_some() && (other.constant().is_none() || one.kind() == ValueType::Text) {
-            (operator, one, other, left, right) = (operator.mirrored(), other, one, right, left);
+            operator = operator.mirrored();
+            std::mem::swap(&mut one, &mut other);
+            std::mem::swap(&mut left, &mut right);
         }
         if is_null(&one) || is_null(&other) {
             return Ok(Expr::And(Box::new(Expr::Constant(Value::Missing)), Box::new(Expr::Constant(Value::Missing))));
@@ -372,7 +380,8 @@ impl Translator<'_> {
                 _ => (one, other) = (self.as_integer(one, left)?, self.as_integer(other, right)?),
             },
             (left, right) if left != right && is_number(left) && is_number(right) => {
-                (one, other) = (as_float(one), as_float(other));
+                one = as_float(one);
+                other = as_float(other);
             }
             _ => {}
         }

@@ -111,7 +111,8 @@ pub fn split(
 ) -> Result<Split, Incomplete> {
     out.bytes.clear();
     out.spans.clear();
-    let (mut row, mut end) = (Split::default(), memchr3(b'\n', b'\r', b'"', data).unwrap_or(data.len()));
+    let mut row = Split::default();
+    let mut end = memchr3(b'\n', b'\r', b'"', data).unwrap_or(data.len());
     if data.get(end) == Some(&b'"') {
         end = split_quoted(data, is_end, (delimiter, width), out, &mut row)?;
     } else {
@@ -144,8 +145,10 @@ fn split_quoted(
     let cell_end = |at: usize| memchr3(delimiter, b'\n', b'\r', &data[at..]).map_or(data.len(), |end| at + end);
     let mut at = 0;
     loop {
-        let (open, start) = (after_spaces(at), out.bytes.len());
-        let (mut text_end, mut enclosed) = (at, None);
+        let open = after_spaces(at);
+        let start = out.bytes.len();
+        let mut text_end = at;
+        let mut enclosed = None;
         if data.get(open) == Some(&b'"') {
             let close = closing_quote(data, open).filter(|close| is_end || after_spaces(close + 1) < data.len());
             if close.is_none() && !is_end {
@@ -159,8 +162,10 @@ fn split_quoted(
                 (None, _) if delimiter == b'\t' => {}
                 (Some(_), _) if delimiter == b'\t' && swallows => {}
                 (Some(close), _) => {
-                    (row.lines, row.swallows_rows) = (row.lines + lines, row.swallows_rows || swallows);
-                    (enclosed, text_end) = (Some(&data[open + 1..close]), close);
+                    row.lines = row.lines + lines;
+                    row.swallows_rows = row.swallows_rows || swallows;
+                    enclosed = Some(&data[open + 1..close]);
+                    text_end = close;
                 }
                 (None, Some(close)) if lines == 0 => text_end = close,
                 (None, _) => return Err(Incomplete::OpenQuote(open)),
@@ -236,7 +241,8 @@ impl Delimited {
 
     pub fn next(&mut self) -> Result<Option<(u64, Record<'_>)>, ReadError> {
         let Cells { text, spans } = std::mem::take(&mut self.cells);
-        let (mut raw, width) = (RawCells { bytes: text.into_bytes(), spans }, self.dialect.columns.len());
+        let mut raw = RawCells { bytes: text.into_bytes(), spans };
+        let width = self.dialect.columns.len();
         let Some((line, row)) = next_row(&mut self.buffer, (self.dialect.delimiter, width), &mut raw)? else {
             return Ok(None);
         };
@@ -310,7 +316,8 @@ pub fn next_row(
     out: &mut RawCells,
 ) -> Result<Option<(u64, Split)>, ReadError> {
     loop {
-        let (data, line) = (buffer.data(), buffer.line);
+        let data = buffer.data();
+        let line = buffer.line;
         if data.is_empty() && buffer.is_end() {
             return Ok(None);
         }

@@ -45,7 +45,10 @@ struct Row {
 
 impl Sample {
     fn new(buffer: &Buffer, delimiter: u8) -> Sample {
-        let (mut data, mut line, mut raw, mut rows) = (buffer.data(), buffer.line, RawCells::default(), Vec::new());
+        let mut data = buffer.data();
+        let mut line = buffer.line;
+        let mut raw = RawCells::default();
+        let mut rows = Vec::new();
         while rows.len() < SAMPLE_ROWS && !data.is_empty() {
             let Ok(row) = split(data, buffer.is_end(), (delimiter, 0), &mut raw) else { break };
             let cells = || raw.spans.iter().map(|span| String::from_utf8_lossy(&raw.bytes[span.clone()]));
@@ -64,7 +67,8 @@ impl Sample {
                 has_values,
                 ends_empty,
             }));
-            (data, line) = (&data[row.length..], line + row.lines);
+            data = &data[row.length..];
+            line = line + row.lines;
         }
         Sample { delimiter, rows }
     }
@@ -82,7 +86,9 @@ impl Sample {
     fn header_below_titles(&self) -> Option<&Row> {
         let first = self.rows.first()?;
         let index = self.rows.iter().position(|row| row.filled > first.filled && !row.has_values && row.width > 1)?;
-        let (above, header, next) = (&self.rows[..index], &self.rows[index], self.rows.get(index + 1)?);
+        let above = &self.rows[..index];
+        let header = &self.rows[index];
+        let next = self.rows.get(index + 1)?;
         let is_typical = 2 * self.rows_of_width(header.width) > self.rows.len() - index && next.width == header.width;
         let is_title = |row: &Row| row.width < header.width || row.filled == 1 || row.filled + 2 <= header.filled;
         let has_other_width = first.width != header.width && self.delimiter == b',' && !header.ends_empty;
@@ -140,7 +146,8 @@ impl Dialect {
         let suspects = if 2 * best.score() > best.rows.len() { &samples[..1] } else { &samples[..] };
         let is_settled = options.no_header || options.skip_rows.is_some();
         if let Some(header) = suspects.iter().find_map(Sample::header_below_titles).filter(|_| !is_settled) {
-            let (line, skip) = (header.line, header.line - 1);
+            let line = header.line;
+            let skip = header.line - 1;
             let problem = format!(
                 "the first line seems to be a title, and this one the header: pass --skip-rows {skip} (or 0, if it is none)"
             );
@@ -158,7 +165,8 @@ impl Dialect {
         name_columns(&mut columns, options.no_header)?;
         let rival = samples.get(1).filter(|it| score(it) == score(best) && score(it) > 1 && best.delimiter != usual);
         let tie = rival.map(|rival| {
-            let (best, rival) = (char::from(best.delimiter), char::from(rival.delimiter));
+            let best = char::from(best.delimiter);
+            let rival = char::from(rival.delimiter);
             format!("the rows are split at {best:?}, though {rival:?} fits as well; --delimiter names it")
         });
         let warning = tie.or(best.warning().filter(|_| !options.no_header));

@@ -71,7 +71,8 @@ impl Buffer {
 
     /// Consumes `length` bytes with `lines` line ends, and returns them.
     pub fn consume(&mut self, length: usize, lines: u64) -> &[u8] {
-        (self.start, self.line) = (self.start + length, self.line + lines);
+        self.start = self.start + length;
+        self.line = self.line + lines;
         &self.bytes[self.start - length..self.start]
     }
 
@@ -128,7 +129,8 @@ impl Buffer {
             self.read_more();
         }
         let last = memchr::memrchr2(b'\n', b'\r', self.data()).filter(|_| !self.is_end);
-        let (bytes, stream) = (self.data()[..last.unwrap_or(self.data().len())].to_vec(), Box::new(io::empty()));
+        let bytes = self.data()[..last.unwrap_or(self.data().len())].to_vec();
+        let stream = Box::new(io::empty());
         Buffer { name: self.name.clone(), stream, bytes, start: 0, is_end: true, error: None, ..*self }
     }
 
@@ -138,7 +140,8 @@ impl Buffer {
 
     fn take_stream(&mut self) -> Stream {
         let buffered = Cursor::new(self.bytes.split_off(self.start));
-        (self.start, self.is_end) = (0, false);
+        self.start = 0;
+        self.is_end = false;
         self.bytes.clear();
         Box::new(buffered.chain(std::mem::replace(&mut self.stream, Box::new(io::empty()))))
     }
@@ -174,7 +177,8 @@ impl Buffer {
             let known = |label: &str| Encoding::for_label_no_replacement(label.as_bytes());
             known(label).or_else(|| known(&label.replace('-', ""))).ok_or(ReadError::Option(problem))
         };
-        let (named, marked) = (label.map(named).transpose()?, Encoding::for_bom(self.data()));
+        let named = label.map(named).transpose()?;
+        let marked = Encoding::for_bom(self.data());
         let unmarked = match self.data() {
             [1..=255, 0, 1..=255, 0, ..] => Some(UTF_16LE),
             [0, 1..=255, 0, 1..=255, ..] => Some(UTF_16BE),

@@ -41,7 +41,8 @@ impl Objects {
             self.skip_long_line()?;
         }
         let found = if self.is_lines { self.next_line()? } else { self.next_element()? };
-        let (line, decoding) = (self.buffer.line, self.buffer.decoding);
+        let line = self.buffer.line;
+        let decoding = self.buffer.decoding;
         if self.is_in_long_line {
             return Ok(Some((line, Record::bad(self.buffer.too_long(), self.buffer.data()))));
         }
@@ -81,7 +82,8 @@ impl Objects {
     /// Skips to the next object, and returns its length.
     fn next_element(&mut self) -> Result<Option<usize>, ReadError> {
         loop {
-            let (data, line) = (self.buffer.data(), self.buffer.line);
+            let data = self.buffer.data();
+            let line = self.buffer.line;
             let problem = match (data.first(), self.is_in_array) {
                 _ if data.len() < 2 && !self.buffer.is_end() => {
                     self.buffer.fill()?;
@@ -127,7 +129,10 @@ fn record(bytes: &[u8], decoding: Decoding) -> Record<'_> {
 
 /// The length of the object or array that `bytes` begin with, if it ends, and its depth.
 fn measure(bytes: &[u8]) -> (Option<usize>, usize) {
-    let (mut depth, mut deepest, mut is_in_string, mut is_escaped) = (0_usize, 0, false, false);
+    let mut depth = 0_usize;
+    let mut deepest = 0;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     for (at, byte) in bytes.iter().enumerate() {
         match byte {
             _ if std::mem::take(&mut is_escaped) => {}

@@ -53,9 +53,11 @@ impl Objects {
         let file = File::open(path).map_err(|error| LoadError::File { path: path.to_owned(), error })?;
         let file = guarded(path, || SerializedFileReader::new(file))?;
         let metadata = file.metadata().file_metadata();
-        let (schema, bytes_per_row) = (metadata.schema().clone(), bytes as f64 / metadata.num_rows().max(1) as f64);
+        let schema = metadata.schema().clone();
+        let bytes_per_row = bytes as f64 / metadata.num_rows().max(1) as f64;
         let columns = fields_of(Some(&schema)).iter().map(|field| field.name().to_owned()).collect();
-        let (path, text) = (path.to_owned(), String::new());
+        let path = path.to_owned();
+        let text = String::new();
         Ok(Objects {
             path,
             columns,

@@ -195,7 +195,8 @@ impl Profile {
             self.first_comma_style = Example::new(line, cell);
         }
         self.first = self.first.take().or_else(|| Example::new(line, cell));
-        let (plain, mut fits) = (Number::parse(cell), 0);
+        let plain = Number::parse(cell);
+        let mut fits = 0;
         if plain.is_none() && self.first_text.is_none() {
             self.first_text = Example::new(line, cell);
         }

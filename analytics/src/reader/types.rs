@@ -131,7 +131,8 @@ pub fn resolve(profiles: &[Profile]) -> (Vec<ColumnType>, Vec<Warning>) {
         let detects_nulls = profile.options.nulls.is_empty() && profile.delimiter.is_some();
         for (index, marker) in NULL_MARKERS.into_iter().enumerate().filter(|_| detects_nulls) {
             let is_float = profile.declared == Some(ValueType::F64) && marker.eq_ignore_ascii_case("nan");
-            let (is_null, (line, count)) = ((is_typed && !is_float) || file_wide[index], profile.markers[index]);
+            let is_null = (is_typed && !is_float) || file_wide[index];
+            let (line, count) = profile.markers[index];
             column.nulls.extend(is_null.then(|| marker.to_owned()));
             let cells = format!("{count} × `{marker}` (first in line {line})");
             match (is_null, marker) {

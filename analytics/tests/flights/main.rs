@@ -71,7 +71,8 @@ fn check(store: &Store, expected: &Json, choices: &[KernelChoice]) {
             _ => 1e-12,
         };
         for choice in choices {
-            let (chunks, clock) = (store.chunks(), || Duration::ZERO);
+            let chunks = store.chunks();
+            let clock = || Duration::ZERO;
             let (answer, _) = executor
                 .execute((store.schema(), &chunks), &query, *choice, &Limits::default(), &clock)
                 .unwrap_or_else(|error| panic!("{text:?}: {error}"));

@@ -154,7 +154,8 @@ impl ResponseFrame {
         let frame = FrameHeader { format, node: NodeId(reader.u64()?), stamp: Stamp(reader.u64()?) };
         let count = reader.count(RESPONSE_BYTES_MIN)?;
         // A decoded response is larger than its encoding, so preallocate no more than a server would send.
-        let (mut answers, mut previous) = (Vec::<Response>::with_capacity(count.min(CALLS_MAX)), None);
+        let mut answers = Vec::<Response>::with_capacity(count.min(CALLS_MAX));
+        let mut previous = None;
         for index in 0..count {
             let answer = Response::read(
                 &mut reader,

@@ -290,7 +290,9 @@ impl Call {
 
     fn read(reader: &mut Reader, operations_left: &mut usize) -> Read<Self> {
         let kind = reader.u8()?;
-        let (id, deadline_ms, epoch) = (reader.u64()?, reader.u32()?, reader.u64()?);
+        let id = reader.u64()?;
+        let deadline_ms = reader.u32()?;
+        let epoch = reader.u64()?;
         let (ack, body) = match kind {
             1 => {
                 let level = reader.level()?;
@@ -390,7 +392,8 @@ impl Operation {
             return Ok(Operation::Increment { key: reader.bytes()?, delta, return_previous });
         }
         if kind > 3 {
-            let (key, element) = (reader.bytes()?, reader.bytes()?);
+            let key = reader.bytes()?;
+            let element = reader.bytes()?;
             return Ok(if kind == 4 { Operation::Add { key, element } } else { Operation::Remove { key, element } });
         }
         let condition = Condition::read(reader)?;

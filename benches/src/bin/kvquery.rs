@@ -59,15 +59,17 @@ async fn client_sum(keyspace: &Keyspace<Cp>) -> anyhow::Result<(Groups, String)>
         carrier: &'a str,
         dep_delay: Option<i64>,
     }
-    let (mut scan, mut totals) = (keyspace.scan().await?, BTreeMap::<String, [i64; 3]>::new());
+    let mut scan = keyspace.scan().await?;
+    let mut totals = BTreeMap::<String, [i64; 3]>::new();
     while let Some(entry) = scan.next().await? {
         let Flight { carrier, dep_delay } = serde_json::from_slice(&entry.value)?;
         if !totals.contains_key(carrier) {
             totals.insert(carrier.to_owned(), [0; 3]);
         }
         let [flights, delays, sum] = totals.get_mut(carrier).context("it was inserted")?;
-        (*flights, *delays, *sum) =
-            (*flights + 1, *delays + i64::from(dep_delay.is_some()), *sum + dep_delay.unwrap_or(0));
+        *flights = *flights + 1;
+        *delays = *delays + i64::from(dep_delay.is_some());
+        *sum = *sum + dep_delay.unwrap_or(0);
     }
     let finish = |[flights, delays, sum]: [i64; 3]| (flights, (delays > 0).then(|| sum as f64 / delays as f64));
     Ok((totals.into_iter().map(|(carrier, totals)| (carrier, finish(totals))).collect(), "client".to_owned()))
@@ -75,7 +77,8 @@ async fn client_sum(keyspace: &Keyspace<Cp>) -> anyhow::Result<(Groups, String)>
 
 async fn time(repeats: usize, run: impl AsyncFn() -> anyhow::Result<(Groups, String)>) -> anyhow::Result<Value> {
     // The first run connects and wakes the shards.
-    let ((groups, source), mut seconds) = (run().await?, Vec::new());
+    let (groups, source) = run().await?;
+    let mut seconds = Vec::new();
     for _ in 0..repeats {
         let started = Instant::now();
         run().await?;
@@ -85,10 +88,17 @@ async fn time(repeats: usize, run: impl AsyncFn() -> anyhow::Result<(Groups, Str
 }
 
 fn flight(n: u64) -> (String, String) {
-    let (id, carrier) = (n.wrapping_mul(7_919) % KEYS, ["UA", "B6", "EV", "DL", "AA"][(n % 5) as usize]);
-    let (month, day, hour, minute, delay) = (1 + id % 12, 1 + id % 28, 5 + id % 18, id % 60, n % 200);
+    let id = n.wrapping_mul(7_919) % KEYS;
+    let carrier = ["UA", "B6", "EV", "DL", "AA"][(n % 5) as usize];
+    let month = 1 + id % 12;
+    let day = 1 + id % 28;
+    let hour = 5 + id % 18;
+    let minute = id % 60;
+    let delay = n % 200;
     let time_hour = format!("2014-{month:02}-{day:02}T{hour:02}:00:00Z");
-    let (time, tail, distance) = (hour * 100 + minute, n % 4_000, 200 + n % 2_000);
+    let time = hour * 100 + minute;
+    let tail = n % 4_000;
+    let distance = 200 + n % 2_000;
     let value = format!(
         r#"{{"year":2014,"month":{month},"day":{day},"dep_time":{time},"sched_dep_time":{time},"dep_delay":{delay},"arr_time":{time},"sched_arr_time":{time},"arr_delay":{delay},"carrier":"{carrier}","flight":{id},"tailnum":"N{tail}","origin":"EWR","dest":"IAH","air_time":{delay},"distance":{distance},"hour":{hour},"minute":{minute},"time_hour":"{time_hour}"}}"#
     );
@@ -102,8 +112,11 @@ fn record(micros: &mut Histogram<u64>, latency: Result<Duration, ClientError>) -
 /// Open loop: a latency counts from the moment at which the put was due.
 async fn put(keyspace: &Keyspace<Cp>, rate: u64, seconds: u64) -> anyhow::Result<Value> {
     keyspace.put("warm-up", flight(0).1).await?;
-    let (mut ticks, mut pending) = (interval(Duration::from_millis(1)), FuturesUnordered::new());
-    let (started, total, mut sent) = (Instant::now(), rate * seconds, 0);
+    let mut ticks = interval(Duration::from_millis(1));
+    let mut pending = FuturesUnordered::new();
+    let started = Instant::now();
+    let total = rate * seconds;
+    let mut sent = 0;
     let mut micros = Histogram::<u64>::new(3)?;
     while sent < total || !pending.is_empty() {
         tokio::select! {
@@ -120,7 +133,8 @@ async fn put(keyspace: &Keyspace<Cp>, rate: u64, seconds: u64) -> anyhow::Result
             },
         }
     }
-    let (rate, p99) = (total as f64 / started.elapsed().as_secs_f64(), micros.value_at_quantile(0.99) as f64 / 1e6);
+    let rate = total as f64 / started.elapsed().as_secs_f64();
+    let p99 = micros.value_at_quantile(0.99) as f64 / 1e6;
     Ok(json!({ "puts": total, "rate": rate, "p99": p99 }))
 }
 

@@ -120,7 +120,8 @@ impl Backups {
 
     /// One attempt, at one node.
     pub async fn load(&self, node: &str, request: proto::LoadRequest) -> Result<(), Failure> {
-        let (pool, limit) = (&self.0.inner().pool, self.0.timeout());
+        let pool = &self.0.inner().pool;
+        let limit = self.0.timeout();
         let connection = pool.connect(node, None, limit).await.map_err(Failure::without_effect)?;
         answer(node, limit, stub(connection.channel()).load(with_timeout(request, limit))).await.map(drop)
     }

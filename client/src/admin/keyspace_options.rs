@@ -166,7 +166,8 @@ impl Admin {
         let send = async |channel, budget| {
             KeyspacesClient::new(channel).row_cache_stats(with_timeout(proto::RowCacheStatsRequest {}, budget)).await
         };
-        let (answers, mut seen) = (broadcast(self.inner(), self.timeout(), send).await, BTreeSet::new());
+        let answers = broadcast(self.inner(), self.timeout(), send).await;
+        let mut seen = BTreeSet::new();
         let read = |(_, answer): (_, Result<proto::RowCacheStatsReply, Failure>)| match answer {
             // One node may be known under two addresses.
             Ok(reply) => seen.insert(reply.node).then(|| {

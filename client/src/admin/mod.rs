@@ -204,7 +204,8 @@ impl Admin {
 
     /// Tries the nodes in turn, as directed by [`next_step`].
     pub(crate) async fn call<T>(&self, repeat: RetryPolicy, send: impl ChannelRequest<T>) -> Result<T, Failure> {
-        let (nodes, deadline) = (&self.inner.pool, Instant::now() + self.timeout);
+        let nodes = &self.inner.pool;
+        let deadline = Instant::now() + self.timeout;
         let mut state = RetryState::new(&self.inner.options, Instant::now(), self.timeout);
         loop {
             let address = match state.round.pop_front() {

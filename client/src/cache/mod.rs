@@ -211,7 +211,8 @@ impl<B: Backend> Cache<B> {
         if self.options().strategy == Strategy::CacheAside {
             return Err(CacheError::CacheAside);
         }
-        let (shared, now) = (&self.owner.shared, Instant::now());
+        let shared = &self.owner.shared;
+        let now = Instant::now();
         shared.activity.note_read();
         match shared.table.hit(key.as_ref(), now, bound) {
             Some(reply) => Ok(reply),
@@ -242,8 +243,10 @@ impl<B: Backend> Cache<B> {
     /// # Errors
     /// The backend refuses the key.
     pub fn lookup(&self, key: impl AsRef<[u8]>) -> Result<Lookup, CacheError> {
-        let (shared, key, now, bound) =
-            (&self.owner.shared, key.as_ref(), Instant::now(), self.options().staleness_max);
+        let shared = &self.owner.shared;
+        let key = key.as_ref();
+        let now = Instant::now();
+        let bound = self.options().staleness_max;
         shared.activity.note_read();
         if let Some(reply) = shared.table.hit(key, now, bound) {
             return Ok(Lookup::Hit(reply));

@@ -69,7 +69,8 @@ impl<M> Keyspace<M> {
 impl KeyspaceBackend {
     /// The keyspace's mode, unless it cannot be cached. Checked for every call: a name can be dropped and reused.
     async fn mode(&self) -> Result<Mode, BackendError> {
-        let (reading, name) = (self.keyspace.read_context(), self.keyspace.name());
+        let reading = self.keyspace.read_context();
+        let name = self.keyspace.name();
         let from_map = || reading.inner.pool.cache.read(name, |map| (map.mode, map.merge.clone()));
         let mut known = from_map();
         if known.is_none() {

@@ -245,7 +245,8 @@ impl Table {
     pub(super) fn clear(&self) {
         let mut state = self.lock();
         for fill in state.fills.values_mut().flatten() {
-            (fill.floor, fill.load) = (Floor::Nothing, None);
+            fill.floor = Floor::Nothing;
+            fill.load = None;
         }
         self.entries.clear();
     }
@@ -299,7 +300,8 @@ impl Table {
 
     fn open_fill(self: &Arc<Self>, state: &mut State, key: Bytes, partition: Partition, load: Option<Load>) -> Fill {
         state.last_fill_id += 1;
-        let (id, is_load) = (state.last_fill_id, load.is_some());
+        let id = state.last_fill_id;
+        let is_load = load.is_some();
         state.fills.entry(key.clone()).or_default().push(OpenFill { id, floor: Floor::Any, load });
         Fill { table: self.clone(), key, partition, id, began: Instant::now(), is_load }
     }

@@ -129,7 +129,8 @@ impl Backend for Scripted {
 
     async fn subscribe(&self) -> Result<Subscription, BackendError> {
         assert!(!std::mem::take(&mut self.0.lock().subscribe_panics));
-        let ((sender, events), backend) = (mpsc::unbounded(), self.clone());
+        let (sender, events) = mpsc::unbounded();
+        let backend = self.clone();
         self.0.lock().events = Some(sender);
         let events = events.inspect(|event| assert!(!matches!(event, Invalidation::Key(key, _) if key == "panic")));
         let mark = move || {

@@ -131,7 +131,8 @@ impl WriteBuffer {
         }
         if !self.has_room(write, options.buffer_bytes_max) {
             self.is_urgent = self.collecting_since.is_some();
-            let (bytes, bytes_max) = (write.bytes(), options.buffer_bytes_max);
+            let bytes = write.bytes();
+            let bytes_max = options.buffer_bytes_max;
             return Err(CacheError::BufferFull { bytes, bytes_max, failed: self.failed.len() });
         }
         if let Some(place) = self.failed_by_key.remove(&write.key) {

@@ -270,7 +270,8 @@ mod tests {
         fn retried_bounded_read_keeps_original_bound(
             bound_ms in 0..10_000_u64, elapsed_micros in 0..60_000_000_u64, more_micros in 0..1_000_000_u64,
         ) {
-            let (bound, elapsed) = (Duration::from_millis(bound_ms), Duration::from_micros(elapsed_micros));
+            let bound = Duration::from_millis(bound_ms);
+            let elapsed = Duration::from_micros(elapsed_micros);
             let first_sent = Duration::from_secs(100);
             let requested = |elapsed| match level_after(ReadLevel::Bounded(bound), elapsed) {
                 ReadLevel::Bounded(bound) => bound,

@@ -37,7 +37,8 @@ pub struct Keyspace<M> {
 
 impl<M> Clone for Keyspace<M> {
     fn clone(&self) -> Self {
-        let (inner, name) = (self.inner.clone(), self.name.clone());
+        let inner = self.inner.clone();
+        let name = self.name.clone();
         Keyspace {
             inner,
             name,

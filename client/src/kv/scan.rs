@@ -200,7 +200,8 @@ impl IntoFuture for Scan {
 /// The keyspace's sharding. Fetches the shard map if it is not cached.
 pub(crate) async fn known_sharding(inner: &Inner, context: &ReadContext) -> Result<Sharding, ClientError> {
     let deadline = Instant::now() + context.timeout;
-    let (mut state, mut failures) = (RetryState::new(&inner.options, Instant::now(), context.timeout), Vec::new());
+    let mut state = RetryState::new(&inner.options, Instant::now(), context.timeout);
+    let mut failures = Vec::new();
     if let Some((_, sharding)) = inner.pool.cache.id_and_sharding(&context.keyspace) {
         return Ok(sharding);
     }

@@ -28,7 +28,8 @@ impl SessionState {
 
     /// As [`SessionState::observe`], for a token.
     pub(crate) fn merge(&self, update: SessionToken) {
-        let (keyspace, mut token) = (update.keyspace, self.token.lock());
+        let keyspace = update.keyspace;
+        let mut token = self.token.lock();
         match token.as_mut() {
             Some(token) if token.keyspace == keyspace => drop(token.merge(&update)),
             Some(token) if token.keyspace > keyspace => {}

@@ -232,7 +232,8 @@ impl IntoFuture for Write<Batch> {
 /// Validates and sends a write.
 pub(crate) async fn start(context: WriteContext, body: Body) -> Result<Written, ClientError> {
     check(&body)?;
-    let (timeout, started) = (context.timeout, Instant::now());
+    let timeout = context.timeout;
+    let started = Instant::now();
     let is_fresh = matches!(context.identity, Identity::Fresh);
     let mut call = WriteCall::new(context, body);
     let error = match call.send_until(timeout).await {

@@ -161,7 +161,9 @@ impl Aggregate {
         let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
         let (messages, node) =
             QueryCall::to_coordinator(self.reading.clone(), self.request, deadline).collect().await?;
-        let (mut columns, mut rows, mut summary) = (Vec::new(), Vec::new(), None);
+        let mut columns = Vec::new();
+        let mut rows = Vec::new();
+        let mut summary = None;
         for message in messages {
             columns.extend(message.columns);
             rows.extend(message.rows.into_iter().map(Value::row));

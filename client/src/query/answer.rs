@@ -113,7 +113,8 @@ pub struct ShardReport {
 impl ShardReport {
     pub(super) fn read(report: proto::ShardReport, reading: &ReadContext, node: &str) -> Result<Self, Failure> {
         let proto::ShardReport { receipt, source, source_reason, executor, fallbacks, rows, micros, rounds } = report;
-        let (receipt, elapsed) = (note_receipt(receipt, reading, node)?, Duration::from_micros(micros));
+        let receipt = note_receipt(receipt, reading, node)?;
+        let elapsed = Duration::from_micros(micros);
         Ok(ShardReport { receipt, source, source_reason, executor, fallbacks, rows, elapsed, rounds })
     }
 }
@@ -124,7 +125,8 @@ pub(super) fn note_receipt(
     reading: &ReadContext,
     node: &str,
 ) -> Result<Receipt, Failure> {
-    let (delivered, nodes) = (meta_from(receipt, node)?, &reading.inner.pool);
+    let delivered = meta_from(receipt, node)?;
+    let nodes = &reading.inner.pool;
     nodes.observe_response(
         &reading.keyspace,
         &delivered,

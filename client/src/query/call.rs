@@ -170,9 +170,12 @@ impl<Q: QueryRequest> QueryCall<Q> {
     }
 
     async fn collect_with_restarts(&mut self, started: Instant) -> Result<(Vec<Q::Reply>, Address), Failure> {
-        let (inner, mut restarts) = (self.reading.inner.clone(), 0);
+        let inner = self.reading.inner.clone();
+        let mut restarts = 0;
         loop {
-            let (mut replies, mut messages, request) = (self.open().await?, Vec::new(), Instant::now());
+            let mut replies = self.open().await?;
+            let mut messages = Vec::new();
+            let request = Instant::now();
             let failure = loop {
                 match replies.next(inner.options.attempt_timeout.max(SILENCE_MIN)).await {
                     Ok(Some(message)) => messages.push(message),
@@ -225,7 +228,8 @@ impl Client {
         timeout: Duration,
     ) -> Result<Vec<proto::ShardQueryReply>, Failure> {
         let reading = self.keyspace(keyspace).with_timeout(timeout).read_context();
-        let (target, preferred) = (Target::Placement(placement), preferred.map(Address::from));
+        let target = Target::Placement(placement);
+        let preferred = preferred.map(Address::from);
         let mut call = QueryCall { reading, request, target, preferred, avoided: None, deadline: None };
         let outcome = match call.collect_with_restarts(Instant::now()).await {
             // The cached routing table was of a dropped keyspace of the same name.

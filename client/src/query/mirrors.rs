@@ -40,7 +40,9 @@ impl Admin {
         for reply in broadcast(self.inner(), self.timeout(), send).await.into_iter().filter_map(|(_, reply)| reply.ok())
         {
             for proto::MirrorStatus { shard, state, detail, rows, bytes, lag_micros } in reply.mirrors {
-                let (shard, node, lag) = (ShardId(shard), NodeId(reply.node), Duration::from_micros(lag_micros));
+                let shard = ShardId(shard);
+                let node = NodeId(reply.node);
+                let lag = Duration::from_micros(lag_micros);
                 mirrors.insert((shard, node), MirrorStatus { shard, node, state, detail, rows, bytes, lag });
             }
         }

@@ -42,7 +42,8 @@ impl<'a> DirectSender<'a> {
 
     /// Sends the call, unless it needs the retry loop for its first attempt.
     pub(crate) fn send<C: Call>(&mut self, call: &C, time_limit: Duration) -> Option<DirectCall> {
-        let (inner, now) = (self.inner, self.now);
+        let inner = self.inner;
+        let now = self.now;
         let has_preference = call.preferred_node().or(call.avoided_node()).is_some();
         if !call.supports_frames() || has_preference || time_limit.is_zero() || crate::trace::is_call_sampled() {
             return None;

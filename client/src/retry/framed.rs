@@ -53,7 +53,8 @@ impl FramedCall {
 
     /// Waits until the attempt's timeout. Cancel-safe.
     pub(super) async fn response<C: Call>(&mut self, call: &C, attempt: &Attempt) -> Result<C::Reply, Failure> {
-        let (address, budget) = (&*attempt.node.address, attempt.budget);
+        let address = &*attempt.node.address;
+        let budget = attempt.budget;
         // A response that has arrived needs no timer.
         let response = match self.response.try_recv() {
             Ok(outcome) => Ok(Some(outcome)),

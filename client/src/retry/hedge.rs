@@ -68,7 +68,8 @@ pub(crate) struct StartedGet {
 impl StartedGet {
     /// Sends the first attempt, if that needs no waiting.
     pub(crate) fn new(get: &Get, sender: &mut DirectSender<'_>) -> Self {
-        let (inner, keyspace) = (&get.context.inner, &get.context.keyspace);
+        let inner = &get.context.inner;
+        let keyspace = &get.context.keyspace;
         let direct = sender.send(get, get.context.timeout);
         let mut latency = None;
         if inner.pool.cache.mode(keyspace) == Some(Mode::Ap) {
@@ -108,7 +109,8 @@ impl StartedGet {
     }
 
     async fn retry(self, get: &Get, failure: Option<Failure>) -> GetResponse {
-        let (inner, time) = (&get.context.inner, (self.started, get.context.timeout));
+        let inner = &get.context.inner;
+        let time = (self.started, get.context.timeout);
         let first = pin!(async {
             match (self.direct, failure) {
                 (Some(direct), Some(failure)) => {
@@ -131,7 +133,8 @@ async fn hedge(
     started: Instant,
     at: Instant,
 ) -> GetResponse {
-    let (inner, time_limit) = (&get.context.inner, get.context.timeout);
+    let inner = &get.context.inner;
+    let time_limit = get.context.timeout;
     let pool = &inner.pool;
     if let Ok(response) = timeout_at(at, &mut first).await {
         return response;

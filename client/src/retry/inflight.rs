@@ -403,7 +403,8 @@ mod tests {
         let tracker = InflightWrites::new();
         let orders: Arc<str> = "orders".into();
         assert_eq!(lowest(&tracker, A), 1);
-        let (first, second) = (tracker.open_in(&orders, A).unwrap(), tracker.open_in(&orders, A).unwrap());
+        let first = tracker.open_in(&orders, A).unwrap();
+        let second = tracker.open_in(&orders, A).unwrap();
         assert_eq!((first.sequence(), second.sequence(), lowest(&tracker, A)), (1, 2, 1));
         drop(second);
         assert_eq!(tracker.watermark(Some(A)), AckWatermark { lowest: 1, abandoned: 2 }, "an older one is still open");
@@ -428,7 +429,8 @@ mod tests {
     #[test]
     fn map_change_holds_all_watermarks_until_write_is_resent() {
         let tracker = InflightWrites::new();
-        let (orders, carts): (Arc<str>, Arc<str>) = ("orders".into(), "carts".into());
+        let orders: Arc<str> = "orders".into();
+        let carts: Arc<str> = "carts".into();
         let moved = tracker.open_in(&orders, A).unwrap();
         let _other = tracker.open_in(&carts, ShardId(9)).unwrap();
         tracker.unassign("orders");

@@ -214,7 +214,8 @@ pub(crate) async fn run<C: Call>(
     time_limit: Duration,
 ) -> Result<CallResponse<C::Reply>, CallFailure> {
     let mut sender = DirectSender::new(inner);
-    let (direct, started_at) = (sender.send(call, time_limit), sender.now);
+    let direct = sender.send(call, time_limit);
+    let started_at = sender.now;
     drop(sender);
     resume(inner, call, direct, (started_at, time_limit)).await
 }
@@ -265,7 +266,8 @@ async fn run_rounds<C: Call>(
     if let Some(failed) = &failed {
         state.begin_round(round(inner, call), !inner.pool.cache.can_route(call.keyspace()));
         state.try_next(failed.address.clone());
-        (state.first_sent, state.credential_changes) = (Some(started_at), failed.credential_changes);
+        state.first_sent = Some(started_at);
+        state.credential_changes = failed.credential_changes;
         state.record_send(started_at);
     }
     loop {

@@ -276,7 +276,8 @@ mod tests {
     #[test]
     fn rejected_write_is_not_resent_just_before_its_deadline() {
         let mut state = RetryState { sent: 1, ..RetryState::default() };
-        let (deadline, timeout) = (Instant::now() + Duration::from_millis(50), Duration::from_secs(5));
+        let deadline = Instant::now() + Duration::from_millis(50);
+        let timeout = Duration::from_secs(5);
         assert!(state.is_too_late_to_resend(RetryPolicy::WithSameId, deadline, timeout));
         assert!(!state.is_too_late_to_resend(RetryPolicy::Always, deadline, timeout));
         state.record(&failure(Effect::Unknown, Retry::SameRequestId), RetryPolicy::WithSameId);
@@ -308,7 +309,8 @@ mod tests {
 
     #[test]
     fn throttled_call_returns_to_the_same_node() {
-        let (mut state, nodes) = (RetryState::default(), ["n1", "n2"].map(Address::from));
+        let mut state = RetryState::default();
+        let nodes = ["n1", "n2"].map(Address::from);
         state.pause(Duration::ZERO, &nodes[1], &Failure::not_sent(QUOTA_EXCEEDED, String::new(), None));
         state.begin_round(nodes.clone().into(), false);
         assert_eq!(state.round[0], nodes[1]);
@@ -324,7 +326,8 @@ mod tests {
     proptest! {
         #[test]
         fn backoff_is_between_half_and_full_exponential_delay(round in 1_u32..80, jitter in 0.0..1.0_f64) {
-            let (min, max) = (Duration::from_millis(20), Duration::from_millis(500));
+            let min = Duration::from_millis(20);
+            let max = Duration::from_millis(500);
             let full = backoff(round, min, max, 1.0);
             let pause = backoff(round, min, max, jitter);
             prop_assert!(pause <= full && full <= max);

@@ -60,7 +60,8 @@ impl WriteCall {
             Identity::Fresh | Identity::None => None,
         };
         let target = Target::Key(body.key());
-        let (id, credential_changes) = (parking_lot::Mutex::new(id), context.inner.pool.credential_changes());
+        let id = parking_lot::Mutex::new(id);
+        let credential_changes = context.inner.pool.credential_changes();
         WriteCall { context, body, target, ticket: OnceLock::new(), id, credential_changes, is_repeat: false }
     }
 
@@ -73,7 +74,8 @@ impl WriteCall {
 
     /// Rejects a session that belongs to another keyspace id, which would silently lose its guarantees.
     fn check_session(&self, inner: &Inner, node: &str) -> Result<(), Failure> {
-        let (maps, name) = (&inner.pool.cache, &self.context.keyspace);
+        let maps = &inner.pool.cache;
+        let name = &self.context.keyspace;
         let seen = self.context.session.as_ref().and_then(|session| session.keyspace());
         let with_own = |seen| Some((seen, maps.route(name, &self.target)?.keyspace));
         let Some((seen, own)) = seen.and_then(with_own).filter(|(seen, own)| seen != own) else { return Ok(()) };
@@ -155,7 +157,8 @@ impl WriteCall {
         let header = inner.header(&self.context.keyspace, attempt.epoch(), bytes::Bytes::new());
         let header = Some(proto::RequestHeader { write_ack, ..header });
         let request_id = self.id_on_wire(inner, attempt);
-        let (mut client, budget) = (attempt.node.kv(), attempt.budget);
+        let mut client = attempt.node.kv();
+        let budget = attempt.budget;
         let reply = match &self.body {
             Body::Put(put) => {
                 let request = proto::PutRequest { header, request_id, put: Some(put.clone()) };

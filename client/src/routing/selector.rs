@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn leader_comes_first_and_no_node_repeats() {
-        let (replicas, endpoints) = (owned(&["a", "b", "c"]), owned(&["c", "x"]));
+        let replicas = owned(&["a", "b", "c"]);
+        let endpoints = owned(&["c", "x"]);
         let inputs =
             SelectionInputs { leader: Some(&replicas[1]), replicas: &replicas, endpoints: &endpoints, rotation: 1 };
         assert_eq!(order(Route::Leader, &inputs, good), owned(&["b", "a", "c", "x"]));
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn any_route_prefers_endpoints_then_rotates_near_replicas() {
-        let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "d"]));
+        let replicas = owned(&["a", "b", "c", "d"]);
+        let endpoints = owned(&["x", "d"]);
         let latency = |address: &str| {
             let ms = match address {
                 "a" => 1,
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn nearest_route_prefers_endpoints_then_unmeasured_or_fastest() {
-        let (replicas, endpoints) = (owned(&["a", "b", "c", "d"]), owned(&["x", "c", "b"]));
+        let replicas = owned(&["a", "b", "c", "d"]);
+        let endpoints = owned(&["x", "c", "b"]);
         let latency = |address: &str| {
             let ms = match address {
                 "a" => Some(1),
@@ -275,7 +278,8 @@ mod tests {
                 let health = if is_slow && address == "0" { Health::Slow } else { Health::Good };
                 NodeStats { health, latency: micros.map(|micros| Duration::from_micros(micros.into())) }
             };
-            let (replicas, endpoints) = (&all[..3], &endpoints);
+            let replicas = &all[..3];
+            let endpoints = &endpoints;
             let inputs = SelectionInputs { leader: all.get(leader), replicas, endpoints, rotation };
             match first_of_healthy(route, &inputs, stats) {
                 Some((first, _)) => assert_eq!(Some(first), order(route, &inputs, stats).front()),

@@ -88,7 +88,8 @@ impl Batcher {
     ) -> Option<Batch> {
         self.queue.retain(|queued| !queued.reply.is_closed());
         let first = self.queue.front()?;
-        let (keyspace, session_token) = (first.keyspace.clone(), first.session_token.clone());
+        let keyspace = first.keyspace.clone();
+        let session_token = first.session_token.clone();
         let belongs = |queued: &QueuedCall| *queued.keyspace == *keyspace && queued.session_token == session_token;
         let written: Shards = self
             .queue
@@ -178,7 +179,8 @@ mod tests {
             }
         };
         let deadline = Instant::now() + Duration::from_secs(1);
-        let (keyspace, shard) = (keyspace.into(), Some(ShardId(shard)));
+        let keyspace = keyspace.into();
+        let shard = Some(ShardId(shard));
         (
             QueuedCall { keyspace, shard, epoch: 1, session_token: Bytes::new(), ack: None, body, deadline, reply },
             waiting,

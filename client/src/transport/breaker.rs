@@ -140,7 +140,9 @@ impl Breaker {
     pub(crate) fn record_handshake(&mut self, now: Instant) {
         self.state = State::Closed;
         self.broken_in_a_row = 0;
-        (self.last_failure, self.failing_since, self.was_reached) = (None, None, true);
+        self.last_failure = None;
+        self.failing_since = None;
+        self.was_reached = true;
         self.last_event = Some(now);
     }
 

@@ -110,7 +110,8 @@ impl ChannelFactory {
             None => endpoint.connect_timeout(self.connect_timeout).connect_lazy(),
             // tonic's own timeout would not be reported as a failure to connect.
             Some(connector) => {
-                let (address, time_limit) = (address.to_owned(), self.connect_timeout);
+                let address = address.to_owned();
+                let time_limit = self.connect_timeout;
                 let origin = Uri::try_from(format!("https://{address}")).unwrap_or_else(|_| endpoint.uri().clone());
                 endpoint.origin(origin).connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
                     let connecting = timeout(time_limit, connector.connect(address.clone()));

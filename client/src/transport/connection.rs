@@ -206,7 +206,8 @@ impl Connection {
     }
 
     pub(crate) fn record_success(&self, sent_at: Option<Instant>) {
-        let (now, mut breaker) = (Instant::now(), self.breaker.lock());
+        let now = Instant::now();
+        let mut breaker = self.breaker.lock();
         match sent_at {
             Some(sent_at) => breaker.record_success(now - sent_at, now),
             None => breaker.record_untimed_success(now),
@@ -247,7 +248,8 @@ impl Connection {
 
     /// Another node named this one as leader. Returns whether the caller should probe it.
     pub(crate) fn try_start_leader_probe(&self) -> bool {
-        let (mut breaker, now) = (self.breaker.lock(), Instant::now());
+        let mut breaker = self.breaker.lock();
+        let now = Instant::now();
         breaker.record_leader_hint(now);
         breaker.try_start_probe(now)
     }
@@ -259,7 +261,8 @@ impl Connection {
 
     /// Records a probe's result in the breaker. Callers still do their own handshake.
     pub(crate) fn record_probe(&self, outcome: Result<(), BreakerFailure>) {
-        let (mut breaker, now) = (self.breaker.lock(), Instant::now());
+        let mut breaker = self.breaker.lock();
+        let now = Instant::now();
         match outcome {
             Ok(()) => breaker.record_handshake(now),
             Err(failure) => breaker.record_failure(failure, now, now),

@@ -180,7 +180,8 @@ impl ConnectionPool {
         if !self.may_forward.load(Ordering::Relaxed) {
             return false;
         }
-        let (shard_route, needs_leader) = (self.cache.route(keyspace, target), route() == Route::Leader);
+        let shard_route = self.cache.route(keyspace, target);
+        let needs_leader = route() == Route::Leader;
         let known = self.known.lock();
         let is_unreachable = |address: &Address| known.nodes.get(address).is_some_and(|node| node.is_unreachable());
         match (known.routing, shard_route) {
@@ -507,7 +508,8 @@ impl ConnectionPool {
             return None;
         }
         let rotation = self.rotation.load(Ordering::Relaxed);
-        let (leader, replicas) = (shard_route.leader.as_ref(), &*shard_route.replicas);
+        let leader = shard_route.leader.as_ref();
+        let replicas = &*shard_route.replicas;
         let inputs = SelectionInputs { leader, replicas, endpoints: &self.endpoints, rotation };
         let (address, best_latency) = first_of_healthy(route, &inputs, stats)?;
         let node = known.nodes.get(address).filter(|node| node.has_handshake())?;

@@ -61,7 +61,8 @@ struct Progress {
 
 /// Sends a validated transaction.
 pub(super) async fn start(mut transaction: Transaction) -> Result<Committed, TxnError> {
-    let (timeout, started) = (transaction.timeout, Instant::now());
+    let timeout = transaction.timeout;
+    let started = Instant::now();
     let (policy, id) = match transaction.identity {
         _ if transaction.is_read_only() => (RetryPolicy::Always, None),
         Identity::Fresh => (RetryPolicy::WithSameId, None),
@@ -190,7 +191,8 @@ impl Call for CommitCall {
     }
 
     async fn send(&self, inner: &Inner, attempt: &Attempt) -> Result<Self::Reply, Failure> {
-        let (node, (request, was_sent)) = (&*attempt.node.address, self.request(inner));
+        let node = &*attempt.node.address;
+        let (request, was_sent) = self.request(inner);
         let mut request = with_timeout(request, attempt.budget);
         crate::trace::add_to(request.metadata_mut(), &inner.options);
         let reply = rpc::txn(attempt.node.channel()).transact(request).await;

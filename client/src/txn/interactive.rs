@@ -114,7 +114,8 @@ impl Client {
         E: From<TxnError>,
         F: Future<Output = Result<T, E>>,
     {
-        let (started, mut contention) = (Instant::now(), Contention::default());
+        let started = Instant::now();
+        let mut contention = Contention::default();
         let mut reservation = None;
         loop {
             let txn = Txn(Arc::new(Shared { client: self.clone(), reservation, state: Mutex::default() }));
@@ -129,7 +130,8 @@ impl Client {
             let touched = state.footprint.reserved_keys();
             if outcome.is_err() {
                 // The error may come from an inconsistent view, so the reads are checked all the same.
-                (state.footprint.writes, state.refused) = (Default::default(), None);
+                state.footprint.writes = Default::default();
+                state.refused = None;
             }
             match (txn.commit(state).await, outcome) {
                 (Ok(None), _) => {}
@@ -169,7 +171,8 @@ impl Contention {
         self.touched.extend(only_earlier);
         self.touched.truncate(limits::TXN_OPERATIONS_MAX);
         if self.attempts > 1 {
-            let (options, jitter) = (&inner.options, inner.rng.lock().random());
+            let options = &inner.options;
+            let jitter = inner.rng.lock().random();
             sleep(backoff(self.attempts - 1, options.backoff_min, options.backoff_max, jitter).min(left)).await;
         }
         if self.cannot_reserve || self.touched.is_empty() {
@@ -265,7 +268,8 @@ impl Txn {
         range: impl Into<KeyRange>,
         limit: u32,
     ) -> Result<Vec<(Bytes, Bytes)>, TxnError> {
-        let (keyspace, range) = (self.enter(keyspace.into()), range.into());
+        let keyspace = self.enter(keyspace.into());
+        let range = range.into();
         let writes = self.0.state.lock().footprint.writes_in(&keyspace, &range);
         let deletes = writes.iter().filter(|(_, value)| value.is_none()).count() as u32;
         let stored_max = if limit == 0 { 0 } else { limit.saturating_add(deletes) };

@@ -140,7 +140,8 @@ impl Keyspace<Cp> {
     /// # Errors
     /// The failure's reason is `LEASE_NOT_FOUND` if the lease had ended before.
     pub async fn revoke_lease(&self, id: LeaseId) -> Result<(), ClientError> {
-        let (request, was_sent) = (self.lease_request(id), AtomicBool::new(false));
+        let request = self.lease_request(id);
+        let was_sent = AtomicBool::new(false);
         let send = async |channel, budget| {
             let is_repeat = was_sent.swap(true, Ordering::Relaxed);
             match rpc::leases(channel).revoke_lease(with_timeout(request.clone(), budget)).await {

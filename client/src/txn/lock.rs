@@ -277,7 +277,8 @@ impl OwnedLease {
 impl Drop for OwnedLease {
     fn drop(&mut self) {
         if !self.is_revoked && tokio::runtime::Handle::try_current().is_ok() {
-            let (keyspace, id) = (self.keeper.keyspace.clone(), self.keeper.id());
+            let keyspace = self.keeper.keyspace.clone();
+            let id = self.keeper.id();
             keyspace.read_context().inner.pool.spawn(async move { drop(keyspace.revoke_lease(id).await) });
         }
     }

@@ -101,7 +101,8 @@ impl WatchConnection {
         let mut routes = self.routes.lock();
         routes.unanswered_since.get_or_insert_with(Instant::now);
         routes.next_id += 1;
-        let (id, window_bytes) = (routes.next_id, request.window_bytes.into());
+        let id = routes.next_id;
+        let window_bytes = request.window_bytes.into();
         if routes.failure.is_none() {
             routes.subscriptions.insert(id, sender);
         }

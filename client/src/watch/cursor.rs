@@ -176,8 +176,10 @@ mod tests {
     }
 
     fn cursor() -> Cursor {
-        let (mut first, mut second) = (WatchPosition::default(), WatchPosition::default());
-        (first.next_seq, first.snapshot_after) = (300, Some("k".into()));
+        let mut first = WatchPosition::default();
+        let mut second = WatchPosition::default();
+        first.next_seq = 300;
+        first.snapshot_after = Some("k".into());
         second.delivered.add_run(Actor { node: NodeId(2), start: StartCount(1) }, 1, 9);
         Cursor { scope: Arc::new(scope("c", 7, "", 0)), positions: Arc::new(vec![first, second]) }
     }

@@ -143,11 +143,13 @@ impl Follower {
     /// counts as truncated only once every replica has reported it or the timeout has passed.
     pub(super) async fn subscribe(&mut self, wait_for_all: bool) -> Result<proto::ShardUpdate, Interruption> {
         let shared = self.shared.clone();
-        let (inner, name, target) =
-            (&shared.inner, &shared.request.keyspace, Target::Placement(self.shard.start.clone()));
-        let (deadline, mut retry) =
-            (Instant::now() + shared.timeout, RetryState::new(&inner.options, Instant::now(), shared.timeout));
-        let (mut oldest, mut reason) = (BTreeMap::new(), None::<Failure>);
+        let inner = &shared.inner;
+        let name = &shared.request.keyspace;
+        let target = Target::Placement(self.shard.start.clone());
+        let deadline = Instant::now() + shared.timeout;
+        let mut retry = RetryState::new(&inner.options, Instant::now(), shared.timeout);
+        let mut oldest = BTreeMap::new();
+        let mut reason = None::<Failure>;
         loop {
             let mut round = inner.pool.round(name, &target, Route::Leader);
             if retry.rounds > 0 {
@@ -231,14 +233,16 @@ impl Follower {
                 .filter(|mark| *mark > 0)
                 .into_iter()
                 .for_each(|mark| subscription.mark(mark));
-            (self.position, self.subscription) = (update.position.clone(), Some(subscription));
+            self.position = update.position.clone();
+            self.subscription = Some(subscription);
         }
         Ok(update)
     }
 
     /// Refuses to go on if the newest map shows another keyspace of that name, or another history of the shard.
     fn check_map(&self) -> Result<(), Interruption> {
-        let (maps, name) = (&self.shared.inner.pool.cache, &self.shared.request.keyspace);
+        let maps = &self.shared.inner.pool.cache;
+        let name = &self.shared.request.keyspace;
         let now = maps.read(name, |map| (map.id, map.shard_of(&self.shard.start).map(|shard| shard.incarnation)));
         match now {
             Some((keyspace, _)) if keyspace > self.shared.keyspace => {

@@ -150,18 +150,20 @@ impl WatchStream {
 
     async fn subscribe(&mut self, followers: Vec<Follower>, is_from_begin: bool) -> Result<(), WatchError> {
         let subscribe = move |mut follower: Follower| async move {
-            let (mut first, mut was_trimmed) = (follower.subscribe(!is_from_begin).await, false);
+            let mut first = follower.subscribe(!is_from_begin).await;
+            let mut was_trimmed = false;
             // The changelog may be trimmed again before the next attempt.
             for _ in 0..3 {
                 let (true, Err(Interruption::Truncated(oldest))) = (is_from_begin, &first) else { break };
-                (follower.position, was_trimmed) = (Some(oldest.clone()), true);
+                follower.position = Some(oldest.clone());
+                was_trimmed = true;
                 first = follower.subscribe(false).await;
             }
             (follower, first, was_trimmed)
         };
         let shard_count = followers.len();
-        let (mut opened, mut truncated) =
-            (stream::iter(followers).map(subscribe).buffered(OPENING_MAX).enumerate(), None);
+        let mut opened = stream::iter(followers).map(subscribe).buffered(OPENING_MAX).enumerate();
+        let mut truncated = None;
         while let Some((shard, (follower, first, was_trimmed))) = opened.next().await {
             let position = match first {
                 Ok(first) => position_of(first.position.as_ref())?,
@@ -237,8 +239,10 @@ impl WatchStream {
             Kind::Remove => ChangeKind::Remove,
             Kind::Expire => ChangeKind::Expire,
         };
-        let (entry, previous) = (entry_from(event.entry.ok_or_else(damaged)?), event.previous.map(entry_from));
-        let (key, version) = (entry.key.clone(), entry.version);
+        let entry = entry_from(event.entry.ok_or_else(damaged)?);
+        let previous = event.previous.map(entry_from);
+        let key = entry.key.clone();
+        let version = entry.version;
         if current.events.len() == 0 {
             self.finish_update();
         } else {
@@ -376,7 +380,9 @@ fn shared_of(watch: &Watch, scope: &Scope) -> Shared {
 
 /// Checks the request, and finds the shards that it covers.
 async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> {
-    let (inner, name, filter) = (&watch.reading.inner, &watch.reading.keyspace, &watch.filter);
+    let inner = &watch.reading.inner;
+    let name = &watch.reading.keyspace;
+    let filter = &watch.filter;
     if watch.initial && watch.start == Start::Begin {
         let problem = "starts with the current rows, and `begin` with the oldest change: choose one".to_owned();
         return Err(Refused::Malformed { field: "initial", problem }.into());
@@ -385,7 +391,8 @@ async fn resolve(watch: &Watch) -> Result<(Scope, Mode, Sharding), ClientError> 
         return Err(Refused::KeyEmpty.into());
     }
     if filter.key.len() > limits::KEY_BYTES_MAX {
-        let (actual, max) = (filter.key.len() as u64, limits::KEY_BYTES_MAX as u64);
+        let actual = filter.key.len() as u64;
+        let max = limits::KEY_BYTES_MAX as u64;
         return Err(
             Refused::OverLimit { field: "key", actual, limit: "key_bytes_max", max, fix: "no key is longer" }.into()
         );

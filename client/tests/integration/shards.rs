@@ -110,7 +110,8 @@ async fn changed_map_is_refetched_and_write_applies_once() {
         let mut shard = fake::shard::Shard::new(9, PlacementRange::all());
         shard.epoch = 3;
         world.shards = vec![shard];
-        (world.revision, world.keyspace) = (2, 2);
+        world.revision = 2;
+        world.keyspace = 2;
     }
     let response = orders.increment("a", 1).await.unwrap();
     assert_eq!((response.number, response.written.receipt.shard.0), (1, 9));
@@ -257,7 +258,8 @@ async fn probe_detects_recovered_node() {
 /// Moves the replicas to `holders` and makes `leader` lead.
 fn move_to(fake: &Fake, holders: [usize; 3], leader: usize) {
     let mut world = fake.world.lock();
-    (world.holders, world.leader) = (BTreeSet::from(holders), Some(leader));
+    world.holders = BTreeSet::from(holders);
+    world.leader = Some(leader);
     world.revision += 1;
 }
 
@@ -545,10 +547,12 @@ async fn endless_stale_epochs_end_at_deadline() {
 /// Simulates another client dropping and re-creating the keyspace: new ids, but no stale epoch.
 fn recreate_keyspace(fake: &Fake) {
     let mut world = fake.world.lock();
-    let (sharding, keyspace) = (world.sharding, world.keyspace);
+    let sharding = world.sharding;
+    let keyspace = world.keyspace;
     let ranges: Vec<PlacementRange> = world.shards.iter().map(|shard| shard.range.clone()).collect();
     world.shards = ranges.into_iter().zip(50..).map(|(range, id)| fake::shard::Shard::new(id, range)).collect();
-    (world.sharding, world.keyspace) = (sharding, keyspace + 1);
+    world.sharding = sharding;
+    world.keyspace = keyspace + 1;
     world.revision += 1;
 }
 

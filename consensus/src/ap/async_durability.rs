@@ -127,7 +127,8 @@ impl RestartRecovery {
         if self.core.is_quorum_eligible() || self.is_shut_down() {
             return;
         }
-        let (repaired_by, now) = (self.repaired_by.lock().clone(), Instant::now());
+        let repaired_by = self.repaired_by.lock().clone();
+        let now = Instant::now();
         let missing = self.core.others().into_iter().filter(|(replica, _)| !repaired_by.contains(replica));
         for peer in missing.filter(|(_, node)| !self.core.node.liveness.is_lost(*node)) {
             let mut notified = self.notified.lock();
@@ -143,7 +144,8 @@ impl RestartRecovery {
         let request = encode_boot(self.boot());
         if let Err(error) = self.core.send(MessageKind::UncleanRestart, Lane::Control, peer, request, RPC_TIMEOUT).await
         {
-            let (shard, node) = (self.core.shard_id(), peer.1);
+            let shard = self.core.shard_id();
+            let node = peer.1;
             tracing::debug!(%shard, %node, %error, "could not notify peer of the unclean restart");
             self.notified.lock().remove(&peer.0);
         }
@@ -187,12 +189,14 @@ impl RestartRecovery {
         if !self.was_unclean() {
             return;
         }
-        let (config, repaired_by) = (self.core.config(), self.repaired_by.lock());
+        let config = self.core.config();
+        let repaired_by = self.repaired_by.lock();
         let others = config.replicas.iter().filter(|row| row.is_member() && row.replica != self.core.id);
         let mut missing = others.filter(|row| !repaired_by.contains(&row.replica) && Some(row.replica) != abandoned);
         let needs_repair = missing.next().is_some();
         if self.core.needs_repair.swap(needs_repair, Ordering::AcqRel) != needs_repair {
-            let (shard, replica) = (self.core.shard_id(), self.core.id);
+            let shard = self.core.shard_id();
+            let replica = self.core.id;
             tracing::info!(%shard, %replica, needs_repair, "quorum eligibility changed after an unclean restart");
         }
     }

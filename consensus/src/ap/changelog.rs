@@ -43,7 +43,8 @@ impl Changelog {
     /// One round of upkeep.
     pub(super) async fn maintain(&self) -> Result<(), StorageError> {
         self.configure().await?;
-        let (node, until) = (&self.core.node, Instant::now() + TRIM_TIME_MAX);
+        let node = &self.core.node;
+        let until = Instant::now() + TRIM_TIME_MAX;
         let keep_from_ms = if node.health.is_clock_confirmed() {
             node.hlc.physical_ms().saturating_sub(node.size_limits.change_age_max.as_millis() as u64)
         } else {
@@ -51,8 +52,8 @@ impl Changelog {
             0
         };
         while self.core.config().ap.changes.is_some() && Instant::now() < until {
-            let (shard, bytes_max) =
-                (self.core.shard.clone(), node.health.changelog_bytes_max(node.size_limits.change_bytes_max));
+            let shard = self.core.shard.clone();
+            let bytes_max = node.health.changelog_bytes_max(node.size_limits.change_bytes_max);
             let trim = move || shard.trim_changelog(keep_from_ms, bytes_max);
             if !node.env.blocking.maintenance().run(trim).await?.more {
                 break;

@@ -35,7 +35,8 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
     if let Some(why) = core.stop_reason() {
         return Err(ApError::Stopped(why.to_owned()));
     }
-    let (from, payload) = (message.from_replica, message.payload);
+    let from = message.from_replica;
+    let payload = message.payload;
     match message.kind {
         MessageKind::Replicate => handle_replicate(replica, from, payload).await,
         MessageKind::Read => handle_read(core, payload).await,
@@ -104,7 +105,8 @@ async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) 
         restart.check_vector_handover(from, record.boot)?;
     }
     // The handover for a never-written shard is empty, but still completes the repair.
-    let (epoch, boot) = (record.epoch, record.boot);
+    let epoch = record.epoch;
+    let boot = record.boot;
     let is_vector_handover = record.first.is_none() && record.writes.is_empty();
     let superseded = core.persist_record(record, payload).await?;
     reconfig.source.record_activity(from, is_vector_handover);
@@ -124,7 +126,8 @@ async fn handle_read(core: &ReplicaCore, payload: Bytes) -> Result<Bytes, ApErro
     let digest = entry.as_ref().map(Entry::digest);
     let shown_vector = Arc::new(session_vector(core, &core.shard.seen(), entry.as_ref()));
     let newer = entry.filter(|entry| has.is_none_or(|has| !has.covers(&entry.digest())));
-    let (is_same, reply_header) = (digest == has, core.reply_header(epoch).await);
+    let is_same = digest == has;
+    let reply_header = core.reply_header(epoch).await;
     let response = ReadResponse { header: reply_header, is_same, newer, covers, shows: shown_vector };
     Ok(response.encode())
 }

@@ -123,7 +123,8 @@ impl ApLog {
         if let Some(ended) = self.ended.get() {
             return Err(ended.clone());
         }
-        let (index, weight) = (self.last() + 1, bytes.len());
+        let index = self.last() + 1;
+        let weight = bytes.len();
         let record = LogRecord { index, term: 0, payload: bytes };
         let journal = &self.shared.env.journal;
         let queued = journal.append(self.group(), vec![record], Completion::None);
@@ -216,7 +217,8 @@ impl ApLog {
     /// The next batch to apply. `None` ends the task.
     async fn take_batch(&self) -> Option<Vec<PendingRecord>> {
         let mut state = self.state.lock().await;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = state.waiting.front() {
             bytes += next.bytes;
             if !batch.is_empty() && (batch.len() >= BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {

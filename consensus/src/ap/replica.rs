@@ -55,7 +55,8 @@ pub struct ApReplica {
 impl ApReplica {
     /// Opens the replica that the map assigns to this node, and recovers it from the log and the engine.
     pub(crate) async fn open(shared: Arc<NodeContext>, config: ShardConfig) -> Result<Arc<Self>, StartError> {
-        let (shard_id, me) = (config.shard, shared.me());
+        let shard_id = config.shard;
+        let me = shared.me();
         let Some(id) = config.replica_on(me) else {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
         };
@@ -237,7 +238,8 @@ impl ApReplica {
 
     /// The span carries ids and the operation name, never keys or values.
     fn span(&self, operation: &'static str, context: &RequestContext) -> tracing::Span {
-        let (shard, replica) = (self.shard_id(), self.id());
+        let shard = self.shard_id();
+        let replica = self.id();
         tracing::debug_span!("ap", %shard, %replica, operation, trace = %context.trace)
     }
 }
@@ -313,7 +315,8 @@ impl Replicator for ApReplica {
 
     /// An AP replica has no term or leader, and its log indexes are local.
     fn status(&self) -> ReplicaStatus {
-        let (last, applied) = (self.core.log.last(), self.core.shard.merged());
+        let last = self.core.log.last();
+        let applied = self.core.shard.merged();
         let position = Some(LogPosition { term: 0, index: applied }).filter(|position| position.index > 0);
         ReplicaStatus {
             shard: self.shard_id(),

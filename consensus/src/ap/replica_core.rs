@@ -205,7 +205,8 @@ impl ReplicaCore {
 
     /// Reads the local entries, including tombstones and expired ones. Cache misses go to disk in one blocking call.
     pub(super) async fn look_up_all(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>, StorageError> {
-        let (mut entries, mut absent) = (Vec::with_capacity(keys.len()), Vec::new());
+        let mut entries = Vec::with_capacity(keys.len());
+        let mut absent = Vec::new();
         let found = self.shard.entries_cached(&keys)?;
         for ((key, found), index) in keys.into_iter().zip(found).zip(0..) {
             entries.push(match found {
@@ -274,7 +275,8 @@ impl ReplicaCore {
         if self.node.liveness.is_lost(to) {
             return Err(CallError::Unreachable(format!("node {to} is lost")));
         }
-        let (group, from_replica) = (GroupId::from(self.shard_id()), self.id);
+        let group = GroupId::from(self.shard_id());
+        let from_replica = self.id;
         let message = Outgoing { to, lane, group, from_replica, to_replica, kind, payload, timeout: rpc_timeout };
         self.node.peers.call(message).await
     }

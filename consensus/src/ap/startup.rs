@@ -33,7 +33,8 @@ pub(super) async fn recover(
     others: Vec<ReplicaId>,
     initial_members: BTreeSet<ReplicaId>,
 ) -> Result<u64, StorageError> {
-    let (journal, me) = (shared.env.journal.clone(), shared.me());
+    let journal = shared.env.journal.clone();
+    let me = shared.me();
     let recover = move || {
         sync_peers(&shard, &others, &initial_members)?;
         replay_log(&*journal, &shard, &others, me)
@@ -48,7 +49,8 @@ fn sync_peers(
     others: &[ReplicaId],
     initial_members: &BTreeSet<ReplicaId>,
 ) -> Result<(), StorageError> {
-    let (has_rows, known) = (shard.merged() > 0, shard.state().hints);
+    let has_rows = shard.merged() > 0;
+    let known = shard.state().hints;
     let hints_for = |replica: &ReplicaId| PeerHints {
         needs_full_repair: has_rows && !initial_members.contains(replica),
         ..PeerHints::default()

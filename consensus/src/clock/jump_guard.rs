@@ -47,7 +47,8 @@ impl GuardedClock {
     /// Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         let mut state = self.state.lock();
-        let (wall_ms, now) = (self.wall.now_ms(), Instant::now());
+        let wall_ms = self.wall.now_ms();
+        let now = Instant::now();
         let expected_ms = state.ms.saturating_add(now.duration_since(state.at).as_millis() as u64);
         if wall_ms.abs_diff(expected_ms) > self.jump_ms_max {
             if state.jumped_at.is_none() {
@@ -92,7 +93,8 @@ mod tests {
 
     /// Returns an adjustable wall-clock offset and a guarded clock that reads it.
     fn wall() -> (Arc<AtomicI64>, Arc<GuardedClock>) {
-        let (ahead_ms, began) = (Arc::new(AtomicI64::new(0)), Instant::now());
+        let ahead_ms = Arc::new(AtomicI64::new(0));
+        let began = Instant::now();
         let reader = Arc::clone(&ahead_ms);
         let truth = move || 1_000_000 + began.elapsed().as_millis() as u64;
         let clock = Clock::new(move || truth().saturating_add_signed(reader.load(Ordering::SeqCst)));

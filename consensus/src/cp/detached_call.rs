@@ -67,8 +67,9 @@ mod tests {
 
     #[tokio::test]
     async fn call_continues_after_caller_is_dropped() {
-        let (detached, (sender, receiver), (end, ended)) =
-            (DetachedTasks::default(), oneshot::channel(), oneshot::channel());
+        let detached = DetachedTasks::default();
+        let (sender, receiver) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
         let work = async move {
             let value: u32 = receiver.await.expect("sent below");
             end.send(value).expect("awaited below");

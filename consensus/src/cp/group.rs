@@ -133,7 +133,8 @@ impl Group {
         let core = GroupState::new(context, replica, store.clone(), options.promised_before);
         core.may_campaign.store(options.may_campaign, Ordering::Relaxed);
         let raft = {
-            let (core, store) = (core.clone(), store.clone());
+            let core = core.clone();
+            let store = store.clone();
             let seed = seed(&core, options.token.number());
             Runtime::scope(seed, async move {
                 let log = LogStore::new(store.clone());
@@ -352,7 +353,8 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
 async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
     let Env { engine, journal, blocking, .. } = &context.node.env;
     let parts = (journal.clone(), engine.clone(), blocking.clone());
-    let (health, read_bytes_max) = (context.node.health.clone(), context.node.size_limits.proposal_bytes_max);
+    let health = context.node.health.clone();
+    let read_bytes_max = context.node.size_limits.proposal_bytes_max;
     Ok(blocking.run(move || ReplicaStore::open(parts, shard, health, read_bytes_max)).await?)
 }
 
@@ -399,7 +401,8 @@ async fn campaign_after_delay(core: Arc<GroupState>, raft: Raft<Types, StateMach
 /// Logs role changes and wakes the proposer on each, until the Raft instance stops.
 async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<ProposalQueue>) {
     let Some(mut metrics) = core.metrics() else { return };
-    let (mut known, mut has_ended) = (RaftRole::Follower { leader: None }, false);
+    let mut known = RaftRole::Follower { leader: None };
+    let mut has_ended = false;
     loop {
         let role = core.role();
         if role != known {
@@ -439,7 +442,8 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
 /// channel is updated slightly earlier, so it then waits for the metrics to agree.
 async fn wait_for_role_change(roles: &mut RoleReceiver, metrics: &mut MetricsReceiver) -> Result<(), RecvError> {
     let metrics_are_current = |roles: &RoleReceiver, metrics: &MetricsReceiver| {
-        let (role, metrics) = (roles.borrow_watched(), metrics.borrow_watched());
+        let role = roles.borrow_watched();
+        let metrics = metrics.borrow_watched();
         (role.state, role.current_leader, role.vote) == (metrics.state, metrics.current_leader, metrics.vote)
     };
     roles.changed().await?;

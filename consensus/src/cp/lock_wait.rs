@@ -134,9 +134,11 @@ pub(crate) async fn propose_txn(
 ) -> Result<AppliedCommand, WriteError> {
     let reservation = command.part().and_then(|part| part.reservation);
     loop {
-        let (mut held_place, mut permit) = (None, None);
+        let mut held_place = None;
+        let mut permit = None;
         if let Some(footprint) = command.footprint() {
-            let (takes_locks, has_spans) = (footprint.hold != Hold::Nothing, footprint.has_spans());
+            let takes_locks = footprint.hold != Hold::Nothing;
+            let has_spans = footprint.has_spans();
             let place = group.lock_queue.join(footprint, began);
             if !place.wait(&group.core, reservation, wait_until).await {
                 let outcome = Outcome::Txn(Box::new(TxnOutcome::Locked));
@@ -168,7 +170,8 @@ pub(super) async fn propose_unlocked(
     mut write: WriteCommand,
     (started, time_limit): (Instant, Duration),
 ) -> Result<AppliedCommand, WriteError> {
-    let (deadline, began) = (started + time_limit, group.core.context.hlc.now());
+    let deadline = started + time_limit;
+    let began = group.core.context.hlc.now();
     loop {
         let place = group.lock_queue.join(Footprint::of_write(&write), began);
         if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {
@@ -191,9 +194,11 @@ pub(crate) async fn read_unlocked<T: Send + 'static>(
     context: &RequestContext,
     read: impl Fn(&CpShard) -> Result<Option<T>, StorageError> + Clone + Send + Sync + 'static,
 ) -> Result<(T, Option<Duration>), ReadError> {
-    let (shard, deadline) = (group.core.shard_id(), Instant::now() + context.timeout);
+    let shard = group.core.shard_id();
+    let deadline = Instant::now() + context.timeout;
     let look_up = || async {
-        let (store, read) = (group.shard().clone(), read.clone());
+        let store = group.shard().clone();
+        let read = read.clone();
         group.core.context.env.blocking.run(move || read(&store)).await.map_err(|error| to_read_error(shard, error))
     };
     let mut place = None;

@@ -35,7 +35,8 @@ pub(super) async fn compact_log(group: &Group) -> Result<(), StorageError> {
     let unflushed = store.with_bounds(|bounds| bounds.bytes.after(index));
     if is_over_limit && flushed < applied && unflushed >= budget.journal_bytes_max / FLUSH_SHARE {
         // One flush covers all shards, so the next shard finds its position already flushed.
-        let (engine, shard) = (store.engine.clone(), group.shard().clone());
+        let engine = store.engine.clone();
+        let shard = group.shard().clone();
         let flush = move || if shard.flushed()?.position > flushed { Ok(()) } else { engine.flush() };
         store.blocking.maintenance().run(flush).await?;
         flushed = store.flushed().await?;

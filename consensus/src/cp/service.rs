@@ -124,7 +124,8 @@ async fn look_up_key(group: &Group, key: Bytes) -> Result<GetResult, StorageErro
 
 /// Like [`look_up_key`] for each key, with at most one visit to the blocking pool.
 async fn look_up_keys(group: &Group, keys: &[Bytes]) -> Vec<Result<GetResult, StorageError>> {
-    let (mut results, mut missed) = (Vec::with_capacity(keys.len()), Vec::new());
+    let mut results = Vec::with_capacity(keys.len());
+    let mut missed = Vec::new();
     for (index, key) in keys.iter().enumerate() {
         results.push(group.shard().get_cached(key).map(|lookup| match lookup {
             Lookup::Known(result) => result,
@@ -169,7 +170,8 @@ async fn read_batch(
     }
     let read = |result: Result<GetResult, StorageError>| {
         let GetResult { entry, position } = result.map_err(|error| to_read_error(group.core.shard_id(), error))?;
-        let (version, position) = (entry.as_ref().map(|entry| entry.version), position.unwrap_or_default());
+        let version = entry.as_ref().map(|entry| entry.version);
+        let position = position.unwrap_or_default();
         Ok(ReadResult { entry, receipt: Receipt { version, position, ..receipt.clone() } })
     };
     Ok(MultiGetResult::PerKey(results.into_iter().map(read).collect()))
@@ -177,7 +179,8 @@ async fn read_batch(
 
 /// The tracing span of a request. Never includes keys or values.
 fn span(group: &Group, operation: &'static str, context: &RequestContext) -> tracing::Span {
-    let (shard, replica) = (group.core.shard_id(), group.core.replica);
+    let shard = group.core.shard_id();
+    let replica = group.core.replica;
     tracing::debug_span!("cp", %shard, %replica, operation, trace = %context.trace)
 }
 
@@ -263,7 +266,8 @@ impl Replicator for Group {
             let time = (Instant::now(), context.timeout);
             let look_up = || async {
                 let is_current = self.reads.pass_intents(level, footprint, time).await?;
-                let (shard, range) = (self.shard().clone(), range.clone());
+                let shard = self.shard().clone();
+                let range = range.clone();
                 let scan = self.core.context.env.blocking.run(move || shard.scan(range)).await;
                 Ok((scan.map_err(|error| to_read_error(self.core.shard_id(), error))?, is_current))
             };

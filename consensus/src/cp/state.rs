@@ -126,7 +126,8 @@ impl GroupState {
 
     /// The reason to reject new data, if full disks leave no majority of live voters with free space.
     pub(crate) fn no_space_reason(&self) -> Option<String> {
-        let (causes, me) = (self.context.health.causes(), self.context.actor.node);
+        let causes = self.context.health.causes();
+        let me = self.context.actor.node;
         let voters: Vec<NodeId> = self.with_metrics(|metrics| {
             let membership = metrics.membership_config.membership();
             membership.voter_ids().filter_map(|voter| Some(membership.get_node(&voter)?.node)).collect()
@@ -182,7 +183,8 @@ impl GroupState {
     /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
     /// epoch is checked against this replica's own range, since the change is not yet applied here.
     pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
-        let (request_epoch, epoch) = (context.epoch?, self.epoch());
+        let request_epoch = context.epoch?;
+        let epoch = self.epoch();
         (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))
     }
 

@@ -62,7 +62,8 @@ impl Subscription {
         let reader = match source.try_attach() {
             Some(reader) => reader,
             None => {
-                let (source, budget) = (source.clone(), context.ring_budget.clone());
+                let source = source.clone();
+                let budget = context.ring_budget.clone();
                 let attached = context.env.blocking.run(move || source.attach(&budget)).await;
                 attached.map_err(|error| to_read_error(shard, error))?
             }

@@ -98,7 +98,8 @@ impl ShardWatch {
             WatchStart::Now | WatchStart::Snapshot => Self::position_at(&head, subscription.mode),
         };
         if start == WatchStart::Snapshot {
-            (position.delivered, position.required) = (VersionVector::new(), VersionVector::new());
+            position.delivered = VersionVector::new();
+            position.required = VersionVector::new();
             position.snapshot_after = Some(Bytes::new());
         }
         if position.snapshot_after.is_some() {
@@ -120,7 +121,8 @@ impl ShardWatch {
         let from = match needs_no_replay {
             true => head,
             false => {
-                let (next_seq, delivered) = (position.next_seq, position.delivered.clone());
+                let next_seq = position.next_seq;
+                let delivered = position.delivered.clone();
                 subscription.blocking(move |source| source.locate(next_seq, &delivered)).await?
             }
         };
@@ -243,7 +245,8 @@ impl ShardWatch {
 
     /// The matching changes, and how many of them, from the first on, may be older than what the subscriber holds.
     fn select(&mut self, changes: &Changes) -> (Vec<WatchEvent>, usize) {
-        let (mut events, mut suspect) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut suspect = 0;
         for batch in &changes.batches {
             for (place, change) in batch.changes.iter().enumerate() {
                 let dot = batch.dots.get(place).copied();
@@ -270,9 +273,12 @@ impl ShardWatch {
         suspect: usize,
         first_seq: u64,
     ) -> Result<Vec<WatchEvent>, FeedError> {
-        let (wants_values, required) = (self.spec.wants_values, self.position.required.clone());
+        let wants_values = self.spec.wants_values;
+        let required = self.position.required.clone();
         let compare = move |source: &dyn ChangeSource| {
-            let (all, mut kept, mut filled_bytes) = (events.len(), Vec::with_capacity(events.len()), 0);
+            let all = events.len();
+            let mut kept = Vec::with_capacity(events.len());
+            let mut filled_bytes = 0;
             let mut last_seqs: BTreeMap<Bytes, u64> =
                 events[..suspect].iter().map(|event| (event.change.key.clone(), 0)).collect();
             let mut has_read_ahead = false;

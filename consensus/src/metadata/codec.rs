@@ -238,7 +238,8 @@ impl ClusterMap {
         let mut reader = Reader::open("cluster map", bytes, FORMAT)?;
         let mut map = ClusterMap { revision: reader.u64()?, ..ClusterMap::default() };
         for _ in 0..reader.count(8)? {
-            let (key, value) = (reader.bytes()?, reader.bytes()?);
+            let key = reader.bytes()?;
+            let value = reader.bytes()?;
             if let Some(edit) = RowEdit::of_change(&key, Some(value))? {
                 map.apply(edit);
             }
@@ -257,7 +258,9 @@ fn put_node(writer: &mut Writer, row: &NodeRow) {
 }
 
 fn node(reader: &mut Reader, format: u8, node: NodeId) -> Result<NodeRow, StorageError> {
-    let (client, peer, zone) = (text(reader)?, text(reader)?, text(reader)?);
+    let client = text(reader)?;
+    let peer = text(reader)?;
+    let zone = text(reader)?;
     let directory = reader.u128()?;
     let (state, cluster_version, build) = match format {
         1 => (NodeState::Active, ClusterVersion(1), String::new()),
@@ -455,7 +458,8 @@ pub(super) fn put_level(writer: &mut Writer, level: ReadLevel) {
 }
 
 pub(super) fn level(reader: &mut Reader) -> Result<ReadLevel, StorageError> {
-    let (number, ms) = (reader.u8()?, reader.u64()?);
+    let number = reader.u8()?;
+    let ms = reader.u64()?;
     Ok(match number {
         1 => ReadLevel::Linearizable,
         2 => ReadLevel::Session,
@@ -494,7 +498,9 @@ pub(crate) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<Shar
     // Copied, so that the row does not pin the page it was read from.
     let start = Bytes::copy_from_slice(&reader.bytes()?);
     let end = if has_end { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
-    let (epoch, incarnation, initial_members) = (reader.u64()?, reader.u32()?, addresses(reader)?);
+    let epoch = reader.u64()?;
+    let incarnation = reader.u32()?;
+    let initial_members = addresses(reader)?;
     let preferred_leader = NodeId(reader.u64()?);
     let stage = match reader.u8()? {
         1 => ShardStage::Creating,
@@ -596,7 +602,8 @@ pub(crate) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRo
         2 => Task::Lead(NodeId(reader.u64()?)),
         other => return Err(reader.format_error(format!("task {other}"))),
     };
-    let (origin, cause) = (origin(reader)?, text(reader)?);
+    let origin = origin(reader)?;
+    let cause = text(reader)?;
     let state = match reader.u8()? {
         1 => OperatorState::Running,
         2 => OperatorState::Cancelling,
@@ -605,7 +612,8 @@ pub(crate) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRo
         5 => OperatorState::Failed(text(reader)?),
         other => return Err(reader.format_error(format!("state {other} of an operator"))),
     };
-    let (created_ms, ended_ms) = (reader.u64()?, reader.u64()?);
+    let created_ms = reader.u64()?;
+    let ended_ms = reader.u64()?;
     Ok(OperatorRow { id, shard, task, origin, cause, state, created_ms, ended_ms })
 }
 
@@ -660,7 +668,9 @@ pub(crate) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
 }
 
 pub(crate) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRow, StorageError> {
-    let (lost, at_ms, revision) = (nodes(reader)?, reader.u64()?, reader.u64()?);
+    let lost = nodes(reader)?;
+    let at_ms = reader.u64()?;
+    let revision = reader.u64()?;
     let shards: Result<Vec<RecoveredShard>, StorageError> =
         (0..reader.count(RECOVERED_SHARD_BYTES_MIN)?).map(|_| recovered_shard(reader)).collect();
     let shards = shards?;
@@ -976,7 +986,8 @@ pub(super) mod tests {
         ];
         let mut map = ClusterMap { revision: 8, ..ClusterMap::default() };
         rows.iter().for_each(|row| map.apply(RowEdit::Put(row.clone())));
-        let (rows, map) = (rows.map(|row| (row.key(), row.encode())), map.encode());
+        let rows = rows.map(|row| (row.key(), row.encode()));
+        let map = map.encode();
         bolero::check!().with_iterations(1_000).with_max_len(200).for_each(|input: &[u8]| {
             let of_format = Bytes::from([&[1 + input.len() as u8 % 2], input].concat());
             for (key, row) in &rows {
@@ -1076,7 +1087,8 @@ pub(super) mod tests {
         let carts = Row::Keyspace(KeyspaceRow { mode: Mode::Ap, write_ack: WriteAck::All, ..orders.clone() });
         let mut ap = Row::Keyspace(orders).encode().to_vec();
         // Differs in the format, the mode after the name, and one appended byte.
-        (ap[0], ap[11]) = (2, 2);
+        ap[0] = 2;
+        ap[11] = 2;
         ap.push(3);
         assert_eq!(carts.encode(), ap);
         assert_eq!(Row::decode(carts.key(), ap.clone().into()).unwrap(), carts);
@@ -1207,7 +1219,8 @@ pub(super) mod tests {
 
     /// A shard with something in every field.
     fn shard_7() -> Row {
-        let (staying, joining) = ((ReplicaId(5), NodeId(6)), (ReplicaId(8), NodeId(9)));
+        let staying = (ReplicaId(5), NodeId(6));
+        let joining = (ReplicaId(8), NodeId(9));
         Row::Shard(ShardRow {
             shard: ShardId(7),
             keyspace: KeyspaceId(2),

@@ -75,8 +75,8 @@ impl KeyspaceOptions {
             None => String::new(),
         };
         let ap_changelog = mode == Mode::Ap && !options.drop_changelog && (self.ap_changelog || spec.images.is_some());
-        let (row_cache, is_restoring) =
-            (options.row_cache.unwrap_or(self.row_cache), self.is_restoring || options.is_restoring);
+        let row_cache = options.row_cache.unwrap_or(self.row_cache);
+        let is_restoring = self.is_restoring || options.is_restoring;
         Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..*self })
     }
 

@@ -316,7 +316,8 @@ impl MapUpdate {
                 let revision = reader.u64()?;
                 let mut edits = Vec::new();
                 for _ in 0..reader.count(5)? {
-                    let (key, value) = (reader.bytes()?, option(&mut reader, |reader| reader.bytes())?);
+                    let key = reader.bytes()?;
+                    let value = option(&mut reader, |reader| reader.bytes())?;
                     edits.extend(RowEdit::of_change(&key, value)?);
                 }
                 MapUpdate::Edits(revision, edits)
@@ -378,7 +379,8 @@ fn put_error(writer: &mut Writer, error: &AdminError) {
 fn error(reader: &mut Reader) -> Result<AdminError, StorageError> {
     Ok(match reader.u8()? {
         1 => {
-            let (field, problem) = (text(reader)?, text(reader)?);
+            let field = text(reader)?;
+            let problem = text(reader)?;
             let field = FIELDS.into_iter().find(|known| *known == field).unwrap_or("request");
             AdminError::Invalid { field, problem }
         }
@@ -596,7 +598,8 @@ fn put_operator_spec(writer: &mut Writer, spec: OperatorSpec) {
 }
 
 fn operator_spec(reader: &mut Reader) -> Result<OperatorSpec, StorageError> {
-    let (number, node) = (reader.u8()?, NodeId(reader.u64()?));
+    let number = reader.u8()?;
+    let node = NodeId(reader.u64()?);
     Ok(match number {
         1 => OperatorSpec::Move { to: node, from: NodeId(reader.u64()?) },
         2 => OperatorSpec::Add(node),
@@ -683,7 +686,8 @@ fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
 }
 
 fn spec_with_ap_fields(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    let (merge, interval_ms) = (option(reader, merge)?, option(reader, |reader| reader.u32())?);
+    let merge = option(reader, merge)?;
+    let interval_ms = option(reader, |reader| reader.u32())?;
     if merge.is_none() && interval_ms.is_none() {
         return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
     }
@@ -759,8 +763,8 @@ mod tests {
     fn any_keyspace_spec() -> impl Strategy<Value = KeyspaceSpec> {
         let shape = (option::of(any::<bool>()), option::of(any::<bool>()), any::<Option<u32>>(), any::<Option<u32>>());
         let points = vec(vec(any::<u8>(), 0..5).prop_map(Bytes::from), 0..4);
-        let (ack, images) =
-            ((option::of(any_ack()), option::of(any_merge()), any::<Option<u32>>()), option::of(any_images()));
+        let ack = (option::of(any_ack()), option::of(any_merge()), any::<Option<u32>>());
+        let images = option::of(any_images());
         let rest = (option::of(any_level()), any::<Option<u64>>(), images, any::<Option<bool>>(), ack);
         (shape, points, rest).prop_map(|((mode, sharding, shards, replicas), split_at, rest)| KeyspaceSpec {
             mode: mode.map(|is_cp| if is_cp { Mode::Cp } else { Mode::Ap }),

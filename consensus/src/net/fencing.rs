@@ -242,7 +242,8 @@ mod tests {
 
     #[test]
     fn restart_is_accepted_once_history_is_shown() {
-        let (seen, claimed) = (boot(5, 7, 500), boot(7, 9, 503));
+        let seen = boot(5, 7, 500);
+        let claimed = boot(7, 9, 503);
         let history = [past(5, 7, 500), past(6, 8, 501)];
         assert_eq!(check_identity(NODE, Some(seen), claimed, Some(&history)), IdentityCheck::NewBoot(claimed));
         assert!(matches!(check_identity(NODE, Some(seen), claimed, None), IdentityCheck::Unproven(_)));

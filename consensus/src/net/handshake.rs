@@ -115,7 +115,8 @@ impl Handshake {
             boot_nonce: word(row, 8),
             recovered_batch: BatchNumber(word(row, 16)),
         });
-        let (is_disk_full, is_poisoned) = (flags & 1 != 0, flags & 2 != 0);
+        let is_disk_full = flags & 1 != 0;
+        let is_poisoned = flags & 2 != 0;
         Ok(Handshake { is_disk_full, is_poisoned, groups: groups.collect(), past_boots: past_boots.collect() })
     }
 }

@@ -140,7 +140,8 @@ mod tests {
         let boot = DirectoryBoot { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
         let hello = responded_at.map(|at| (Handshake::default(), at));
         let mut seen = PeerState::default();
-        (seen.boot, seen.hello) = (Some(boot), hello);
+        seen.boot = Some(boot);
+        seen.hello = hello;
         BTreeMap::from([(NODE, seen)])
     }
 

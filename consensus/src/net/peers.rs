@@ -213,7 +213,8 @@ impl Peers {
         let mut table = self.table.lock();
         // It may have left the cluster during the call.
         let peer = table.peers.get_mut(&to).ok_or_else(|| CallError::Unreachable(not_in_cluster_message(to)))?;
-        (peer.hello, peer.has_exited) = (Some((hello, Instant::now())), false);
+        peer.hello = Some((hello, Instant::now()));
+        peer.has_exited = false;
         let offset_ms = i128::from(response.physical_ms) - i128::from(middle_ms);
         let offset_ms = offset_ms.clamp(i128::from(i64::MIN), i128::from(i64::MAX)) as i64;
         // The measurement error is up to half a round trip, so a slow response counts only if it proves a disagreement.

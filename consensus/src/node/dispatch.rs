@@ -180,7 +180,8 @@ fn check_may_respond(node: &Node, replica: &CpReplica, request: &VerifiedRequest
         return Ok(());
     }
     let is_pristine = replica.is_pristine();
-    let (group, me) = (request.envelope.group, node.context.me());
+    let group = request.envelope.group;
+    let me = node.context.me();
     check_may_participate(group, is_pristine, &assignment.config.initial_members, me, &node.context.peers.handshakes())
         .map_err(not_now)?;
     if !is_pristine {

@@ -79,7 +79,8 @@ pub(super) async fn run_handshakes(node: Arc<Node>) -> StepResult {
             || seen.clock.is_none_or(|(_, at)| now.duration_since(at) >= HANDSHAKE_INTERVAL);
         // Concurrently, so that an unresponsive peer does not delay the others.
         if is_due && node.handshakes.begin(peer) {
-            let (this, mine) = (node.clone(), mine.clone());
+            let this = node.clone();
+            let mine = mine.clone();
             node.context.tasks.spawn(async move {
                 let result = this.context.peers.handshake(peer, &mine, HANDSHAKE_TIMEOUT).await;
                 this.handshakes.end(peer, result.err().map(|error| format!("node {peer}: {error}")));
@@ -97,11 +98,13 @@ pub(super) async fn bootstrap_groups(node: Arc<Node>) -> StepResult {
     let handshakes = node.context.peers.handshakes();
     let mut failures = Vec::new();
     for replica in node.replicas.active() {
-        let (assignment, group) = (replica.assignment(), replica.group_id());
+        let assignment = replica.assignment();
+        let group = replica.group_id();
         if assignment.stage != ShardStage::Creating || replica.has_log() {
             continue;
         }
-        let (initial_members, me) = (&assignment.config.initial_members, node.context.me());
+        let initial_members = &assignment.config.initial_members;
+        let me = node.context.me();
         let is_lost = |peer| node.context.liveness.is_lost(peer);
         let step = match assignment.is_pinned {
             true => bootstrap_step(group, replica.is_pristine(), initial_members, me, &handshakes),

@@ -446,7 +446,8 @@ impl Node {
     pub fn cut_off_reason(&self) -> Option<String> {
         let others = self.context.peers.quorum_nodes();
         let lost = others.iter().filter(|node| self.context.liveness.is_lost(**node)).count();
-        let (all, live) = (others.len() + 1, others.len() + 1 - lost);
+        let all = others.len() + 1;
+        let live = others.len() + 1 - lost;
         (live < majority(all)).then(|| format!("cut_off: {live} of {all} nodes live, as seen from here"))
     }
 
@@ -456,7 +457,8 @@ impl Node {
         {
             // Leadership is transferred here, so the eligibility task need not do it too.
             let mut eligibility = self.eligibility.state.lock();
-            (eligibility.is_eligible, eligibility.is_electable) = (false, false);
+            eligibility.is_eligible = false;
+            eligibility.is_electable = false;
         }
         let open = self.replicas.active();
         let groups = open.iter().filter_map(|replica| replica.group());

@@ -170,7 +170,8 @@ impl<'a> Participant<'a> {
 
     /// How long each of these nodes has been unreachable during this boot.
     fn silence_of(&self, lost: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Duration> {
-        let (seen, age) = (self.context.peers.peer_states(), self.context.liveness.age());
+        let seen = self.context.peers.peer_states();
+        let age = self.context.liveness.age();
         let fenced = self.hard_state.fenced_nodes().lost;
         let silence = |node: &NodeId| match seen.get(node).and_then(|seen| seen.last_contact) {
             // A fenced node counts as unreachable forever.
@@ -184,7 +185,8 @@ impl<'a> Participant<'a> {
     /// Permanently fences off the lost nodes.
     async fn fence_lost_nodes(&self, id: RecoveryId, lost: BTreeSet<NodeId>) -> Result<NodeReport, ParticipantError> {
         let _one_at_a_time = self.reconciler.takeover_lock.lock().await;
-        let (fenced, required_silence) = (self.hard_state.fenced_nodes(), self.context.size_limits.recover_after);
+        let fenced = self.hard_state.fenced_nodes();
+        let required_silence = self.context.size_limits.recover_after;
         if fenced.id > id {
             return Err(ParticipantError::Superseded(fenced.id));
         }

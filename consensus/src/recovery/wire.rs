@@ -111,7 +111,9 @@ impl NodeReport {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
         let mut reader = Reader::open("node report", bytes, FORMAT)?;
-        let (fenced, nodes, revision) = (fenced_nodes(&mut reader)?, nodes(&mut reader)?, reader.u64()?);
+        let fenced = fenced_nodes(&mut reader)?;
+        let nodes = nodes(&mut reader)?;
+        let revision = reader.u64()?;
         let silence = (0..reader.count(16)?).map(|_| {
             let node = NodeId(reader.u64()?);
             Ok((node, Duration::from_millis(reader.u64()?)))
@@ -156,10 +158,12 @@ fn put_replica_report(writer: &mut Writer, report: &ReplicaReport) {
 }
 
 fn replica_report(reader: &mut Reader) -> Result<ReplicaReport, StorageError> {
-    let (shard, replica) = (ShardId(reader.u64()?), ReplicaId(reader.u64()?));
+    let shard = ShardId(reader.u64()?);
+    let replica = ReplicaId(reader.u64()?);
     let has_logged = reader.flags(HAS_LOGGED)? & HAS_LOGGED != 0;
     let last = Some(reader.position()?).filter(|_| has_logged);
-    let (committed, written_ms) = (reader.u64()?, reader.u64()?);
+    let committed = reader.u64()?;
+    let written_ms = reader.u64()?;
     let voter = |reader: &mut Reader| Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)));
     let set = |reader: &mut Reader| (0..reader.count(16)?).map(|_| voter(reader)).collect::<Result<Vec<_>, _>>();
     let voters = (0..reader.count(4)?).map(|_| set(reader)).collect::<Result<_, StorageError>>()?;

@@ -71,7 +71,8 @@ impl ReplicaRegistry {
             );
             replica.stop("it was removed from the cluster map");
         }
-        let (mut erased, mut first_failure) = (Vec::new(), Ok(()));
+        let mut erased = Vec::new();
+        let mut first_failure = Ok(());
         for replica in dropped {
             let erase = async {
                 destroy::disown(&self.context.env, replica.group_id()).await?;

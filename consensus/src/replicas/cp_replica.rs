@@ -199,7 +199,8 @@ impl CpReplica {
         instances: Arc<RaftInstances>,
         assignment: Assignment,
     ) -> Result<Arc<Self>, StartError> {
-        let (shard_id, me) = (assignment.config.shard, context.me());
+        let shard_id = assignment.config.shard;
+        let me = context.me();
         let Some(id) = assignment.config.replica_on(me) else {
             return Err(StartError::Group { shard: shard_id, why: format!("node {me} holds none of its replicas") });
         };

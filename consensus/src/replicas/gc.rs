@@ -42,7 +42,8 @@ impl ReplicaRegistry {
 
     /// Moves the replicas that the map dropped from `held` to `leaving`.
     fn mark_leaving(&self, map: &ClusterMap) {
-        let (mut held, mut leaving) = (self.held.write(), self.leaving.lock());
+        let mut held = self.held.write();
+        let mut leaving = self.leaving.lock();
         let dropped = held.extract_if(.., |group, replica| map.has_dropped((*group).into(), replica.id()));
         for (group, replica) in dropped {
             self.creating.lock().remove(&group);

@@ -206,7 +206,8 @@ impl ReplicaRegistry {
     /// Checks that no earlier replica of the shard remains here, and that this one was not erased under a newer map
     /// than the one that places it.
     pub(crate) fn check_can_open(&self, assignment: &Assignment, serial: u64) -> Result<(), StartError> {
-        let (shard, group) = (assignment.config.shard, GroupId::from(assignment.config.shard));
+        let shard = assignment.config.shard;
+        let group = GroupId::from(assignment.config.shard);
         let wanted = assignment.config.replica_on(self.context.me());
         let held = self.get(group).map(|replica| replica.id());
         let held = held.or_else(|| self.ap_replica(shard).map(|replica| replica.id()));

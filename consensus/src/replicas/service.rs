@@ -204,7 +204,8 @@ impl Replicator for CpReplica {
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         Box::pin(async move {
             self.touch();
-            let (start, deadline) = (Instant::now(), context.timeout);
+            let start = Instant::now();
+            let deadline = context.timeout;
             match self.acquire_group(RequiredRole::Leader, deadline).await {
                 Ok(active) => active.group.write_many(commands, with_remaining_timeout(context, start)).await,
                 Err(cause) => {
@@ -285,7 +286,8 @@ impl Replicator for CpReplica {
     }
 
     fn check_feed(&self) -> Result<(), ReadError> {
-        let (shard, status) = (self.shard_id(), self.status());
+        let shard = self.shard_id();
+        let status = self.status();
         if let Some(why) = self.stop_reason().or_else(|| self.context.health.causes().poisoned) {
             return Err(ReadError::Stopped { shard, why });
         }
@@ -316,7 +318,8 @@ impl Replicator for CpReplica {
             return ReplicaStatus { blocked_reason, ..status };
         }
         let saved = self.hibernated_state();
-        let (state, journal) = (self.shard.state(), self.context.env.journal.group(self.group_id()));
+        let state = self.shard.state();
+        let journal = self.context.env.journal.group(self.group_id());
         let index = state.applied.position.map_or(0, |position| position.index);
         ReplicaStatus {
             shard: self.shard_id(),

@@ -162,7 +162,8 @@ impl Coordinator {
             return Box::pin(self.run_with_id(&parts, request, deadline)).await;
         }
         // A task of its own, so that a caller that goes away leaves no locks behind.
-        let ((sender, receiver), me) = (oneshot::channel(), self.clone());
+        let (sender, receiver) = oneshot::channel();
+        let me = self.clone();
         self.spawn(async move { drop(sender.send(me.run_with_id(&parts, request, deadline).await)) });
         receiver.await.map_err(|_| stopping(Effect::Unknown))?
     }
@@ -193,10 +194,13 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Outcome, TxnError> {
         let primary = *parts.keys().last().expect("a transaction has an operation");
-        let (mut wait, mut may_have_committed) = (self.first_wait(), false);
+        let mut wait = self.first_wait();
+        let mut may_have_committed = false;
         let mut is_parallel = parts.len() > 2;
         let error = loop {
-            let (id, locked, positions) = (self.new_id(), Vec::new(), BTreeMap::new());
+            let id = self.new_id();
+            let locked = Vec::new();
+            let positions = BTreeMap::new();
             let mut attempt =
                 Attempt { id, parts, primary, request, deadline, wait, locked, positions, is_in_doubt: false };
             let interruption = match self.attempt(&mut attempt, is_parallel).await {
@@ -228,7 +232,8 @@ impl Coordinator {
     }
 
     async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<Finished, Interruption> {
-        let (id, primary) = (attempt.id, attempt.primary);
+        let id = attempt.id;
+        let primary = attempt.primary;
         let others: Vec<ShardId> = attempt.parts.keys().copied().filter(|shard| *shard != primary).collect();
         if others.is_empty() {
             return match attempt.request {
@@ -269,7 +274,9 @@ impl Coordinator {
         let steps = || parts.values().flat_map(|part| &part.steps);
         let at_once = if steps().any(|(_, step)| step.returns_rows()) { READING_SHARDS_MAX } else { shards.len() };
         let (wait, at_once) = if is_parallel { (Wait { limit_ms: 0, ..wait }, at_once) } else { (wait, 1) };
-        let (mut after, mut results, mut failures) = (Stamp::default(), Vec::new(), Vec::new());
+        let mut after = Stamp::default();
+        let mut results = Vec::new();
+        let mut failures = Vec::new();
         for shards in shards.chunks(at_once) {
             let prepare = |shard: &ShardId| {
                 let command = TxnCommand::Prepare { id, primary, part: parts[shard].clone() };
@@ -354,7 +361,8 @@ impl Coordinator {
             let why = |error| format!("the transaction has committed, but is not complete: {error}");
             positions.extend(resolved.map_err(|it| TxnError::Unavailable { why: why(it), effect: Effect::Unknown })?);
         } else if !participants.is_empty() {
-            let (me, deadline) = (self.clone(), Instant::now() + BACKGROUND_TIMEOUT);
+            let me = self.clone();
+            let deadline = Instant::now() + BACKGROUND_TIMEOUT;
             self.spawn(async move { drop(me.complete(id, version, (Some(primary), &participants), deadline).await) });
         }
         Ok(Outcome { finished, positions })
@@ -429,7 +437,8 @@ impl Coordinator {
 
     /// Takes a reservation in every shard, in order.
     pub(super) async fn reserve(self: &Arc<Self>, parts: Parts, deadline: Instant) -> Result<Reservation, TxnError> {
-        let ((sender, receiver), me) = (oneshot::channel(), self.clone());
+        let (sender, receiver) = oneshot::channel();
+        let me = self.clone();
         self.spawn(async move {
             if let Err(Ok(Reservation { id, shards })) = sender.send(me.take_reservation(&parts, deadline).await) {
                 me.spawn_broadcast(shards, TxnCommand::Release { id });
@@ -439,7 +448,8 @@ impl Coordinator {
     }
 
     async fn take_reservation(self: &Arc<Self>, parts: &Parts, deadline: Instant) -> Result<Reservation, TxnError> {
-        let (shards, mut wait): (Vec<ShardId>, _) = (parts.keys().copied().collect(), self.first_wait());
+        let shards: Vec<ShardId> = parts.keys().copied().collect();
+        let mut wait = self.first_wait();
         loop {
             let id = self.new_id();
             wait = wait.doubled();
@@ -477,7 +487,8 @@ impl Coordinator {
     }
 
     pub(super) async fn renew(&self, id: TxnId, shards: &[ShardId], only_reservation: bool) {
-        let (call, deadline) = (Call::Renew(id, only_reservation), Instant::now() + RENEW_INTERVAL);
+        let call = Call::Renew(id, only_reservation);
+        let deadline = Instant::now() + RENEW_INTERVAL;
         join_all(shards.iter().map(|shard| self.router.call(*shard, &call, deadline))).await;
     }
 
@@ -491,7 +502,8 @@ impl Coordinator {
 
     pub(super) fn spawn_broadcast(self: &Arc<Self>, shards: Vec<ShardId>, command: TxnCommand) {
         if !shards.is_empty() {
-            let (me, deadline) = (self.clone(), Instant::now() + BACKGROUND_TIMEOUT);
+            let me = self.clone();
+            let deadline = Instant::now() + BACKGROUND_TIMEOUT;
             self.spawn(async move { drop(me.broadcast(&shards, &command, deadline).await) });
         }
     }

@@ -149,8 +149,10 @@ impl Leases {
 
     /// Deletes the keys of an ended lease, shard by shard, so that one that is down does not keep the others' keys.
     pub(super) async fn delete_keys(&self, id: LeaseId) -> Result<(), TxnError> {
-        let (map, mut rest) = (self.coordinator.router.map(), id.attachments());
-        let (shards, mut deletions) = (Shards::of(&map, self.keyspace)?, BTreeMap::<ShardId, Vec<Step>>::new());
+        let map = self.coordinator.router.map();
+        let mut rest = id.attachments();
+        let shards = Shards::of(&map, self.keyspace)?;
+        let mut deletions = BTreeMap::<ShardId, Vec<Step>>::new();
         let mut read = 0;
         while read < KEYS_PER_ROUND_MAX {
             let (_, scanned) = self.run(vec![Step::Scan(rest.clone(), KEYS_PER_TRANSACTION as u32)]).await?;
@@ -211,7 +213,8 @@ impl Leases {
 
     /// Runs steps as one transaction, and returns its version and results.
     async fn run(&self, steps: Vec<Step>) -> Result<(Version, Vec<StepResult>), TxnError> {
-        let (map, mut parts) = (self.coordinator.router.map(), Parts::new());
+        let map = self.coordinator.router.map();
+        let mut parts = Parts::new();
         let shards = Shards::of(&map, self.keyspace)?;
         for (at, step) in (0..).zip(steps) {
             let shard = match &step {

@@ -179,7 +179,8 @@ impl Transactions {
     /// # Errors
     /// It is invalid or had no outcome in time; see [`TxnError::effect`].
     pub async fn transact(&self, request: Request, time_limit: Duration) -> Result<Reply, TxnError> {
-        let (map, deadline) = (self.router().map(), Instant::now() + time_limit);
+        let map = self.router().map();
+        let deadline = Instant::now() + time_limit;
         let outcome = async {
             let plan = Plan::of_request(&map, &request)?;
             let committed = self.coordinator.run(plan.parts, request.id, deadline).await?;
@@ -269,7 +270,8 @@ impl Transactions {
         plan::check_supported(&self.router().map())?;
         // The wait is for no lock: it gives a large command more time.
         let wait = Wait { limit_ms: time_limit.as_millis() as u64 / 2, ..Wait::default() };
-        let (call, deadline) = (Call::Propose(Arc::new(command), wait), Instant::now() + time_limit);
+        let call = Call::Propose(Arc::new(command), wait);
+        let deadline = Instant::now() + time_limit;
         self.router().call(shard, &call, deadline).await.result.map_err(|error| error.into_txn_error(shard))
     }
 

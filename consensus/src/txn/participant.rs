@@ -86,7 +86,8 @@ impl Participant {
             }
             Call::Read(part) => {
                 let context = RequestContext { timeout: timeout.saturating_sub(now.elapsed()), ..Default::default() };
-                let (locks, part) = ((Footprint::of_steps(&part.steps, Hold::Nothing), part.reservation), part.clone());
+                let locks = (Footprint::of_steps(&part.steps, Hold::Nothing), part.reservation);
+                let part = part.clone();
                 let read = move |shard: &CpShard| shard.read_unless_locked(&part);
                 match lock_wait::read_unlocked(&active.group, locks, &context, read).await {
                     Ok(((verdict, position), _)) => {

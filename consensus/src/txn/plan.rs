@@ -164,7 +164,9 @@ pub(super) struct Plan<'a> {
 impl<'a> Plan<'a> {
     pub(super) fn of_request(map: &'a ClusterMap, request: &Request) -> Result<Self, Refused> {
         check_shape(request)?;
-        let (mut parts, mut keyspaces, mut range_bytes) = (Parts::new(), BTreeMap::new(), 0);
+        let mut parts = Parts::new();
+        let mut keyspaces = BTreeMap::new();
+        let mut range_bytes = 0;
         let reservation = request.reservation.as_ref().map(|reservation| reservation.id);
         for (at, (keyspace, action)) in (0u32..).zip(&request.actions) {
             let shards = match keyspaces.entry(*keyspace) {
@@ -251,11 +253,13 @@ impl Layout<'_> {
             Ok(steps) => {
                 let none =
                     ActionResult { found: Previous::NotRequested, number: None, rows: vec![], range_check: None };
-                let (mut results, mut rows) = (vec![none; actions.len()], BTreeMap::<usize, Vec<Row>>::new());
+                let mut results = vec![none; actions.len()];
+                let mut rows = BTreeMap::<usize, Vec<Row>>::new();
                 for step in steps {
                     // A request id that is reused for other operations returns the results of the first ones.
                     let Some(result) = results.get_mut(step.at as usize) else { continue };
-                    (result.found, result.number) = (with_version(step.found, finished.version), step.number);
+                    result.found = with_version(step.found, finished.version);
+                    result.number = step.number;
                     rows.entry(step.at as usize).or_default().extend(step.rows);
                 }
                 for (at, (keyspace, action)) in actions.iter().enumerate() {

@@ -30,7 +30,8 @@ pub(super) fn run_round(coordinator: &Arc<Coordinator>, led: &[Arc<CpShard>]) {
         let shard = store.spec().shard;
         end_outdated_freeze(coordinator, store);
         for pending in store.pending_transactions() {
-            let (key, is_reservation) = ((shard, pending.id), pending.state == PendingState::Reserved);
+            let key = (shard, pending.id);
+            let is_reservation = pending.state == PendingState::Reserved;
             let mut timer = timers.remove(&key).unwrap_or(Timer { first_seen: now, renewed: now, is_reservation });
             let is_too_old = is_reservation && now - timer.first_seen > RESERVATION_AGE_MAX;
             if is_too_old || now.saturating_duration_since(timer.renewed) >= ABANDONED_AFTER {

@@ -63,7 +63,9 @@ impl Router {
     pub(super) async fn call(&self, shard: ShardId, call: &Call, deadline: Instant) -> Delivery {
         let takes_locks = matches!(call, Call::Propose(command, _)
             if matches!(**command, TxnCommand::Prepare { .. } | TxnCommand::Reserve { .. }));
-        let (mut hint, mut has_unknown_try, mut allowance) = (None, false, CALL_TIMEOUT);
+        let mut hint = None;
+        let mut has_unknown_try = false;
+        let mut allowance = CALL_TIMEOUT;
         for tries in 0.. {
             let map = self.map();
             let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
@@ -150,7 +152,8 @@ impl Router {
 
     /// Drops the leaders of shards that no longer exist.
     pub(super) fn forget_dropped_shards(&self) {
-        let (map, mut leaders) = (self.map(), self.leaders.lock());
+        let map = self.map();
+        let mut leaders = self.leaders.lock();
         if leaders.len() > map.shards.len() {
             leaders.retain(|shard, _| map.shards.contains_key(shard));
         }

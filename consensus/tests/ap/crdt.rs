@@ -200,9 +200,10 @@ async fn operation_unsupported_by_merge_rule_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn counter_sum_is_correct_under_random_faults() {
     for seed in 0..SEEDS {
-        let (mut cluster, mut rng) =
-            (ApCluster::with_merge_rule(MergeRule::Counter).await, SmallRng::seed_from_u64(seed));
-        let (mut certain, mut unknown) = (0, 0);
+        let mut cluster = ApCluster::with_merge_rule(MergeRule::Counter).await;
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut certain = 0;
+        let mut unknown = 0;
         for _ in 0..STEPS {
             let node = rng.random_range(1..=3);
             match rng.random_range(0..20) {

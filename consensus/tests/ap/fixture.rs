@@ -110,7 +110,8 @@ impl ApCluster {
     /// Whether all running replicas have the same entries and version vector.
     pub fn is_converged(&self) -> bool {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let (entries, vector) = (self.entries(ids[0]), self.replica(ids[0]).shard().vector());
+        let entries = self.entries(ids[0]);
+        let vector = self.replica(ids[0]).shard().vector();
         ids.iter().all(|id| self.entries(*id) == entries && self.replica(*id).shard().vector() == vector)
     }
 

@@ -52,7 +52,8 @@ async fn step(cluster: &mut ApCluster, rng: &mut SmallRng, acked: &mut AckedVers
 #[tokio::test(start_paused = true)]
 async fn no_acknowledged_write_is_lost_and_replicas_converge() {
     for seed in 0..SEEDS {
-        let (mut cluster, mut rng) = (ApCluster::start_lww().await, SmallRng::seed_from_u64(seed));
+        let mut cluster = ApCluster::start_lww().await;
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut acked = AckedVersions::new();
         for _ in 0..STEPS {
             step(&mut cluster, &mut rng, &mut acked).await;

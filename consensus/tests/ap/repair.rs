@@ -84,8 +84,8 @@ async fn forced_full_repair_compares_all_peers() {
     }
     let are_in_sync = || (1..=3).all(|id| repair_status(&cluster, id).peers.iter().all(|other| other.is_in_sync));
     wait_until("all replicas are in sync", are_in_sync).await;
-    let (digests, stores) =
-        (cluster.network.departed(MessageKind::Digest), cluster.network.departed(MessageKind::Replicate));
+    let digests = cluster.network.departed(MessageKind::Digest);
+    let stores = cluster.network.departed(MessageKind::Replicate);
     let shards = cluster.map.lock().shards.keys().copied().collect::<BTreeSet<_>>();
     for id in 1..=3 {
         assert_eq!(cluster.nodes[&id].repair(&shards).await.unwrap().len(), 1);
@@ -130,7 +130,8 @@ async fn quorum_scan_returns_all_quorum_writes() {
     })
     .await;
     for number in 0..1_300 {
-        let (key, by) = (format!("k{number:04}"), if number % 2 == 0 { 1 } else { 3 });
+        let key = format!("k{number:04}");
+        let by = if number % 2 == 0 { 1 } else { 3 };
         match number % 100 {
             5 => drop(cluster.write(by, delete(&key), WriteAck::Quorum).await.unwrap()),
             7 => {

@@ -51,7 +51,8 @@ pub fn explore(rules: &Rules, limits: &Limits, states_max: usize) -> Outcome {
 
 /// The steps that led to the last state.
 fn format_trace(trace: &[(usize, Option<Step>)]) -> String {
-    let (mut at, mut steps) = (trace.len() - 1, Vec::new());
+    let mut at = trace.len() - 1;
+    let mut steps = Vec::new();
     while let (before, Some(step)) = trace[at] {
         steps.push(format!("{step:?}"));
         at = before;

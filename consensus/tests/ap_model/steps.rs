@@ -150,7 +150,8 @@ impl World {
         let hint = sender.hints[to];
         if let (Some(held), 1.., true) = (sender.held, hint, self.replays < limits.replays) {
             let mut world = World { replays: self.replays + 1, ..self.clone() };
-            let (from_start, to_start) = (sender.start, self.replicas[to].start);
+            let from_start = sender.start;
+            let to_start = self.replicas[to].start;
             world.send(Message::Replay { from, from_start, to, to_start, held, hints: hint });
             next.push((Step::Replay { from, to }, world));
         }
@@ -167,8 +168,12 @@ impl World {
 
     fn full_repair(&self, from: usize, to: usize) -> World {
         let mut world = World { full_repairs: self.full_repairs + 1, ..self.clone() };
-        let (sender, to_start) = (&self.replicas[from], self.replicas[to].start);
-        let (held, dots, watermark, gc_fence) = (sender.held, sender.covered, sender.watermark, sender.gc_fence);
+        let sender = &self.replicas[from];
+        let to_start = self.replicas[to].start;
+        let held = sender.held;
+        let dots = sender.covered;
+        let watermark = sender.watermark;
+        let gc_fence = sender.gc_fence;
         world.send(Message::FullRepair { from, to, to_start, held, dots, watermark, gc_fence });
         world
     }
@@ -193,12 +198,15 @@ impl World {
         replica.covered |= 1 << dot;
         replica.logged |= 1 << dot;
         replica.own_writes += 1;
-        let (start, epoch, own_writes) = (replica.start, replica.epoch, replica.own_writes);
+        let start = replica.start;
+        let epoch = replica.epoch;
+        let own_writes = replica.own_writes;
         let others: Vec<usize> = World::members(epoch).filter(|to| *to != node).collect();
         for to in &others {
             replica.hints[*to] = own_writes;
         }
-        let (stored_by, is_acknowledged) = (1 << node, false);
+        let stored_by = 1 << node;
+        let is_acknowledged = false;
         let write = Write { stamp, node, start, is_tombstone, before, epoch, stored_by, is_acknowledged };
         world.writes.push(write);
         for to in others {
@@ -240,7 +248,8 @@ impl World {
     fn wipe(&self, node: usize) -> World {
         let mut world = World { wipes: self.wipes + 1, ..self.clone() };
         let replica = &mut world.replicas[node];
-        let (start, epoch) = (replica.start + 1, replica.epoch);
+        let start = replica.start + 1;
+        let epoch = replica.epoch;
         *replica = Replica { start, epoch, mode: Mode::Rebuilding(0), ..World::new().replicas[0] };
         if !world.is_round_over {
             world.replicas.iter_mut().for_each(|replica| replica.has_confirmed = false);
@@ -249,7 +258,8 @@ impl World {
     }
 
     fn gc_steps(&self, node: usize, rules: &Rules, next: &mut Vec<(Step, World)>) {
-        let (replica, wanted) = (&self.replicas[node], self.watermark_target);
+        let replica = &self.replicas[node];
+        let wanted = self.watermark_target;
         let members = || World::members(self.epoch);
         if wanted > 0 && !replica.has_reported && !self.is_round_over {
             let mut world = self.clone();
@@ -358,7 +368,8 @@ impl World {
     }
 
     fn store(&self, write: usize, to: usize, is_answered: bool, rules: &Rules, world: &mut World) -> Option<()> {
-        let (stored, receiver) = (self.writes[write], self.replicas[to]);
+        let stored = self.writes[write];
+        let receiver = self.replicas[to];
         let bar = if rules.fence_rejects_remote_writes { receiver.gc_fence } else { 0 };
         let is_late = receiver.mode == Mode::Eligible && stored.stamp <= bar.max(receiver.watermark);
         if receiver.mode == Mode::Absent || is_late {

@@ -72,7 +72,8 @@ async fn write_still_queued_at_deadline_has_no_effect() {
 #[tokio::test(start_paused = true)]
 async fn effects_are_accurate_across_leader_changes() {
     let cluster = GroupCluster::bootstrapped().await;
-    let (mut acknowledged, mut unknown) = (0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
     for round in 0..60 {
         let leader = cluster.leader().await;
         if round % 6 == 3 {

@@ -175,7 +175,9 @@ impl Endpoint {
 
 /// Polls the handler once and drops it. During an install, also starts a competing snapshot.
 fn start_and_cancel(net: &FaultyNetwork, group: &Group, incoming: Incoming) {
-    let (from, from_replica, kind) = (incoming.from, incoming.from_replica, incoming.kind);
+    let from = incoming.from;
+    let from_replica = incoming.from_replica;
+    let kind = incoming.kind;
     let is_done = group.handle(incoming).now_or_never().is_some();
     if kind == MessageKind::SnapshotFinish && !is_done {
         let mut newer = net.last_begin.lock().to_vec();

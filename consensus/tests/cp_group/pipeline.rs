@@ -108,7 +108,8 @@ async fn lazy_follower_gets_all_entries_in_fewer_messages() {
     let (cluster, [leader, near, far]) = busy().await;
     let before = [near, far].map(|to| cluster.net.sent(leader, to));
     let took = sequential_writes(&cluster, leader, 200).await;
-    let (to_near, to_far) = (cluster.net.sent(leader, near) - before[0], cluster.net.sent(leader, far) - before[1]);
+    let to_near = cluster.net.sent(leader, near) - before[0];
+    let to_far = cluster.net.sent(leader, far) - before[1];
     assert!(to_near >= 200 && to_far < 50, "{to_near} and {to_far} messages");
     assert!(took[0] < Duration::from_millis(10), "no write waits for the lazy follower: {:?}", took[0]);
     cluster.converged().await;
@@ -118,7 +119,8 @@ async fn lazy_follower_gets_all_entries_in_fewer_messages() {
 async fn stalled_quorum_follower_delays_one_write_once() {
     let (cluster, [leader, near, _]) = busy().await;
     cluster.net.delay(leader, near, Duration::from_millis(700));
-    let (took, usual) = (sequential_writes(&cluster, leader, 400).await, Duration::from_millis(10));
+    let took = sequential_writes(&cluster, leader, 400).await;
+    let usual = Duration::from_millis(10);
     assert!(took[0] < Timing::default().lazy_follower_delay_max + usual && took[1] < usual, "{:?}", &took[..3]);
 }
 
@@ -128,7 +130,8 @@ async fn follower_with_waiting_session_reads_is_not_lazy() {
     let reading = async {
         let mut longest = Duration::ZERO;
         for _ in 0..20 {
-            let (written, start) = (cluster.put(leader, "k", "v").await.unwrap(), Instant::now());
+            let written = cluster.put(leader, "k", "v").await.unwrap();
+            let start = Instant::now();
             cluster
                 .group(far)
                 .get("k".into(), ReadLevel::Session, session_context(&written.receipt, 1_000))

@@ -131,7 +131,8 @@ async fn scan_streams_one_snapshot_in_bounded_pages() {
     let leader = cluster.leader().await;
     let group = cluster.group(leader);
     join_all((0..100).map(|n| {
-        let (group, command) = (group.clone(), put(&format!("k{n:03}"), "v"));
+        let group = group.clone();
+        let command = put(&format!("k{n:03}"), "v");
         async move { group.write(command, context(5_000)).await.unwrap() }
     }))
     .await;

@@ -85,7 +85,8 @@ async fn restarted_follower_keeps_its_lease_promise() {
         let old = cluster.leader().await;
         cluster.put(old, "k", "old").await.unwrap();
         let mut others = (1..=3).filter(|node| *node != old);
-        let (voter, candidate) = (others.next().unwrap(), others.next().unwrap());
+        let voter = others.next().unwrap();
+        let candidate = others.next().unwrap();
         cluster.net.cut_pair(old, candidate);
         // The candidate has lost contact with the leader and campaigns repeatedly. The voter still follows the old
         // leader.

@@ -86,7 +86,8 @@ async fn follower_serves_bounded_reads_from_proof_or_read_index() {
     cluster.put(leader, "k", "v").await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     let group = cluster.group(follower);
-    let (requests, rounds) = (group.follower_read_rounds(), cluster.group(leader).read_rounds());
+    let requests = group.follower_read_rounds();
+    let rounds = cluster.group(leader).read_rounds();
     for _ in 0..50 {
         let found = bounded(&cluster, follower, 1_000).await.unwrap();
         assert!(found.receipt.staleness.unwrap() <= Duration::from_millis(1_000));

@@ -43,7 +43,8 @@ async fn many_commands_share_an_entry() {
     let group = cluster.group(leader);
     let before = group.status().last_log_index;
     let writes = (0..500).map(|n| {
-        let (group, command) = (group.clone(), put(&format!("k{n}"), "v"));
+        let group = group.clone();
+        let command = put(&format!("k{n}"), "v");
         async move { group.write(command, context(5_000)).await }
     });
     let written = join_all(writes).await;
@@ -147,7 +148,8 @@ async fn full_queue_rejects_and_names_its_limit() {
     let leader = cluster.leader().await;
     let value = "x".repeat(1_000);
     let writes = (0..20).map(|n| {
-        let (group, command) = (cluster.group(leader), put(&format!("k{n}"), &value));
+        let group = cluster.group(leader);
+        let command = put(&format!("k{n}"), &value);
         async move { group.write(command, context(5_000)).await }
     });
     let written = join_all(writes).await;

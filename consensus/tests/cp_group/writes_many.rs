@@ -102,7 +102,9 @@ async fn effects_are_accurate_after_leader_change_during_call() {
     cluster.budget.proposal_commands_max = 2;
     cluster.start_all().await;
     cluster.bootstrap().await;
-    let (mut acknowledged, mut unknown, mut refused) = (0, 0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
+    let mut refused = 0;
     for round in 0..10 {
         let leader = cluster.leader().await;
         let group = cluster.group(leader);

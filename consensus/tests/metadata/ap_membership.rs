@@ -88,7 +88,8 @@ impl TestCluster {
     async fn write_until_finished(&self, shard: ShardId, operator: OperatorId, acks: &[WriteAck]) -> Vec<String> {
         let mut acknowledged = Vec::new();
         for number in 0..20_000 {
-            let (id, key) = (1 + number % 4, format!("during{number:05}"));
+            let id = 1 + number % 4;
+            let key = format!("during{number:05}");
             let ack = acks[number as usize % acks.len()];
             if self.nodes.contains_key(&id) && self.put_through(id, shard, &key, ack).await {
                 acknowledged.push(key);

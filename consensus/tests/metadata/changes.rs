@@ -203,7 +203,8 @@ async fn creates_during_leader_crashes_happen_at_most_once() {
     let map = cluster.nodes[&1].map();
     let mut seen = BTreeSet::new();
     assert!(map.keyspaces.values().all(|row| seen.insert(row.name.clone())), "a name was made twice");
-    let (mut made, mut unknown) = (0, 0);
+    let mut made = 0;
+    let mut unknown = 0;
     for (name, result) in &results {
         let is_there = map.keyspace(name).is_some();
         match result {

@@ -287,7 +287,8 @@ async fn leaving_leader_transfers_leadership_first() {
     cluster.write(shard, "k", "w").await;
     let leader = cluster.leader_of(shard).expect("it was just written");
     let operator = cluster.operate(shard, OperatorSpec::Move { from: NodeId(leader), to: NodeId(4) }).await;
-    let (mut led, mut longest) = (Instant::now(), Duration::ZERO);
+    let mut led = Instant::now();
+    let mut longest = Duration::ZERO;
     while cluster.state_of(operator) != OperatorState::Done {
         match cluster.leader_of(shard) {
             Some(_) => led = Instant::now(),

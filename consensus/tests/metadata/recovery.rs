@@ -283,7 +283,8 @@ async fn concurrent_recoveries_yield_one_group() {
     cluster.network.heal();
     wait_until("they hear each other", || cluster.nodes[&1].liveness().is_alive(NodeId(2))).await;
     wait_until("they hear each other", || cluster.nodes[&2].liveness().is_alive(NodeId(1))).await;
-    let (one, other) = (Arc::clone(&cluster.nodes[&1]), Arc::clone(&cluster.nodes[&2]));
+    let one = Arc::clone(&cluster.nodes[&1]);
+    let other = Arc::clone(&cluster.nodes[&2]);
     let both = tokio::join!(recover(&one, &[3, 4, 5]), recover(&other, &[3, 4, 5]));
     assert!(both.0.is_ok() || both.1.is_ok(), "{both:?}");
     wait_until("both nodes hold both groups", || {

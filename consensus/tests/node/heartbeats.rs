@@ -69,7 +69,8 @@ impl Transport for RemoteTransport {
             let payload = match request.kind {
                 MessageKind::Heartbeats => codec::handle_heartbeats(payload, echo).await.expect("heartbeats"),
                 _ => {
-                    let (group, from_replica) = (request.envelope.group, request.envelope.from_replica);
+                    let group = request.envelope.group;
+                    let from_replica = request.envelope.from_replica;
                     let to_replica = request.envelope.to_replica;
                     echo(Heartbeat { group, from_replica, to_replica, payload: payload.clone() }).await;
                     payload
@@ -96,7 +97,8 @@ fn peers(cluster: &mut TestCluster, id: u64, remote: &Arc<RemoteNode>) -> Arc<Pe
 }
 
 fn pair() -> (Arc<Peers>, Arc<RemoteNode>) {
-    let (mut cluster, remote) = (TestCluster::new(Setup::Static), Arc::new(RemoteNode::default()));
+    let mut cluster = TestCluster::new(Setup::Static);
+    let remote = Arc::new(RemoteNode::default());
     let local = peers(&mut cluster, 1, &remote);
     assert!(remote.peers.set(peers(&mut cluster, 2, &remote)).is_ok());
     (local, remote)

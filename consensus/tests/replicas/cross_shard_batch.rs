@@ -73,7 +73,8 @@ async fn followers_learn_commits_once_per_generation() {
     let cluster = start_cluster(4 * MS).await;
     let watch = async {
         sleep(100 * MS).await;
-        let (mut applied, mut lag_max) = (Vec::new(), 0);
+        let mut applied = Vec::new();
+        let mut lag_max = 0;
         for _ in 0..300 {
             sleep(MS).await;
             let [leader, near] = [1, 2].map(|id| cluster.status(id, LED[0]).state.applied.position.unwrap().index);
@@ -92,12 +93,14 @@ async fn followers_learn_commits_once_per_generation() {
 #[tokio::test(start_paused = true)]
 async fn follower_read_does_not_wait_for_next_generation() {
     for follower in [2, 3] {
-        let (cluster, shard) = (start_cluster(4 * MS).await, LED[0]);
+        let cluster = start_cluster(4 * MS).await;
+        let shard = LED[0];
         let reading = async {
             sleep(100 * MS).await;
             let mut longest = Duration::ZERO;
             for _ in 0..20 {
-                let (written, start) = (cluster.put(1, shard, "k", "v").await.unwrap(), Instant::now());
+                let written = cluster.put(1, shard, "k", "v").await.unwrap();
+                let start = Instant::now();
                 let session = SessionToken::of(keyspace_of(shard), &written.receipt);
                 let context = RequestContext { session: Some(session), ..context() };
                 cluster.replica(follower, shard).get("k".into(), ReadLevel::Session, context).await.unwrap();
@@ -125,7 +128,8 @@ async fn stalled_follower_costs_one_delay_during_batching() {
 async fn full_proposal_does_not_wait_for_a_batch() {
     let cluster = start_cluster(4 * MS).await;
     let longest_put = async |bytes| {
-        let (value, mut longest) = ("v".repeat(bytes), Duration::ZERO);
+        let value = "v".repeat(bytes);
+        let mut longest = Duration::ZERO;
         for _ in 0..5 {
             sleep(7 * MS).await;
             let start = Instant::now();

@@ -15,7 +15,8 @@ const OTHER: ShardId = ShardId(2);
 #[tokio::test(start_paused = true)]
 async fn dropped_shard_leaves_no_data() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(3)).await;
-    let (open, closed) = (ShardId(2), SHARD);
+    let open = ShardId(2);
+    let closed = SHARD;
     cluster.put_anywhere(closed, "k", "v").await;
     cluster.wait_hibernated(closed).await;
     cluster.put_anywhere(open, "k", "v").await;
@@ -151,7 +152,8 @@ async fn orphan_erase_is_finished_after_crash_at_any_step() {
     let mut cluster = filled().await;
     cluster.crash(3).await;
     let mut before_creation = cluster.map.lock().clone();
-    (before_creation.counters.next_shard, before_creation.counters.next_keyspace) = (SHARD, keyspace_of(SHARD));
+    before_creation.counters.next_shard = SHARD;
+    before_creation.counters.next_keyspace = keyspace_of(SHARD);
     before_creation.counters.next_replica = first_replica_of(SHARD);
     before_creation.shards.remove(&SHARD);
     before_creation.keyspaces.remove(&keyspace_of(SHARD));
@@ -204,7 +206,8 @@ async fn shard_unknown_to_an_older_map_is_not_erased() {
     let mut older = newest.clone();
     older.shards.remove(&OTHER);
     older.keyspaces.remove(&keyspace_of(OTHER));
-    (older.counters.next_shard, older.counters.next_keyspace) = (OTHER, keyspace_of(OTHER));
+    older.counters.next_shard = OTHER;
+    older.counters.next_keyspace = keyspace_of(OTHER);
     older.counters.next_replica = first_replica_of(OTHER);
     older.revision -= 1;
     cluster.start_from(3, &older).await;

@@ -53,7 +53,8 @@ async fn lagging_follower_prevents_hibernation() {
 async fn write_racing_with_hibernation_is_applied_once() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (mut sum, mut hibernated) = (0_u64, 0);
+    let mut sum = 0_u64;
+    let mut hibernated = 0;
     for round in 0..60_u64 {
         let before = cluster.network.arrived(MessageKind::Hibernate);
         // After ten idle seconds a request is sent every half second. Each round hits a different point of the
@@ -82,8 +83,8 @@ async fn waiting_request_aborts_hibernation() {
     cluster.get(leader, SHARD, "sum", ReadLevel::Linearizable).await.unwrap();
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     followers.iter().for_each(|follower| cluster.network.delay(leader, *follower, Duration::from_millis(100)));
-    let (departed, arrived) =
-        (cluster.network.departed(MessageKind::Hibernate), cluster.network.arrived(MessageKind::Hibernate));
+    let departed = cluster.network.departed(MessageKind::Hibernate);
+    let arrived = cluster.network.arrived(MessageKind::Hibernate);
     wait_until("a hibernate request", || cluster.network.departed(MessageKind::Hibernate) == departed + 2).await;
     assert_eq!(cluster.network.arrived(MessageKind::Hibernate), arrived, "it is on its way");
     let replica = cluster.replica(leader, SHARD);

@@ -75,7 +75,8 @@ async fn leader_applies_the_desired_settings() {
 async fn leader_is_reelected_after_failed_transfer() {
     let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (transferee, third) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let transferee = 1 + leader % 3;
+    let third = 1 + (leader + 1) % 3;
     cluster.crash(third).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let term = cluster.status(leader, SHARD).term;
@@ -106,7 +107,8 @@ async fn group_does_not_hibernate_in_a_term_with_a_transfer() {
     // Woken by a read, it has nothing unflushed and would hibernate as soon as it is idle.
     cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap();
     sleep(Duration::from_millis(1_500)).await;
-    let (term, requests) = (cluster.status(leader, SHARD).term, cluster.network.arrived(MessageKind::Hibernate));
+    let term = cluster.status(leader, SHARD).term;
+    let requests = cluster.network.arrived(MessageKind::Hibernate);
     cluster.network.lose_requests(MessageKind::TransferLeader, u32::MAX);
     let to = NodeId(1 + leader % 3);
     // A transfer does not count as use, so the group stays idle.

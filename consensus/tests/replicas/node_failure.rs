@@ -55,7 +55,8 @@ async fn leader_crash_during_hibernation_loses_nothing() {
 async fn key_expires_although_last_leader_is_lost() {
     let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let leader = cluster.wait_for_leader(SHARD).await;
-    let (ttl, written_at) = (Duration::from_secs(30), Instant::now());
+    let ttl = Duration::from_secs(30);
+    let written_at = Instant::now();
     cluster.replica(leader, SHARD).write(put("k", "v", Some(30_000)), context()).await.unwrap();
     let leader = cluster.wait_hibernated(SHARD).await;
     cluster.crash(leader).await;
@@ -115,7 +116,8 @@ async fn replicas_naming_each_other_as_leader_still_serve() {
     let mut cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     cluster.put_anywhere(SHARD, "k", "v").await;
     let first = cluster.wait_hibernated(SHARD).await;
-    let (term, others) = (cluster.status(first, SHARD).term, (1..=3).filter(|id| *id != first));
+    let term = cluster.status(first, SHARD).term;
+    let others = (1..=3).filter(|id| *id != first);
     let second = others.min().unwrap();
     let second_replica = cluster.replica(second, SHARD).id();
     for id in 1..=3 {
@@ -145,7 +147,8 @@ async fn replicas_naming_each_other_as_leader_still_serve() {
 async fn hibernated_group_with_poisoned_leader_elects_another() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
     let first = cluster.wait_for_leader(SHARD).await;
-    let (ttl, written_at) = (Duration::from_secs(40), Instant::now());
+    let ttl = Duration::from_secs(40);
+    let written_at = Instant::now();
     cluster.replica(first, SHARD).write(put("k", "v", Some(40_000)), context()).await.unwrap();
     let poisoned = cluster.wait_hibernated(SHARD).await;
     poison(&cluster, poisoned).await;

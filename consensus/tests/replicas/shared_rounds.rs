@@ -37,7 +37,8 @@ async fn reads_of_eight_shards_share_one_message() {
     let (cluster, shards) = led_by_first_node(8, 4).await;
     read_all(&cluster, &shards).await;
     let rounds = || cluster.replica(1, SHARD).group().unwrap().read_rounds();
-    let (messages, rounds_before) = (cluster.network.departed(MessageKind::TermCheck), rounds());
+    let messages = cluster.network.departed(MessageKind::TermCheck);
+    let rounds_before = rounds();
     for _ in 0..20 {
         read_all(&cluster, &shards).await;
     }
@@ -85,7 +86,8 @@ async fn follower_that_voted_again_does_not_confirm_the_old_term() {
 #[tokio::test(start_paused = true)]
 async fn multi_get_takes_one_round() {
     let (cluster, _) = led_by_first_node(1, 4).await;
-    let (replica, keys) = (cluster.replica(1, SHARD), vec!["k".into(), "absent".into(), "k".into()]);
+    let replica = cluster.replica(1, SHARD);
+    let keys = vec!["k".into(), "absent".into(), "k".into()];
     let before = replica.group().unwrap().read_rounds();
     let found = replica.get_many(keys.clone(), ReadLevel::Linearizable, context()).await.into_per_key();
     let values: Vec<_> = found.into_iter().map(|found| found.unwrap().entry.and_then(|entry| entry.value)).collect();

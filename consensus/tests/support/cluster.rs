@@ -62,7 +62,9 @@ pub struct TestCluster {
 impl TestCluster {
     /// A cluster with no node started.
     pub fn new(setup: Setup) -> Self {
-        let (mut node_count, mut map, mut bootstrap) = (3, ClusterMap::default(), BootstrapConfig::default());
+        let mut node_count = 3;
+        let mut map = ClusterMap::default();
+        let mut bootstrap = BootstrapConfig::default();
         match setup {
             Setup::Static => {}
             Setup::Shards(shards) => map = map_of(shards),
@@ -142,7 +144,8 @@ impl TestCluster {
 
     /// Opens the machine's disk for a new process.
     pub fn env(&mut self, id: u64) -> Env {
-        let (machine, port) = (&self.machines[&id], Port::new(&self.network, id));
+        let machine = &self.machines[&id];
+        let port = Port::new(&self.network, id);
         let engine = FaultyEngine::new(machine.engine.open(), u64::MAX);
         let (env, journal) = machine.env(engine.clone(), port, self.started_at, JournalOptions::small());
         self.journals.insert(id, journal);
@@ -355,7 +358,8 @@ impl TestCluster {
         if self.journals[&id].groups().contains(&shard.into()) {
             items.push("its journal".to_owned());
         }
-        let (keyspace, number) = (keyspace_of(shard).0.to_be_bytes(), shard.0.to_be_bytes());
+        let keyspace = keyspace_of(shard).0.to_be_bytes();
+        let number = shard.0.to_be_bytes();
         let view = self.engines[&id].view();
         for column in ColumnFamily::ALL {
             let mut rows = view.cursor(column, KeyRange::all(), Direction::Forward);

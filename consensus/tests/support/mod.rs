@@ -69,7 +69,8 @@ impl Machine {
         options: JournalOptions,
     ) -> (Env, Arc<MemJournal>) {
         let journal = MemJournal::open(self.journal.clone(), options).expect("the journal opens");
-        let (ahead_ms, idle_after) = (Arc::clone(&self.ahead_ms), self.idle_after);
+        let ahead_ms = Arc::clone(&self.ahead_ms);
+        let idle_after = self.idle_after;
         let env = Env {
             engine,
             journal: journal.clone(),

@@ -202,7 +202,9 @@ impl Transport for Port {
         envelope: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let (network, from, is_alive) = (Arc::clone(&self.network), self.from, Arc::clone(&self.is_alive));
+        let network = Arc::clone(&self.network);
+        let from = self.from;
+        let is_alive = Arc::clone(&self.is_alive);
         *network.sent.lock().entry((from, to)).or_default() += 1;
         *network.on_control_lane.lock() += u64::from(lane == Lane::Control);
         Box::pin(async move {

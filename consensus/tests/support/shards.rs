@@ -39,7 +39,8 @@ pub fn shard_config(shard: ShardId, members: &[(ReplicaId, NodeId)], settings: S
 }
 
 pub fn node_row(id: u64) -> NodeRow {
-    let (client, peer) = (format!("node-{id}:7101"), format!("node-{id}:7201"));
+    let client = format!("node-{id}:7101");
+    let peer = format!("node-{id}:7201");
     NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0)
 }
 

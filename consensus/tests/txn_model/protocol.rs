@@ -208,7 +208,9 @@ impl World {
         if self.is_blocked(setup, id, shard) {
             return;
         }
-        let (op, value, attempt) = (setup.op(id, shard), self.rows[shard], &mut self.attempts[id]);
+        let op = setup.op(id, shard);
+        let value = self.rows[shard];
+        let attempt = &mut self.attempts[id];
         let holds = op != Op::Create || value == 0;
         attempt.prepares[shard] = !setup.has(Rule::PrepareIsAppliedOnce);
         if holds && (op.writes() || setup.has(Rule::ReadsAreLocked)) {
@@ -221,14 +223,17 @@ impl World {
         if holds {
             self.send_next(setup, id, shard + 1);
         } else if setup.has(Rule::FailureIsLogged) {
-            (attempt.coordinator, attempt.commit) = (Coordinator::Committing, Some(false));
+            attempt.coordinator = Coordinator::Committing;
+            attempt.commit = Some(false);
         } else {
             self.finish(setup, id, Some(false), false);
         }
     }
 
     fn commit(&mut self, setup: &Setup, id: usize) {
-        let (txn, primary, mut attempt) = (setup.attempts[id], setup.primary(id), self.attempts[id]);
+        let txn = setup.attempts[id];
+        let primary = setup.primary(id);
+        let mut attempt = self.attempts[id];
         let Some(others_hold) = attempt.commit else { return };
         if let Some((first, has_committed)) = self.outcomes[txn].filter(|_| setup.has(Rule::RequestsAreDeduplicated)) {
             let is_own = usize::from(first) == id || !setup.has(Rule::RepeatComparesAttempt);

@@ -60,7 +60,8 @@ unsafe fn true_time(clock: clockid_t, time: *mut timespec) -> c_int {
 
 /// The current shift of the wall clock, in nanoseconds.
 fn shift_ns(state: &State) -> i128 {
-    let (period, height) = (state.signed(Word::StrobePeriod), state.signed(Word::StrobeHeight));
+    let period = state.signed(Word::StrobePeriod);
+    let height = state.signed(Word::StrobeHeight);
     let mut shift = i128::from(state.signed(Word::ClockOffset));
     if period > 0 {
         let mut now = timespec { tv_sec: 0, tv_nsec: 0 };

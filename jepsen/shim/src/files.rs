@@ -34,7 +34,8 @@ pub unsafe fn open(directory: c_int, path: *const c_char, flags: c_int, mode: mo
             state.count(Counter::RoomRefused, 1);
             return system::fail(libc::ENOSPC);
         }
-        let (directory, name) = (data_path.directory(), data_path.name());
+        let directory = data_path.directory();
+        let name = data_path.name();
         state.record(&mut inner, &Record::Created { directory, name, is_directory: false });
     }
     if let Some(existing) = existing.filter(|_| is_written && flags & libc::O_TRUNC != 0) {
@@ -162,7 +163,8 @@ pub fn allocate(file: c_int, mode: c_int, offset: off_t, bytes: off_t) -> c_int 
         // Allocating without changing the length has no visible effect.
         (libc::FALLOC_FL_KEEP_SIZE, _) => {}
         (0, Some(found)) => {
-            let (old_length, new_length) = (found.st_size as u64, (offset + bytes) as u64);
+            let old_length = found.st_size as u64;
+            let new_length = (offset + bytes) as u64;
             if new_length > old_length {
                 let record = Record::Length { file: inode, old_length, new_length, before: Vec::new() };
                 state.record(&mut inner, &record);

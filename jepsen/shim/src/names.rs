@@ -20,7 +20,8 @@ pub unsafe fn remove(directory: c_int, path: *const c_char, flags: c_int) -> c_i
     let Some((state, data_path)) = found else { return passthrough() };
     let mut inner = state.lock();
     if let Some(found) = system::stat_at(&data_path.path).filter(|_| state.is_recording()) {
-        let (of, file) = (data_path.directory(), found.st_ino);
+        let of = data_path.directory();
+        let file = found.st_ino;
         let is_directory = flags & libc::AT_REMOVEDIR != 0;
         if !is_directory {
             state.hold(&mut inner, &data_path.path, file, of);
@@ -119,7 +120,8 @@ pub unsafe fn make_directory(directory: c_int, path: *const c_char, mode: mode_t
     }
     // The data directory's own entry is in a parent that is never rolled back.
     if data_path.directory() != 0 && !state.is_data(&data_path) {
-        let (directory, name) = (data_path.directory(), data_path.name());
+        let directory = data_path.directory();
+        let name = data_path.name();
         state.record(&mut inner, &Record::Created { directory, name, is_directory: true });
         let done = passthrough();
         if let Some(created) = system::stat_at(&data_path.path).filter(|_| done == 0) {

@@ -108,7 +108,8 @@ fn map(path: &CStr) -> Option<&'static [AtomicU64]> {
         if file < 0 {
             return None;
         }
-        let (bytes, protection) = (PAGE_BYTES as usize, libc::PROT_READ | libc::PROT_WRITE);
+        let bytes = PAGE_BYTES as usize;
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
         let none = std::ptr::null_mut::<libc::c_void>();
         let page = libc::syscall(libc::SYS_mmap, none, bytes, protection, libc::MAP_SHARED, file, 0 as libc::off_t);
         system::close(file);
@@ -119,7 +120,8 @@ fn map(path: &CStr) -> Option<&'static [AtomicU64]> {
 
 impl State {
     fn open() -> Option<State> {
-        let (home, data) = (variable(HOME_VARIABLE)?, variable(DATA_VARIABLE)?);
+        let home = variable(HOME_VARIABLE)?;
+        let data = variable(DATA_VARIABLE)?;
         let page = map(&join_path(&home, crate::layout::CONTROL))?;
         if page[Word::Magic as usize].load(Ordering::Acquire) != MAGIC {
             return None;

@@ -62,7 +62,8 @@ pub fn read_at(file: c_int, offset: u64, bytes: usize) -> Option<Vec<u8>> {
     let mut read = vec![0; bytes];
     let mut filled = 0;
     while filled < bytes {
-        let (into, at) = (read[filled..].as_mut_ptr().cast::<c_void>(), (offset + filled as u64) as off_t);
+        let into = read[filled..].as_mut_ptr().cast::<c_void>();
+        let at = (offset + filled as u64) as off_t;
         // SAFETY: `into` has `bytes - filled` bytes.
         let count = unsafe { libc::syscall(libc::SYS_pread64, reopened.unwrap_or(file), into, bytes - filled, at) };
         match count {

@@ -48,7 +48,9 @@ struct Answer<'a> {
 
 /// Judges the aggregates of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
-    let (writes, mut findings, mut judged) = (Writes::of(history)?, Vec::new(), 0);
+    let writes = Writes::of(history)?;
+    let mut findings = Vec::new();
+    let mut judged = 0;
     let points: Vec<_> = history.operations.iter().map(|operation| Point::of(&operation.result)).collect();
     let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for key in writes.0.keys() {

@@ -71,7 +71,8 @@ pub fn check(history: &History, options: &Options) -> Result<Report, InvalidHist
     if init.is_none() || history.lacks_invocations {
         notes.push("without an init and invocations, balances are not compared with the transfers".to_owned());
     }
-    let (mut checked, mut found) = (0, BTreeMap::<&str, (Finding, usize)>::new());
+    let mut checked = 0;
+    let mut found = BTreeMap::<&str, (Finding, usize)>::new();
     for read in history.operations.iter().filter(|operation| operation.name == "read" && operation.is_ok()) {
         let balances = balances(read, &read.result)?;
         let may_be_early = init.is_some() && !inits().any(|init| init.precedes(read));

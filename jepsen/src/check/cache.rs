@@ -26,7 +26,9 @@ struct Answer<'a> {
 
 /// Judges the reads of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
-    let (writes, mut findings, mut hits) = (Writes::of(history)?, Vec::new(), 0);
+    let writes = Writes::of(history)?;
+    let mut findings = Vec::new();
+    let mut hits = 0;
     let is_read = |operation: &&Operation| operation.is_ok() && matches!(operation.name.as_str(), "get" | "read");
     for operation in history.operations.iter().filter(is_read) {
         let answer = Answer::of(operation).ok_or_else(|| unfit(operation, "has no key or an unreadable result"))?;
@@ -38,12 +40,14 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
 
 impl<'a> Answer<'a> {
     fn of(operation: &'a Operation) -> Option<Self> {
-        let (key, result) = (operation.key.as_deref()?, &operation.result);
+        let key = operation.key.as_deref()?;
+        let result = &operation.result;
         if operation.name == "read" {
             let version = operation.receipt.as_ref().and_then(|receipt| receipt.version.clone());
             return Some(Answer { operation, key, value: number(result)?, version, staleness_ms: 0 });
         }
-        let (value, version) = (number(result.field("value")?)?, result.field("version").and_then(rank));
+        let value = number(result.field("value")?)?;
+        let version = result.field("version").and_then(rank);
         let staleness_ms = u64::try_from(result.field("staleness_ms")?.as_int()?).ok()?;
         Some(Answer { operation, key, value, version, staleness_ms })
     }
@@ -98,7 +102,8 @@ mod tests {
     }
 
     fn get(at_ms: u64, value: &str, staleness_ms: u64, session: &str) -> String {
-        let (from, result) = (at_ms * 1_000_000, format!(r#"{{"value":{value},"staleness_ms":{staleness_ms}}}"#));
+        let from = at_ms * 1_000_000;
+        let result = format!(r#"{{"value":{value},"staleness_ms":{staleness_ms}}}"#);
         format!("{from}-{} c9 get:x@bounded(50ms) - {result} session={session}\n", from + 1)
     }
 

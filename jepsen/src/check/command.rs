@@ -76,8 +76,9 @@ pub struct TxnFlags {
 impl TxnFlags {
     /// Fails if none of `checks` uses a given flag.
     fn options(&self, checks: &[&Check]) -> Result<TxnOptions> {
-        let (both, registers, bank): (&[_], &[_], &[_]) =
-            (&["list-append", "rw-register"], &["rw-register"], &["bank"]);
+        let both: &[_] = &["list-append", "rw-register"];
+        let registers: &[_] = &["rw-register"];
+        let bank: &[_] = &["bank"];
         let flags = [
             ("--consistency", !self.consistency.is_empty(), both),
             ("--anomalies", !self.anomalies.is_empty(), both),

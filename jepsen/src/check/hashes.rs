@@ -31,7 +31,8 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
         };
         compared += 1;
         if other.result != operation.result {
-            let (one, two) = (node(other), node(operation));
+            let one = node(other);
+            let two = node(operation);
             let what = format!(
                 "replicas differ at position {position}: {} on {one}, {} on {two}",
                 other.result, operation.result

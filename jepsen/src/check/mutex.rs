@@ -48,22 +48,27 @@ pub fn check(history: &History, options: &Options) -> Result<Report, InvalidHist
     };
     let mut holders = Holders::new();
     for acquire in acquires() {
-        let (lock, token) = (acquire.key.as_deref(), required_token(acquire, &acquire.result)?);
+        let lock = acquire.key.as_deref();
+        let token = required_token(acquire, &acquire.result)?;
         let lease = (lease_end_ns(acquire, &acquire.result)?.unwrap_or(u64::MAX), acquire.id);
         if let Some(other) = holders.insert((lock, token), Holder { acquire, lease, release: None }) {
-            let (a, b) = (other.acquire.id, acquire.id);
+            let a = other.acquire.id;
+            let b = acquire.id;
             add("duplicate-token", lock, format!("#{a} and #{b} both got the token {token}"), &[a, b]);
         }
     }
     add_renewals_and_releases(history, &mut holders)?;
-    let (holders, mut checked) = (Vec::from_iter(&holders), 0);
+    let holders = Vec::from_iter(&holders);
+    let mut checked = 0;
     for holders in holders.chunk_by(|(a, _), (b, _)| a.0 == b.0) {
         // Of the holders with smaller tokens, the one that began last and the one that holds longest.
-        let (mut newest, mut longest) = (holders[0], holders[0]);
+        let mut newest = holders[0];
+        let mut longest = holders[0];
         for next @ ((lock, token), holder) in &holders[1..] {
             let id = holder.acquire.id;
             if holder.acquire.precedes(newest.1.acquire) {
-                let (later, smaller) = (newest.1.acquire.id, newest.0.1);
+                let later = newest.1.acquire.id;
+                let smaller = newest.0.1;
                 let what = format!("#{later} began after #{id} got the token {token}, and got the smaller {smaller}");
                 add("token-order", *lock, what, &[id, later]);
             } else if holder.acquire.ended_ns.is_some_and(|ended_ns| ended_ns < longest.1.holds_until_ns()) {
@@ -89,7 +94,8 @@ fn add_renewals_and_releases<'a>(history: &'a History, holders: &mut Holders<'a>
     // A release without a token ends the last acquisition of its session.
     let mut last_tokens = BTreeMap::new();
     for operation in &history.operations {
-        let (lock, argument) = (operation.key.as_deref(), &operation.argument);
+        let lock = operation.key.as_deref();
+        let argument = &operation.argument;
         match operation.name.as_str() {
             "acquire" if operation.is_ok() => {
                 last_tokens.insert((lock, operation.session_name()), required_token(operation, &operation.result)?);

@@ -69,7 +69,8 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let (threads, txn) = (threads.min(8), TxnOptions::default());
+        let threads = threads.min(8);
+        let txn = TxnOptions::default();
         Options { memory_bytes_max: 1 << 30, time_max: None, threads, shrink_tries_max: 500_000, txn }
     }
 }

@@ -371,13 +371,15 @@ impl<'a, M: Model> Searcher<'a, M> {
     }
 
     fn unlink(&mut self, at: u32) {
-        let (next, previous) = (self.nodes[at as usize].next, self.nodes[at as usize].previous);
+        let next = self.nodes[at as usize].next;
+        let previous = self.nodes[at as usize].previous;
         self.nodes[previous as usize].next = next;
         self.nodes[next as usize].previous = previous;
     }
 
     fn relink(&mut self, at: u32) {
-        let (next, previous) = (self.nodes[at as usize].next, self.nodes[at as usize].previous);
+        let next = self.nodes[at as usize].next;
+        let previous = self.nodes[at as usize].previous;
         self.nodes[previous as usize].next = at;
         self.nodes[next as usize].previous = at;
     }

@@ -27,7 +27,8 @@ type Seen<'a> = BTreeMap<(String, String), (Option<Rank>, &'a Operation)>;
 
 /// Checks every session of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
-    let (mut versions, mut positions) = (Seen::new(), Seen::new());
+    let mut versions = Seen::new();
+    let mut positions = Seen::new();
     let mut findings = Vec::new();
     let mut checked = 0;
     let completed = history.operations.iter().filter(|operation| operation.is_ok());

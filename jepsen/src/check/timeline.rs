@@ -41,7 +41,8 @@ pub fn timeline(title: &str, history: &History, reports: &[Report]) -> String {
         history.faults.len(),
     );
     for report in reports {
-        let (model, verdict) = (escape(&report.model), report.verdict);
+        let model = escape(&report.model);
+        let verdict = report.verdict;
         let _ = writeln!(page, "<h2>{model}: <span class=\"{verdict}-verdict\">{verdict}</span></h2>");
         for reason in report.reasons.iter().filter(|_| report.findings.is_empty()) {
             let _ = writeln!(page, "<p>{}</p>", escape(reason));
@@ -114,8 +115,8 @@ impl Axis {
     fn of(history: &History, shown: &[&Operation], rows: &BTreeMap<usize, &Row>) -> Self {
         let mut events_ns: Vec<u64> = shown.iter().map(|operation| operation.invoked_ns).collect();
         events_ns.extend(shown.iter().filter_map(|operation| operation.ended_ns));
-        let (from_ns, until_ns) =
-            (events_ns.iter().min().copied().unwrap_or(0), events_ns.iter().max().copied().unwrap_or(history.end_ns));
+        let from_ns = events_ns.iter().min().copied().unwrap_or(0);
+        let until_ns = events_ns.iter().max().copied().unwrap_or(history.end_ns);
         let edges = history.faults.iter().flat_map(|fault| [Some(fault.from_ns), fault.until_ns]).flatten();
         events_ns.extend(edges.filter(|edge_ns| !rows.is_empty() && (from_ns..=until_ns).contains(edge_ns)));
         events_ns.sort_unstable();
@@ -130,11 +131,13 @@ impl Axis {
 }
 
 fn draw_fault(page: &mut String, fault: &Fault, end_ns: u64, axis: &Axis, height: usize) {
-    let (from, until) = (axis.x(fault.from_ns), axis.x(fault.until_ns.unwrap_or(end_ns)));
+    let from = axis.x(fault.from_ns);
+    let until = axis.x(fault.until_ns.unwrap_or(end_ns));
     if until <= LEFT || from >= LEFT + WIDTH {
         return;
     }
-    let (name, value) = (escape(&fault.name), escape(&fault.value.to_string()));
+    let name = escape(&fault.name);
+    let value = escape(&fault.value.to_string());
     let width = (until - from).max(3);
     let _ = writeln!(
         page,

@@ -32,7 +32,8 @@ impl<'a> Event<'a> {
     fn all_of(poll: &'a Operation) -> Option<Vec<Self>> {
         let event = |event: &'a Value| match event.as_list()? {
             [key, kind, version, value] => {
-                let (key, kind) = (key.as_text()?, kind.as_text()?);
+                let key = key.as_text()?;
+                let kind = kind.as_text()?;
                 Some(Event { poll, key, kind, version: rank(version)?, value: number(value)? })
             }
             _ => None,
@@ -62,7 +63,9 @@ struct Watcher<'a> {
 
 /// Judges the watchers of a history, by the guarantee of one mode.
 pub fn check(mode: Mode, history: &History) -> Result<Report, InvalidHistory> {
-    let (writes, mut watchers, mut findings) = (Writes::of(history)?, BTreeMap::new(), Vec::new());
+    let writes = Writes::of(history)?;
+    let mut watchers = BTreeMap::new();
+    let mut findings = Vec::new();
     let mut acked: Vec<&Write<'_>> = writes.0.values().flatten().filter(|write| write.acked_ns.is_some()).collect();
     acked.sort_by_key(|write| write.acked_ns);
     let reads: Vec<&Operation> = history.operations.iter().filter(|it| it.is_ok() && it.name == "read").collect();

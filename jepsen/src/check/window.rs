@@ -40,7 +40,9 @@ fn line(operation: &Operation, row: &Row, scale: &Scale) -> String {
         states => format!("   leaves {}", states.join(" or ")),
     };
     let caveat = if row.role == Role::Source { "   (whenever it happened, if it did)" } else { "" };
-    let (id, process, at) = (operation.id, operation.process, operation.line);
+    let id = operation.id;
+    let process = operation.process;
+    let at = operation.line;
     format!("  {:>6} client {process:<4} line {at:<6} {bar} {operation}{states}{caveat}", format!("#{id}"))
 }
 

@@ -41,7 +41,8 @@ impl Write<'_> {
 
     /// Whether this write is proven to be newer than another one of its key.
     pub(super) fn supersedes(&self, other: &Write<'_>) -> bool {
-        let (this, that) = (self.operation, other.operation);
+        let this = self.operation;
+        let that = other.operation;
         let is_in_one_buffer = this.name == "buffer" && that.name == "buffer" && this.session == that.session;
         match (self.version(), other.version()) {
             (Some(version), Some(other)) => version > other,
@@ -56,7 +57,8 @@ pub(super) struct Writes<'a>(pub(super) BTreeMap<&'a str, Vec<Write<'a>>>);
 
 impl<'a> Writes<'a> {
     pub(super) fn of(history: &'a History) -> Result<Self, InvalidHistory> {
-        let (mut writes, mut next_flush) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut writes = BTreeMap::<_, Vec<_>>::new();
+        let mut next_flush = BTreeMap::new();
         for operation in history.operations.iter().rev() {
             let acked_ns = match operation.name.as_str() {
                 "write" | "delete" => operation.completed_ns(),

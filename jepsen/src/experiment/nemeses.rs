@@ -103,7 +103,9 @@ pub async fn run_schedule(
                 None => (from_ns, shards.collect()),
             };
             log.progress(&describe(&name, &outcome));
-            let (fault, until_ns, seen) = (events[event].fault, from_ns, Value::Nil);
+            let fault = events[event].fault;
+            let until_ns = from_ns;
+            let seen = Value::Nil;
             open.insert(
                 event,
                 (nemesis, FaultAttempt { fault, name, from_ns, effective_ns, until_ns, outcome, seen, shards }),
@@ -164,7 +166,8 @@ mod tests {
     fn inconclusive_observation_downgrades_installed_fault() {
         let installed = Outcome::Installed(Value::Nil);
         let end = |outcome: &Outcome, inconclusive: Option<&str>| {
-            let (name, outcome) = ("partition one".to_owned(), outcome.clone());
+            let name = "partition one".to_owned();
+            let outcome = outcome.clone();
             let mut attempt = FaultAttempt {
                 fault: 0,
                 name,

@@ -180,7 +180,8 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         progress::line(&format!("network: {}", network.describe()));
     }
     let preload = preload(request);
-    let (program, count) = ((request.kvd.as_path(), &preload), (experiment.nodes, experiment.joiners));
+    let program = (request.kvd.as_path(), &preload);
+    let count = (experiment.nodes, experiment.joiners);
     let mut cluster = Cluster::start(directory, test_network, program, count, features(request)).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
@@ -192,10 +193,12 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
     clients.log.progress(&format!("warm-up of {} s", experiment.warm_up.as_secs()));
     sleep(experiment.warm_up).await;
 
-    let (faults_from_ns, faults_from) = (clients.log.now_ns(), Instant::now());
+    let faults_from_ns = clients.log.now_ns();
+    let faults_from = Instant::now();
     clients.log.progress(&format!("{} faults over {} s", events.len(), experiment.length.as_secs()));
     for event in &events {
-        let (at, hold) = (event.begin.as_secs_f64(), event.hold.as_secs_f64());
+        let at = event.begin.as_secs_f64();
+        let hold = event.hold.as_secs_f64();
         let name = experiment.faults[event.fault].plan.name();
         clients.log.progress(&format!("  at +{at:.1} s for {hold:.1} s: {name}"));
     }
@@ -403,12 +406,14 @@ impl Clients {
         for group in &mut self.groups {
             let interval = group.load.interval();
             for caller in group.others.drain(..) {
-                let (workload, is_over) = (group.workload.clone(), self.is_over.subscribe());
+                let workload = group.workload.clone();
+                let is_over = self.is_over.subscribe();
                 self.tasks.spawn(client_loop(workload, caller, interval, is_over, is_idle.subscribe()));
             }
         }
         if self.log.prints_progress {
-            let (recorders, begun) = (self.log.recorders.clone(), self.log.begun);
+            let recorders = self.log.recorders.clone();
+            let begun = self.log.begun;
             self.tasks.spawn(progress::watch(recorders, begun, self.is_over.subscribe()));
         }
     }
@@ -429,7 +434,8 @@ impl Clients {
                 return None;
             }
         }
-        let (seconds, period) = (NODE_TIMEOUT.as_secs(), period.as_secs_f64());
+        let seconds = NODE_TIMEOUT.as_secs();
+        let period = period.as_secs_f64();
         Some(format!("within {seconds} s of healing there were no {period} s in which every write was acknowledged"))
     }
 

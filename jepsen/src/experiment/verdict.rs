@@ -200,11 +200,14 @@ mod tests {
     fn faults_with_the_same_name_are_tracked_separately() {
         let names = ["kill one", "partition one", "kill one"].map(str::to_owned);
         let attempt = |fault: usize, outcome: &Outcome| {
-            let (name, outcome) = (names[fault].clone(), outcome.clone());
-            let (seen, shards) = (Value::Nil, Vec::new());
+            let name = names[fault].clone();
+            let outcome = outcome.clone();
+            let seen = Value::Nil;
+            let shards = Vec::new();
             FaultAttempt { fault, name, from_ns: 0, effective_ns: 0, until_ns: 0, outcome, seen, shards }
         };
-        let (installed, skipped) = (Outcome::Installed(Value::Nil), Outcome::Skipped("no node is up".to_owned()));
+        let installed = Outcome::Installed(Value::Nil);
+        let skipped = Outcome::Skipped("no node is up".to_owned());
         let tries = [attempt(0, &installed), attempt(1, &installed), attempt(2, &skipped)];
         let ineffective: Vec<String> =
             ineffective_faults(&names, &tries).into_iter().map(|(_, reason)| reason).collect();

@@ -216,7 +216,8 @@ impl HistoryBuilder {
     /// A `start` and a `stop` with the same name form an interval; any other fault is instantaneous.
     fn record_fault(&mut self, record: Record) {
         let (name, phase) = fault_phase(&record);
-        let (from_ns, value) = (record.time_ns, record.value);
+        let from_ns = record.time_ns;
+        let value = record.value;
         match phase {
             Phase::Start => self.history.faults.push(Fault { name, value, from_ns, until_ns: None }),
             Phase::Instant => self.history.faults.push(Fault { name, value, from_ns, until_ns: Some(from_ns) }),

@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn completion_must_match_its_invocation() {
-        let (begin, end) = (record(1, RecordKind::Invoke, "read"), record(2, RecordKind::Ok, "read"));
+        let begin = record(1, RecordKind::Invoke, "read");
+        let end = record(2, RecordKind::Ok, "read");
         assert_eq!(error_of(&[begin.clone(), end.clone()]), "");
         let other = record(2, RecordKind::Ok, "write");
         assert_eq!(error_of(&[begin.clone(), other]), "line 2: operation: write completes what line 1 invoked as read");

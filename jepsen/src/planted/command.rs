@@ -39,15 +39,18 @@ pub struct Request {
 pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync)) -> Result<bool> {
     let bugs = select_bugs(&request.bugs, compiled_in)?;
     let program = std::env::current_exe().context("cannot determine the path of this executable")?;
-    let (ranges, next) = (request.ranges.len(), AtomicUsize::new(0));
-    let (results, first_error) = (Mutex::new(Vec::new()), Mutex::new(None));
+    let ranges = request.ranges.len();
+    let next = AtomicUsize::new(0);
+    let results = Mutex::new(Vec::new());
+    let first_error = Mutex::new(None);
     let work = || {
         loop {
             let job = next.fetch_add(1, Ordering::SeqCst);
             if job >= bugs.len() * ranges || first_error.lock().is_some() {
                 return;
             }
-            let (bug, range) = (bugs[job / ranges], request.ranges[job % ranges].clone());
+            let bug = bugs[job / ranges];
+            let range = request.ranges[job % ranges].clone();
             match hunt::hunt(&program, bug, range, &request.simulation) {
                 Err(error) => *first_error.lock() = Some(error),
                 Ok(one) => {
@@ -101,7 +104,8 @@ fn select_bugs(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
 
 /// The progress line for one finished search.
 fn describe(bug: Bug, result: &HuntResult) -> String {
-    let (name, took) = (bug.name, result.took.as_secs());
+    let name = bug.name;
+    let took = result.took.as_secs();
     let mut text = match &result.found {
         Some((seed, by)) => {
             let runs = result.runs().unwrap_or_default();

@@ -185,7 +185,8 @@ impl Cluster {
 
     /// Starts a member's process, unless it is running (another fault may have restarted it) or a fault holds it down.
     pub fn launch(&mut self, number: u64) -> Result<()> {
-        let (network, kvd) = (self.network.clone(), self.kvd.clone());
+        let network = self.network.clone();
+        let kvd = self.kvd.clone();
         let node = &mut self.nodes[number as usize - 1];
         if node.is_running() || node.is_held_down() || node.member_state() != MemberState::Member {
             return Ok(());
@@ -377,7 +378,8 @@ fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, St
     );
     let join_config = text.clone();
     for node in nodes {
-        let (client, peer) = (node.addresses.client, node.addresses.peer);
+        let client = node.addresses.client;
+        let peer = node.addresses.peer;
         text.push_str(&format!(
             "\n[[cluster.nodes]]\nid = {}\nclient = \"{client}\"\npeer = \"{peer}\"\n",
             node.number
@@ -395,7 +397,8 @@ fn configurations(nodes: &[Node], key: &Path, features: Features) -> (String, St
 
 /// Continues the `[node]` section.
 fn adapters_config(node: &Node) -> String {
-    let (http, redis) = (node.addresses.listen_http, node.addresses.listen_redis);
+    let http = node.addresses.listen_http;
+    let redis = node.addresses.listen_redis;
     format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n\n[redis]\ndatabases = [\"{SPREAD}\"]\n\n")
 }
 

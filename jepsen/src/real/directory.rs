@@ -139,7 +139,8 @@ impl RunDirectory {
 
     fn write(&self) -> Result<()> {
         let text = serde_json::to_string(&self.running)?;
-        let (file, fresh) = (self.path.join(RUNNING), self.path.join("running.new"));
+        let file = self.path.join(RUNNING);
+        let fresh = self.path.join("running.new");
         fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &file)).with_context(|| file.display().to_string())
     }
 }

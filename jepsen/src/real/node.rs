@@ -147,12 +147,14 @@ impl Node {
 
     /// Sets the channel to a client port that has TLS. Call this before [`Node::configure`].
     pub fn use_tls(&mut self, channel: Channel) {
-        (self.admin, self.has_tls) = (AdminClient::new(channel), true);
+        self.admin = AdminClient::new(channel);
+        self.has_tls = true;
     }
 
     /// Marks the node as waiting. Once started, it joins through `seeds`.
     pub fn join_via(&mut self, seeds: Vec<SocketAddr>) {
-        (self.member_state, self.seeds) = (MemberState::Waiting, seeds);
+        self.member_state = MemberState::Waiting;
+        self.seeds = seeds;
     }
 
     #[must_use]

@@ -133,7 +133,8 @@ impl Secure {
              [encryption]\nkey_file = \"{at}/storage.key\"\n\n",
             at = directory.display()
         );
-        let (tls, rotation) = (TlsConnector::from(Arc::new(tls)), Arc::new(Mutex::new(rotation)));
+        let tls = TlsConnector::from(Arc::new(tls));
+        let rotation = Arc::new(Mutex::new(rotation));
         Ok(Secure { admin, workload, token: String::new(), adapter_tls, config, tls, rotation, tasks: JoinSet::new() })
     }
 
@@ -156,7 +157,8 @@ impl Secure {
     pub fn start_node(&self, node: &mut Node, network: &dyn Network, kvd: &Path) -> Result<Option<ProcessIdentity>> {
         let mut rotation = self.rotation.lock();
         // A joined node that missed a whole rotation refuses to start, and names this remedy.
-        let (given, stored) = (rotation.directory.join(CLUSTER_KEY), node.data().join(cluster_key::FILE));
+        let given = rotation.directory.join(CLUSTER_KEY);
+        let stored = node.data().join(cluster_key::FILE);
         let keys = ClusterKeys::read(&given)?;
         if ClusterKeys::read(&stored).is_ok_and(|stored| !stored.has_key_in_common(&keys)) {
             fs::copy(&given, &stored).with_context(|| stored.display().to_string())?;
@@ -297,7 +299,8 @@ impl Rotation {
 
     /// Replaces a file by rename, so that a node never reads a part of it.
     fn replace(&self, name: &str, text: &str) -> Result<()> {
-        let (file, fresh) = (self.directory.join(name), self.directory.join(format!("{name}.new")));
+        let file = self.directory.join(name);
+        let fresh = self.directory.join(format!("{name}.new"));
         let opened = File::options().write(true).create(true).truncate(true).mode(0o600).open(&fresh);
         let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()));
         written.and_then(|()| fs::rename(&fresh, &file)).with_context(|| file.display().to_string())
@@ -309,7 +312,8 @@ fn issue(
     name: &str,
     hosts: Vec<String>,
 ) -> Result<(Certificate, KeyPair)> {
-    let (mut params, key) = (CertificateParams::new(hosts)?, KeyPair::generate()?);
+    let mut params = CertificateParams::new(hosts)?;
+    let key = KeyPair::generate()?;
     params.distinguished_name.push(DnType::CommonName, name);
     let certificate = params.signed_by(&key, authority)?;
     Ok((certificate, key))

@@ -242,7 +242,10 @@ mod tests {
         // A minimal ELF header without an interpreter.
         let mut program = vec![0; 64 + 56];
         program[..5].copy_from_slice(b"\x7fELF\x02");
-        (program[32], program[54], program[56], program[64]) = (64, 56, 1, 1);
+        program[32] = 64;
+        program[54] = 56;
+        program[56] = 1;
+        program[64] = 1;
         let file = directory.path().join("static");
         fs::write(&file, &program).unwrap();
         let refused = Preload::find(Some(&library), &file, true);

@@ -22,7 +22,8 @@ pub fn duration_range(text: &str) -> Result<RangeInclusive<Duration>> {
         let exact = duration(text)?;
         return Ok(exact..=exact);
     };
-    let (least, most) = (duration(least)?, duration(most)?);
+    let least = duration(least)?;
+    let most = duration(most)?;
     if least > most {
         bail!("{text:?}: the start of the range exceeds its end: swap them");
     }

@@ -124,9 +124,11 @@ pub fn run_seeds(
     print: &(dyn Fn(&str) + Sync),
 ) -> Result<SweepResult> {
     let program = std::env::current_exe().context("cannot determine the path of this executable")?;
-    let (began, count) = (Instant::now(), seeds.end() - seeds.start() + 1);
+    let began = Instant::now();
+    let count = seeds.end() - seeds.start() + 1;
     let next = AtomicU64::new(*seeds.start());
-    let (failed, spawn_error) = (Mutex::new(Vec::new()), Mutex::new(None));
+    let failed = Mutex::new(Vec::new());
+    let spawn_error = Mutex::new(None);
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::SeqCst);
@@ -158,7 +160,8 @@ pub fn run_seeds(
         print(&format!("replay: {}", replay::command(*seed, request.options)));
     }
     let runs = if request.is_once { count } else { 2 * count };
-    let (simulated, took) = (request.options.length * runs as u32, began.elapsed());
+    let simulated = request.options.length * runs as u32;
+    let took = began.elapsed();
     print(&format!(
         "{count} seeds, {} failed; {} s of work simulated in {} s, {} at a time: {:.0} s a second",
         failed.len(),

@@ -93,7 +93,9 @@ impl Record {
         at: (Duration, Duration),
         (result, receipt): (Completion, Option<Receipt>),
     ) -> Self {
-        let (staleness, session_version, session) = (None, None, None);
+        let staleness = None;
+        let session_version = None;
+        let session = None;
         Record { client, key, op, invoked, completed, at, result, staleness, session_version, receipt, session }
     }
 
@@ -117,7 +119,8 @@ impl Record {
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Record { client, key, invoked, completed, op, result, .. } = self;
-        let (began, ended) = (self.at.0.as_millis(), self.at.1.as_millis());
+        let began = self.at.0.as_millis();
+        let ended = self.at.1.as_millis();
         write!(f, "client {client} [{invoked}..{completed}, {began}..{ended} ms] {key} {op:?} ─▶ {result:?}")
     }
 }

@@ -67,7 +67,8 @@ impl fmt::Display for Report {
         if self.idle_waits > 0 {
             write!(f, ", {} cross-shard batches", self.idle_waits)?;
         }
-        let (simulated, took) = (self.simulated.as_secs(), self.took.as_millis());
+        let simulated = self.simulated.as_secs();
+        let took = self.took.as_millis();
         write!(f, ", {simulated} s in {took} ms, trace {trace}: {verdict}\n  drawn: {scenario}")?;
         if self.decided == 0 {
             write!(f, "\n  vacuous: no operation of a client was decided")?;

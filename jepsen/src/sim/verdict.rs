@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn non_linearizable_register_history_is_detected() {
-        let (first, second) =
-            (put(1, (1, 2), "a", Completion::Applied(version(1), None)), put(2, (3, 4), "b", Completion::Unknown));
+        let first = put(1, (1, 2), "a", Completion::Applied(version(1), None));
+        let second = put(2, (3, 4), "b", Completion::Unknown);
         let old = read((5, 6), "b-r0", "a");
         assert_eq!(
             violations(&[first.clone(), second.clone(), old.clone()]),

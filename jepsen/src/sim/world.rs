@@ -144,7 +144,8 @@ impl World {
         for node in initial_members {
             self.start(node);
         }
-        let (history, changelog_reads) = (Arc::new(Mutex::new(Vec::new())), Arc::default());
+        let history = Arc::new(Mutex::new(Vec::new()));
+        let changelog_reads = Arc::default();
         if self.bootstrap().await {
             let ctx = self.workload_context(length, &history, &changelog_reads);
             self.run_workload(&ctx, schedule).await;
@@ -163,7 +164,8 @@ impl World {
             self.report_violation(format!("a former life does not end within {CONVERGE_TIMEOUT:?}"));
         }
         self.network.close();
-        let (history, changelog_reads) = (history.lock(), changelog_reads.lock());
+        let history = history.lock();
+        let changelog_reads = changelog_reads.lock();
         let (changes, resyncs) = changelog::count(&changelog_reads);
         let mut histories = verdict::files(&history, &self.final_reads);
         histories.push(("diary.jsonl", changelog::to_history(&changelog_reads)));
@@ -340,7 +342,8 @@ impl World {
         let has_lost_data = self.members.has_lost_data(id);
         let Some(opened) = self.open_disk(id, &boot, seed) else { return };
         let machine = self.machines.get_mut(&id).expect("the fault schedule names existing machines");
-        let (engine, journal) = (opened.engine, opened.journal);
+        let engine = opened.engine;
+        let journal = opened.journal;
         self.background.spawn(Arc::clone(&journal).run(id, Arc::clone(&self.network)));
         let env = Env {
             engine: Arc::clone(&engine),
@@ -369,13 +372,16 @@ impl World {
             Err(error) => return self.report_violation(format!("honest node {id} does not start: {error}")),
         };
         let has_exited = Arc::new(AtomicBool::new(false));
-        let (node_, boot_) = (Arc::clone(&node), boot.clone());
+        let node_ = Arc::clone(&node);
+        let boot_ = boot.clone();
         machine.running =
             Some(Running { node: node_, boot: boot_, engine, journal, has_exited: Arc::clone(&has_exited) });
         self.network.connect(id, Arc::clone(&node), boot.clone());
-        let (trace, violations) = (self.trace.clone(), Arc::clone(&self.violations));
+        let trace = self.trace.clone();
+        let violations = Arc::clone(&self.violations);
         let disk = &self.machine(id).disk;
-        let (may_fail, is_full) = (disk.failure_probe(), disk.full_probe());
+        let may_fail = disk.failure_probe();
+        let is_full = disk.full_probe();
         // Open in the background, so that the next crash can interrupt it.
         self.background.spawn(async move {
             tokio::select! {
@@ -486,7 +492,9 @@ impl World {
         }
         let observed = self.machines.iter().filter_map(|(id, machine)| {
             let running = machine.running.as_ref()?;
-            let (node, journal, has_failed) = (&*running.node, &*running.journal, machine.disk.has_failed());
+            let node = &*running.node;
+            let journal = &*running.journal;
+            let has_failed = machine.disk.has_failed();
             let has_lost_data = self.members.has_lost_data(*id);
             Some(ObservedNode { id: *id, node, journal, has_failed, has_lost_data })
         });

@@ -72,7 +72,9 @@ impl ViaAdapter {
             Request::Put(value) => Call::write("write", key, value),
             Request::Increment(step) => Call::write("increment", key, step),
         };
-        let (adapters, number, deadline) = (caller.adapters().clone(), caller.number, caller.deadline());
+        let adapters = caller.adapters().clone();
+        let number = caller.number;
+        let deadline = caller.deadline();
         let run = async {
             let idle = self.idle.lock().remove(&number);
             let mut connection = match idle {
@@ -148,7 +150,8 @@ impl Connection {
     async fn open(adapters: &Adapters, protocol: Protocol, caller: u64) -> io::Result<Self> {
         let (http, redis) = adapters.addresses[caller as usize % adapters.addresses.len()];
         let address = if protocol == Protocol::Http { http } else { redis };
-        let (socket, headers) = (TcpStream::connect(address).await?, format!("host: {address}\r\n"));
+        let socket = TcpStream::connect(address).await?;
+        let headers = format!("host: {address}\r\n");
         let Some((tls, token)) = &adapters.security else {
             return Ok(Connection { socket: BufStream::new(Box::new(socket)), headers });
         };
@@ -192,7 +195,8 @@ impl Connection {
     async fn http(&mut self, target: &str, body: &str) -> io::Result<Reply> {
         let length = body.len();
         self.write(&format!("{target} HTTP/1.1\r\n{}content-length: {length}\r\n\r\n{body}", self.headers)).await?;
-        let (status, mut body) = (self.line().await?, Vec::new());
+        let status = self.line().await?;
+        let mut body = Vec::new();
         while let Some((name, value)) = self.line().await?.split_once(": ") {
             if name.eq_ignore_ascii_case("content-length") {
                 body.resize(value.parse().map_err(io::Error::other)?, 0);

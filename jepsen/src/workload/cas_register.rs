@@ -38,7 +38,8 @@ impl Workload for CasRegister {
         Box::pin(async move {
             let key = self.keys.pick(&mut caller.rng);
             let keyspace = caller.keyspace(SPREAD);
-            let (from, to) = (caller.rng.random_range(0..VALUES), caller.rng.random_range(0..VALUES));
+            let from = caller.rng.random_range(0..VALUES);
+            let to = caller.rng.random_range(0..VALUES);
             let result = match caller.rng.random_range(0..3) {
                 0 => {
                     caller.record(Call::read(key.as_str()), run_get(keyspace.get(key.as_str()))).await;

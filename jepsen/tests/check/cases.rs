@@ -16,7 +16,8 @@ fn every_verdict_is_right_in_every_format() {
         let [file, model, expected, why] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line}") };
         let path = histories().join(file);
         let records = records(&fs::read_to_string(&path).unwrap(), file);
-        let (mut jsonl, mut edn) = (Vec::new(), Vec::new());
+        let mut jsonl = Vec::new();
+        let mut edn = Vec::new();
         write_jsonl(&mut jsonl, &records).unwrap();
         write_edn(&mut edn, &records).unwrap();
         let copies = [

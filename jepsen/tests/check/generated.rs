@@ -160,7 +160,8 @@ fn mutants_are_caught_or_proven_linearizable() {
         ("duplicate a swap", unique_swaps, duplicate_a_swap),
     ];
     for (name, shape, mutate) in mutations {
-        let (mut mutants, mut caught) = (0, 0);
+        let mut mutants = 0;
+        let mut caught = 0;
         for seed in 0..1_000 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut records = generate(seed, shape);
@@ -185,7 +186,8 @@ fn mutants_are_caught_or_proven_linearizable() {
 /// The reference search confirms that the rows of a finding are a violation on their own.
 #[test]
 fn reported_window_is_itself_a_violation() {
-    let (mut shown, mut facts_shown) = (0, 0);
+    let mut shown = 0;
+    let mut facts_shown = 0;
     for seed in 0..300 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut records = generate(seed, if seed % 2 == 0 { UNIQUE } else { WITH_CAS });

@@ -8,8 +8,8 @@ fn edn(lines: &str) -> String {
     for (at, line) in lines.split(';').map(str::trim).enumerate() {
         let (line, process) = line.split_once(" @").map_or((line, 100 + at), |(line, p)| (line, p.parse().unwrap()));
         let [times, kind, f, values] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-        let ((invoked, ended), (argument, result)) =
-            (times.split_once('-').unwrap(), values.split_once(" -> ").unwrap_or((values, values)));
+        let (invoked, ended) = times.split_once('-').unwrap();
+        let (argument, result) = values.split_once(" -> ").unwrap_or((values, values));
         for (ms, kind, value) in [(invoked, "invoke", argument), (ended, kind, result)] {
             let time = ms.parse::<u64>().unwrap() * 1_000_000;
             records.push((time, format!("{{:process {process} :type :{kind} :f :{f} :time {time} :value {value}}}\n")));

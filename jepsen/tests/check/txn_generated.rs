@@ -72,8 +72,10 @@ impl Generator {
     }
 
     fn execute(&mut self, running: &Running) -> (RecordKind, Value) {
-        let (steps, isolation) = (Step::all(&running.steps).unwrap(), self.spec.isolation);
-        let (mut view, mut conflicts) = (Store::new(), false);
+        let steps = Step::all(&running.steps).unwrap();
+        let isolation = self.spec.isolation;
+        let mut view = Store::new();
+        let mut conflicts = false;
         for step in &steps {
             let versions = self.versions.entry(step.key.clone()).or_insert_with(|| vec![(0, Value::Nil)]);
             let visible = match isolation {
@@ -103,7 +105,9 @@ impl Generator {
 
 fn generate(spec: Spec, seed: u64) -> History {
     let mut generator = Generator { spec, rng: SmallRng::seed_from_u64(seed), versions: BTreeMap::new(), commits: 0 };
-    let (mut records, mut begun, mut clients) = (Vec::new(), 0, BTreeMap::<usize, Running>::new());
+    let mut records = Vec::new();
+    let mut begun = 0;
+    let mut clients = BTreeMap::<usize, Running>::new();
     while begun < spec.transactions || !clients.is_empty() {
         let client = generator.rng.random_range(0..spec.clients);
         let mut record = |kind, value: Value| {
@@ -171,7 +175,8 @@ fn brute_force_agrees_on_small_histories() {
         ("serializable", |_, _| false),
     ];
     for model in ["list-append", "rw-register"] {
-        let (mut violations, mut found) = (0, 0);
+        let mut violations = 0;
+        let mut found = 0;
         for seed in 0..3_000 {
             let isolation = if seed % 4 == 0 { Isolation::Snapshot } else { Isolation::Broken };
             let spec = Spec { model, isolation, keys: 1 + seed as i64 % 3, ..SMALL };

@@ -18,7 +18,8 @@ pub fn check_imports(source: &Source) -> Vec<String> {
     let path = source.path.strip_prefix("consensus/src/").and_then(|path| path.strip_suffix(".rs"));
     let Some(path) = path.filter(|path| *path != "lib") else { return Vec::new() };
     let modules: Vec<&str> = path.trim_end_matches("/mod").split('/').collect();
-    let (code, from) = (code_only(&source.text), modules[0]);
+    let code = code_only(&source.text);
+    let from = modules[0];
     let mut violations = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(modules.len())] {
         for (at, _) in code.match_indices(&root) {
@@ -49,7 +50,8 @@ fn first_segments(text: &str) -> Vec<&str> {
     if !text.starts_with('{') {
         return vec![name_at(0)];
     }
-    let (mut names, mut depth) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut depth = 0;
     for (at, letter) in text.char_indices() {
         depth += i32::from(letter == '{') - i32::from(letter == '}');
         match (depth, letter) {

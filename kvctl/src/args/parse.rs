@@ -131,7 +131,8 @@ pub fn value(text: &OsStr) -> anyhow::Result<Bytes> {
 
 /// Reads no further than the largest value that any keyspace takes.
 fn read_value(input: impl io::Read, name: &str) -> anyhow::Result<Bytes> {
-    let (mut value, max) = (Vec::new(), kvorum_api::limits::VALUE_BYTES_CEILING as u64);
+    let mut value = Vec::new();
+    let max = kvorum_api::limits::VALUE_BYTES_CEILING as u64;
     io::Read::read_to_end(&mut input.take(max + 1), &mut value).with_context(|| format!("cannot read {name}"))?;
     match value.len() as u64 <= max {
         true => Ok(value.into()),

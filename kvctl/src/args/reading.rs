@@ -73,9 +73,12 @@ impl Reading {
             Format::Chunks => reader::Format::Chunks,
         });
         options.delimiter = self.delimiter.or((self.format == Some(Format::Tsv)).then_some(b'\t'));
-        (options.encoding, options.date_format) = (self.encoding.clone(), self.date_format.clone());
-        (options.no_header, options.decimal_comma) = (self.no_header, self.decimal_comma);
-        (options.skip_rows, options.nulls) = (self.skip_rows, self.null.clone());
+        options.encoding = self.encoding.clone();
+        options.date_format = self.date_format.clone();
+        options.no_header = self.no_header;
+        options.decimal_comma = self.decimal_comma;
+        options.skip_rows = self.skip_rows;
+        options.nulls = self.null.clone();
         Ok(options)
     }
 

@@ -38,14 +38,16 @@ struct Chain {
 }
 
 pub fn run(output: &Output, Audit::Verify { file, head }: Audit) -> anyhow::Result<ExitCode> {
-    let (files, mut chain) = (oldest_first(&file)?, Chain { wanted: head, ..Chain::default() });
+    let files = oldest_first(&file)?;
+    let mut chain = Chain { wanted: head, ..Chain::default() };
     files.iter().try_for_each(|path| chain.read(path, *path == file))?;
     if let Some(head) = chain.wanted {
         bail!(
             "no record has the hash {head}: the log was cut off or rewritten, or the file with that record was deleted"
         );
     }
-    let (records, last) = (chain.records, chain.last.as_ref());
+    let records = chain.records;
+    let last = chain.last.as_ref();
     let first_seq = last.map(|last| last.seq - (records - 1));
     match (output.format, last.zip(first_seq)) {
         (OutputFormat::Json, _) => {
@@ -76,7 +78,8 @@ fn oldest_first(file: &Path) -> anyhow::Result<Vec<PathBuf>> {
 impl Chain {
     fn read(&mut self, path: &Path, is_current: bool) -> anyhow::Result<()> {
         let unreadable = || format!("cannot read {}", path.display());
-        let (mut reader, mut line) = (BufReader::new(File::open(path).with_context(unreadable)?), Vec::new());
+        let mut reader = BufReader::new(File::open(path).with_context(unreadable)?);
+        let mut line = Vec::new();
         for number in 1_u64.. {
             line.clear();
             let bytes = (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).with_context(unreadable)?;
@@ -117,7 +120,8 @@ impl Chain {
             _ => {}
         }
         self.wanted.take_if(|head| *head == record.hash || *head == record.prev);
-        (self.records, self.last) = (self.records + 1, Some(record));
+        self.records = self.records + 1;
+        self.last = Some(record);
         Ok(())
     }
 }

@@ -27,7 +27,8 @@ pub async fn stats(globals: &Globals, output: &Output, is_keyspace_given: bool) 
     if is_keyspace_given {
         keyspace::target(&admin, &globals.keyspace).await?;
     }
-    let (mut nodes, mut failures) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut failures = Vec::new();
     for answer in admin.row_cache_stats().await {
         match answer {
             Ok(node) => nodes.push(node),

@@ -51,7 +51,8 @@ pub fn is_multi_value(reply: &GetReply) -> bool {
 
 /// Prints all values of a key, one per line.
 pub fn print(output: &Output, key: &[u8], reply: &GetReply, wants_single: bool) -> anyhow::Result<ExitCode> {
-    let (values, context) = (reply.values(), BASE64_STANDARD.encode(&reply.context));
+    let values = reply.values();
+    let context = BASE64_STANDARD.encode(&reply.context);
     let is_conflict = wants_single && values.len() > 1;
     match output.format {
         OutputFormat::Json => output.json(&document(key, reply, &context))?,

@@ -168,7 +168,8 @@ impl Deleter {
         if let Some(after) = self.after.clone() {
             scan = scan.after(after);
         }
-        let (mut rows, mut keys) = (scan.await?, Vec::new());
+        let mut rows = scan.await?;
+        let mut keys = Vec::new();
         while let Some(entry) = rows.next().await? {
             keys.push(entry.key);
         }

@@ -121,7 +121,8 @@ pub async fn compare_and_set(globals: &Globals, output: &Output, cas: CompareAnd
 
 pub async fn increment(globals: &Globals, output: &Output, increment: Increment) -> anyhow::Result<ExitCode> {
     let access = KeyspaceAccess::open(globals)?;
-    let (key, by) = (parse::key(increment.key), increment.by);
+    let key = parse::key(increment.key);
+    let by = increment.by;
     let counted = match increment.ack {
         Some(ack) => {
             let unconditional = If { if_absent: false, if_present: false, if_version: None, if_value: None };

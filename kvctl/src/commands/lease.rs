@@ -62,7 +62,8 @@ pub async fn run(globals: &Globals, output: &Output, command: LeaseCommand) -> a
         LeaseCommand::List => {
             let leases = keyspace.leases().await?;
             let row = |lease: &Lease| {
-                let (owner, renewed) = (escaped(lease.owner.as_bytes()), time_text(lease.renewed.stamp.ms()));
+                let owner = escaped(lease.owner.as_bytes());
+                let renewed = time_text(lease.renewed.stamp.ms());
                 [lease.id.to_string(), format!("{:?}", lease.ttl), text_or_dash(&owner), renewed]
             };
             let text = table(["LEASE", "TTL", "OWNER", "RENEWED"], leases.iter().map(row));

@@ -83,7 +83,8 @@ async fn status(admin: &Admin, output: &Output, args: &RepairStatus) -> anyhow::
         }
     }
     pairs.sort_by_key(|pair| (pair.replica.shard, pair.node, pair.other.node));
-    let (all, in_sync) = (pairs.len(), pairs.iter().filter(|pair| pair.other.equal).count());
+    let all = pairs.len();
+    let in_sync = pairs.iter().filter(|pair| pair.other.equal).count();
     if output.format == OutputFormat::Json {
         let pairs: Vec<Value> = pairs.iter().map(pair_json).collect();
         output.json(&json!({ "alike": in_sync, "pairs": pairs }))?;

@@ -158,7 +158,8 @@ async fn resolve_shard(admin: &Admin, name: &ShardName) -> anyhow::Result<ShardI
             let named = found.shards.iter().take(SHARDS_NAMED_MAX);
             let of: Vec<String> = named.map(|shard| shard.id.to_string()).collect();
             let more = if found.shards.len() > of.len() { ", …" } else { "" };
-            let (id, of) = (name.id, of.join(", "));
+            let id = name.id;
+            let of = of.join(", ");
             return Err(NotFound(format!("there is no shard {id} of {keyspace}: it has {of}{more}")).into());
         }
     }

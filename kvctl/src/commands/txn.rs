@@ -65,7 +65,8 @@ pub async fn run(globals: &Globals, output: &Output, txn: Txn, is_keyspace_given
             if let Some(line) = lines.get(failed.operation) {
                 let keyspace = line.keyspace_or(globals);
                 place = format!("line {} (key \"{}\" in {keyspace}), ", line.number, escaped(&line.key));
-                (failure["line"], failure["keyspace"]) = (json!(line.number), json!(keyspace));
+                failure["line"] = json!(line.number);
+                failure["keyspace"] = json!(keyspace);
                 failure["key"] = bytes_json(&line.key);
             }
             print_stderr(&format!("error: {place}{failed}; no operation of the transaction was applied"));
@@ -176,7 +177,8 @@ fn print_results(output: &Output, lines: &[Line], committed: &Committed) -> anyh
 fn print_failure(output: &Output, failed: &NotCommitted, mut document: Value) -> anyhow::Result<ExitCode> {
     match (output.format, &failed.current) {
         (OutputFormat::Json, _) => {
-            (document["applied"], document["repeated"]) = (json!(false), json!(failed.repeated));
+            document["applied"] = json!(false);
+            document["repeated"] = json!(failed.repeated);
             document["request_id"] = json!(failed.request_id.map(|id| id.to_string()));
             output.json(&document)?;
         }
@@ -206,7 +208,8 @@ fn result_text(line: &Line, result: &TxnResult) -> String {
 fn kept_json(entry: &Entry, is_forgotten: bool) -> Value {
     let mut document = entry_json(entry);
     if is_forgotten {
-        (document["value"], document["value_forgotten"]) = (Value::Null, json!(true));
+        document["value"] = Value::Null;
+        document["value_forgotten"] = json!(true);
     }
     document
 }
@@ -232,7 +235,8 @@ fn result_json(line: &Line, result: &TxnResult) -> Value {
 }
 
 fn committed_json(committed: &Committed, mut document: Value) -> Value {
-    (document["applied"], document["repeated"]) = (json!(true), json!(committed.repeated));
+    document["applied"] = json!(true);
+    document["repeated"] = json!(committed.repeated);
     document["transaction"] = json!(Some(&committed.id).filter(|id| !id.is_empty()));
     document["version"] = json!(committed.version.map(|version| version.to_string()));
     document["request_id"] = json!(committed.request_id.map(|id| id.to_string()));

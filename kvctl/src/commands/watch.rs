@@ -124,7 +124,8 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     async fn follow(&mut self, stream: &mut WatchStream, mut left: u64) -> anyhow::Result<ExitCode> {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         while left > 0 {
             let mut next = std::pin::pin!(async {
                 tokio::select! {
@@ -165,7 +166,8 @@ impl Printer<'_> {
     fn print(&mut self, change: &Change) -> anyhow::Result<()> {
         for (side, image, images) in [(0, &change.entry, "new"), (1, &change.previous, "new_and_old")] {
             if *image == Image::NotKept && !std::mem::replace(&mut self.hinted[side], true) {
-                let (what, name) = (["values", "previous values"][side], self.keyspace);
+                let what = ["values", "previous values"][side];
+                let name = self.keyspace;
                 print_stderr(&format!(
                     "warning: the changelog did not keep some {what} of replayed changes; to keep them from now on: \
                      kvctl keyspace alter {name} --changes {images}"
@@ -208,7 +210,8 @@ fn image_text(image: &Image) -> String {
 }
 
 fn change_json(change: &Change) -> Value {
-    let (entry, previous) = (change.entry.entry(), change.previous.entry());
+    let entry = change.entry.entry();
+    let previous = change.previous.entry();
     let mut document = json!({
         "kind": change.kind.to_string(),
         "key": bytes_json(&change.key),

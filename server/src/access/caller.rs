@@ -67,7 +67,8 @@ impl Caller {
     /// The caller on a connection. `forwarded_for` counts only if that is a node's.
     #[must_use]
     pub fn on(mut self, connection: &ClientConnection, forwarded_for: impl FnOnce() -> Option<Arc<str>>) -> Self {
-        (self.connection, self.remote) = (connection.id, connection.remote);
+        self.connection = connection.id;
+        self.remote = connection.remote;
         self.credential = match &connection.identity {
             TlsIdentity::None => Credential::Anonymous,
             TlsIdentity::Node(_) => Credential::Node(forwarded_for()),

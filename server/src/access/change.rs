@@ -252,7 +252,8 @@ impl Rules {
             return Err(invalid("name", "a name with a colon cannot sign in by password: use a certificate or token"));
         }
         let user = self.user(name)?;
-        (user.description.has_password, user.password_hash) = (!hash.is_empty(), hash);
+        user.description.has_password = !hash.is_empty();
+        user.password_hash = hash;
         Ok(())
     }
 

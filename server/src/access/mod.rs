@@ -117,7 +117,8 @@ impl Access {
         clock: Clock,
         cluster_keys: KeysFn,
     ) -> Result<Arc<Self>, AccessError> {
-        let (map, has_tls) = (node.map(), config.tls.client.is_some());
+        let map = node.map();
+        let has_tls = config.tls.client.is_some();
         let policy = Arc::new(Policy::new(Rules::decode(&map.access), None));
         let ports = [Some(config.node.listen_client), config.node.listen_http, config.node.listen_redis];
         let is_exposed = has_tls && ports.iter().flatten().any(|address| !address.ip().is_loopback());
@@ -183,7 +184,8 @@ impl Access {
 
     fn update(&self, confirmed_at: Option<Instant>) -> Arc<Current> {
         let _one_at_a_time = self.updating.lock();
-        let (old, map) = (self.current.load_full(), self.maps.borrow().clone());
+        let old = self.current.load_full();
+        let map = self.maps.borrow().clone();
         let policy = match map.access == old.map.access {
             true => old.policy.clone(),
             false => Arc::new(Policy::new(Rules::decode(&map.access), Some(&old.policy))),
@@ -200,7 +202,8 @@ impl Access {
     pub async fn confirm_map(self: Arc<Self>, node: Arc<Node>) {
         let (Some(stale_max), mut maps) = (self.stale_max, self.maps.clone()) else { return };
         loop {
-            let (current, started) = (self.current(), Instant::now());
+            let current = self.current();
+            let started = Instant::now();
             if !current.policy.rules.enabled && !self.is_too_old(&current) {
                 let Ok(()) = maps.changed().await else { return };
             } else if node.catch_up_with_map(CONFIRM_TIMEOUT).await.is_ok() {

@@ -94,7 +94,8 @@ impl Passwords {
         }
         // Charged first, so that an attempt that is cancelled counts too.
         attempts.take(FAILURE_INTERVAL, FAILURE_BURST).map_err(throttled)?;
-        let (hash, password) = (hash.to_owned(), password.to_vec());
+        let hash = hash.to_owned();
+        let password = password.to_vec();
         let verify = move || match PasswordHash::new(&hash) {
             Ok(hash) => Argon2::default().verify_password(&password, &hash).is_ok(),
             Err(_) => {

@@ -70,7 +70,8 @@ impl Policy {
         });
         let users: BTreeMap<_, _> = users.collect();
         let tokens = rules.tokens.iter().filter_map(|(id, token)| {
-            let (user, scope) = (users.get(&token.description.user)?, &token.description.scope);
+            let user = users.get(&token.description.user)?;
+            let scope = &token.description.scope;
             let narrowed = || Principal {
                 name: user.name.clone(),
                 grants: intersection(&user.grants, scope),

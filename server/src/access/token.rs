@@ -63,6 +63,7 @@ pub fn admin_token(key: &ClusterKey, now_ms: u64) -> String {
 /// When a token made from one of `keys` expires; `None` for any other text.
 pub(super) fn admin_token_expiry(text: &str, keys: &[ClusterKey]) -> Option<u64> {
     let (expires_ms, proof) = text.strip_prefix("kvkey_")?.split_once('_')?;
-    let (expires_ms, proof) = (expires_ms.parse::<u64>().ok()?, BASE64.decode(proof).ok()?);
+    let expires_ms = expires_ms.parse::<u64>().ok()?;
+    let proof = BASE64.decode(proof).ok()?;
     keys.iter().any(|key| key.verify(PURPOSE, &[&expires_ms.to_be_bytes()], &proof)).then_some(expires_ms)
 }

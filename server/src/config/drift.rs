@@ -43,7 +43,8 @@ fn fields(keyspace: &Keyspace, row: &KeyspaceRow, map: &ClusterMap) -> Vec<Strin
             let keys: Vec<String> = keys.map(|key| format!("{:?}", String::from_utf8_lossy(key))).collect();
             format!("[{}]", keys.join(", "))
         };
-        let (listed, actual) = (show(&mut spec.split_at.iter()), show(&mut { starts }));
+        let listed = show(&mut spec.split_at.iter());
+        let actual = show(&mut { starts });
         compare("split_at", Some(listed), actual);
     }
     compare("replicas", spec.replicas.map(|count| count.to_string()), row.replicas.to_string());
@@ -98,7 +99,8 @@ shard_by = "hash:4"
 
     /// Returns the map that bootstrap creates from `config`.
     fn bootstrap_map(config: &Config) -> ClusterMap {
-        let (client, peer) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
+        let client = "127.0.0.1:1".to_owned();
+        let peer = "127.0.0.1:2".to_owned();
         let node = NodeRow::of_this_build(NodeId(1), client, peer, String::new(), 0);
         let keyspaces = config.keyspaces.iter().map(|keyspace| (keyspace.name.clone(), keyspace.spec.clone()));
         let bootstrap = BootstrapConfig { nodes: vec![node], keyspaces: keyspaces.collect() };

@@ -362,7 +362,8 @@ impl Config {
     /// The keys whose values differ in another configuration, as `section.field`.
     #[must_use]
     pub fn changed_keys(&self, other: &Config) -> BTreeSet<String> {
-        let (mut changed, tables) = (BTreeSet::new(), [&self.effective, &other.effective]);
+        let mut changed = BTreeSet::new();
+        let tables = [&self.effective, &other.effective];
         for (section, value) in tables.into_iter().flatten() {
             let [ours, theirs] = tables.map(|table| table.get(section));
             let Some(fields) = value.as_table() else {

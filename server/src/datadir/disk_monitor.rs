@@ -106,7 +106,8 @@ impl DiskMonitor {
     /// Checks the disk once and updates the node's disk-full state. Returns the free bytes and whether the disk is
     /// full.
     pub async fn check(self: &Arc<Self>, env: &Env, node: &Node) -> (u64, bool) {
-        let (disk, engine) = (self.clone(), env.engine.clone());
+        let disk = self.clone();
+        let engine = env.engine.clone();
         // Not on the node's blocking pool, whose threads may all be waiting for space.
         let polled = spawn_blocking(move || disk.poll_engine(&*engine)).await;
         let report = match polled.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -131,7 +132,8 @@ impl DiskMonitor {
             let (free, is_full) = self.check(&env, &node).await;
             while reclaiming.try_join_next().is_some() {}
             if is_full && reclaiming.is_empty() {
-                let (blocking, engine) = (env.blocking.clone(), env.engine.clone());
+                let blocking = env.blocking.clone();
+                let engine = env.engine.clone();
                 reclaiming.spawn(async move { blocking.maintenance().run(move || reclaim(&*engine, free)).await });
             }
             let is_near = !is_full && free < self.low_water.saturating_add(NEAR_BYTES);
@@ -167,7 +169,9 @@ impl DiskMonitor {
             BallastStep::Allocate => self.allocate_ballast(&path)?,
         }
         let full = (free < self.low_water.saturating_add(work_bytes)).then(|| {
-            let (free, low_water, work) = (mib(free), mib(self.low_water), mib(work_bytes));
+            let free = mib(free);
+            let low_water = mib(self.low_water);
+            let work = mib(work_bytes);
             format!("{free} of {} free, low_water is {low_water} and compaction needs {work}", self.directory.display())
         });
         let reserve = free.saturating_sub(work_bytes).saturating_sub(self.low_water / 2);

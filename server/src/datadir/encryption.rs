@@ -78,7 +78,8 @@ impl From<EncryptionError> for StorageError {
 
 /// Returns the cipher of this run, or `None` if encryption is off. Blocks while existing data is encrypted.
 pub(super) fn prepare(config: &Config, directory: &Path) -> Result<Option<Arc<Cipher>>, EncryptionError> {
-    let (copying, copied) = (directory.join(COPYING), directory.join(COPIED));
+    let copying = directory.join(COPYING);
+    let copied = directory.join(COPIED);
     // The identity is marked from the start of the copy, and still tells if the keyring is lost.
     let is_encrypted = exists(&directory.join(keyring::FILE))?
         || exists(&copied)?
@@ -120,8 +121,8 @@ fn check_feature_version(directory: &Path) -> Result<(), EncryptionError> {
 
 /// Writes the encrypted copy, or continues with it, and commits to it.
 fn switch_on(config: &Config, directory: &Path, keys: &[StorageKey]) -> Result<(), EncryptionError> {
-    let (copying, device) =
-        (directory.join(COPYING), fs::metadata(directory).map_err(failed("stat", directory))?.dev());
+    let copying = directory.join(COPYING);
+    let device = fs::metadata(directory).map_err(failed("stat", directory))?.dev();
     for path in [ENGINE, JOURNAL].map(|name| directory.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_symlink() || found.dev() != device) {
             return Err(EncryptionError::Elsewhere(path));
@@ -161,7 +162,8 @@ fn write_copy(config: &Config, directory: &Path, cipher: Arc<Cipher>) -> Result<
     copy::records(&*from.journal, &*to.journal)?;
     let compressed_bytes = from.engine.stats().disk_bytes;
     tracing::info!(compressed_bytes, "encrypting the existing data; the node serves when that is done");
-    let (mut copied_bytes, mut logged) = (0, Instant::now());
+    let mut copied_bytes = 0;
+    let mut logged = Instant::now();
     copy::rows(&*from.engine, &*to.engine, &mut |bytes| {
         copied_bytes += bytes;
         if logged.elapsed() >= PROGRESS_INTERVAL {

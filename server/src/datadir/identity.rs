@@ -256,7 +256,8 @@ impl DataDirectory {
             members,
         };
         if let Some(IdentityRecord { member: Some((cluster, node)), members, .. }) = found {
-            (identity.cluster, identity.node) = (cluster, node);
+            identity.cluster = cluster;
+            identity.node = node;
             if !members.is_empty() {
                 identity.members = members;
             }
@@ -300,7 +301,8 @@ impl DataDirectory {
             && !members.is_empty()
             && *members != identity.members
         {
-            let (found, expected) = (identity.members.clone(), members.clone());
+            let found = identity.members.clone();
+            let expected = members.clone();
             return Err(IdentityError::MembersMismatch { directory, found, expected });
         }
         Ok(())

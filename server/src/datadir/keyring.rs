@@ -117,7 +117,8 @@ mod tests {
             232, 96, 130, 53, 132, 43, 215, 34, 194, 142, 10, 33, 133, 83, 63, 81,
             142, 94, 224, 57,
         ];
-        let (fixture, root) = ([&HEADER[..], &[3; 24], rest].concat(), tempfile::tempdir().unwrap());
+        let fixture = [&HEADER[..], &[3; 24], rest].concat();
+        let root = tempfile::tempdir().unwrap();
         assert_eq!(Keyring(vec![[1; 32]]).encode(&[2; 32], [3; 24]), fixture);
         fs::write(root.path().join(FILE), &fixture).unwrap();
         assert_eq!(Keyring::load(root.path(), &[[9; 32], [2; 32]]).unwrap().0, [[1; 32]]);

@@ -103,7 +103,8 @@ pub async fn persist_updates(map_file: MapFile, mut maps: watch::Receiver<Arc<Cl
         let map = Arc::clone(&maps.borrow_and_update());
         // Revision 0 precedes bootstrap and comes from the configuration.
         if map.revision > 0 && saved_revision != Some(map.revision) {
-            let (map_file, map_to_save) = (map_file.clone(), Arc::clone(&map));
+            let map_file = map_file.clone();
+            let map_to_save = Arc::clone(&map);
             match blocking.run(move || map_file.save(&map_to_save)).await {
                 Ok(()) => saved_revision = Some(map.revision),
                 Err(error) => {
@@ -167,7 +168,8 @@ fn decode(bytes: Bytes) -> Result<StoredMap, ReadError> {
     if bytes.len() < HEADER_BYTES + CRC_BYTES {
         return Err(ReadError::TooShort(bytes.len()));
     }
-    let (body, mut crc) = (bytes.slice(..bytes.len() - CRC_BYTES), bytes.slice(bytes.len() - CRC_BYTES..));
+    let body = bytes.slice(..bytes.len() - CRC_BYTES);
+    let mut crc = bytes.slice(bytes.len() - CRC_BYTES..);
     if crc32fast::hash(&body) != crc.get_u32() {
         return Err(ReadError::Checksum);
     }

@@ -62,7 +62,8 @@ fn parse(text: &[u8]) -> Option<Vec<StorageKey>> {
 fn read_file(path: &Path) -> Result<Vec<u8>, StorageKeyError> {
     let unreadable = |why| StorageKeyError::Unreadable { file: path.to_owned(), why };
     let file = File::open(path).map_err(unreadable)?;
-    let (metadata, text) = (file.metadata().map_err(unreadable)?, read_bounded(file).map_err(unreadable)?);
+    let metadata = file.metadata().map_err(unreadable)?;
+    let text = read_bounded(file).map_err(unreadable)?;
     // Allow access by one of the process's groups: Kubernetes grants access to volumes that way.
     let mut groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
     let forbidden = if groups.any(|group| group.as_raw() == metadata.gid()) { 0o007 } else { 0o077 };
@@ -82,7 +83,8 @@ fn run(command: &str, timeout: Duration) -> Result<Vec<u8>, StorageKeyError> {
     let mut shell = Command::new("/bin/sh");
     // A group of its own, so that a timeout also ends what the shell started.
     let mut child = shell.args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0).spawn()?;
-    let (group, (sender, receiver)) = (Pid::from_child(&child), mpsc::sync_channel(1));
+    let group = Pid::from_child(&child);
+    let (sender, receiver) = mpsc::sync_channel(1);
     thread::Builder::new().name("key-command".to_owned()).spawn(move || {
         let text = read_bounded(child.stdout.take().expect("stdout is piped"));
         drop(sender.send((text, child.wait())));
@@ -102,7 +104,8 @@ mod tests {
 
     #[test]
     fn only_whole_keys_are_accepted() {
-        let (one, two) = ("0a".repeat(32), "Ff".repeat(32));
+        let one = "0a".repeat(32);
+        let two = "Ff".repeat(32);
         assert_eq!(parse(format!("{one}\r\n\n{two}").as_bytes()).unwrap(), [[10; 32], [255; 32]]);
         for bad in ["", "\n", &one[1..], &format!("{one}0"), &format!("+{}", &one[1..]), &format!("{one}\nx")] {
             assert!(parse(bad.as_bytes()).is_none(), "{bad:?}");

@@ -111,7 +111,8 @@ impl Read {
             }
             prefix => (bytes(prefix.as_ref()), prefix_end(&bytes(prefix.as_ref()))),
         };
-        let (keyspace, session_token) = (self.keyspace.clone(), bytes(self.session.as_ref()));
+        let keyspace = self.keyspace.clone();
+        let session_token = bytes(self.session.as_ref());
         let header = Some(proto::RequestHeader { keyspace, session_token, ..Default::default() });
         let level = self.level.as_deref().map(level).transpose()?;
         Ok(proto::ScanRequest { header, start, end, level, full_scan: true, ..Default::default() })
@@ -119,9 +120,12 @@ impl Read {
 
     /// The filtered scan of whole values.
     pub fn query(&self) -> Result<proto::ShardQueryRequest, Refused> {
-        let (scan, filter, schema) = (Some(self.scan()?), self.filter.clone(), self.schema.clone());
+        let scan = Some(self.scan()?);
+        let filter = self.filter.clone();
+        let schema = self.schema.clone();
         let rows = Some(proto::FilterRequest { scan, filter, schema, select: Vec::new() });
-        let (job, aggregates) = (Job::Filter.into(), NO_AGGREGATES.to_owned());
+        let job = Job::Filter.into();
+        let aggregates = NO_AGGREGATES.to_owned();
         Ok(proto::ShardQueryRequest { job, rows, aggregates, ..Default::default() })
     }
 }

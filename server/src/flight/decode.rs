@@ -225,7 +225,8 @@ impl Upload {
                 text => Ok(Bytes::copy_from_slice(text)),
             },
         };
-        let (key, mut json) = (raw(self.key, "key")?, Json { out: Vec::new(), bytes_max: self.value_bytes_max });
+        let key = raw(self.key, "key")?;
+        let mut json = Json { out: Vec::new(), bytes_max: self.value_bytes_max };
         match self.value {
             Value::Raw(index) => return Ok((key, raw(index, "value")?)),
             Value::Json(index) => json.value(&self.fields[index], &columns[index], row)?,
@@ -337,7 +338,8 @@ impl Json {
             Kind::Integer { bytes, is_signed } => self.serialize(column.integer(row, bytes, is_signed)?),
             Kind::Float { bytes } => {
                 let bits = column.integer(row, bytes, false)?;
-                let (single, double) = (f32::from_bits(bits as u32), f64::from_bits(bits as u64));
+                let single = f32::from_bits(bits as u32);
+                let double = f64::from_bits(bits as u64);
                 // NaN is written as null, which is what data frames mean by it.
                 match bytes {
                     4 if !single.is_infinite() => self.serialize(single),
@@ -349,7 +351,8 @@ impl Json {
                 let number = column.integer(row, 16, true)?;
                 let digits = format!("{:01$}", number.unsigned_abs(), scale + 1);
                 let (whole, fraction) = digits.split_at(digits.len() - scale);
-                let (sign, point) = (if number < 0 { "-" } else { "" }, if scale > 0 { "." } else { "" });
+                let sign = if number < 0 { "-" } else { "" };
+                let point = if scale > 0 { "." } else { "" };
                 self.push(format_args!("{sign}{whole}{point}{fraction}"));
             }
             Kind::Time { bytes, nanos } => match (column.integer(row, bytes, true)? * nanos).div_euclid(1_000) {
@@ -394,8 +397,10 @@ mod tests {
             ("v", Arc::new(StringViewArray::from(vec!["\"", "longer than twelve bytes"]))),
             ("l", Arc::new(ListArray::from_iter_primitive::<Int32Type, _, _>([Some(vec![Some(1), None]), None]))),
         ];
-        let (batch, generator) = (RecordBatch::try_from_iter(columns).unwrap(), IpcDataGenerator::default());
-        let (tracker, options) = (&mut DictionaryTracker::new(false), IpcWriteOptions::default());
+        let batch = RecordBatch::try_from_iter(columns).unwrap();
+        let generator = IpcDataGenerator::default();
+        let tracker = &mut DictionaryTracker::new(false);
+        let options = IpcWriteOptions::default();
         let schema = generator.schema_to_bytes_with_dictionary_tracker(&batch.schema(), tracker, &options);
         let (_, data) = generator.encode(&batch, tracker, &options, &mut Default::default()).unwrap();
         [schema.ipc_message, data.ipc_message, data.arrow_data]

@@ -72,7 +72,8 @@ impl Layout {
         }
         let declared = (!fields.is_empty()).then(|| Schema::new(fields.clone())).transpose().map_err(|_| invalid())?;
         let mut clauses = Clauses::default();
-        (clauses.aggregates, clauses.filter) = (NO_AGGREGATES, &read.filter);
+        clauses.aggregates = NO_AGGREGATES;
+        clauses.filter = &read.filter;
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
         let plan = Plan::new(Statement::of_clauses(clauses, Statement::TERMS_MAX)?, &names, declared.as_ref())?;
         let output = |(name, word): &(String, String)| {
@@ -80,8 +81,8 @@ impl Layout {
             let kind = ValueType::ALL
                 .into_iter()
                 .find(|kind| if is_text { *kind == ValueType::Text } else { kind.word() == word });
-            let (index, is_declared) =
-                (plan.names().position(|it| it == name)?, fields.iter().any(|it| it.name == *name));
+            let index = plan.names().position(|it| it == name)?;
+            let is_declared = fields.iter().any(|it| it.name == *name);
             Some(Output { name: name.clone(), index, kind: kind?, is_declared })
         };
         let outputs: Option<Vec<Output>> = columns.iter().map(output).collect();
@@ -94,7 +95,8 @@ impl Layout {
     }
 
     fn encoded_schema(&self) -> EncodedData {
-        let (tracker, options) = (&mut DictionaryTracker::new(false), IpcWriteOptions::default());
+        let tracker = &mut DictionaryTracker::new(false);
+        let options = IpcWriteOptions::default();
         IpcDataGenerator::default().schema_to_bytes_with_dictionary_tracker(&self.schema, tracker, &options)
     }
 
@@ -113,7 +115,8 @@ impl Layout {
     fn message(&self, arrays: Vec<ArrayRef>) -> FlightData {
         let batch = RecordBatch::try_new(self.schema.clone(), arrays).expect("the arrays follow the schema");
         metrics::counter!("kv_flight_rows_total", "op" => "get").increment(batch.num_rows() as u64);
-        let (tracker, options) = (&mut DictionaryTracker::new(false), IpcWriteOptions::default());
+        let tracker = &mut DictionaryTracker::new(false);
+        let options = IpcWriteOptions::default();
         let encoded = IpcDataGenerator::default().encode(&batch, tracker, &options, &mut Default::default());
         let (_, encoded) = encoded.expect("flat arrays without compression always encode");
         FlightData { header: encoded.ipc_message.into(), body: encoded.arrow_data.into(), ..FlightData::default() }
@@ -133,7 +136,8 @@ impl Layout {
 
     /// What could not be read among the rows of `view`, as JSON; empty if nothing.
     fn unread(&self, view: &View) -> Result<Bytes, QueryFailure> {
-        let (profile, mut mismatched) = (view.profile(), serde_json::Map::new());
+        let profile = view.profile();
+        let mut mismatched = serde_json::Map::new();
         for output in &self.outputs {
             match profile.column(output.index).mismatched(output.kind) {
                 0 => {}
@@ -192,7 +196,8 @@ impl Batches {
     pub fn new(layout: Arc<Layout>, view: View, rows: Vec<usize>) -> Result<Batches, QueryFailure> {
         let fields = layout.outputs.iter().filter(|output| output.name != KEY_COLUMN);
         let (indices, kinds): (Vec<usize>, Vec<ValueType>) = fields.map(|output| (output.index, output.kind)).unzip();
-        let (chunk, unread) = (view.columns(indices).chunks(&kinds).swap_remove(0), layout.unread(&view)?);
+        let chunk = view.columns(indices).chunks(&kinds).swap_remove(0);
+        let unread = layout.unread(&view)?;
         Ok(Batches { layout, view, chunk, rows, sent: 0, unread })
     }
 
@@ -204,7 +209,8 @@ impl Batches {
     pub fn next_message(&mut self) -> FlightData {
         let left = &self.rows[self.sent..];
         let rows = &left[..self.fitting(left)];
-        let (mut columns, mut scratch) = (self.chunk.columns().iter(), String::new());
+        let mut columns = self.chunk.columns().iter();
+        let mut scratch = String::new();
         let arrays = self.layout.outputs.iter().map(|output| -> ArrayRef {
             if output.name != KEY_COLUMN {
                 return array(columns.next().expect("the chunk has every other column"), rows);
@@ -222,7 +228,8 @@ impl Batches {
     fn fitting(&self, rows: &[usize]) -> usize {
         let texts: Vec<&Column> = self.chunk.columns().iter().filter(|it| it.kind() == ValueType::Text).collect();
         let has_keys = self.layout.outputs.len() > self.chunk.columns().len();
-        let (mut bytes, mut scratch) = (0, String::new());
+        let mut bytes = 0;
+        let mut scratch = String::new();
         let last = rows.iter().position(|row| {
             bytes +=
                 8 * self.layout.outputs.len() + if has_keys { self.view.key(0, *row, &mut scratch).len() } else { 0 };

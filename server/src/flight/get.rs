@@ -27,24 +27,29 @@ const PAGE_ROWS: u64 = 2_048;
 
 pub async fn get(context: Arc<AdminContext>, ticket: Ticket, sender: Sender<FlightData>) -> Result<(), QueryFailure> {
     let request = proto::ShardQueryRequest { types: ticket.filter_types.clone(), ..ticket.read.query()? };
-    let (prepared, id) = (Prepared::new(context.clone(), request).await?, ShardId(ticket.shard));
+    let prepared = Prepared::new(context.clone(), request).await?;
+    let id = ShardId(ticket.shard);
     let gone =
         || malformed("ticket", format!("is for shard {id}, which the keyspace does not have: plan the read again"));
-    let (shard, runner) = (prepared.shard(id).ok_or_else(gone)?, &context.queries.runner);
-    let (layout, pool) = (Layout::of(runner, &ticket).await?, runner.pool());
+    let shard = prepared.shard(id).ok_or_else(gone)?;
+    let runner = &context.queries.runner;
+    let layout = Layout::of(runner, &ticket).await?;
+    let pool = runner.pool();
     send(&sender, layout.schema_message()).await;
 
     if !ticket.read.raw
         && let Some(view) = prepared.mirror_view(id, layout.plan.clone()).await
     {
         for segment in view.split(0) {
-            let (layout, task) = (layout.clone(), prepared.task.clone());
+            let layout = layout.clone();
+            let task = prepared.task.clone();
             send_all(pool, pool.run(move || filtered(layout, segment, &task)).await?, &sender).await;
         }
         return Ok(());
     }
 
-    let (mut next, keys_only) = (Some(Bytes::new()), !ticket.read.raw && layout.plan.reads_only_keys());
+    let mut next = Some(Bytes::new());
+    let keys_only = !ticket.read.raw && layout.plan.reads_only_keys();
     while let Some(after) = next {
         let task = Task { job: Job::Filter { limit: PAGE_ROWS, after, keys_only }, ..prepared.task.clone() };
         let Payload::Page(entries, resume_after) = shard.run(0, task).await?.payload else {

@@ -72,7 +72,8 @@ impl FlightService {
         if !request.get_ref().bytes.is_empty() {
             return Err(refused(command::malformed("criteria", "are not supported: leave them empty")));
         }
-        let (caller, table) = (caller(&self.0.frontend.access, request.extensions()), self.0.frontend.router.table());
+        let caller = caller(&self.0.frontend.access, request.extensions());
+        let table = self.0.frontend.router.table();
         let session = caller.session()?;
         let names = table.keyspaces().map(|keyspace| keyspace.row.name.clone()).filter(|name| session.sees(name));
         let info = |name| {

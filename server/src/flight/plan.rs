@@ -104,14 +104,16 @@ pub async fn plan(context: Arc<AdminContext>, mut read: Read, scheme: &str) -> R
     let columns = names.iter().map(|name| (name.clone(), counts.type_of(name, declared.as_ref()).to_owned())).collect();
     let mut ticket = Ticket { shard: 0, read, filter_types: Vec::new(), columns };
 
-    let (runner, filter) = (&context.queries.runner, &prepared.task.plan);
+    let runner = &context.queries.runner;
+    let filter = &prepared.task.plan;
     let kinds = filter.resolve(&counts.profile_of(filter))?;
     coordinator::check_types(runner, filter, &kinds).await?;
     ticket.filter_types = kinds.iter().map(|kind| kind.word().to_owned()).collect();
     let layout = Layout::of(runner, &ticket).await?;
     layout.plan.resolve(&counts.profile_of(&layout.plan))?;
 
-    let (mut endpoints, mut bytes) = (Vec::new(), 0);
+    let mut endpoints = Vec::new();
+    let mut bytes = 0;
     for (index, route) in prepared.shards(QueryDistribution::Affinity)?.routes().enumerate() {
         ticket.shard = route.row.shard.0;
         let encoded = serde_json::to_vec(&ticket).expect("a ticket has only strings and integers");
@@ -149,7 +151,8 @@ async fn discover(
     read: &Read,
     declared: Vec<String>,
 ) -> Result<(Counts, Vec<String>), QueryFailure> {
-    let (mut names, mut counts) = (vec![KEY_COLUMN.to_owned()], Counts::default());
+    let mut names = vec![KEY_COLUMN.to_owned()];
+    let mut counts = Counts::default();
     let mut found = [first_fields(context, read).await?, declared.clone()].concat();
     for _ in 0..2 {
         let known = names.len();
@@ -180,9 +183,11 @@ async fn first_fields(context: &Arc<AdminContext>, read: &Read) -> Result<Vec<St
     let rows = request.rows.get_or_insert_default();
     rows.filter.clear();
     rows.scan.get_or_insert_default().limit = ROWS;
-    let (prepared, runner) = (Prepared::new(context.clone(), request).await?, &context.queries.runner);
+    let prepared = Prepared::new(context.clone(), request).await?;
+    let runner = &context.queries.runner;
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
-    let (mut cursor, mut entries) = (FilterCursor::open(runner, &shards, prepared.task.clone()).await?, Vec::new());
+    let mut cursor = FilterCursor::open(runner, &shards, prepared.task.clone()).await?;
+    let mut entries = Vec::new();
     while entries.is_empty()
         && let Some((page, _)) = cursor.next().await?
     {

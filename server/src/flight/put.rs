@@ -75,8 +75,10 @@ impl Loader {
     }
 
     async fn load(&mut self, messages: &mut Streaming<FlightData>) -> Result<(), Failure> {
-        let (context, refused) = (self.context.clone(), |refused: Refused| error::refusal(&refused));
-        let (frontend, pool) = (&context.frontend, context.queries.runner.pool());
+        let context = self.context.clone();
+        let refused = |refused: Refused| error::refusal(&refused);
+        let frontend = &context.frontend;
+        let pool = context.queries.runner.pool();
         let _share = self.caller.session()?.admit(&[(Resource::Queries, 1)])?;
         let mut first = self.next(messages).await?.unwrap_or_default();
         let load: Load = command::parse(&first.descriptor.take().unwrap_or_default()).map_err(refused)?;
@@ -94,9 +96,12 @@ impl Loader {
                 continue;
             }
             let (columns, rows) = upload.batch(&message.header, &message.body).map_err(undecodable)?;
-            let (columns, mut done) = (Arc::new(columns), 0);
+            let columns = Arc::new(columns);
+            let mut done = 0;
             while done < rows {
-                let (upload, columns, keyspace) = (upload.clone(), columns.clone(), keyspace.clone());
+                let upload = upload.clone();
+                let columns = columns.clone();
+                let keyspace = keyspace.clone();
                 let window = pool.run(move || window(&upload, &columns, done..rows, &keyspace)).await;
                 let window = window.map_err(undecodable)?;
                 self.store(&load, &window.writes).await?;
@@ -119,7 +124,8 @@ impl Loader {
 
     async fn next(&self, messages: &mut Streaming<FlightData>) -> Result<Option<FlightData>, Failure> {
         let frontend = &self.context.frontend;
-        let (idle_max, mut draining) = (frontend.limits.scan_timeout_max, frontend.draining.subscribe());
+        let idle_max = frontend.limits.scan_timeout_max;
+        let mut draining = frontend.draining.subscribe();
         let problem = tokio::select! {
             _ = draining.wait_for(|is_draining| *is_draining) => return Err(error::refusal(&Refused::Draining)),
             received = timeout(idle_max, messages.message()) => match received {
@@ -147,7 +153,8 @@ impl Loader {
             kind: Some(proto::operation::Kind::Put(proto::Put { ttl_ms: load.ttl_ms, ..put.clone() })),
         };
         loop {
-            let (keyspace, write_ack) = (load.keyspace.clone(), load.ack.clone());
+            let keyspace = load.keyspace.clone();
+            let write_ack = load.ack.clone();
             let write = Write {
                 op: if puts.len() == 1 { Op::Put } else { Op::Batch },
                 bytes: puts.iter().map(|put| put.key.len() + put.value.len()).sum(),
@@ -180,10 +187,13 @@ fn window(
     rows: std::ops::Range<usize>,
     keyspace: &Keyspace,
 ) -> Result<Window, DecodeError> {
-    let (mut shards, mut count, mut bytes) = (BTreeMap::<ShardId, BTreeMap<Bytes, Bytes>>::new(), 0, 0);
+    let mut shards = BTreeMap::<ShardId, BTreeMap<Bytes, Bytes>>::new();
+    let mut count = 0;
+    let mut bytes = 0;
     for row in rows.take(WINDOW_ROWS) {
         let (key, value) = upload.row(columns, row)?;
-        (count, bytes) = (count + 1, bytes + key.len() + value.len());
+        count = count + 1;
+        bytes = bytes + key.len() + value.len();
         let shard = keyspace.shard_of(&keyspace.row.sharding.placement_key(&key)).row.shard;
         shards.entry(shard).or_default().insert(key, value);
         if bytes >= WINDOW_BYTES {
@@ -195,7 +205,8 @@ fn window(
     let puts_max = if keyspace.row.mode == Mode::Cp { limits.batch_operations_max } else { 1 };
     let mut writes = Vec::new();
     for rows in shards.into_values() {
-        let (mut puts, mut bytes) = (Vec::new(), 0);
+        let mut puts = Vec::new();
+        let mut bytes = 0;
         for (key, value) in rows {
             let size = key.len() + value.len();
             if !puts.is_empty() && (puts.len() >= puts_max || bytes + size > BATCH_BYTES.min(limits.batch_bytes_max)) {

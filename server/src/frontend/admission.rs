@@ -146,7 +146,8 @@ mod tests {
         let scan = admission.scan(0).unwrap();
         drop(first);
         assert_eq!(limit_of(admission.scan(0)), "scans_max");
-        let (_second, _third) = (admission.request(0).unwrap(), admission.request(0).unwrap());
+        let _second = admission.request(0).unwrap();
+        let _third = admission.request(0).unwrap();
         assert_eq!(limit_of(admission.request(0)), "requests_in_flight_max");
         drop(scan);
         assert_eq!(admission.in_flight(), InFlight { bytes: 2 << 10, requests: 2, scans: 0 });

@@ -135,7 +135,8 @@ impl Frontend {
         command.principal = author;
         validate::check_write_supported(&command, row)?;
         let route = resolved.keyspace.shard_of_all(command.operations.iter().map(kvorum_storage::Operation::key))?;
-        let (shard, shard_epoch) = (route.row.shard, route.row.epoch);
+        let shard = route.row.shard;
+        let shard_epoch = route.row.epoch;
         match self.local_replica(resolved, route, epoch) {
             Ok(replicator) => Ok(Write { replicator: replicator.clone(), route: route.clone(), command, epoch, ack }),
             Err(error) => Err(error.for_write(shard, shard_epoch)),

@@ -58,7 +58,8 @@ impl Frontend {
         let mut deadline = self.deadline(timeout, write.bytes);
         let mut resolved =
             self.resolve_or_refresh(header, write.bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
-        let (mut observed, resolved) = (self.telemetry.observe(caller, write.op, &mut resolved), &resolved);
+        let mut observed = self.telemetry.observe(caller, write.op, &mut resolved);
+        let resolved = &resolved;
         let has_room = session.check_room(&resolved.keyspace.row, &operations).map_err(Failure::from);
         let permit = match has_room.and_then(|()| self.admit(write.bytes).map_err(refused)) {
             Ok(permit) => permit,
@@ -66,7 +67,8 @@ impl Frontend {
         };
         let keys: Vec<Bytes> = operations.iter().map(|operation| operation.key().clone()).collect();
         let local = async {
-            let (mutations, author) = (Mutations::Batch(operations), session.author());
+            let mutations = Mutations::Batch(operations);
+            let author = session.author();
             let call = self.prepare_write(resolved, WriteRequest { id, mutations, author, options })?;
             observed.shard = Some(call.route.row.shard);
             let span = tracing::debug_span!(
@@ -86,7 +88,8 @@ impl Frontend {
                     ..sent
                 };
                 let id = write.request_id.zip(id).map(bound);
-                let (size, options) = ((write.op, write.bytes), (id, options.ack, session.author()));
+                let size = (write.op, write.bytes);
+                let options = (id, options.ack, session.author());
                 Box::pin(self.forwarder.write(resolved, size, options, write.operations, deadline)).await
             }
             Err(error) => Err(error::write_failure(&error, Some(&resolved.table))),
@@ -124,14 +127,18 @@ impl Frontend {
         let mut deadline = self.deadline(timeout, bytes);
         let mut resolved =
             self.resolve_or_refresh(header, bytes, &mut deadline.shard_timeout).await.map_err(refused)?;
-        let (level, epoch) = (from_proto::read_level(request.level), options.read_epoch());
-        let (level, epoch) = (level.map_err(refused)?, epoch.map_err(refused)?);
-        let (mut observed, resolved) = (self.telemetry.observe(caller, Op::Get, &mut resolved), &resolved);
+        let level = from_proto::read_level(request.level);
+        let epoch = options.read_epoch();
+        let level = level.map_err(refused)?;
+        let epoch = epoch.map_err(refused)?;
+        let mut observed = self.telemetry.observe(caller, Op::Get, &mut resolved);
+        let resolved = &resolved;
         let permit = match self.admit(bytes) {
             Ok(permit) => permit,
             Err(why) => return observed.end(Err(refused(why))),
         };
-        let (key, keyspace) = (request.key, &resolved.keyspace);
+        let key = request.key;
+        let keyspace = &resolved.keyspace;
         let local = async {
             let call = self.prepare_get(resolved, &key, level, epoch)?.into_owned(epoch);
             observed.shard = Some(call.route.row.shard);

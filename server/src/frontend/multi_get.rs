@@ -55,12 +55,14 @@ impl Frontend {
         level: Option<ReadLevel>,
         token: Option<Arc<SessionToken>>,
     ) -> Result<Found, Failure> {
-        let (session, mut shares) = (caller.session()?, Vec::new());
+        let session = caller.session()?;
+        let mut shares = Vec::new();
         for key in keys {
             session.authorize(Need::read(keyspace, key))?;
             shares.extend(session.admit_request(key.len())?);
         }
-        let (refused, bytes) = (|error| error::refusal(&error), keys.iter().map(Bytes::len).sum());
+        let refused = |error| error::refusal(&error);
+        let bytes = keys.iter().map(Bytes::len).sum();
         let header = RequestHeader { keyspace: keyspace.to_owned(), ..RequestHeader::default() };
         let mut deadline = self.deadline(None, bytes);
         let mut resolved =
@@ -86,7 +88,9 @@ impl Frontend {
 
 impl MultiGet<'_> {
     async fn read_local(&mut self) -> Result<(), ReadError> {
-        let (resolved, level, Deadline { shard_timeout, expires_at }) = (self.resolved, self.level, self.deadline);
+        let resolved = self.resolved;
+        let level = self.level;
+        let Deadline { shard_timeout, expires_at } = self.deadline;
         let mut routed = Vec::with_capacity(self.keys.len());
         for (index, key) in self.keys.iter().enumerate() {
             match self.frontend.prepare_get(resolved, key, Some(level), 0) {
@@ -98,7 +102,8 @@ impl MultiGet<'_> {
         let shards: Vec<_> = routed.chunk_by(|left, right| left.1.route.row.shard == right.1.route.row.shard).collect();
         let mut reads = Vec::with_capacity(shards.len());
         for gets in &shards {
-            let (first, keys) = (&gets[0].1, gets.iter().map(|(_, get)| get.key.clone()).collect());
+            let first = &gets[0].1;
+            let keys = gets.iter().map(|(_, get)| get.key.clone()).collect();
             let context = resolved.context(first.route, 0, shard_timeout);
             // The shard enforces its own timeout; this one covers a shard that hangs.
             reads.push(timeout_at(expires_at, first.replicator.get_many(keys, level, context)));
@@ -128,7 +133,8 @@ impl MultiGet<'_> {
     }
 
     async fn forward(&mut self) -> Result<(), Failure> {
-        let (keyspace, mut reads) = (&self.resolved.keyspace, Vec::new());
+        let keyspace = &self.resolved.keyspace;
+        let mut reads = Vec::new();
         for index in &self.remote {
             let key = self.keys[*index].clone();
             let shard = keyspace.shard_of_key(&key);

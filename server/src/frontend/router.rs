@@ -295,7 +295,8 @@ pub(crate) mod tests {
     pub(crate) fn map() -> ClusterMap {
         let mut map = ClusterMap { revision: 1, ..ClusterMap::default() };
         for node in 1..=3 {
-            let (client, peer) = (format!("127.0.0.1:710{node}"), format!("127.0.0.1:720{node}"));
+            let client = format!("127.0.0.1:710{node}");
+            let peer = format!("127.0.0.1:720{node}");
             let row = NodeRow::of_this_build(NodeId(node), client, peer, format!("zone-{node}"), 0);
             map.nodes.insert(row.node, row);
         }
@@ -345,7 +346,8 @@ pub(crate) mod tests {
     pub(crate) fn add_leaderless(map: &mut ClusterMap, name: &str, shards: Vec<(PlacementRange, Vec<u64>)>) {
         add(map, name, Sharding::Range, shards);
         let row = map.keyspaces.values_mut().last().expect("just added");
-        (row.mode, row.read_level) = (Mode::Ap, ReadLevel::Session);
+        row.mode = Mode::Ap;
+        row.read_level = ReadLevel::Session;
         let id = row.id;
         map.shards.values_mut().filter(|row| row.keyspace == id).for_each(|row| row.preferred_leader = NO_NODE);
     }

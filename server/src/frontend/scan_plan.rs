@@ -46,7 +46,8 @@ impl ScanSpec {
         if !request.end.is_empty() && request.start > request.end {
             return malformed("end", "is below start: swap them, and set reverse for a descending scan");
         }
-        let (start, end) = (request.start.clone(), (!request.end.is_empty()).then(|| request.end.clone()));
+        let start = request.start.clone();
+        let end = (!request.end.is_empty()).then(|| request.end.clone());
         let whole = ScanRange { reverse: request.reverse, keys_only: request.keys_only, ..ScanRange::default() };
         let has_bounds = !start.is_empty() || end.is_some();
         let mut spec = match keyspace.sharding {

@@ -93,7 +93,8 @@ impl FakeShard {
         let results = command.operations.into_iter().map(|operation| {
             let Operation::Put { key, value, .. } = operation else { panic!("this shard only knows puts") };
             self.entries.lock().insert(key, value);
-            let (status, previous) = (OperationStatus::Applied, Previous::NotRequested);
+            let status = OperationStatus::Applied;
+            let previous = Previous::NotRequested;
             OperationResult { status, previous, number: None, version: Some(Version::default()) }
         });
         let outcome = Outcome::Written { applied: true, repeated: false, results: results.collect() };

@@ -102,7 +102,8 @@ impl<'a> TxnCall<'a> {
         let tokens = std::mem::take(&mut reply.sessions).into_iter();
         let tokens =
             tokens.filter_map(|token| Some((map.keyspaces.get(&token.keyspace)?.name.clone(), token.encode())));
-        let (session_tokens, stamp) = (tokens.collect(), self.frontend.node.stamp().0);
+        let session_tokens = tokens.collect();
+        let stamp = self.frontend.node.stamp().0;
         Ok(proto::TransactReply { session_tokens, stamp, ..convert::reply(&keys, reply) })
     }
 
@@ -126,7 +127,8 @@ impl<'a> TxnCall<'a> {
 
     /// A forged token can only make another writer of the same keyspace retry.
     fn reservation(&self, reservation: proto::Reservation) -> Result<Reservation, Failure> {
-        let (reservation, map) = (Reservation::decode(reservation.token).map_err(refused)?, self.frontend.node.map());
+        let reservation = Reservation::decode(reservation.token).map_err(refused)?;
+        let map = self.frontend.node.map();
         let rows = reservation.shards().iter().filter_map(|shard| map.shards.get(shard));
         let mut keyspaces = rows.filter_map(|row| map.keyspaces.get(&row.keyspace));
         if !keyspaces.all(|row| self.session.writes_in(&row.name)) {
@@ -277,7 +279,8 @@ impl<'a> TxnCall<'a> {
     }
 
     async fn actions(&self, requested: Vec<(String, Requested)>) -> Result<Vec<(KeyspaceId, Action)>, Failure> {
-        let (mut table, mut bytes) = (self.frontend.router.table(), 0);
+        let mut table = self.frontend.router.table();
+        let mut bytes = 0;
         let mut actions = Vec::with_capacity(requested.len());
         for (name, operation) in requested {
             if table.keyspace(&name).is_err() {

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn fuzz_only_unmodified_datagrams_decrypt() {
-        let (cipher, encrypted) = (AssertUnwindSafe(cipher(1, 1)), cipher(1, 1).encrypt(b"message").unwrap());
+        let encrypted = cipher(1, 1).encrypt(b"message").unwrap();
+        let cipher = AssertUnwindSafe(cipher(1, 1));
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             assert_eq!(cipher.decrypt(input), None);
             let corrupted = mutate(&encrypted, input);

@@ -195,7 +195,8 @@ impl Supervisor {
         let mut rounds = interval(round);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heard = BTreeMap::new();
-        let (mut last_contact, mut contacts): (Option<Instant>, usize) = (None, 0);
+        let mut last_contact: Option<Instant> = None;
+        let mut contacts: usize = 0;
         loop {
             // Check for termination first: a stopped chitchat has only stale state.
             let is_announcement = tokio::select! {

@@ -169,7 +169,8 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let (access, clone) = (self.access.clone(), self.inner.clone());
+        let access = self.access.clone();
+        let clone = self.inner.clone();
         // The instance that was found ready takes the call.
         let mut inner = std::mem::replace(&mut self.inner, clone);
         Box::pin(async move {

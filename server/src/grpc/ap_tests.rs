@@ -24,7 +24,8 @@ fn fixture() -> Fixture {
 }
 
 fn header(keyspace: &str, write_ack: &str) -> Option<proto::RequestHeader> {
-    let (keyspace, write_ack) = (keyspace.to_owned(), write_ack.to_owned());
+    let keyspace = keyspace.to_owned();
+    let write_ack = write_ack.to_owned();
     Some(proto::RequestHeader { keyspace, write_ack, ..proto::RequestHeader::default() })
 }
 

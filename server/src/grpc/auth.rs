@@ -69,7 +69,8 @@ impl AuthService {
         // A refusal must not rest on a map that lags. Without the metadata, the command below fails too.
         let _ = node.catch_up_with_map(time_left() / 2).await;
         loop {
-            let ((map, policy), session) = (access.policy(), caller.session()?);
+            let (map, policy) = access.policy();
+            let session = caller.session()?;
             if !map.is_bootstrapped() {
                 let why = "the cluster has not formed yet: start its nodes, and let them reach each other";
                 return Err(AdminError::Unavailable { why: why.to_owned(), effect: kvorum_api::Effect::None }.into());
@@ -111,7 +112,8 @@ impl AuthService {
         request: Request<proto::ChangeAuthRequest>,
     ) -> Result<proto::ChangeAuthReply, AuthError> {
         let (metadata, extensions, request) = request.into_parts();
-        let (access, caller) = (&self.0.access, caller(&self.0.access, &extensions));
+        let access = &self.0.access;
+        let caller = caller(&self.0.access, &extensions);
         let mut change = request.change.ok_or_else(|| invalid("change", "is missing: name one"))?;
         let session = caller.session()?;
         authorize(&session, &access.policy().1.rules, &change)?;
@@ -142,8 +144,8 @@ impl AuthService {
         request: Request<proto::RestoreAccessRequest>,
     ) -> Result<proto::RestoreAccessReply, Status> {
         let (metadata, extensions, request) = request.into_parts();
-        let (backup, mut reply) =
-            (Rules::decode(&(0..).zip(request.access).collect()), proto::RestoreAccessReply::default());
+        let backup = Rules::decode(&(0..).zip(request.access).collect());
+        let mut reply = proto::RestoreAccessReply::default();
         let edit = |session: &Session<'_>, rules: &mut Rules| {
             session.check(ADMIN)?;
             let missing: Vec<&String> = backup.tokens.keys().filter(|id| !rules.tokens.contains_key(*id)).collect();
@@ -161,14 +163,17 @@ impl AuthService {
         request: Request<proto::CreateTokenRequest>,
     ) -> Result<proto::CreateTokenReply, AuthError> {
         let (metadata, extensions, request) = request.into_parts();
-        let (access, caller) = (&self.0.access, caller(&self.0.access, &extensions));
+        let access = &self.0.access;
+        let caller = caller(&self.0.access, &extensions);
         if let Some(why) = self.0.node.time_doubt() {
             return Err(AdminError::Unavailable { why, effect: kvorum_api::Effect::None }.into());
         }
-        let ((id, text), now_ms) = (token::generate()?, access.now_ms());
+        let (id, text) = token::generate()?;
+        let now_ms = access.now_ms();
         let row = |session: &Session<'_>, rules: &Rules| -> Result<Token, AuthError> {
             let mut row = new_token(session, rules, &request, now_ms)?;
-            (row.description.id, row.sha256) = (id.clone(), token::sha256(&text).to_vec());
+            row.description.id = id.clone();
+            row.sha256 = token::sha256(&text).to_vec();
             Ok(row)
         };
         let session = caller.session()?;
@@ -241,7 +246,8 @@ fn new_token(
         return Err(invalid("user", "is not a user: name one, or add it with `kvctl auth user add`").into());
     }
     check_grants(&request.scope)?;
-    let (expires_ms, scope) = (now_ms + request.ttl_ms, request.scope.clone());
+    let expires_ms = now_ms + request.ttl_ms;
+    let scope = request.scope.clone();
     let description = proto::TokenDescription { id: String::new(), user: user.to_owned(), expires_ms, scope };
     let mut row = Token { description, ..Token::default() };
     let parent = match &session.caller.credential {
@@ -281,7 +287,8 @@ fn password_of(change: &mut Change) -> Option<&mut String> {
 impl proto::auth_server::Auth for AuthService {
     async fn who_am_i(&self, request: Request<proto::WhoAmIRequest>) -> Result<Response<proto::WhoAmIReply>, Status> {
         let caller = caller(&self.0.access, request.extensions());
-        let (session, (_, policy)) = (caller.session()?, self.0.access.policy());
+        let session = caller.session()?;
+        let (_, policy) = self.0.access.policy();
         let user = session.user().unwrap_or_default();
         Ok(Response::new(proto::WhoAmIReply {
             enabled: session.is_enforced(),
@@ -296,7 +303,8 @@ impl proto::auth_server::Auth for AuthService {
     async fn can_i(&self, request: Request<proto::CanIRequest>) -> Result<Response<proto::CanIReply>, Status> {
         let (_, extensions, proto::CanIRequest { grant, user }) = request.into_parts();
         let caller = caller(&self.0.access, &extensions);
-        let (session, grant) = (caller.session()?, [grant.unwrap_or_default()]);
+        let session = caller.session()?;
+        let grant = [grant.unwrap_or_default()];
         if !user.is_empty() {
             session.check(ADMIN)?;
         }
@@ -320,8 +328,10 @@ impl proto::auth_server::Auth for AuthService {
         &self,
         _: Request<proto::DescribeAuthRequest>,
     ) -> Result<Response<proto::AuthDescription>, Status> {
-        let (access, (map, policy)) = (&self.0.access, self.0.access.policy());
-        let (rules, now_ms) = (&policy.rules, access.now_ms());
+        let access = &self.0.access;
+        let (map, policy) = self.0.access.policy();
+        let rules = &policy.rules;
+        let now_ms = access.now_ms();
         let admin = proto::RoleDescription { name: ADMIN_ROLE.to_owned(), grants: vec![ADMIN.to_grant()] };
         let tokens = rules.tokens.values().map(|token| token.description.clone());
         let quotas = rules.quotas.iter().map(|(keyspace, bytes_max)| proto::KeyspaceQuota {

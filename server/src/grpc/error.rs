@@ -181,7 +181,8 @@ pub fn forwarded(failure: &kvorum_client::Failure) -> Failure {
 
 fn relay(failure: &kvorum_client::Failure) -> Failure {
     let is_redirect = ["NOT_LEADER", "STALE_EPOCH"].contains(&failure.reason.as_str());
-    let (message, effect) = (failure.message.clone(), failure.effect);
+    let message = failure.message.clone();
+    let effect = failure.effect;
     if let Some((code, metadata)) = failure.details().filter(|_| !is_redirect) {
         let mut relayed = ErrorDetails::new(*code, "").finish(message, effect, failure.retry);
         for (name, value) in metadata.iter().filter(|(name, _)| !name.starts_with("leader")) {
@@ -443,7 +444,9 @@ mod tests {
     }
 
     fn every_write_error() -> Vec<WriteError> {
-        let (shard, why, deadline) = (ShardId(1), || "w".to_owned(), Duration::from_secs(1));
+        let shard = ShardId(1);
+        let why = || "w".to_owned();
+        let deadline = Duration::from_secs(1);
         let ack = WriteAck::Quorum;
         let mut all = vec![
             WriteError::NotLeader { shard, leader: None },
@@ -491,8 +494,11 @@ mod tests {
     }
 
     fn every_read_error() -> Vec<ReadError> {
-        let (shard, why, bound) = (ShardId(1), || "w".to_owned(), Duration::from_secs(1));
-        let (at, wanted) = (LogPosition::default(), LogPosition::default());
+        let shard = ShardId(1);
+        let why = || "w".to_owned();
+        let bound = Duration::from_secs(1);
+        let at = LogPosition::default();
+        let wanted = LogPosition::default();
         let all = vec![
             ReadError::NotLeader { shard, leader: None },
             ReadError::NoQuorum { shard, why: why() },

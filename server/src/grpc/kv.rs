@@ -43,7 +43,8 @@ impl KvService {
         request: Request<R>,
         parts: impl FnOnce(R) -> (Option<proto::RequestHeader>, Option<proto::RequestId>, Vec<proto::Operation>),
     ) -> Result<Response<proto::WriteReply>, Status> {
-        let (started, (metadata, extensions, request)) = (Instant::now(), request.into_parts());
+        let started = Instant::now();
+        let (metadata, extensions, request) = request.into_parts();
         let bytes = request.encoded_len();
         let (mut header, request_id, operations) = parts(request);
         add_trace(&mut header, &metadata);

@@ -90,13 +90,16 @@ impl QueryService {
         T: Send + 'static,
         F: Future<Output = Result<(), QueryFailure>> + Send + 'static,
     {
-        let (frontend, started) = (&self.facts.frontend, Instant::now());
+        let frontend = &self.facts.frontend;
+        let started = Instant::now();
         let timeout = deadline::scan(metadata, &frontend.limits).map_err(|refused| error::refused(&refused))?;
         let permit = op.map(|op| self.admit(op)).transpose()?;
-        let ((sender, receiver), mut draining) = (mpsc::channel(2), frontend.draining.subscribe());
+        let (sender, receiver) = mpsc::channel(2);
+        let mut draining = frontend.draining.subscribe();
         let work = work(self.facts.clone(), sender.clone());
         let task = frontend.tasks.spawn(async move {
-            let (_permit, mut work) = (permit, pin!(work));
+            let _permit = permit;
+            let mut work = pin!(work);
             let result = loop {
                 tokio::select! {
                     biased;
@@ -159,7 +162,8 @@ async fn aggregate(
     let queries = &facts.queries;
     let (result, keyspace) = loop {
         let prepared = Prepared::new(facts.clone(), request.clone()).await?;
-        let (keyspace, plan) = (prepared.entered.keyspace_id(), &prepared.task.plan);
+        let keyspace = prepared.entered.keyspace_id();
+        let plan = &prepared.task.plan;
         let task = Task { kinds: queries.types.guess(keyspace, plan), ..prepared.task.clone() };
         match coordinator::aggregate(&queries.runner, &prepared.shards(distribution)?, task).await {
             Ok(result) => {
@@ -190,7 +194,8 @@ async fn filter(
         .scan
         .as_ref()
         .is_some_and(|scan| [&scan.start, &scan.end, &scan.after].iter().any(|bound| !bound.is_empty()));
-    let (job, aggregates) = (Job::Filter.into(), NO_AGGREGATES.to_owned());
+    let job = Job::Filter.into();
+    let aggregates = NO_AGGREGATES.to_owned();
     let request = proto::ShardQueryRequest { job, rows: Some(request), aggregates, ..Default::default() };
     let prepared = Prepared::new(facts.clone(), request).await?;
     let shards = prepared.shards(QueryDistribution::Dynamic)?;
@@ -219,7 +224,8 @@ async fn run_shard(
         return Err(Refused::Malformed { field: "rows.scan.shard", problem: "is missing".to_owned() }.into());
     }
     let prepared = Prepared::new(facts.clone(), request).await?;
-    let (mut output, keyspace) = (prepared.run_named_shard().await?, prepared.entered.keyspace_id());
+    let mut output = prepared.run_named_shard().await?;
+    let keyspace = prepared.entered.keyspace_id();
     let is_large = output.payload.is_large();
     let encode = move || (wire::shard_replies(&mut output, keyspace), output);
     let (replies, _reserved) = facts.queries.runner.pool().run_if(is_large, encode).await;

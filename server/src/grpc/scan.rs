@@ -258,7 +258,8 @@ impl ScanProducer {
         sender: &mpsc::Sender<ScanMessage>,
     ) -> Result<bool, ReadError> {
         let row = &self.resolved.keyspace.row;
-        let (sharding, keyspace) = (row.sharding, row.id);
+        let sharding = row.sharding;
+        let keyspace = row.id;
         let mut receipt = Some(to_proto::receipt(&response::wire_receipt(rows.receipt(), keyspace)));
         let mut last_sent = Instant::now();
         loop {

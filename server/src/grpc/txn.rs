@@ -32,10 +32,12 @@ impl TxnService {
 /// Admits a request as `$call`, runs `$body` with its message, and records it as operation `$op`.
 macro_rules! serve {
     ($service:ident, $op:ident, $request:ident, |$call:ident| $body:expr) => {{
-        let (started, frontend) = (Instant::now(), &*$service.frontend);
+        let started = Instant::now();
+        let frontend = &*$service.frontend;
         let (metadata, extensions, $request) = $request.into_parts();
         let run = async {
-            let (caller, bytes) = (caller(&frontend.access, &extensions), prost::Message::encoded_len(&$request));
+            let caller = caller(&frontend.access, &extensions);
+            let bytes = prost::Message::encoded_len(&$request);
             let session = caller.session()?;
             let timeout = deadline::unary(&metadata, &frontend.limits, bytes).map_err(|it| error::refusal(&it))?;
             let $call = TxnCall::admit(frontend, &session, bytes, timeout.shard)?.with_trace(traceparent(&metadata));

@@ -90,7 +90,8 @@ impl WatchService {
 
     pub(crate) async fn open(&self, request: proto::WatchRequest) -> Result<WatchStream, WatchError> {
         let start: Start = if request.from.is_empty() { Start::Now } else { request.from.parse()? };
-        let (frontend, timeout) = (&self.frontend, self.frontend.limits.request_timeout_default);
+        let frontend = &self.frontend;
+        let timeout = self.frontend.limits.request_timeout_default;
         let table = frontend.table_for(&request.keyspace, request.encoded_len(), timeout).await;
         let table = table.and_then(|table| table.keyspace(&request.keyspace).map(drop).map(|()| table));
         let keyspace = self.frontend.forwarder.client(&*table.map_err(ClientError::from)?)?.keyspace(&request.keyspace);
@@ -104,7 +105,8 @@ impl WatchService {
 
 /// Waits for an event, and adds the changes that are ready behind it.
 async fn next_reply(watch: &mut WatchStream) -> Option<Result<proto::WatchReply, WatchError>> {
-    let (mut reply, mut bytes) = (proto::WatchReply::default(), 0);
+    let mut reply = proto::WatchReply::default();
+    let mut bytes = 0;
     loop {
         match watch.next().await? {
             Ok(Event::Change(change)) => {

@@ -46,7 +46,8 @@ pub fn enum_words(descriptor: &EnumDescriptor) -> BTreeMap<i32, String> {
 }
 
 pub async fn call(request: &Request<'_>, bound: &str) -> Result<Response, Problem> {
-    let (method, mut document) = (method(request.route), json::parse(&request.body)?);
+    let method = method(request.route);
+    let mut document = json::parse(&request.body)?;
     if !bound.is_empty() && document.members.contains_key(bound) {
         return Err(Problem::malformed(bound, "is given by the path: leave it out of the body"));
     }
@@ -84,7 +85,8 @@ fn message(descriptor: &MessageDescriptor, mut document: Object) -> Result<Dynam
     let mut message = DynamicMessage::new(descriptor.clone());
     for field in descriptor.fields() {
         let Some(value) = document.take(field.name(), Ok)? else { continue };
-        let (path, kind) = (document.path_of(field.name()), field.kind());
+        let path = document.path_of(field.name());
+        let kind = field.kind();
         let set = field.containing_oneof().and_then(|oneof| oneof.fields().find(|other| message.has_field(other)));
         if let Some(other) = set {
             return Err(Problem::malformed(&path, format!("is given together with {}: keep one", other.name())));

@@ -49,7 +49,8 @@ pub fn json_response(document: &Value, headers: HeaderMap) -> Response {
 
 pub fn empty_response(status: StatusCode, headers: HeaderMap) -> Response {
     let mut response = Response::new(Content::Full(Bytes::new()));
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
     response
 }
 
@@ -99,8 +100,10 @@ impl Budget {
         if body.size_hint().lower() > max as u64 {
             return Err(too_large());
         }
-        let (mut chunks, started) = (axum::body::Body::new(body).into_data_stream(), Instant::now());
-        let (mut bytes, mut held) = (Vec::new(), None::<OwnedSemaphorePermit>);
+        let mut chunks = axum::body::Body::new(body).into_data_stream();
+        let started = Instant::now();
+        let mut bytes = Vec::new();
+        let mut held = None::<OwnedSemaphorePermit>;
         loop {
             let due = started + Duration::from_millis((bytes.len() / BYTES_PER_MS_MIN) as u64);
             let chunk = timeout_at(due.min(Instant::now()) + PAUSE_MAX, chunks.next()).await.map_err(|_| {

@@ -30,7 +30,10 @@ pub fn parse(body: &[u8]) -> Result<Object, Problem> {
 
 /// Outside strings: the marks that begin a value, and the colons.
 fn count_punctuation(text: &[u8]) -> (usize, usize) {
-    let (mut values, mut colons, mut is_quoted, mut bytes) = (0, 0, false, text.iter());
+    let mut values = 0;
+    let mut colons = 0;
+    let mut is_quoted = false;
+    let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
         match (byte, is_quoted) {
             (b'"', _) => is_quoted = !is_quoted,

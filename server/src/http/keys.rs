@@ -71,7 +71,8 @@ fn lists(request: &Request<'_>, name: &str, tag: Option<&HeaderValue>) -> Result
 }
 
 pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
-    let (started, session) = (Instant::now(), request.session()?);
+    let started = Instant::now();
+    let session = request.session()?;
     let get = proto::GetRequest {
         header: Some(request.header(session.as_ref())?),
         key: key(request)?,
@@ -80,7 +81,8 @@ pub async fn get(request: &Request<'_>) -> Result<Response, Problem> {
     let reply = request.frontend().get(&request.caller, get, request.timeout()?).await;
     let reply = recorded(request, Op::Get, started, reply)?;
     let receipt = reply.receipt.unwrap_or_default();
-    let (rule, mut headers) = (merge_rule(request, &receipt)?, receipt::headers(&receipt, session));
+    let rule = merge_rule(request, &receipt)?;
+    let mut headers = receipt::headers(&receipt, session);
     headers.extend((rule == MergeRule::Siblings).then(|| (CONTEXT, receipt::value(token(&reply.context)))));
     let Some(entry) = reply.entry else {
         return Err(
@@ -143,7 +145,9 @@ fn set_change(request: &Request<'_>, key: Bytes) -> Result<Kind, Problem> {
 }
 
 fn operation(request: &Request<'_>) -> Result<(Op, Kind), Problem> {
-    let (key, condition, return_previous) = (key(request)?, condition(request)?, false);
+    let key = key(request)?;
+    let condition = condition(request)?;
+    let return_previous = false;
     Ok(match request.route.handler {
         Handler::Put => {
             let ttl_ms = request.parse("ttl", json::parse_duration_ms)?;
@@ -161,18 +165,23 @@ fn operation(request: &Request<'_>) -> Result<(Op, Kind), Problem> {
 }
 
 pub async fn write(request: &Request<'_>) -> Result<Response, Problem> {
-    let (started, session, (op, kind)) = (Instant::now(), request.session()?, operation(request)?);
+    let started = Instant::now();
+    let session = request.session()?;
+    let (op, kind) = operation(request)?;
     let header = request.header(session.as_ref())?;
     if let (Some(lease), Kind::Put(put)) = (request.parse("lease", txn::parse_lease)?, &kind) {
         return put_with_lease(request, header, put.clone(), lease).await;
     }
     let operation = proto::Operation { kind: Some(kind) };
-    let (bytes, request_id) = (header.encoded_len() + operation.encoded_len(), request.request_id(&operation)?);
+    let bytes = header.encoded_len() + operation.encoded_len();
+    let request_id = request.request_id(&operation)?;
     let write = Write { op, bytes, header: Some(header), request_id, operations: vec![operation] };
     let reply = request.frontend().write(&request.caller, write, request.timeout()?).await;
     let reply = recorded(request, op, started, reply)?;
-    let (receipt, result) = (reply.receipt.unwrap_or_default(), reply.results.into_iter().next().unwrap_or_default());
-    let (rule, mut headers) = (merge_rule(request, &receipt)?, receipt::headers(&receipt, session));
+    let receipt = reply.receipt.unwrap_or_default();
+    let result = reply.results.into_iter().next().unwrap_or_default();
+    let rule = merge_rule(request, &receipt)?;
+    let mut headers = receipt::headers(&receipt, session);
     headers.extend(repeated(reply.repeated_request));
     if !reply.applied {
         headers.extend(entity_tag(result.previous.as_ref().and_then(|entry| entry.version), rule));

@@ -81,10 +81,13 @@ pub async fn serve(
     mut stop: Receiver<bool>,
 ) {
     let bytes_max = config.limits.request_bytes_in_flight_max;
-    let (requests, responses) = (Budget::new(bytes_max), Budget::new(bytes_max));
-    let (origins, metrics) = (OriginCheck::new(config), RequestMetrics::new());
+    let requests = Budget::new(bytes_max);
+    let responses = Budget::new(bytes_max);
+    let origins = OriginCheck::new(config);
+    let metrics = RequestMetrics::new();
     let server = Arc::new(Server { context, services, origins, requests, responses, metrics });
-    let (mut incoming, mut connections) = (Box::pin(incoming), JoinSet::new());
+    let mut incoming = Box::pin(incoming);
+    let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => break,
@@ -106,7 +109,8 @@ async fn stopped(stop: &mut Receiver<bool>) {
 async fn serve_connection(server: Arc<Server>, connection: Connection<ClientConnection>, mut stop: Receiver<bool>) {
     let client = Arc::new(connection.info.clone());
     let service = service_fn(move |request| {
-        let (server, client) = (server.clone(), client.clone());
+        let server = server.clone();
+        let client = client.clone();
         async move { Ok::<_, Infallible>(server.respond(&client, request).await) }
     });
     let mut builder = http1::Builder::new();

@@ -51,8 +51,8 @@ fn operation(route: &Route, schemas: &mut Value) -> Value {
         Input::Json(name, _) => Some(json!({ body::JSON: { "schema": reference("schemas", name) } })),
     };
     if let Handler::Admin { bound } = route.handler {
-        let (fields, reply) =
-            (admin::free_fields(route, bound), message_schema(&admin::method(route).output(), schemas));
+        let fields = admin::free_fields(route, bound);
+        let reply = message_schema(&admin::method(route).output(), schemas);
         responses["200"] = json!({ "description": "The reply", "content": { body::JSON: { "schema": reply } } });
         match &mut content {
             Some(content) => content[body::JSON]["schema"] = object_schema(&fields, schemas),

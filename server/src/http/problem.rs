@@ -81,7 +81,8 @@ impl Problem {
 
     /// Names a field of a data request as this API does. Admin calls keep the names of their messages.
     pub fn with_http_names(self) -> Self {
-        let (field, detail) = (self.0.members["field"].as_str(), self.0.members["detail"].as_str());
+        let field = self.0.members["field"].as_str();
+        let detail = self.0.members["detail"].as_str();
         let Some((old, new)) = FIELD_NAMES.into_iter().find(|(old, _)| Some(*old) == field) else { return self };
         let detail = detail.unwrap_or_default().replacen(&format!("{old}:"), &format!("{new}:"), 1);
         self.with("field", new).with("detail", detail)
@@ -89,7 +90,8 @@ impl Problem {
 
     pub fn text(&mut self) -> Bytes {
         let Details { status, members, .. } = &mut *self.0;
-        (members["status"], members["title"]) = (status.as_u16().into(), status.canonical_reason().into());
+        members["status"] = status.as_u16().into();
+        members["title"] = status.canonical_reason().into();
         (json::encode(members) + "\n").into()
     }
 
@@ -109,7 +111,8 @@ impl Problem {
             let schemes = "Bearer realm=\"kvorum\", Basic realm=\"kvorum\"";
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(schemes));
         }
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
         response
     }
 }
@@ -150,7 +153,8 @@ impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let info = status.get_details_error_info();
         let (reason, metadata) = info.map(|info| (info.reason, info.metadata.into_iter().collect())).unzip();
-        let (reason, metadata) = (reason.unwrap_or_else(|| "INTERNAL".to_owned()), metadata.unwrap_or_default());
+        let reason = reason.unwrap_or_else(|| "INTERNAL".to_owned());
+        let metadata = metadata.unwrap_or_default();
         Failure { code: status.code() as u8, reason, message: status.message().to_owned(), metadata }.into()
     }
 }

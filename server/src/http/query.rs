@@ -32,7 +32,8 @@ fn row(row: proto::QueryRow) -> Value {
 }
 
 pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
-    let (mut document, session) = (json::parse(&request.body)?, request.session()?);
+    let mut document = json::parse(&request.body)?;
+    let session = request.session()?;
     let query = proto::AggregateRequest {
         header: Some(request.header(session.as_ref())?),
         level: request.level()?,
@@ -46,7 +47,9 @@ pub async fn run(request: &Request<'_>) -> Result<Response, Problem> {
         return Err(Problem::malformed("sql", "is empty: write a SELECT"));
     }
     let mut replies = rpc::open(request, request.route.call, query.encode_to_vec()).await?;
-    let (mut columns, mut rows, mut summary) = (Vec::new(), ArrayText::default(), proto::QuerySummary::default());
+    let mut columns = Vec::new();
+    let mut rows = ArrayText::default();
+    let mut summary = proto::QuerySummary::default();
     while let Some(reply) = replies.next::<proto::AggregateReply>().await.map_err(Problem::with_http_names)? {
         columns.extend(reply.columns);
         summary = reply.summary.unwrap_or(summary);

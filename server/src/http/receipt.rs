@@ -47,7 +47,8 @@ fn guarantee(receipt: &Receipt) -> (&'static str, String) {
 
 /// The receipt as a dictionary (RFC 9651), and the session that follows from it.
 pub fn headers(receipt: &Receipt, session: Option<SessionToken>) -> HeaderMap {
-    let ((name, word), mut text) = (guarantee(receipt), String::with_capacity(128));
+    let (name, word) = guarantee(receipt);
+    let mut text = String::with_capacity(128);
     _ = write!(text, "mode={}, {name}={word}", receipt.mode);
     numbers(receipt).for_each(|(name, number)| _ = write!(text, ", {name}={number}"));
     let mut headers = session_header(session, [&receipt.session_token[..]]);

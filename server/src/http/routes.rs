@@ -205,7 +205,8 @@ fn capture<'a>(mut template: &str, mut path: &'a str) -> Option<Captures<'a>> {
             "key" => path.len(),
             _ => path.split('/').next().filter(|segment| !segment.is_empty())?.len(),
         };
-        ((*capture, path), template) = (path.split_at(end), rest);
+        (*capture, path) = path.split_at(end);
+        template = rest;
     }
     (template == path).then_some(captures)
 }

@@ -43,7 +43,8 @@ fn parse_limit(text: &str) -> Result<u64, String> {
 }
 
 pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
-    let (session, limit) = (request.session()?, request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT));
+    let session = request.session()?;
+    let limit = request.parse("limit", parse_limit)?.unwrap_or(ENTRIES_DEFAULT);
     let range = range(request.bytes("prefix")?, request.bytes("start")?, request.bytes("end")?);
     let proto::KeyRange { start, end } = range.ok_or_else(|| Problem::malformed("prefix", RANGE_CONFLICT))?;
     let mut scan = proto::ScanRequest {
@@ -67,7 +68,10 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
     }
     let mut replies =
         rpc::open(request, request.route.call, scan.encode_to_vec()).await.map_err(Problem::with_http_names)?;
-    let (mut entries, mut count, mut receipts, mut last) = (ArrayText::default(), 0, Vec::new(), Bytes::new());
+    let mut entries = ArrayText::default();
+    let mut count = 0;
+    let mut receipts = Vec::new();
+    let mut last = Bytes::new();
     let continuation = 'replies: loop {
         let Some(reply) = replies.next::<proto::ScanReply>().await? else { break None };
         receipts.extend(reply.receipt);
@@ -76,7 +80,8 @@ pub async fn page(request: &Request<'_>) -> Result<Response, Problem> {
                 break 'replies Some(token(&[&checksum(&scan, &last), &last[..]].concat()));
             }
             entries.push(&json::of_entry(&entry, !scan.keys_only));
-            (count, last) = (count + 1, entry.key);
+            count = count + 1;
+            last = entry.key;
         }
     };
     let (receipts, headers) = receipt::of_shards(&receipts, session);

@@ -62,17 +62,21 @@ fn range(line: &mut Object) -> Result<Option<proto::KeyRange>, Problem> {
 }
 
 fn operation(mut line: Object, default_keyspace: &str) -> Result<proto::TxnOperation, Problem> {
-    let (op, mut lease) = (line.require("op", json::string)?, 0);
+    let op = line.require("op", json::string)?;
+    let mut lease = 0;
     let keyspace = line.take("keyspace", keyspace)?.unwrap_or_else(|| default_keyspace.to_owned());
     let kind = match op.as_str() {
         "put" => {
-            let (key, value) = (line.require("key", json::bytes)?, line.require("value", json::bytes)?);
+            let key = line.require("key", json::bytes)?;
+            let value = line.require("value", json::bytes)?;
             lease = line.take("lease", |value| parse_lease(&json::string(value)?))?.unwrap_or(0);
-            let (ttl_ms, condition) = (line.take("ttl", duration_ms)?, condition(&mut line)?);
+            let ttl_ms = line.take("ttl", duration_ms)?;
+            let condition = condition(&mut line)?;
             Kind::Put(proto::Put { key, value, ttl_ms, condition, return_previous: line.flag("prev")? })
         }
         "del" => {
-            let (key, condition) = (line.require("key", json::bytes)?, condition(&mut line)?);
+            let key = line.require("key", json::bytes)?;
+            let condition = condition(&mut line)?;
             Kind::Delete(proto::Delete { key, condition, return_previous: line.flag("prev")? })
         }
         "incr" => {

@@ -42,11 +42,16 @@ pub async fn open(request: Request<'_>) -> Result<Response, Problem> {
     };
     // A client that reconnects repeats its URL, and adds the header.
     let from = request.parse_header("Last-Event-ID", text)?.or(request.parse("from", text)?).unwrap_or_default();
-    let (initial, previous, keys_only) = (request.flag("initial")?, request.flag("prev")?, request.flag("keys_only")?);
+    let initial = request.flag("initial")?;
+    let previous = request.flag("prev")?;
+    let keys_only = request.flag("keys_only")?;
     let wanted = proto::WatchRequest { keyspace: request.keyspace()?, key, prefix, from, initial, previous, keys_only };
-    let (timeout, context, budget) = (request.timeout()?, &request.server.context, request.server.responses.clone());
+    let timeout = request.timeout()?;
+    let context = &request.server.context;
+    let budget = request.server.responses.clone();
     let service = WatchService { frontend: context.frontend.clone(), watches: context.watches.clone() };
-    let (caller, mut draining) = (Arc::new(request.caller), context.frontend.draining.subscribe());
+    let caller = Arc::new(request.caller);
+    let mut draining = context.frontend.draining.subscribe();
     service.authorize(&caller, &wanted)?;
     let watch = service.open(wanted).await.map_err(problem)?;
     let mut first = String::new();

@@ -52,7 +52,8 @@ struct KindStats {
 impl KeyspaceStats {
     /// Counts requests that ended together.
     pub fn record(&self, op: Op, outcome: Outcome, elapsed: Duration, count: u64) {
-        let (stats, us) = (&self.0[usize::from(!matches!(op, Op::Get | Op::Scan))], elapsed.as_micros() as u64);
+        let stats = &self.0[usize::from(!matches!(op, Op::Get | Op::Scan))];
+        let us = elapsed.as_micros() as u64;
         stats.outcomes[outcome as usize].fetch_add(count, Relaxed);
         // Redirects are immediate, and would hide the latency of real work.
         if outcome != Outcome::Refused {

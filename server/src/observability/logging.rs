@@ -69,7 +69,8 @@ impl Logger {
             }
         };
         thread::Builder::new().name("kv-log".to_owned()).spawn(write).map_err(|error| failed(&error))?;
-        let (queue, is_terminal) = (Queue(sender), io::stderr().is_terminal());
+        let queue = Queue(sender);
+        let is_terminal = io::stderr().is_terminal();
         let writer = queue.clone();
         let lines = fmt::layer().with_writer(move || writer.clone());
         let lines = match log.format {

@@ -85,10 +85,12 @@ pub fn start(tracing: &Tracing, cluster: ClusterId, node: NodeId) -> Result<Join
 }
 
 async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Finished>, [exported, dropped]: [Counter; 2]) {
-    let (mut batch, mut is_failing) = (Vec::new(), false);
+    let mut batch = Vec::new();
+    let mut is_failing = false;
     while let count @ 1.. = queue.recv_many(&mut batch, BATCH_SPANS_MAX).await {
         #[expect(clippy::disallowed_methods, reason = "spans need a finer clock than the node's milliseconds")]
-        let (wall, now) = (SystemTime::now(), Instant::now());
+        let wall = SystemTime::now();
+        let now = Instant::now();
         let spans = batch.drain(..).map(|span| convert(span, |at| wall - now.duration_since(at))).collect();
         let error = match timeout(EXPORT_TIMEOUT, exporter.export(spans)).await {
             Ok(result) => result.err().map(|error| error.to_string()),

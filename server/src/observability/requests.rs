@@ -76,7 +76,8 @@ impl RateLimit {
     fn admit(&self) -> Option<u64> {
         let mut window = self.window.lock();
         if window.began.elapsed() >= Duration::from_secs(1) {
-            (window.began, window.admitted) = (Instant::now(), 0);
+            window.began = Instant::now();
+            window.admitted = 0;
         }
         if window.admitted == self.per_second_max {
             window.refused += 1;
@@ -125,7 +126,9 @@ impl Telemetry {
         if let Some(sampled) = self.sample(caller, op, request) {
             (span, request.trace) = sampled;
         }
-        let (keyspace, trace, started) = (request.keyspace.clone(), request.trace.clone(), Instant::now());
+        let keyspace = request.keyspace.clone();
+        let trace = request.trace.clone();
+        let started = Instant::now();
         Observation { telemetry: self, caller, op, keyspace, trace, started, span, shard: None, count: 1 }
     }
 
@@ -247,7 +250,10 @@ impl Observation<'_> {
     }
 
     fn record(&mut self, code: Code, reason: &str) {
-        let (caller, op, shard, count) = (self.caller, self.op, self.shard, std::mem::take(&mut self.count));
+        let caller = self.caller;
+        let op = self.op;
+        let shard = self.shard;
+        let count = std::mem::take(&mut self.count);
         let elapsed = self.started.elapsed();
         let served = Served { caller, op, keyspace: &self.keyspace, shard, trace: &self.trace, elapsed, count };
         self.telemetry.record_as(served, &mut self.span, code, reason);

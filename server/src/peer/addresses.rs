@@ -93,7 +93,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_lookup_goes_on_across_attempts_and_its_result_outlives_failures() {
-        let (mut resolver, address) = (Resolver::default(), SocketAddr::from(([127, 0, 0, 1], 1)));
+        let mut resolver = Resolver::default();
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let slow = || sleep(CONNECT_TIMEOUT * 3 / 2).map(move |()| Ok(vec![address])).boxed();
         assert!(resolver.resolve_by(slow).await.is_err());
         assert_eq!(resolver.resolve_by(|| unreachable!("one lookup at a time")).await.unwrap(), [address]);

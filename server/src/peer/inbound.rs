@@ -117,7 +117,8 @@ async fn run<H, F>(
     H: Fn(Bytes) -> F,
     F: Future<Output = Bytes> + Send + 'static,
 {
-    let (mut calls, mut stop) = (std::pin::pin!(calls), stop);
+    let mut calls = std::pin::pin!(calls);
+    let mut stop = stop;
     let mut stopped = std::pin::pin!(async move {
         // A dropped sender also means shutdown.
         let _ = stop.wait_for(|stop| *stop).await;
@@ -125,7 +126,8 @@ async fn run<H, F>(
     let mut in_flight = FuturesUnordered::new();
     let mut in_flight_bytes = 0;
     let mut responses = ResponseBuffer::default();
-    let (mut has_ended, mut batch_delay) = (false, BatchDelay::default());
+    let mut has_ended = false;
+    let mut batch_delay = BatchDelay::default();
     while !(has_ended && in_flight.is_empty() && responses.calls.is_empty()) {
         let should_wait = !responses.is_full() && batch_delay.should_yield(responses.calls.len());
         tokio::select! {

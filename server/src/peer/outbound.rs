@@ -135,9 +135,12 @@ enum CloseReason {
 
 async fn run(calls: Arc<CallQueue>, (node, mapped): (NodeId, String), dialler: Arc<Dialler>, lane: Lane) {
     let Dialler { addresses, tls, on_refused } = &*dialler;
-    let (mut backoff, mut resolvers, mut failures) = (BACKOFF, BTreeMap::<String, Resolver>::new(), 0);
+    let mut backoff = BACKOFF;
+    let mut resolvers = BTreeMap::<String, Resolver>::new();
+    let mut failures = 0;
     // Where the peer last responded, until that address refuses a connection.
-    let (mut responded_at, mut redials) = (None, 0);
+    let mut responded_at = None;
+    let mut redials = 0;
     loop {
         if redials == 0 {
             calls.wait_for_calls().await;
@@ -170,7 +173,8 @@ async fn run(calls: Arc<CallQueue>, (node, mapped): (NodeId, String), dialler: A
                     CloseReason::Broken(why) => {
                         // Handshakes keep the control lane connected, so it is enough to watch that.
                         if has_responded && lane == Lane::Control {
-                            (responded_at, redials) = (Some(address.clone()), REDIALS_MAX);
+                            responded_at = Some(address.clone());
+                            redials = REDIALS_MAX;
                         }
                         backoff = BACKOFF;
                         calls.fail(&why.to_string(), None);
@@ -210,7 +214,8 @@ async fn connect(
 
 async fn connect_to(calls: &Arc<CallQueue>, tls: &PeerTls, address: SocketAddr) -> Result<Link, LinkError> {
     // Three round trips: TCP, TLS, and the peer's acceptance of the lane.
-    let (time_limit, late) = (3 * CONNECT_TIMEOUT, |_| LinkError::TimedOut);
+    let time_limit = 3 * CONNECT_TIMEOUT;
+    let late = |_| LinkError::TimedOut;
     match timeout(time_limit, connect_raw(tls, address)).await.map_err(late)?? {
         Some(connection) => Ok(Link::Raw(connection)),
         None => timeout(time_limit, connect_grpc(calls, tls, address)).await.map_err(late)?,
@@ -265,7 +270,8 @@ async fn receive_responses(
     identity: PeerIdentity,
     is_misdialled: impl FnOnce(&Bytes) -> bool,
 ) -> CloseReason {
-    let (mut responses, mut is_misdialled) = (pin!(responses), Some(is_misdialled));
+    let mut responses = pin!(responses);
+    let mut is_misdialled = Some(is_misdialled);
     loop {
         match responses.next().await.transpose() {
             Ok(Some(frame)) if !is_sent_by(&frame, identity) => return CloseReason::Broken(LinkError::WrongSender),

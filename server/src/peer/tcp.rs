@@ -153,7 +153,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_connection_stays_open_and_silent_one_times_out() {
-        let ((mut local, remote), started) = (duplex(64), Instant::now());
+        let (mut local, remote) = duplex(64);
+        let started = Instant::now();
         let late = stream::once(sleep(10 * SILENCE_MAX)).map(|()| frame());
         let (sent, received) = tokio::join!(send(late, &mut local), receive(remote).collect::<Vec<_>>());
         sent.unwrap();

@@ -107,7 +107,8 @@ pub async fn aggregate(
     shards: &impl Shards,
     mut task: Task,
 ) -> Result<Aggregated, QueryFailure> {
-    let (plan, mut outputs) = (task.plan.clone(), BTreeMap::new());
+    let plan = task.plan.clone();
+    let mut outputs = BTreeMap::new();
     let mut pending: Vec<usize> = (0..shards.count()).collect();
     for round in 1..=ROUNDS_MAX {
         for (index, mut output) in scatter(shards, pending, &task).await? {
@@ -136,7 +137,8 @@ pub(crate) async fn check_types(
     plan: &Arc<Plan>,
     kinds: &[ValueType],
 ) -> Result<(), QueryFailure> {
-    let (plan, kinds) = (plan.clone(), kinds.to_vec());
+    let plan = plan.clone();
+    let kinds = kinds.to_vec();
     Ok(runner.pool().run_if(plan.is_long(), move || plan.bind(&kinds).map(drop)).await?)
 }
 
@@ -148,8 +150,11 @@ fn merge(
     kinds: Vec<ValueType>,
 ) -> Result<Aggregated, QueryFailure> {
     let bound = plan.bind(&kinds)?;
-    let (limits, mut merger, mut shards) = (runner.limits(&bound), Merger::default(), Vec::new());
-    let (mut memory, query) = (runner.memory().reservation(), bound.program.query());
+    let limits = runner.limits(&bound);
+    let mut merger = Merger::default();
+    let mut shards = Vec::new();
+    let mut memory = runner.memory().reservation();
+    let query = bound.program.query();
     for ShardOutput { receipt, profile, payload, stats, _memory: shard_memory, .. } in outputs.into_values() {
         let unreadable = |why: String| QueryFailure::ShardUnavailable { shard: receipt.shard, why };
         let partial = match payload {

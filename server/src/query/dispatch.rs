@@ -46,7 +46,8 @@ impl Prepared {
         facts: Arc<AdminContext>,
         mut request: proto::ShardQueryRequest,
     ) -> Result<Prepared, QueryFailure> {
-        let (frontend, bytes) = (&facts.frontend, request.encoded_len());
+        let frontend = &facts.frontend;
+        let bytes = request.encoded_len();
         let job = shard_query_request::Job::try_from(request.job).map_err(|_| wire::unknown("job", request.job))?;
         let executor = wire::choice(request.executor)?;
         let rows = request.rows.get_or_insert_default();
@@ -80,7 +81,8 @@ impl Prepared {
             rows.schema.clone_from(&keyspace.options.schema);
         }
         // The parser takes tens of kilobytes of stack for each level of nesting, so even short text needs the pool's.
-        let (text, name) = (request.clone(), keyspace.name.clone());
+        let text = request.clone();
+        let name = keyspace.name.clone();
         let plan = Arc::new(facts.queries.runner.pool().run_if(true, move || parse(&text, &name)).await?);
         let task = Task { plan, job, kinds: wire::kinds(&request.types)?, executor, level };
         Ok(Prepared { facts, entered, request, task })
@@ -132,7 +134,9 @@ impl Prepared {
     }
 
     fn local_shard(&self, id: ShardId, epoch: u64, task: &Task) -> Result<LocalShard, QueryFailure> {
-        let (keyspace, scan, runner) = (&self.entered.keyspace, self.scan_of(id, task), &self.queries().runner);
+        let keyspace = &self.entered.keyspace;
+        let scan = self.scan_of(id, task);
+        let runner = &self.queries().runner;
         let wanted = ScanSpec::from_request(&scan, &keyspace.row)?;
         let part = scan_plan::plan(keyspace, &wanted, id)?.swap_remove(0);
         // Any replica can prove any level with a read barrier, so this does not need the leader.
@@ -155,7 +159,9 @@ impl Prepared {
         node: Option<NodeId>,
         task: &Task,
     ) -> Result<ShardOutput, QueryFailure> {
-        let (table, shard, runner) = (&self.entered.table, route.row.shard, &self.queries().runner);
+        let table = &self.entered.table;
+        let shard = route.row.shard;
+        let runner = &self.queries().runner;
         let unavailable = |why: String| QueryFailure::ShardUnavailable { shard, why };
         let mut request = self.request.clone();
         request.rows.get_or_insert_default().scan = Some(self.scan_of(shard, task));
@@ -167,7 +173,8 @@ impl Prepared {
         });
         let client = self.facts.frontend.forwarder.client(table).map_err(|error| unavailable(error.to_string()))?;
         let preferred = node.and_then(|node| table.map.nodes.get(&node)).map(|row| row.client.as_str());
-        let (keyspace, start) = (&self.entered.keyspace.row.name, route.row.range.start.clone());
+        let keyspace = &self.entered.keyspace.row.name;
+        let start = route.row.range.start.clone();
         let replies =
             client.run_shard_query(keyspace, start, request, preferred, runner.config().replica_timeout).await;
         let replies = replies.map_err(|failure| match failure {
@@ -189,7 +196,8 @@ impl Prepared {
 
     /// The shards within the bounds, each with the replica to try first.
     pub fn shards(&self, distribution: QueryDistribution) -> Result<RoutedShards<'_>, Refused> {
-        let (keyspace, frontend) = (&self.entered.keyspace, &self.facts.frontend);
+        let keyspace = &self.entered.keyspace;
+        let frontend = &self.facts.frontend;
         let unresumed = proto::ScanRequest { after: bytes::Bytes::new(), ..self.scan().clone() };
         let parts = scan_plan::plan(keyspace, &ScanSpec::from_request(&unresumed, &keyspace.row)?, ShardId(0))?;
         let candidates = |route: &ShardRoute| {
@@ -212,8 +220,12 @@ fn parse(request: &proto::ShardQueryRequest, keyspace: &str) -> Result<Plan, Que
     let rows = request.rows.as_ref().expect("inserted when it was prepared");
     let schema = parse_schema(&rows.schema).map_err(|error| QueryFailure::Invalid(format!("schema: {error}")))?;
     let mut clauses = Clauses::default();
-    (clauses.aggregates, clauses.filter, clauses.group_by) = (&request.aggregates, &rows.filter, &request.group_by);
-    (clauses.having, clauses.order_by, clauses.limit) = (&request.having, &request.order_by, request.limit);
+    clauses.aggregates = &request.aggregates;
+    clauses.filter = &rows.filter;
+    clauses.group_by = &request.group_by;
+    clauses.having = &request.having;
+    clauses.order_by = &request.order_by;
+    clauses.limit = request.limit;
     let statement = match request.statement.as_str() {
         "" => Statement::of_clauses(clauses, Statement::TERMS_MAX)?,
         _ if clauses != Clauses::default() => {
@@ -247,7 +259,8 @@ impl Shards for RoutedShards<'_> {
     }
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let (prepared, (route, mut node)) = (self.prepared, self.shards[index].clone());
+        let prepared = self.prepared;
+        let (route, mut node) = self.shards[index].clone();
         let _in_flight = node.map(|node| prepared.queries().balancer.begin(node));
         if node.take_if(|node| *node == prepared.facts.frontend.id).is_some() {
             match prepared.run_local(route.row.shard, 0, task.clone()).await {

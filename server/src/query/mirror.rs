@@ -165,7 +165,8 @@ impl Mirror {
     /// # Errors
     /// Why the caller must scan instead.
     pub async fn view(&self, plan: Arc<Plan>) -> Result<(View, Point), NoView> {
-        let (requests, (reply, answer)) = (self.requests.lock().clone(), oneshot::channel());
+        let requests = self.requests.lock().clone();
+        let (reply, answer) = oneshot::channel();
         if let Some(requests) = requests
             && requests.send(ViewRequest { plan, reply }).await.is_ok()
             && let Ok(answer) = answer.await
@@ -291,18 +292,22 @@ impl Follower<'_> {
     }
 
     fn charge(&mut self) -> Result<(), MirrorState> {
-        let (rows, bytes) = (self.table().rows(), self.table().bytes());
+        let rows = self.table().rows();
+        let bytes = self.table().bytes();
         if !self.memory.resize(bytes) {
             return Err(MirrorState::OverBudget(self.mirror.env.budget.max()));
         }
         let mut status = self.mirror.status.lock();
-        (status.rows, status.bytes) = (rows, bytes);
+        status.rows = rows;
+        status.bytes = bytes;
         Ok(())
     }
 
     /// Applies at least the changes that the replica has now. Returns whether there were any.
     async fn catch_up(&mut self) -> Result<bool, MirrorState> {
-        let (started, head, sharding) = (Instant::now(), self.subscription.head().next_seq, self.mirror.spec.sharding);
+        let started = Instant::now();
+        let head = self.subscription.head().next_seq;
+        let sharding = self.mirror.spec.sharding;
         let before = self.point.next_seq;
         loop {
             let changes = self.subscription.read_live(PAGE_BYTES)?;

@@ -36,7 +36,8 @@ impl Mirrors {
     }
 
     pub async fn maintain(&self, frontend: &Frontend) {
-        let (mut maps, mut tasks) = (frontend.node.watch_map(), JoinSet::new());
+        let mut maps = frontend.node.watch_map();
+        let mut tasks = JoinSet::new();
         loop {
             let map = Arc::clone(&maps.borrow_and_update());
             frontend.router.update(&map);
@@ -53,8 +54,10 @@ impl Mirrors {
     /// Starts and stops mirrors. Returns whether any keyspace is columnar.
     fn reconcile(&self, frontend: &Frontend, tasks: &mut JoinSet<()>) -> bool {
         while tasks.try_join_next().is_some() {}
-        let (table, mut running) = (frontend.router.table(), self.running.lock());
-        let (mut previous, mut has_columnar) = (std::mem::take(&mut *running), false);
+        let table = frontend.router.table();
+        let mut running = self.running.lock();
+        let mut previous = std::mem::take(&mut *running);
+        let mut has_columnar = false;
         for keyspace in table.keyspaces().filter(|keyspace| keyspace.row.options.columnar) {
             let row = &keyspace.row;
             // Queries report both of these errors.

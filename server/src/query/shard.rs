@@ -240,11 +240,12 @@ impl ShardRunner {
     /// payload instead.
     pub async fn run(self: &Arc<Self>, shard: LocalShard, task: Task) -> Result<ShardOutput, QueryFailure> {
         let overloaded = Refused::Overloaded { limit: "query.concurrent_max", max: self.config.concurrent_max as u64 };
-        let (_admitted, started) = (self.tasks.try_acquire().map_err(|_| overloaded)?, Instant::now());
+        let _admitted = self.tasks.try_acquire().map_err(|_| overloaded)?;
+        let started = Instant::now();
         let mut output = match task.job {
             Job::Filter { .. } => {
-                let (barrier, page) =
-                    (barrier(&shard, task.level).await?, Page::new(self.clone(), &shard, task.clone()));
+                let barrier = barrier(&shard, task.level).await?;
+                let page = Page::new(self.clone(), &shard, task.clone());
                 self.scan(&shard, &task, barrier, page).await?
             }
             Job::Aggregate | Job::Profile => self.fold(&shard, task).await?,
@@ -255,7 +256,8 @@ impl ShardRunner {
     }
 
     async fn fold(self: &Arc<Self>, shard: &LocalShard, task: Task) -> Result<ShardOutput, QueryFailure> {
-        let (barrier, mut fold) = (barrier(shard, task.level).await?, Fold::new(self.clone(), shard, task.clone()));
+        let barrier = barrier(shard, task.level).await?;
+        let mut fold = Fold::new(self.clone(), shard, task.clone());
         let view = match (&barrier, &shard.mirror) {
             (Some(receipt), Some(mirror)) => {
                 mirror.view(task.plan.clone()).await.map(|view| (view, receipt.clone())).map_err(|why| why.to_string())

@@ -63,7 +63,9 @@ pub struct Fold {
 
 impl Fold {
     pub fn new(runner: Arc<ShardRunner>, shard: &LocalShard, task: Task) -> Fold {
-        let (sharding, keys, memory) = (shard.sharding, shard.keys.clone(), runner.memory().reservation());
+        let sharding = shard.sharding;
+        let keys = shard.keys.clone();
+        let memory = runner.memory().reservation();
         let (batch, profile, kinds, limits, merger, error, stats) = Default::default();
         Fold { runner, task, sharding, keys, batch, profile, kinds, limits, merger, error, stats, memory }
     }
@@ -84,10 +86,12 @@ impl Fold {
     }
 
     fn aggregate(&mut self, view: &View) -> Result<(), QueryError> {
-        let (bound, started) = (self.task.plan.bind(&self.kinds)?, Instant::now());
+        let bound = self.task.plan.bind(&self.kinds)?;
+        let started = Instant::now();
         self.limits = self.runner.limits(&bound);
         let chunks = view.chunks(&self.kinds).into_iter().map(|chunk| bound.program.prepare(&chunk));
-        let (chunks, clock) = (chunks.collect::<Result<Vec<_>, _>>()?, || started.elapsed());
+        let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
+        let clock = || started.elapsed();
         let mut choice = self.task.executor;
         let (partial, explain) = loop {
             match self.runner.executor().execute_partial(&chunks, bound.program.query(), choice, &self.limits, &clock) {
@@ -166,8 +170,10 @@ pub struct Page {
 
 impl Page {
     pub fn new(runner: Arc<ShardRunner>, shard: &LocalShard, task: Task) -> Page {
-        let (batch, projection) = (Box::new(Batch::new(&task.plan)), task.plan.projection().map(Box::new));
-        let (sharding, keys) = (shard.sharding, shard.keys.clone());
+        let batch = Box::new(Batch::new(&task.plan));
+        let projection = task.plan.projection().map(Box::new);
+        let sharding = shard.sharding;
+        let keys = shard.keys.clone();
         let (profile, entries, bytes, resume_after) = Default::default();
         Page { runner, task, sharding, keys, batch, projection, profile, entries, bytes, resume_after }
     }
@@ -190,7 +196,8 @@ impl Sink for Page {
         let Some(mut last_key) = rows.last().map(|row| self.sharding.key(&row.key)) else { return Ok(true) };
         let mut entries: Vec<proto::Entry> = rows.into_iter().map(|row| to_proto::row(row, self.sharding)).collect();
         entries.retain(|entry| self.keys.as_ref().is_none_or(|is_wanted| is_wanted(&entry.key)));
-        let (mut view, mut is_full) = (self.decode(&entries), false);
+        let mut view = self.decode(&entries);
+        let mut is_full = false;
         for index in self.matching(&view)? {
             let entry = &entries[index];
             let value = match &mut self.projection {
@@ -202,7 +209,9 @@ impl Sink for Page {
             self.entries.push(proto::Entry { value, ..entry.clone() });
             if self.bytes >= PAGE_BYTES || self.entries.len() as u64 >= limit {
                 // The next page examines the rest, and must not count it twice.
-                (view, last_key, is_full) = (self.decode(&entries[..=index]), entry.key.clone(), true);
+                view = self.decode(&entries[..=index]);
+                last_key = entry.key.clone();
+                is_full = true;
                 break;
             }
         }
@@ -214,7 +223,8 @@ impl Sink for Page {
     fn finish(self, receipt: Receipt) -> Result<ShardOutput, QueryFailure> {
         let mut memory = self.runner.memory().reservation();
         self.runner.reserve(&mut memory, self.bytes)?;
-        let (payload, stats) = (Payload::Page(self.entries, self.resume_after), ShardStats::default());
+        let payload = Payload::Page(self.entries, self.resume_after);
+        let stats = ShardStats::default();
         Ok(ShardOutput { receipt, profile: self.profile, kinds: Vec::new(), payload, stats, _memory: memory })
     }
 }

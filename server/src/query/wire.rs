@@ -53,7 +53,8 @@ pub fn receipt(receipt: Receipt, keyspace: KeyspaceId) -> proto::Receipt {
 }
 
 fn report(receipt: proto::Receipt, stats: ShardStats, rows: u64) -> proto::ShardReport {
-    let (source, micros) = (stats.source().to_owned(), stats.elapsed.as_micros() as u64);
+    let source = stats.source().to_owned();
+    let micros = stats.elapsed.as_micros() as u64;
     let ShardStats { source_reason, executor, fallbacks, rounds, .. } = stats;
     proto::ShardReport { receipt: Some(receipt), source, source_reason, executor, fallbacks, rows, micros, rounds }
 }
@@ -86,14 +87,15 @@ fn row(values: &[Value]) -> proto::QueryRow {
 
 /// The messages of a result, made one at a time.
 pub fn aggregate_replies(result: &Aggregated, keyspace: KeyspaceId) -> impl Iterator<Item = proto::AggregateReply> {
-    let (mut columns, mut rows) = (result.answer.names().to_vec(), result.answer.rows().iter());
+    let mut columns = result.answer.names().to_vec();
+    let mut rows = result.answer.rows().iter();
     let shards = result.shards.iter().cloned().map(|(it, stats, rows)| report(receipt(it, keyspace), stats, rows));
     let estimates = result.estimates.clone();
     let mut summary = Some(proto::QuerySummary { shards: shards.collect(), estimates, ..summary(&result.skipped) });
     std::iter::from_fn(move || {
         summary.as_ref()?;
-        let (mut reply, mut bytes) =
-            (proto::AggregateReply { columns: std::mem::take(&mut columns), ..Default::default() }, 0);
+        let mut reply = proto::AggregateReply { columns: std::mem::take(&mut columns), ..Default::default() };
+        let mut bytes = 0;
         while bytes < MESSAGE_BYTES {
             let Some(next) = rows.next().map(|values| row(values)) else {
                 reply.summary = summary.take();
@@ -123,7 +125,9 @@ pub fn shard_replies(output: &mut ShardOutput, keyspace: KeyspaceId) -> Vec<prot
         Payload::Partial(decoded) => partial = decoded.encode().into(),
         Payload::Encoded(bytes) => partial = bytes.into(),
         Payload::Failed(QueryFailure::Limit { message, limit, max }) => {
-            (result.error, result.error_limit, result.error_limit_max) = (message, limit, max);
+            result.error = message;
+            result.error_limit = limit;
+            result.error_limit_max = max;
         }
         Payload::Failed(failure) => result.error = failure.to_string(),
         Payload::Page(entries, after) => (result.entries, result.resume_after) = (entries, after.unwrap_or_default()),
@@ -150,14 +154,17 @@ pub fn read_output(
     let report = result.report.ok_or_else(malformed)?;
     let receipt = kvorum_client::query::read_receipt(report.receipt).filter(|receipt| receipt.shard == shard);
     let mut profile = Profile::default();
-    (profile.rows, profile.not_json) = (report.rows, result.not_json);
+    profile.rows = report.rows;
+    profile.not_json = result.not_json;
     profile.columns = result.type_counts.as_chunks().0.iter().copied().map(TypeCounts::from_array).collect();
     profile.names = result.field_names.into_iter().collect();
     let partial = replies.iter().map(|reply| &reply.partial[..]).collect::<Vec<_>>().concat();
     let payload = match task.job {
         Job::Filter { .. } => Payload::Page(result.entries, Some(result.resume_after).filter(|key| !key.is_empty())),
         _ if !result.error_limit.is_empty() => {
-            let (message, limit, max) = (result.error, result.error_limit, result.error_limit_max);
+            let message = result.error;
+            let limit = result.error_limit;
+            let max = result.error_limit_max;
             Payload::Failed(QueryFailure::Limit { message, limit, max })
         }
         _ if !result.error.is_empty() => Payload::Failed(QueryFailure::Invalid(result.error)),

@@ -83,7 +83,8 @@ impl Client {
 
     /// Returns to the state of a new connection, and keeps the replies that are not sent yet.
     pub fn reset(&mut self) {
-        let (buffer, library) = (std::mem::take(&mut self.output.buffer), std::mem::take(&mut self.library));
+        let buffer = std::mem::take(&mut self.output.buffer);
+        let library = std::mem::take(&mut self.library);
         *self = Client { library, ..Client::new(self.store.server.clone(), self.store.link.clone()) };
         self.output.buffer = buffer;
     }
@@ -149,7 +150,8 @@ impl Client {
     /// A command that is refused inside `MULTI` fails the transaction.
     fn refuse(&mut self, name: &[u8], error: Error) -> Error {
         if name.eq_ignore_ascii_case(b"exec") {
-            (self.queue, self.watched) = (None, Watched::new());
+            self.queue = None;
+            self.watched = Watched::new();
             let message = format!("Transaction discarded because of: {}", error.message).into();
             return Error { code: "EXECABORT", message };
         }
@@ -183,7 +185,8 @@ impl Client {
                 }
                 let nothing = Stored::new();
                 let mut view = View::new((self.db, self.store.server.databases.len()), self.store.now_ms(), &nothing);
-                let (result, now_ms) = (run(&mut view, &args), view.now_ms);
+                let result = run(&mut view, &args);
+                let now_ms = view.now_ms;
                 if !view.reads.is_empty() {
                     return Step::Alone((spec, args));
                 }
@@ -231,7 +234,8 @@ impl Client {
     }
 
     async fn run_alone(&mut self, command: Command) -> Result {
-        let (spec, args) = (command.0, &command.1);
+        let spec = command.0;
+        let args = &command.1;
         if !matches!(spec.handler, Handler::Control(_)) && !matches!(spec.name, "auth" | "hello") {
             match self.store.caller.session() {
                 // This may pass before the next command, which must not run outside its transaction then.
@@ -265,7 +269,9 @@ impl Client {
 
     /// Runs a command with more keys than a transaction takes, one part after the other.
     async fn run_in_parts(&mut self, (spec, args): Command) -> Result {
-        let (mut count, mut values, mut bytes) = (0, Vec::new(), 0);
+        let mut count = 0;
+        let mut values = Vec::new();
+        let mut bytes = 0;
         for (index, keys) in args[1..].chunks(TXN_OPERATIONS_MAX).enumerate() {
             let replies = if spec.is_write() {
                 super::pipeline::write(&mut self.store, self.db, &[delete(keys)]).await

@@ -59,7 +59,8 @@ impl Share {
 
     /// Returns false if it grew, and the port is over its limit.
     fn resize(&mut self, held_bytes: usize) -> bool {
-        let (bytes, shared) = (held_bytes.saturating_sub(FREE_BYTES), &self.server.shared_bytes);
+        let bytes = held_bytes.saturating_sub(FREE_BYTES);
+        let shared = &self.server.shared_bytes;
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes < before {
             shared.fetch_sub(before - bytes, Ordering::Relaxed);
@@ -88,15 +89,18 @@ struct Peer {
 }
 
 pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mut stop: watch::Receiver<bool>) {
-    let (client, share) = (Client::new(server.clone(), socket.info.clone()), Share::new(server.clone()));
+    let client = Client::new(server.clone(), socket.info.clone());
+    let share = Share::new(server.clone());
     if matches!(client.store.caller.credential, Credential::Certificate(_)) {
         client.store.caller.session().iter().for_each(|session| session.record_sign_in());
     }
-    let (input, parser) = (BytesMut::new(), Parser::default());
+    let input = BytesMut::new();
+    let parser = Parser::default();
     let mut peer = Peer { client, share, input, parser, has_commands: false, was_large: false };
     let (mut reader, mut writer) = tokio::io::split(socket);
     let mut stopped = pin!(stop.wait_for(|stop| *stop).map(drop));
-    let (mut is_flushed, mut is_at_end) = (true, false);
+    let mut is_flushed = true;
+    let mut is_at_end = false;
     while !peer.client.is_closing {
         if peer.can_run() {
             peer.run_commands().await;
@@ -107,9 +111,10 @@ pub async fn serve(socket: Connection<ClientConnection>, server: Arc<Server>, mu
         }
         peer.check_memory();
         let can_run = peer.can_run();
-        let (client, input) = (&mut peer.client, &mut peer.input);
-        let (is_sending, has_room) =
-            (!client.output.buffer.is_empty() || !is_flushed, client.output.buffer.len() < OUTPUT_BYTES_MAX);
+        let client = &mut peer.client;
+        let input = &mut peer.input;
+        let is_sending = !client.output.buffer.is_empty() || !is_flushed;
+        let has_room = client.output.buffer.len() < OUTPUT_BYTES_MAX;
         // A stopping node answers what it has read, with errors that state the effect, and then sends its clients away.
         let is_done = !peer.has_commands && ((is_at_end && !is_sending) || server.frontend.is_draining());
         if client.is_closing || is_done {
@@ -171,7 +176,8 @@ impl Peer {
     }
 
     async fn run_commands(&mut self) {
-        let (output_max, mut count) = (self.client.output.buffer.len() + TURN_BYTES_MAX, 0);
+        let output_max = self.client.output.buffer.len() + TURN_BYTES_MAX;
+        let mut count = 0;
         while count < TURN_COMMANDS_MAX && self.client.output.buffer.len() < output_max && !self.client.is_closing {
             match self.parser.next(&mut self.input) {
                 Ok(Some(args)) => self.client.execute(args).await,
@@ -201,7 +207,8 @@ impl Peer {
             }
         } else if self.was_large && self.client.output.buffer.is_empty() {
             // An empty buffer keeps its allocation.
-            (self.input, self.client.output.buffer) = (BytesMut::from(&self.input[..]), BytesMut::new());
+            self.input = BytesMut::from(&self.input[..]);
+            self.client.output.buffer = BytesMut::new();
             self.was_large = false;
         }
         if !self.share.resize(held_bytes) {

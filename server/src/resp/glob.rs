@@ -5,11 +5,15 @@ pub fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     let mut last_star: Option<(&[u8], &[u8])> = None;
     while let [byte, rest @ ..] = text {
         if let [b'*', after @ ..] = pattern {
-            (pattern, last_star) = (after, Some((after, text)));
+            pattern = after;
+            last_star = Some((after, text));
         } else if let Some(after) = match_one(pattern, *byte) {
-            (pattern, text) = (after, rest);
+            pattern = after;
+            text = rest;
         } else if let Some((after, [_, retried @ ..])) = last_star {
-            (pattern, text, last_star) = (after, retried, Some((after, retried)));
+            pattern = after;
+            text = retried;
+            last_star = Some((after, retried));
         } else {
             return false;
         }

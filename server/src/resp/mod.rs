@@ -86,7 +86,8 @@ impl Server {
             let client = self.rng.lock().random::<u128>().to_be_bytes().to_vec().into();
             proto::RequestId { client, ..Default::default() }
         });
-        let (sequence, first_sent) = (last.sequence + 1, self.frontend.node.stamp().0);
+        let sequence = last.sequence + 1;
+        let first_sent = self.frontend.node.stamp().0;
         proto::RequestId { sequence, lowest_unanswered: sequence, first_sent, ..last }
     }
 
@@ -124,7 +125,8 @@ pub async fn serve(
         requests: RequestMetrics::new(),
         commands: metrics::counter!("kv_server_redis_commands_total"),
     });
-    let (mut connections, mut stopping) = (JoinSet::new(), stop.clone());
+    let mut connections = JoinSet::new();
+    let mut stopping = stop.clone();
     {
         let mut incoming = pin!(incoming.take_until(async move { drop(stopping.wait_for(|stop| *stop).await) }));
         loop {

@@ -73,7 +73,8 @@ impl Parser {
         }
         let frame = input.split_to(self.position).freeze();
         let command = self.arguments.drain(..).map(|range| frame.slice(range)).collect();
-        (self.count, self.position) = (0, 0);
+        self.count = 0;
+        self.position = 0;
         self.arguments.shrink_to(64);
         Ok(Some(command))
     }
@@ -186,7 +187,9 @@ mod tests {
     const VALID: &[u8] = b"*3\r\n$3\r\nSET\r\n$0\r\n\r\n$4\r\na\r\nb\r\n*0\r\n\r\necho \"a\\x41\\n\" 'b\\'' c\n";
 
     fn parse(bytes: &[u8], piece: usize) -> (Vec<Vec<Bytes>>, Option<ParseError>) {
-        let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+        let mut parser = Parser::default();
+        let mut input = BytesMut::new();
+        let mut commands = Vec::new();
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             loop {

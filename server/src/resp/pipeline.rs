@@ -80,7 +80,8 @@ impl Run {
 
     /// Runs its commands in database `db`, adds their replies to `output`, and is empty again.
     pub async fn finish(&mut self, store: &mut Store, db: usize, output: &mut Output) {
-        let (mut part, mut later): (_, Vec<Range<usize>>) = (0..self.gets.len() + self.writes.len(), Vec::new());
+        let mut part = 0..self.gets.len() + self.writes.len();
+        let mut later: Vec<Range<usize>> = Vec::new();
         loop {
             let replies = match self.writes.is_empty() {
                 true => get(store, db, &self.gets[part.clone()]).await,
@@ -98,7 +99,9 @@ impl Run {
             part = next;
         }
         self.gets.clear();
-        (self.writes, self.operations, self.bytes) = (Vec::new(), 0, 0);
+        self.writes = Vec::new();
+        self.operations = 0;
+        self.bytes = 0;
     }
 }
 
@@ -164,7 +167,8 @@ async fn write_ap(
         return Err(Error::fixed("ERR", "writes to one key of an AP keyspace run one after the other"));
     }
     // An AP write cannot return what it replaced, so a delete is counted by a read before it.
-    let (mut counted, mut keys) = (Vec::new(), Vec::new());
+    let mut counted = Vec::new();
+    let mut keys = Vec::new();
     for (index, operation) in operations.iter_mut().enumerate() {
         if let Kind::Delete(delete) = operation
             && std::mem::take(&mut delete.return_previous)

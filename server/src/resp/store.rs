@@ -117,7 +117,9 @@ fn not_applied<T>(status: Status) -> Result<Option<T>> {
 
 impl Store {
     pub fn new(server: Arc<Server>, link: ClientConnection) -> Self {
-        let (caller, sessions, remote_shards) = (server.caller(&link), BTreeMap::new(), BTreeSet::new());
+        let caller = server.caller(&link);
+        let sessions = BTreeMap::new();
+        let remote_shards = BTreeSet::new();
         Store { server, link, caller, is_tracking: false, own_versions: None, sessions, remote_shards }
     }
 
@@ -193,9 +195,11 @@ impl Store {
         keys: &[Bytes],
         level: Option<ReadLevel>,
     ) -> Result<Vec<Option<Entry>>> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for keys in keys.chunks(GETS_MAX) {
-            let (started, server) = (Instant::now(), &self.server);
+            let started = Instant::now();
+            let server = &self.server;
             let token = self.sessions.get(&db).cloned();
             let found = server.frontend.get_many(&self.caller, (&server.databases[db], keys), level, token).await;
             server.record(Op::Get, keys.len(), started, &found);
@@ -304,7 +308,8 @@ impl Store {
         operations: Vec<proto::Operation>,
     ) -> Result<proto::WriteReply> {
         let bytes = operations.iter().map(proto::Operation::encoded_len).sum();
-        let (deadline, mut is_in_doubt) = (Instant::now() + self.timeout() + transfer_time(bytes), false);
+        let deadline = Instant::now() + self.timeout() + transfer_time(bytes);
+        let mut is_in_doubt = false;
         loop {
             let timeout = Some(deadline.saturating_duration_since(Instant::now()));
             let failure = match self.write(keyspace, id.cloned(), operations.clone(), timeout).await {
@@ -355,7 +360,8 @@ impl Store {
             [proto::Operation { kind: Some(Kind::Increment(_)) }] => Op::Increment,
             _ => Op::Batch,
         };
-        let (started, bytes) = (Instant::now(), operations.iter().map(proto::Operation::encoded_len).sum());
+        let started = Instant::now();
+        let bytes = operations.iter().map(proto::Operation::encoded_len).sum();
         let header = Some(proto::RequestHeader { keyspace: keyspace.to_owned(), ..Default::default() });
         let write = Write { op, bytes, header, request_id, operations };
         let reply = self.server.frontend.write(&self.caller, write, timeout).await;
@@ -389,14 +395,17 @@ impl Store {
         operations: Vec<proto::TxnOperation>,
         reservation: Option<proto::Reservation>,
     ) -> std::result::Result<proto::TransactReply, Failure> {
-        let (started, server) = (Instant::now(), self.server.clone());
+        let started = Instant::now();
+        let server = self.server.clone();
         let request = proto::TransactRequest { operations, reservation, ..Default::default() };
-        let (session, bytes) = (self.caller.session()?, request.encoded_len());
+        let session = self.caller.session()?;
+        let bytes = request.encoded_len();
         let timeout = self.timeout() + transfer_time(bytes);
         let reply = async { TxnCall::admit(&server.frontend, &session, bytes, timeout)?.transact(request).await }.await;
         drop(session);
         server.record(Op::Txn, 1, started, &reply);
-        let (reply, table) = (reply?, server.frontend.router.table());
+        let reply = reply?;
+        let table = server.frontend.router.table();
         for (db, name) in server.databases.iter().enumerate() {
             let has_sessions =
                 |_: &&Bytes| table.keyspace(name).is_ok_and(|it| it.row.read_level == ReadLevel::Session);
@@ -416,7 +425,8 @@ impl Store {
             kind: Some(proto::reserved_keys::Kind::Key(key.clone())),
         };
         let request = proto::ReserveRequest { keys: keys.iter().map(reserved).collect() };
-        let (started, session) = (Instant::now(), self.caller.session().ok()?);
+        let started = Instant::now();
+        let session = self.caller.session().ok()?;
         let call = TxnCall::admit(&self.server.frontend, &session, request.encoded_len(), timeout).ok()?;
         let reservation = call.reserve(request).await;
         self.server.record(Op::Reserve, 1, started, &reservation);
@@ -425,7 +435,8 @@ impl Store {
 
     /// If this fails, the reservation expires.
     pub async fn release(&self, reservation: Option<proto::Reservation>) -> Option<()> {
-        let (reservation, session) = (reservation?, self.caller.session().ok()?);
+        let reservation = reservation?;
+        let session = self.caller.session().ok()?;
         let call = TxnCall::admit(&self.server.frontend, &session, 0, self.timeout()).ok()?;
         call.keep(reservation, false).await.ok()
     }

@@ -65,9 +65,11 @@ impl Transaction<'_> {
         store: &mut Store,
         reservation: &mut Option<proto::Reservation>,
     ) -> Result<Option<Evaluation>> {
-        let (deadline, mut conflicts) = (Instant::now() + store.timeout(), 0);
+        let deadline = Instant::now() + store.timeout();
+        let mut conflicts = 0;
         let may_write = self.commands.iter().any(|(spec, _)| spec.is_write());
-        let (mut stored, mut is_snapshot) = (Stored::new(), true);
+        let mut stored = Stored::new();
+        let mut is_snapshot = true;
         loop {
             let evaluation = self.evaluate(store, &stored)?;
             let touched: BTreeSet<Key> = evaluation.reads.iter().chain(evaluation.writes.keys()).cloned().collect();
@@ -88,7 +90,8 @@ impl Transaction<'_> {
             }
             if evaluation.writes.is_empty() {
                 store.release(reservation.take()).await;
-                (stored, is_snapshot) = (fetch(store, stored.into_keys().collect(), true, true).await?, true);
+                stored = fetch(store, stored.into_keys().collect(), true, true).await?;
+                is_snapshot = true;
                 continue;
             }
             let commit = Commit { reservation: reservation.clone(), ..evaluation.commit(&stored) };
@@ -107,7 +110,8 @@ impl Transaction<'_> {
                 sleep(BACKOFF_STEP * (conflicts - CONFLICTS_BEFORE_RESERVING)).await;
                 *reservation = store.reserve(&touched, left).await;
             }
-            (stored, is_snapshot) = (Stored::new(), true);
+            stored = Stored::new();
+            is_snapshot = true;
         }
     }
 
@@ -121,7 +125,8 @@ impl Transaction<'_> {
             })
         })?;
         let mut view = View::new((self.db, store.server.databases.len()), store.now_ms(), stored);
-        let (mut replies, mut bytes) = (Vec::with_capacity(self.commands.len()), 0);
+        let mut replies = Vec::with_capacity(self.commands.len());
+        let mut bytes = 0;
         for (spec, args) in self.commands {
             let (Handler::Read(run) | Handler::Write(run) | Handler::Local(run)) = spec.handler else {
                 unreachable!("only pure commands are queued")

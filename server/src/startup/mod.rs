@@ -99,8 +99,8 @@ pub async fn resolve(
     let state = directory.state().map_err(Fatal::of)?;
     let keys = keys(config, options, directory, &state)?;
     let (client, peer) = addresses(config);
-    let (client, peer) =
-        (without_wildcard(client, "node.advertise_client"), without_wildcard(peer, "node.advertise_peer"));
+    let client = without_wildcard(client, "node.advertise_client");
+    let peer = without_wildcard(peer, "node.advertise_peer");
     let load = |files| ClientTls::load(files, config.tls.client_ca.clone(), client.clone()).map(Arc::new);
     let client_tls = config.tls.client.clone().map(load).transpose().map_err(Fatal::of)?;
     let peer_tls = |node| PeerTls::new(config.tls.peer.clone(), keys.clone(), node, config.node.insecure);
@@ -324,7 +324,8 @@ fn without_wildcard(address: String, field: &str) -> String {
         let probe = UdpSocket::bind(local).ok()?;
         probe.connect(remote).and_then(|()| probe.local_addr()).ok().map(|local| local.ip())
     };
-    let (v4, v6) = (("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9"));
+    let v4 = ("0.0.0.0:0", "192.0.2.1:9");
+    let v6 = ("[::]:0", "[2001:db8::1]:9");
     socket.set_ip(match socket {
         SocketAddr::V4(_) => routed(v4).unwrap_or(Ipv4Addr::LOCALHOST.into()),
         SocketAddr::V6(_) => routed(v6).or_else(|| routed(v4)).unwrap_or(Ipv6Addr::LOCALHOST.into()),

@@ -21,10 +21,14 @@ const ERASED_WAIT_MAX: Duration = Duration::from_secs(300);
 #[must_use]
 pub fn bootstrap_config(config: &Config, startup: &StartupInfo) -> BootstrapConfig {
     let me = startup.identity.node;
-    let (client, peer, zone) = (startup.client.clone(), startup.peer.clone(), config.node.zone.clone());
+    let client = startup.client.clone();
+    let peer = startup.peer.clone();
+    let zone = config.node.zone.clone();
     let local = NodeRow::of_this_build(me, client, peer, zone, 0);
     let others = config.initial_members.iter().filter(|member| member.id != me).map(|member| {
-        let (client, peer, zone) = (member.client.clone(), member.peer.clone(), member.zone.clone());
+        let client = member.client.clone();
+        let peer = member.peer.clone();
+        let zone = member.zone.clone();
         NodeRow::of_this_build(member.id, client, peer, zone, 0)
     });
     let mut nodes: Vec<NodeRow> = others.chain([local]).collect();

@@ -61,7 +61,8 @@ impl Credentials {
         let (own, verifier) = match &source {
             Source::Keys(keys) => (derived::issue(&keys[0], node)?, NodeVerifier::new(derived::roots(keys)?, None)?),
             Source::Files(files, name) => {
-                let (own, verifier) = (files.0.parse()?, NodeVerifier::new(files.1.roots()?, Some(name.clone()))?);
+                let own = files.0.parse()?;
+                let verifier = NodeVerifier::new(files.1.roots()?, Some(name.clone()))?;
                 check_own(&own, &verifier, name).map_err(|problem| files.0.chain.invalid(problem))?;
                 expiries = files.0.expiries(&own, Some(&files.1), ["peer", "peer_ca"]);
                 (own, verifier)
@@ -81,14 +82,17 @@ impl Credentials {
         client.resumption = Resumption::disabled();
         server.send_tls13_tickets = 0;
         server.alpn_protocols = [Protocol::Lane, Protocol::Grpc].map(|protocol| protocol.alpn().to_vec()).into();
-        let (client, server) = (Arc::new(client), Arc::new(server));
+        let client = Arc::new(client);
+        let server = Arc::new(server);
         Ok(Credentials { source, verifier, client, server, expiries })
     }
 }
 
 /// Applies the other nodes' check to this node's certificate, so that a mistake is reported where it was made.
 fn check_own(own: &OwnCertificate, verifier: &NodeVerifier, name: &str) -> Result<(), String> {
-    let (leaf, rest, now) = (&own.key.cert[0], &own.key.cert[1..], UnixTime::now());
+    let leaf = &own.key.cert[0];
+    let rest = &own.key.cert[1..];
+    let now = UnixTime::now();
     match verifier.verify_client_cert(leaf, rest, now).and_then(|_| verifier.verify_server(leaf, rest, now)) {
         Ok(()) => Ok(()),
         Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)) => Err(format!(
@@ -136,7 +140,8 @@ impl NodeVerifier {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let (parsed, algorithms) = (ParsedCertificate::try_from(leaf)?, provider().signature_verification_algorithms);
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        let algorithms = provider().signature_verification_algorithms;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, rest, self.time(now), algorithms.all)?;
         self.identity(leaf).map(drop)
     }

@@ -53,7 +53,8 @@ pub(super) fn issue(key: &ClusterKey, node: Option<NodeId>) -> Result<OwnCertifi
     let name = node.map_or_else(|| JOINER.to_owned(), |node| format!("{}{NODE_SUFFIX}", node.0));
     let mut params = CertificateParams::new([name.clone()])?;
     params.distinguished_name.push(DnType::CommonName, name);
-    let (own_key, authority) = (KeyPair::generate_for(&PKCS_ED25519)?, authority(key)?);
+    let own_key = KeyPair::generate_for(&PKCS_ED25519)?;
+    let authority = authority(key)?;
     let chain = vec![params.signed_by(&own_key, &authority)?.der().clone()];
     let key = CertifiedKey::from_der(chain, PrivatePkcs8KeyDer::from(own_key.serialize_der()).into(), &provider())?;
     Ok(OwnCertificate { key: Arc::new(key), expires_s: params.not_after.unix_timestamp() })

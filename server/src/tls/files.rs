@@ -130,7 +130,8 @@ impl PemIdentity {
     pub(super) fn parse(&self) -> Result<OwnCertificate, TlsError> {
         let chain = self.chain.certificates()?;
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).map_err(|_| self.chain.not_certificates())?;
-        let (from, until) = (leaf.validity().not_before, leaf.validity().not_after);
+        let from = leaf.validity().not_before;
+        let until = leaf.validity().not_after;
         let now_s = now_s();
         if until.timestamp() < now_s {
             return Err(self.chain.invalid(format!("the certificate expired on {until}: replace it with a new one")));

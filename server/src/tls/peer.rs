@@ -188,7 +188,8 @@ impl PeerTls {
     /// # Errors
     /// The connection failed or was refused.
     pub async fn accept(self, socket: TcpStream) -> io::Result<Connection<PeerInfo>> {
-        let (first, remote) = (handshake::first_byte(&socket).await?, socket.peer_addr()?);
+        let first = handshake::first_byte(&socket).await?;
+        let remote = socket.peer_addr()?;
         if first == TLS_FIRST_BYTE {
             return self.accept_tls(handshake::start(socket).await?).await;
         }
@@ -308,7 +309,8 @@ impl PeerTls {
 
     /// Verifies the chain again, since the credentials may have changed during the handshake.
     fn admit(&self, session: &CommonState) -> Result<(PeerIdentity, Arc<Revocation>), rustls::Error> {
-        let (chain, now) = (session.peer_certificates().unwrap_or_default().to_vec(), UnixTime::now());
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+        let now = UnixTime::now();
         let mut state = self.0.state.lock();
         let identity = match state.credentials.verifier.identify(&chain, now)? {
             PeerIdentity::Node(Some(node)) if state.map.was_removed(node) => PeerIdentity::Forgotten(node),
@@ -337,7 +339,8 @@ mod tests {
 
     #[tokio::test]
     async fn plaintext_needs_a_trusted_network_and_ends_with_finalization() {
-        let (loopback, distant) = (SocketAddr::from(([127, 0, 0, 1], 1)), SocketAddr::from(([192, 0, 2, 1], 1)));
+        let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
+        let distant = SocketAddr::from(([192, 0, 2, 1], 1));
         let at = |version| Arc::new(ClusterMap { feature_version: ClusterVersion(version), ..ClusterMap::default() });
         assert!(tls(false).admit_plaintext(loopback).is_some() && tls(false).admit_plaintext(distant).is_none());
         let tls = tls(true);

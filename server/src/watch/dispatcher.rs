@@ -150,7 +150,8 @@ impl Dispatcher {
             }
             reported_at = Instant::now();
             // In this order, as in `register`: a member must not join a dispatcher that is ending.
-            let (mut dispatchers, mut state) = (all.0.lock(), self.state.lock());
+            let mut dispatchers = all.0.lock();
+            let mut state = self.state.lock();
             if failure.is_some() || unreported > 0 {
                 state.members.values().for_each(|member| member.control.wake());
                 reported_seq = subscription.next_seq();
@@ -171,9 +172,11 @@ impl Dispatcher {
             Err(FeedError::Unavailable(error)) => return Err(error),
             // The missed changes may match anything: every member reads them itself.
             Err(FeedError::Behind | FeedError::Truncated(_)) => {
-                let (head, mut state) = (subscription.skip_to_head(), self.state.lock());
+                let head = subscription.skip_to_head();
+                let mut state = self.state.lock();
                 for member in state.members.values_mut() {
-                    (member.unmatched_from, member.gap) = (head.next_seq, None);
+                    member.unmatched_from = head.next_seq;
+                    member.gap = None;
                     member.control.wake();
                 }
                 state.examined = head;
@@ -234,7 +237,8 @@ impl State {
     }
 
     fn examine(&mut self, changes: &Changes, sharding: Sharding) {
-        let ([keys, prefixes], mut matched) = (&self.index, BTreeMap::new());
+        let [keys, prefixes] = &self.index;
+        let mut matched = BTreeMap::new();
         for change in changes.iter() {
             let key = sharding.key(&change.key);
             let lengths = self.prefix_lengths.range(..=key.len()).map(|(length, _)| *length);

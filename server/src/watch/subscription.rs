@@ -203,7 +203,8 @@ async fn open(
     updates: Updates,
     mode: &mut Mode,
 ) -> Result<Box<Follower>, End> {
-    let (frontend, shard) = (&watches.frontend, ShardId(request.shard));
+    let frontend = &watches.frontend;
+    let shard = ShardId(request.shard);
     let is_watchable =
         |map: &ClusterMap| map.keyspace(&request.keyspace).is_some_and(|row| check_changelog(row).is_ok());
     if !is_watchable(&frontend.node.map()) {
@@ -216,7 +217,8 @@ async fn open(
     let resolved = frontend
         .resolve(RequestHeader { keyspace: request.keyspace.clone(), ..RequestHeader::default() })
         .map_err(ReadError::from)?;
-    let (row, start) = (&resolved.keyspace.row, start_of(&request)?);
+    let row = &resolved.keyspace.row;
+    let start = start_of(&request)?;
     *mode = row.mode;
     check_changelog(row)?;
     // Copied, so that the watch does not hold the connection's buffer.
@@ -305,7 +307,8 @@ async fn relay(
     updates: &Updates,
 ) -> Result<Infallible, End> {
     let end = |failure| End::Relayed(Box::new(failed(id, failure)));
-    let (table, shard) = (watches.frontend.router.table(), ShardId(request.shard));
+    let table = watches.frontend.router.table();
+    let shard = ShardId(request.shard);
     let row = &table.route_to(shard).ok_or(ReadError::NotLeader { shard, leader: None })?.row;
     let client = watches.frontend.forwarder.client(&table).map_err(|error| end(error::not_forwarded(&error)))?;
     let (marks, relayed_marks) = watch::channel(0);
@@ -451,7 +454,8 @@ impl Follower {
         let principals = events.iter().map(|event| event.principal.len() + event.transaction.len());
         let bytes = (ENTRY_BYTES + entries.map(entry_bytes).chain(principals).sum::<usize>()) as u32;
         self.control.credit_bytes.fetch_sub(bytes.into(), Ordering::Relaxed);
-        let (position, mark) = (Some((&position).into()), mark.unwrap_or(0));
+        let position = Some((&position).into());
+        let mark = mark.unwrap_or(0);
         permit.send(Ok(proto::ShardUpdate { id: self.id, events, position, mark, bytes, ..Default::default() }));
         self.reported = (Instant::now(), self.watch.next_seq());
         Ok(())

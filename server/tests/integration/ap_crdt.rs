@@ -44,7 +44,8 @@ async fn acknowledged_increments_survive_a_node_kill() {
         let client = Client::connect([address], Options::default()).await.unwrap();
         callers.spawn(async move {
             let likes = client.keyspace("counter").counters();
-            let (mut acknowledged, mut unknown) = (0, 0);
+            let mut acknowledged = 0;
+            let mut unknown = 0;
             for _ in 0..400 {
                 match likes.increment("n", 1).ack(WriteAck::One).await {
                     Ok(_) => acknowledged += 1,
@@ -60,10 +61,12 @@ async fn acknowledged_increments_survive_a_node_kill() {
     }
     cluster.node(2).kill();
     cluster.node(2).start();
-    let (mut acknowledged, mut unknown) = (0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
     while let Some(result) = callers.join_next().await {
         let (more, more_unknown) = result.unwrap();
-        (acknowledged, unknown) = (acknowledged + more, unknown + more_unknown);
+        acknowledged = acknowledged + more;
+        unknown = unknown + more_unknown;
     }
     cluster.node(2).ready().await;
     assert!(acknowledged >= 400, "{acknowledged} certain, {unknown} unknown");
@@ -197,7 +200,9 @@ async fn export_and_import_round_trip_and_a_repeated_import_counts_once() {
                    {\"key\":\"c\",\"values_base64\":[\"YQ==\",\"gA==\"]}\n";
     let path = |name: &str| cluster.root().join(name).to_str().unwrap().to_owned();
     for (rule, lines) in [("counter", counters), ("set", several), ("siblings", several)] {
-        let (given, other, exported) = (path("given.jsonl"), path("other.jsonl"), path(&format!("{rule}.jsonl.gz")));
+        let given = path("given.jsonl");
+        let other = path("other.jsonl");
+        let exported = path(&format!("{rule}.jsonl.gz"));
         fs::write(&given, lines).unwrap();
         fs::write(&other, "{\"key\":\"a\",\"value\":\"3\"}\n{\"key\":\"c\",\"value\":\"5\"}\n").unwrap();
         kvctl(&cluster, &["-k", rule, "import", &given]).await.ok();

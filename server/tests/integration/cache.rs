@@ -57,7 +57,8 @@ async fn open(keyspace: &Keyspace<Cp>, strategy: Strategy) -> NearCache {
 
 /// Reads until one entry has been served for longer than the bound, which only progress marks allow.
 async fn until_proven_by_marks(cache: &NearCache, key: &str) -> Option<Bytes> {
-    let (began, mut loaded) = (Instant::now(), Instant::now());
+    let began = Instant::now();
+    let mut loaded = Instant::now();
     loop {
         assert!(began.elapsed() < WAIT_TIMEOUT, "no lasting hit: {:?}", cache.stats());
         match cache.get(key).await {
@@ -155,7 +156,8 @@ async fn no_hit_outlives_the_bound_while_nodes_are_paused_or_killed() {
 async fn entries_expire_and_a_recreated_keyspace_starts_empty() {
     let (_cluster, client) = start(1).await;
     let expire = async |name: &str, spec| {
-        let (keyspace, ttl) = (create(&client, name, spec).await, Duration::from_millis(1_500));
+        let keyspace = create(&client, name, spec).await;
+        let ttl = Duration::from_millis(1_500);
         let cache = keyspace.near_cache(CacheOptions::new(Strategy::WriteThrough, WAIT_TIMEOUT)).await.unwrap();
         keyspace.put("loaded", "1").ttl(ttl).await.unwrap();
         cache.put_with_ttl("written", "1", ttl).await.unwrap();

@@ -121,7 +121,8 @@ async fn bounded_read_respects_its_bound_while_a_follower_is_paused() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let keyspace = client_of(&cluster).await.keyspace("default");
     keyspace.increment("n", 1).await.unwrap();
-    let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Acknowledged::default());
+    let stop = Arc::new(AtomicBool::new(false));
+    let acknowledged = Acknowledged::default();
     let mut writer = JoinSet::new();
     writer.spawn(count_up(client_of(&cluster).await.keyspace("default"), stop.clone(), acknowledged.clone()));
     let mut reader = JoinSet::new();

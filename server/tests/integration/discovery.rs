@@ -74,7 +74,8 @@ async fn node_with_another_key_is_named_and_not_admitted() {
     let other = cluster::key_file(&cluster.node(2).directory);
     cluster.node(2).flags[3] = other.display().to_string();
     cluster.nodes.iter_mut().for_each(Kvd::start);
-    let (peer, why) = (cluster.node(2).ports.peer, kvorum_api::AdminError::WrongKey);
+    let peer = cluster.node(2).ports.peer;
+    let why = kvorum_api::AdminError::WrongKey;
     logged(cluster.node(1), &format!("localhost:{peer}: {why}")).await;
     assert!(cluster.nodes.iter().all(|node| node.log_count("node starts") == 0));
 }

@@ -64,7 +64,8 @@ async fn doctor_and_top_name_risks_and_failures() {
 
 #[tokio::test]
 async fn bundle_has_no_secret_and_no_user_data_and_needs_the_cluster_grant() {
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let file = |name: &str| files.path().join(name).display().to_string();
     let storage_key = "5a".repeat(32);
     let extra = format!(
@@ -94,7 +95,8 @@ async fn bundle_has_no_secret_and_no_user_data_and_needs_the_cluster_grant() {
         run(&root, line).await.ok();
     }
     let token = run(&root, "auth token create --for private-user --ttl 1h").await.ok().out;
-    let (user, doctor) = (format!("--token {}", token.trim()), format!("doctor --bundle {}", file("bundle.json")));
+    let user = format!("--token {}", token.trim());
+    let doctor = format!("doctor --bundle {}", file("bundle.json"));
     run(&user, &doctor).await.code_is(8);
     run(&user, "top").await.code_is(8);
     assert!(!fs::exists(file("bundle.json")).unwrap());

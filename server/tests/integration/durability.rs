@@ -125,7 +125,8 @@ async fn kill_and_start_all(cluster: &mut Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_leader_and_cluster_kills() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
-    let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let progress = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for number in 0..WRITERS {
         let keyspace = keyspace_of(&cluster, "default", WRITER_TIMEOUT);
@@ -177,7 +178,8 @@ async fn kill_leaders_of_shards(shards: u32, writer_count: usize) -> Cluster {
         (created.is_ok() || admin.keyspaces(&["spread"]).await.is_ok_and(|found| !found.is_empty())).then_some(())
     })
     .await;
-    let (stop, progress) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let progress = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for number in 0..writer_count {
         writers.spawn(writer(number, keyspace.clone(), stop.clone(), progress.clone()));
@@ -208,7 +210,8 @@ async fn check(keyspace: &Keyspace<Cp>, logs: &[WriterLog], acknowledged_min: us
     while let Some(entry) = scan.next().await.unwrap() {
         stored.insert(entry.key.to_vec(), entry.value.to_vec());
     }
-    let (mut acknowledged, mut unknown) = (0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
     for log in logs {
         for key in &log.acknowledged {
             assert_eq!(stored.get(key.as_bytes()).map(Vec::as_slice), Some(key.as_bytes()), "{key} was acknowledged");

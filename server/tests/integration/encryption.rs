@@ -92,7 +92,8 @@ async fn read_markers(endpoints: &[String], key: &str) {
 #[tokio::test]
 async fn no_file_holds_a_value_after_flushes_kills_and_a_snapshot() {
     let (mut cluster, configuration) = single_node();
-    let (endpoints, node) = (cluster.endpoints(), cluster.node(1));
+    let endpoints = cluster.endpoints();
+    let node = cluster.node(1);
     let configuration = configuration + &key_file(node, "1");
     start(node, &configuration).await;
     create_keyspaces(&cluster, 1).await;
@@ -142,7 +143,8 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
     assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(root.path()).status().unwrap().success());
     let id = fs::read_to_string(root.path().join("cluster.id")).unwrap();
     let mut cluster = Cluster::prepare(root, 3);
-    let (plain, endpoints) = (cluster.configuration(QUICK).replace(CLUSTER, id.trim()), cluster.endpoints());
+    let plain = cluster.configuration(QUICK).replace(CLUSTER, id.trim());
+    let endpoints = cluster.endpoints();
     for node in &cluster.nodes {
         fs::rename(cluster.root().join(format!("data{}", node.id)), node.data()).unwrap();
     }
@@ -194,8 +196,10 @@ async fn released_cluster_switches_on_node_by_node_once_it_is_finalized() {
 #[tokio::test]
 async fn interrupted_switch_is_finished_or_abandoned() {
     let (mut cluster, plain) = single_node();
-    let (endpoints, node) = (cluster.endpoints(), cluster.node(1));
-    let (encrypted, data) = (plain.clone() + &key_file(node, "1"), node.data());
+    let endpoints = cluster.endpoints();
+    let node = cluster.node(1);
+    let encrypted = plain.clone() + &key_file(node, "1");
+    let data = node.data();
     let [before, after] = ["before", "after"].map(|name| node.directory.join(name));
     start(node, &plain).await;
     run(&endpoints, &format!("put k {MARKER}")).await;
@@ -233,8 +237,10 @@ async fn interrupted_switch_is_finished_or_abandoned() {
 #[tokio::test]
 async fn key_is_rotated_and_a_bad_one_changes_nothing() {
     let (mut cluster, plain) = single_node();
-    let (endpoints, node) = (cluster.endpoints(), cluster.node(1));
-    let (encrypted, data) = (plain.clone() + &key_file(node, "1"), node.data());
+    let endpoints = cluster.endpoints();
+    let node = cluster.node(1);
+    let encrypted = plain.clone() + &key_file(node, "1");
+    let data = node.data();
     for keys in ["1", "21", "2"] {
         key_file(node, keys);
         start(node, &encrypted).await;
@@ -258,7 +264,8 @@ async fn key_is_rotated_and_a_bad_one_changes_nothing() {
     let failing = format!("{plain}[encryption]\nkey_command = \"exit 3\"\n");
     assert_refused(node, &failing, &["key_command failed", "3"]).await;
     key_file(node, "2");
-    let (keyring, aside) = (data.join("keyring"), node.directory.join("keyring"));
+    let keyring = data.join("keyring");
+    let aside = node.directory.join("keyring");
     fs::rename(&keyring, &aside).unwrap();
     assert_refused(node, &encrypted, &["keyring is missing"]).await;
     assert_refused(node, &plain, &["is encrypted"]).await;

@@ -32,7 +32,8 @@ async fn plain_client_puts_gets_and_scans_through_every_node() {
         create(&cluster, mode, mode).await;
         let header = calls::header_of(mode);
         for number in 0..60 {
-            let (key, node) = (format!("k{number}"), |shift: usize| cluster.nodes[(number + shift) % 3].kv());
+            let key = format!("k{number}");
+            let node = |shift: usize| cluster.nodes[(number + shift) % 3].kv();
             let receipt = node(0).put(calls::put_in(mode, &key, "blue")).await.unwrap().into_inner().receipt.unwrap();
             let header = header.clone().map(|header| proto::RequestHeader {
                 session_token: receipt.session_token,
@@ -74,7 +75,8 @@ async fn forwarded_writes_keep_their_request_id_and_report_a_true_effect() {
 
     // Increments without an id, many of them in flight while the leader is killed.
     let count = |mut kv: KvClient<Channel>| async move {
-        let (mut acknowledged, mut unknown) = (0, 0);
+        let mut acknowledged = 0;
+        let mut unknown = 0;
         while acknowledged < 40 {
             match kv.increment(calls::increment("n", 1)).await {
                 Ok(_) => acknowledged += 1,
@@ -148,7 +150,8 @@ mod nat {
 
     pub async fn start(node: Channel, advertised: String) -> Gateway {
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (address, mut server) = (incoming.local_addr().unwrap().to_string(), tokio::task::JoinSet::new());
+        let address = incoming.local_addr().unwrap().to_string();
+        let mut server = tokio::task::JoinSet::new();
         let proxy = proto::kv_server::KvServer::new(Proxy(KvClient::new(node), advertised));
         server.spawn(tonic::transport::Server::builder().add_service(proxy).serve_with_incoming(incoming));
         Gateway { address, _server: server }

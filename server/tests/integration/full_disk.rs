@@ -131,9 +131,12 @@ async fn deletes_free_a_disk_filled_by_the_nodes_own_data() {
     node.configure(&format!("[storage]\n{storage}\nlow_water = \"160MiB\"\n[log]\nformat = \"text\"\n"));
     node.start();
     node.ready().await;
-    let (mut kv, mut value, mut rng) = (node.kv(), vec![0; 512 << 10], SmallRng::seed_from_u64(1));
+    let mut kv = node.kv();
+    let mut value = vec![0; 512 << 10];
+    let mut rng = SmallRng::seed_from_u64(1);
     // Write until rejections persist; before that, compaction and journal recycling free space.
-    let (mut written, mut refused_since) = (0, None::<Instant>);
+    let mut written = 0;
+    let mut refused_since = None::<Instant>;
     while refused_since.is_none_or(|since| since.elapsed() < Duration::from_secs(3)) {
         rng.fill_bytes(&mut value);
         match kv.put(calls::put(format!("row{written}"), &value)).await {
@@ -183,7 +186,8 @@ async fn cluster_with_full_disks_accepts_deletes_and_drops() {
     // One follower is full and lags. It forwards writes, and is needed for the quorum of a delete once the other
     // follower is dead.
     let leader = cluster.leader().await;
-    let (full, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let full = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     set_free(full, 1);
     let node = &cluster.nodes[full as usize - 1];
     wait_until("the full disk", || async { node.status().await.degraded.concat().contains("disk_full").then_some(()) })

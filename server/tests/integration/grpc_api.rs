@@ -189,7 +189,8 @@ async fn scan_streams_rows_in_order_in_bounded_messages() {
         kv.put(calls::put(format!("k{number:02}"), &value)).await.unwrap();
     }
     let mut stream = kv.scan(calls::scan()).await.unwrap().into_inner();
-    let (mut keys, mut receipts) = (Vec::new(), 0);
+    let mut keys = Vec::new();
+    let mut receipts = 0;
     while let Some(message) = stream.message().await.unwrap() {
         receipts += usize::from(message.receipt.is_some());
         let bytes: usize = message.entries.iter().map(|entry| entry.value.len()).sum();

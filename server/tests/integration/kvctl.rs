@@ -244,7 +244,8 @@ async fn export_import_export_round_trips() {
     fs::write(&binary, "{\"key_base64\":\"/wA=\",\"value_base64\":\"gA==\"}\n").unwrap();
     kvctl(&cluster, &["-k", "one", "import", binary.to_str().unwrap()]).await.ok();
 
-    let (first, second) = (file(&cluster, "one.jsonl"), file(&cluster, "two.jsonl"));
+    let first = file(&cluster, "one.jsonl");
+    let second = file(&cluster, "two.jsonl");
     assert_eq!(kvctl_json(&cluster, &["-k", "one", "export", &first]).await["rows"], json!(rows + 1));
     let imported = kvctl_json(&cluster, &["-k", "two", "import", &first]).await;
     assert_eq!((&imported["imported"], &imported["rejected"]), (&json!(rows + 1), &json!(0)), "{imported}");
@@ -274,7 +275,8 @@ async fn killed_export_resumes() {
     kvctl(&cluster, &["import", &rows, "--key", "{id}"]).await.ok();
     kvctl(&cluster, &["put", "00000-fleeting", "v", "--ttl", "1h"]).await.ok();
     for name in ["export.jsonl", "export.jsonl.gz"] {
-        let (once, path) = (file(&cluster, &format!("once-{name}")), file(&cluster, name));
+        let once = file(&cluster, &format!("once-{name}"));
+        let path = file(&cluster, name);
         assert_eq!(kvctl_json(&cluster, &["export", &once]).await["rows"], json!(9_001));
         interrupt_export(&cluster, &path).await;
         kvctl(&cluster, &["export", &path]).await.refused(&["--resume", "--overwrite"]);
@@ -393,7 +395,8 @@ async fn session_continues_across_processes_and_nodes() {
     let session = file(&cluster, "session");
     let endpoints = cluster.endpoints();
     for round in 0..10 {
-        let (one, other) = (&endpoints[round % 3..=round % 3], &endpoints[(round + 1) % 3..=(round + 1) % 3]);
+        let one = &endpoints[round % 3..=round % 3];
+        let other = &endpoints[(round + 1) % 3..=(round + 1) % 3];
         let value = round.to_string();
         kvctl_at(one, &["put", "k", &value, "--session", &session]).await.ok();
         let read = kvctl_at(other, &["get", "k", "--session", &session, "-o", "json"]).await.ok().json();

@@ -167,7 +167,8 @@ async fn session_reads_its_own_writes_on_every_node() {
     let mut cluster = three_nodes().await;
     let file = cluster.root().join("session").display().to_string();
     for round in 0..10 {
-        let (writer, value) = (1 + round % 3, round.to_string());
+        let writer = 1 + round % 3;
+        let value = round.to_string();
         carts_on_node(&mut cluster, writer, &["put", "k", &value, "--ack", "one", "--session", &file]).await.ok();
         let reader = 1 + (round + 1) % 3;
         let read = carts_on_node(&mut cluster, reader, &["get", "k", "--session", &file]).await.ok();

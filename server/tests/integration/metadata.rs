@@ -233,7 +233,8 @@ async fn node_catches_up_after_missing_five_hundred_map_changes() {
 async fn new_keyspace_is_known_on_every_node_immediately() {
     let mut cluster = Cluster::start(3).await;
     for round in 0..12 {
-        let (creator, name) = (round % 3, format!("orders-{round}"));
+        let creator = round % 3;
+        let name = format!("orders-{round}");
         create(&mut cluster, creator + 1, &name, calls::hash(1)).await;
         let [other, another] = [1, 2].map(|step| &cluster.nodes[((creator + step) % 3) as usize]);
         match round % 2 {
@@ -270,7 +271,8 @@ async fn keyspace_dropped_under_load_fails_writers_and_leaves_nothing() {
     let is_dropped = Arc::new(AtomicBool::new(false));
     let mut writers = JoinSet::new();
     for writer in 0..12 {
-        let (mut kv, is_dropped) = (cluster.nodes[writer % 3].kv(), is_dropped.clone());
+        let mut kv = cluster.nodes[writer % 3].kv();
+        let is_dropped = is_dropped.clone();
         writers.spawn(async move {
             for number in 0.. {
                 let key = format!("k{writer}-{number}");

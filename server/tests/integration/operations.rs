@@ -51,7 +51,9 @@ async fn assert_formed_again(cluster: &Cluster) {
 async fn cluster_forms_again_when_all_addresses_change_or_are_swapped() {
     let mut cluster = Cluster::start(3).await;
     until_written(&cluster.endpoints(), "boat").await;
-    let (a, b, c) = (Ports::free(), Ports::free(), Ports::free());
+    let a = Ports::free();
+    let b = Ports::free();
+    let c = Ports::free();
     for ports in [[a, b, c], [b, c, a]] {
         for (node, ports) in cluster.nodes.iter_mut().zip(ports) {
             node.kill();
@@ -191,7 +193,8 @@ async fn dead_peer_is_logged_on_change() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     cluster.node(leader % 3 + 1).kill();
-    let (before, began) = (cluster.node(leader).log_count(""), tokio::time::Instant::now());
+    let before = cluster.node(leader).log_count("");
+    let began = tokio::time::Instant::now();
     while began.elapsed().as_secs() < 6 {
         until_written(&cluster.endpoints(), "boat").await;
     }
@@ -204,7 +207,8 @@ async fn restored_node_gives_ap_writes_versions_of_another_run() {
     let mut cluster = Cluster::start(3).await;
     kvctl(&cluster, &["keyspace", "create", "carts", "--mode", "ap"]).await.ok();
     cluster.nodes.iter_mut().for_each(Kvd::kill);
-    let (image, node) = (cluster.root().join("image"), &mut cluster.nodes[0]);
+    let image = cluster.root().join("image");
+    let node = &mut cluster.nodes[0];
     cluster::copy_directory(&node.data(), &image);
     let mut runs = Vec::new();
     for _original_then_restored in 0..2 {

@@ -228,7 +228,8 @@ async fn blocked_move_is_explained_and_cancelled() {
     })
     .await;
     let shard = shards(&cluster).await[0].clone();
-    let (id, before) = (shard["id"].to_string(), holders(&shard));
+    let id = shard["id"].to_string();
+    let before = holders(&shard);
     let leader = shard["leader"].as_u64().unwrap();
     let from = before.iter().find(|node| **node != leader).unwrap().to_string();
     let name = format!("orders/{id}");
@@ -362,14 +363,17 @@ async fn move_that_reduces_zone_spread_is_rejected() {
     .await;
     kvctl(&cluster, &["keyspace", "create", "orders", "--replicas", "3"]).await.ok();
     let shard = shards(&cluster).await[0].clone();
-    let (id, held) = (shard["id"].to_string(), holders(&shard));
+    let id = shard["id"].to_string();
+    let held = holders(&shard);
     let zones: BTreeMap<u64, String> =
         nodes(&cluster).await.into_iter().map(|(id, node)| (id, node["zone"].as_str().unwrap().to_owned())).collect();
     let held_in: BTreeMap<&str, u64> = held.iter().map(|node| (zones[node].as_str(), *node)).collect();
     assert_eq!(held_in.len(), 3, "three zones, three replicas: {zones:?}, {held:?}");
     let free_in =
         |zone: &str| zones.keys().find(|node| zones[*node] == zone && !held.contains(node)).unwrap().to_string();
-    let (from, crowded, better) = (held_in["b"].to_string(), free_in("c"), free_in("b"));
+    let from = held_in["b"].to_string();
+    let crowded = free_in("c");
+    let better = free_in("b");
     let crowding = kvctl(&cluster, &["shard", "move", &id, "--from", &from, "--to", &crowded]).await;
     crowding.refused(&["zone \"c\"", &format!("take node {better}")]);
     kvctl(&cluster, &["shard", "move", &id, "--from", &from, "--to", &better, "--wait"]).await.ok();
@@ -379,7 +383,8 @@ async fn move_that_reduces_zone_spread_is_rejected() {
 async fn leader_transfer_runs_as_an_operator_with_or_without_waiting() {
     let cluster = cluster_with_data(3, 1, NO_BALANCER).await;
     let shard = shards(&cluster).await[0].clone();
-    let (id, leader) = (shard["id"].to_string(), shard["leader"].as_u64().unwrap());
+    let id = shard["id"].to_string();
+    let leader = shard["leader"].as_u64().unwrap();
     let dry_run = kvctl_json(&cluster, &["shard", "transfer-leader", &id, "--dry-run"]).await;
     assert_eq!((&dry_run["moves"][0]["task"], &dry_run["bytes"]), (&json!("lead"), &json!(0)), "{dry_run}");
     let moved = kvctl_json(&cluster, &["shard", "transfer-leader", &id]).await;

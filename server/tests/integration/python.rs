@@ -36,7 +36,8 @@ fn install(directory: &Path) {
 #[ignore = "needs Python with the data frame libraries: ./dev test installs them"]
 async fn python_package_and_flight_clients_pass_their_tests() {
     let python = crate::cluster::prerequisite("KVORUM_TEST_PYTHON");
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let tls = ca.tls_config(files.path());
     write_identity(files.path(), "root", &ca.issue("root", &[]));
     install(files.path());

@@ -127,7 +127,8 @@ async fn check_flights(client: &Client, questions: &[(Json, Json)]) -> BTreeSet<
 }
 
 async fn flights_equal_duckdb(mode: &str) {
-    let (mut fixture, (file, questions)) = (Fixture::start(3, "[query]\nreplica_timeout = \"20s\"\n").await, flights());
+    let mut fixture = Fixture::start(3, "[query]\nreplica_timeout = \"20s\"\n").await;
+    let (file, questions) = flights();
     let only = |source: &str| BTreeSet::from([source.to_owned()]);
     fixture.create("flights", &format!("--mode {mode} --shard-by hash:4")).await;
     let key = "{time_hour}/{carrier}{flight}/{origin}";
@@ -212,8 +213,8 @@ async fn acknowledged_writes_are_in_the_next_answer_and_a_missing_shard_is_an_er
     for node in &fixture.cluster.nodes {
         let header = Some(proto::RequestHeader { keyspace: "single".to_owned(), ..Default::default() });
         let request = proto::AggregateRequest { header, aggregates: "sum(n)".to_owned(), ..Default::default() };
-        let (mut replies, mut rows) =
-            (QueryClient::new(node.channel()).aggregate(request).await.unwrap().into_inner(), vec![]);
+        let mut replies = QueryClient::new(node.channel()).aggregate(request).await.unwrap().into_inner();
+        let mut rows = vec![];
         while let Some(reply) = replies.message().await.unwrap() {
             rows.extend(reply.rows);
         }
@@ -236,7 +237,8 @@ async fn acknowledged_writes_are_in_the_next_answer_and_a_missing_shard_is_an_er
     [patient, hurried].into_iter().for_each(|run| run.code_is(6));
 
     let cancelled = || fixture.metric(r#"kv_query_requests_total{op="aggregate",outcome="cancelled"}"#);
-    let (before, abandoned) = (cancelled(), fixture.client.keyspace("single").aggregate("count()"));
+    let before = cancelled();
+    let abandoned = fixture.client.keyspace("single").aggregate("count()");
     assert!(tokio::time::timeout(Duration::from_secs(3), abandoned).await.is_err());
     wait_until("the query to be cancelled", || async { (cancelled() > before).then_some(()) }).await;
 }

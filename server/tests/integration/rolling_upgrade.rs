@@ -28,7 +28,9 @@ const FAST_ELECTIONS: &str = "[raft]\nheartbeat = \"100ms\"\nelection_min = \"40
 async fn write_until_stopped(endpoints: Vec<String>, writer: usize, stop: Arc<AtomicBool>) -> (Vec<String>, usize) {
     let options = Options { timeout: Duration::from_secs(10), ..Options::default() };
     let client = Client::connect(endpoints, options).await.unwrap();
-    let (keyspace, mut acknowledged, mut failed) = (client.keyspace("orders"), Vec::new(), 0);
+    let keyspace = client.keyspace("orders");
+    let mut acknowledged = Vec::new();
+    let mut failed = 0;
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -107,7 +109,8 @@ async fn rolling_restart_loses_no_writes_and_fails_few() {
     assert_eq!(stderr.matches("healthy again").count(), 3, "{stderr}");
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.store(true, Ordering::Relaxed);
-    let (mut acknowledged, mut failed) = (Vec::new(), 0);
+    let mut acknowledged = Vec::new();
+    let mut failed = 0;
     for (keys, failures) in writers.join_all().await {
         acknowledged.extend(keys);
         failed += failures;
@@ -223,7 +226,8 @@ async fn released_cluster_is_upgraded_to_tls_and_refuses_plaintext_once_finalize
     // A node of this build joins through released ones, and a released one through a node of this build.
     assert_eq!(cluster.join().await, 4);
     let mut old = cluster.prepare_joiner();
-    (old.program, old.flags[1]) = (Some(released.clone()), format!("127.0.0.1:{}", cluster.node(4).ports.peer));
+    old.program = Some(released.clone());
+    old.flags[1] = format!("127.0.0.1:{}", cluster.node(4).ports.peer);
     old.start();
     old.ready().await;
     cluster.nodes.push(old);

@@ -63,7 +63,8 @@ impl Home {
 
     /// `prepare` gets each node's directory before the node starts.
     fn with_prepared_cluster(count: usize, prepare: fn(&Path)) -> Home {
-        let (mut home, port) = (Home::new(), Ports::free().client);
+        let mut home = Home::new();
+        let port = Ports::free().client;
         let [high, low] = port.to_be_bytes();
         home.endpoints = (1..=count).map(|id| format!("127.{high}.{low}.{id}:{port}")).collect();
         let made = home.ok(&format!("cert init pki --hosts {} --context admin -o json", home.endpoints.join(",")));
@@ -183,7 +184,8 @@ fn five_commands_give_a_cluster_whose_token_opens_one_prefix() {
 }
 
 fn one_bad_certificate_fails_no_call(home: &Home) {
-    let (first, host) = (&home.endpoints[0], home.nodes[0].0.file_name().unwrap().display());
+    let first = &home.endpoints[0];
+    let host = home.nodes[0].0.file_name().unwrap().display();
     home.ok(&format!("cert issue {host} --dir pki --hosts elsewhere.invalid"));
     let status = || home.run(&format!("-e {first} auth status"));
     block_until("the new certificate", || status().err.contains("for another host").then_some(()));
@@ -203,8 +205,8 @@ fn users_sign_in_by_certificate_or_password_within_their_quotas() {
     home.ok("auth grant shop read,write -k default");
     home.ok("auth user add alice --roles shop --new-password-file password");
     home.ok("cert issue alice --dir pki");
-    let (certificate, password) =
-        ("--cert pki/alice.pem --key-file pki/alice.key", "--user alice --password-file password");
+    let certificate = "--cert pki/alice.pem --key-file pki/alice.key";
+    let password = "--user alice --password-file password";
     for (flags, method) in [(certificate, "certificate"), (password, "password")] {
         let who = home.ok(&format!("KVCTL_TOKEN=overridden auth whoami -o json {flags}")).json();
         assert_eq!((&who["user"], &who["method"]), (&json!("alice"), &json!(method)));
@@ -254,13 +256,16 @@ async fn watch_and_cache_outlive_a_replaced_token_and_end_with_a_revocation() {
     let home = Home::with_cluster(1);
     let admin = Security::default().identity_files(home.path("pki/admin.pem"), home.path("pki/admin.key")).unwrap();
     let admin = home.client(admin);
-    let (auth, writer) = (admin.auth(), admin.keyspace("default"));
-    let (read, spare) = (vec![grant(Action::Read, "default", "app/")], vec![grant(Action::Read, "default", "spare/")]);
+    let auth = admin.auth();
+    let writer = admin.keyspace("default");
+    let read = vec![grant(Action::Read, "default", "app/")];
+    let spare = vec![grant(Action::Read, "default", "spare/")];
     auth.add_role("app").await.unwrap();
     auth.grant("app", [read.clone(), spare.clone()].concat()).await.unwrap();
     auth.add_user("app", &["app"], None).await.unwrap();
     let token = async || auth.create_token(Some("app"), Duration::from_secs(600), Vec::new()).await.unwrap();
-    let (old, new) = (token().await, token().await);
+    let old = token().await;
+    let new = token().await;
     let app = home.client(Security::default().token(old.secret));
     let keyspace = app.keyspace("default");
     let mut watch = keyspace.watch_prefix("app/").await.unwrap();
@@ -291,8 +296,8 @@ async fn serve((certificate, key): Identity, tasks: &mut JoinSet<()>) -> String 
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
     #[allow(deprecated, reason = "ring is the only provider")]
     let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
-    let (tls, listener) =
-        (tokio_rustls::TlsAcceptor::from(Arc::new(config)), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tasks.spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -304,7 +309,8 @@ async fn serve((certificate, key): Identity, tasks: &mut JoinSet<()>) -> String 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_failures_name_their_cause_without_waiting_for_the_timeout() {
-    let (ca, mut tasks) = (TestCa::new(), JoinSet::new());
+    let ca = TestCa::new();
+    let mut tasks = JoinSet::new();
     let mut plaintext = Cluster::start(1).await;
     let cases = [
         (serve(ca.issue_for_years("n", &["127.0.0.1"], 2001, 2002), &mut tasks).await, "has expired"),
@@ -358,7 +364,9 @@ fn certificates_and_contexts_refuse_bad_input_and_keep_secrets() {
 
 #[test]
 fn audit_verify_follows_rotated_files_and_names_the_first_bad_line() {
-    let (home, mut hashes, mut lines) = (Home::new(), vec!["0".repeat(64)], Vec::new());
+    let home = Home::new();
+    let mut hashes = vec!["0".repeat(64)];
+    let mut lines = Vec::new();
     for seq in 1..=5 {
         let start = format!(r#"{{"seq":{seq},"user":"alice","prev":"{}""#, hashes[seq - 1]);
         hashes.push(format!("{:x}", Sha256::digest(&start)));

@@ -82,7 +82,8 @@ async fn service_goes_on_through_a_kill_a_rolling_restart_and_a_backup() {
     latencies.sort_unstable();
     let percent = |count: usize| 100.0 * count as f64 / results.len() as f64;
     let within = |limit: Duration| percent(latencies.partition_point(|latency| *latency <= limit));
-    let (p99, longest) = (latencies[latencies.len() * 99 / 100], latencies[latencies.len() - 1]);
+    let p99 = latencies[latencies.len() * 99 / 100];
+    let longest = latencies[latencies.len() - 1];
     println!("{} requests in {minutes} minutes", results.len());
     println!("availability, answered within {SLOW:?}: {:.3} % (target 99.99 %)", within(SLOW));
     println!("answered within 1s: {:.3} %; the longest took {longest:.2?}", within(Duration::from_secs(1)));

@@ -47,7 +47,8 @@ async fn analyst_queries_equal_duckdb_from_the_file_and_from_a_keyspace() {
             (file.clone().into(), python.arg(directory.join("ask_statements.py")).arg(file).output().unwrap().stdout)
         }
     };
-    let (file, answers) = (file.to_str().unwrap(), serde_json::from_slice::<Vec<Json>>(&answers).unwrap());
+    let file = file.to_str().unwrap();
+    let answers = serde_json::from_slice::<Vec<Json>>(&answers).unwrap();
     for (name, flags) in [("flights", ["--mode", "ap"]), ("mirrored", ["--columnar", "-q"])] {
         kvctl(&cluster, &[&["keyspace", "create", name, "--shard-by", "hash:4"], &flags[..]].concat()).await.ok();
         kvctl(&cluster, &["-k", name, "import", file, "--key", "{time_hour}/{carrier}{flight}/{origin}"]).await.ok();
@@ -149,8 +150,10 @@ async fn aggregate_from_a_file_equals_import_and_aggregate() {
     let seeds = std::env::var("KVORUM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
     let mut answered = 0;
     for seed in 0..seeds {
-        let (path, keyspace) = (cluster.root().join("rows.csv"), format!("seed{seed}"));
-        let (file, bytes) = (path.to_str().unwrap(), random_file(&mut SmallRng::seed_from_u64(seed), COLUMNS));
+        let path = cluster.root().join("rows.csv");
+        let keyspace = format!("seed{seed}");
+        let file = path.to_str().unwrap();
+        let bytes = random_file(&mut SmallRng::seed_from_u64(seed), COLUMNS);
         fs::write(file, &bytes).unwrap();
         kvctl(&cluster, &["keyspace", "create", &keyspace, "--shard-by", "hash:2"]).await.ok();
         kvctl(&cluster, &["-k", &keyspace, "import", file, "--key", "{id}"]).await.ok();

@@ -210,7 +210,8 @@ async fn call_any_node(cluster: &Cluster, request: &Request) -> BTreeMap<u64, Ou
     for node in &cluster.nodes {
         streams.push(Stream::open(node).await);
     }
-    let (mut responses, mut left) = (BTreeMap::new(), request.calls.clone());
+    let mut responses = BTreeMap::new();
+    let mut left = request.calls.clone();
     let deadline = tokio::time::Instant::now() + cluster::WAIT_TIMEOUT;
     while !left.is_empty() {
         assert!(tokio::time::Instant::now() < deadline, "no node serves {left:?}");
@@ -359,7 +360,8 @@ async fn leader_transfer_succeeds_and_invalid_targets_are_rejected() {
     assert!(matches!(written[&1], Outcome::Written { applied: true, .. }), "{written:?}");
     let shard = wait_for_leaders(&cluster.nodes[0], "orders").await.remove(0);
     let leader = shard.leader.unwrap();
-    let (transferee, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let transferee = leader % 3 + 1;
+    let third = (leader + 1) % 3 + 1;
     let node = |id: u64| cluster.nodes.iter().find(|node| node.id == id).unwrap();
     let transfer_to = |to_node: u64| proto::TransferLeaderRequest { shard: shard.id, to_node, dry_run: false };
 

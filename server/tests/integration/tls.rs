@@ -116,7 +116,9 @@ async fn recording_proxy(tasks: &mut JoinSet<()>, target: u16, recording: Record
         let mut relays = JoinSet::new();
         while let Ok((near, _)) = listener.accept().await {
             let Ok(far) = TcpStream::connect((Ipv4Addr::LOCALHOST, target)).await else { continue };
-            let (near, far, recording) = (near.into_split(), far.into_split(), recording.clone());
+            let near = near.into_split();
+            let far = far.into_split();
+            let recording = recording.clone();
             relays.spawn(async move {
                 tokio::select! {
                     () = relay(near.0, far.1, &recording) => {}
@@ -131,13 +133,16 @@ async fn recording_proxy(tasks: &mut JoinSet<()>, target: u16, recording: Record
 /// Without TLS for clients, the test's own calls bypass the proxies, and forwarding still goes through them.
 #[tokio::test]
 async fn value_is_in_no_byte_of_replication_forwarding_or_client_traffic() {
-    let (ca, marker) = (TestCa::new(), "planted marker ".repeat(4_000));
+    let ca = TestCa::new();
+    let marker = "planted marker ".repeat(4_000);
     for has_client_tls in [true, false] {
         let mut cluster = Cluster::prepare(tempfile::tempdir().unwrap(), 3);
         let tls = if has_client_tls { ca.tls_config(cluster.root()) } else { String::new() };
         let mut text = cluster.configuration(&format!("{FAST_ELECTIONS}{tls}"));
-        let (mut proxies, mut channels) = (JoinSet::new(), Vec::new());
-        let (to_clients, to_peers) = (Recording::default(), Recording::default());
+        let mut proxies = JoinSet::new();
+        let mut channels = Vec::new();
+        let to_clients = Recording::default();
+        let to_peers = Recording::default();
         for node in &cluster.nodes {
             let client = recording_proxy(&mut proxies, node.ports.client, to_clients.clone()).await;
             let peer = recording_proxy(&mut proxies, node.ports.peer, to_peers.clone()).await;
@@ -167,21 +172,24 @@ async fn value_is_in_no_byte_of_replication_forwarding_or_client_traffic() {
 #[tokio::test]
 async fn peer_port_admits_only_holders_of_the_key_and_only_as_themselves() {
     let cluster = Cluster::start(1).await;
-    let (node, port) = (&cluster.nodes[0], cluster.nodes[0].ports.peer);
+    let node = &cluster.nodes[0];
+    let port = cluster.nodes[0].ports.peer;
     let join = |channel| async { refusal(PeerClient::new(channel).join(proto::JoinRequest::default()).await) };
     assert_eq!(join(cluster::channel(port)).await.reason, "TLS_REQUIRED");
     let mut plaintext = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
     assert!(!tcp::handshake(&mut plaintext).await);
 
     // With the right key as its second, a node trusts the cluster, but the cluster does not trust it.
-    let (other, both) = (cluster::key_file(&node.directory), cluster.root().join("both"));
+    let other = cluster::key_file(&node.directory);
+    let both = cluster.root().join("both");
     write_keys(&both, &[&other, &cluster.key_file()]);
     for (file, port) in [(&other, port), (&both, port), (&both, node.ports.client)] {
         let refused = dial(&peer_tls(file, Some(7)), port, Protocol::Grpc).await;
         assert!(matches!(refused, Err(ConnectError::WrongKey)), "{:?}", refused.err());
     }
 
-    let (seven, joiner) = (peer_tls(&cluster.key_file(), Some(7)), peer_tls(&cluster.key_file(), None));
+    let seven = peer_tls(&cluster.key_file(), Some(7));
+    let joiner = peer_tls(&cluster.key_file(), None);
     assert_eq!(ask_as(&seven, port, 7).await.unwrap().kind, Refusal::UnknownNode as u8);
     assert_eq!(ask_as(&seven, port, 8).await, None);
     assert_eq!(ask_as(&joiner, port, 7).await, None);
@@ -198,7 +206,8 @@ async fn forgotten_node_loses_its_connections_and_learns_why() {
     let mut cluster = Cluster::start_with(1, |_| "[balance]\nenabled = false\n".to_owned()).await;
     assert_eq!(cluster.join().await, 2);
     cluster.node(2).kill();
-    let (tls, ports) = (peer_tls(&cluster.key_file(), Some(2)), cluster.node(1).ports);
+    let tls = peer_tls(&cluster.key_file(), Some(2));
+    let ports = cluster.node(1).ports;
     let mut open = Vec::new();
     for port in [ports.peer, ports.client] {
         open.push(open_http2(dial(&tls, port, Protocol::Grpc).await.unwrap()).await);
@@ -229,7 +238,8 @@ fn peer_config(directory: &Path, name: &str) -> String {
 
 #[tokio::test]
 async fn own_ca_admits_certificates_with_the_peer_name_and_can_be_replaced() {
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let at = files.path();
     fs::write(at.join("ca.pem"), ca.pem()).unwrap();
     write_identity(at, "peer", &ca.issue("a", &["spiffe://example.org/kvorum/a"]));
@@ -243,7 +253,8 @@ async fn own_ca_admits_certificates_with_the_peer_name_and_can_be_replaced() {
     joiner.ready().await;
     put(joiner.channel(), "forwarded").await;
 
-    let (keys, node) = (ClusterKeys::read(&cluster.key_file()).unwrap(), &*cluster.node(1));
+    let keys = ClusterKeys::read(&cluster.key_file()).unwrap();
+    let node = &*cluster.node(1);
     let holder_of = |name: &str| {
         let own = CertificateFiles { certificate: at.join(format!("{name}.pem")), key: at.join(format!("{name}.key")) };
         let files = PeerCertificates { own, ca: at.join("ca.pem"), name: "spiffe://example.org/*".to_owned() };
@@ -276,8 +287,9 @@ fn write_keys(file: &Path, sources: &[&Path]) {
 async fn cluster_key_rotates_under_writes_and_across_restarts() {
     let mut cluster = Cluster::start_with(3, |_| FAST_ELECTIONS.to_owned()).await;
     cluster.join().await;
-    let (file, old, new) =
-        (cluster.key_file(), cluster.root().join("old"), cluster::key_file(&cluster.nodes[0].directory));
+    let file = cluster.key_file();
+    let old = cluster.root().join("old");
+    let new = cluster::key_file(&cluster.nodes[0].directory);
     write_keys(&old, &[&file]);
     let port = cluster.node(1).ports.peer;
     let by_old_key = open_http2(dial(&peer_tls(&old, Some(2)), port, Protocol::Grpc).await.unwrap()).await;
@@ -353,7 +365,8 @@ async fn client_port_explains_each_refusal() {
 
 #[tokio::test]
 async fn client_certificates_reload_and_a_bad_file_changes_nothing() {
-    let (ca, next) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let next = TestCa::new();
     let (root, mut node) = secured_node(&ca);
     node.start();
     node.ready().await;
@@ -407,7 +420,8 @@ async fn abandoned_handshakes_give_way_to_new_connections() {
 async fn unusable_certificate_files_are_named_and_no_start_is_counted() {
     let ca = TestCa::new();
     let (root, mut node) = secured_node(&ca);
-    let (at, good) = (root.path(), ca.issue("node", &["127.0.0.1"]));
+    let at = root.path();
+    let good = ca.issue("node", &["127.0.0.1"]);
     let expect = async |node: &mut Kvd, parts: [&str; 2]| {
         node.start();
         assert_eq!(node.exit().await.code(), Some(1));

@@ -43,7 +43,8 @@ struct Background {
 impl Background {
     fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Background {
         let output = cluster.root().join(name);
-        let (mut command, file) = (Command::new(program()), File::create(&output).unwrap());
+        let mut command = Command::new(program());
+        let file = File::create(&output).unwrap();
         command.env_clear().env("PATH", "/usr/bin:/bin").env("KVCTL_ENDPOINTS", cluster.endpoints().join(","));
         command.args(arguments).current_dir(cluster.root()).stdin(Stdio::null());
         Background { child: command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap(), output }
@@ -229,7 +230,8 @@ async fn released_cluster_refuses_transactions_until_it_is_finalized() {
     cluster.nodes.iter_mut().for_each(Kvd::start);
     wait_until("a write", async || (kvctl(&cluster, &["put", "plain", "1"]).await.code == 0).then_some(())).await;
 
-    let (put, fix) = (r#"{"op":"put","key":"new","value":"1","if_absent":true}"#, "kvctl cluster upgrade finalize");
+    let put = r#"{"op":"put","key":"new","value":"1","if_absent":true}"#;
+    let fix = "kvctl cluster upgrade finalize";
     txn(&cluster, put, &[]).await.refused(&[fix]);
     kvctl(&cluster, &["lease", "grant", "--ttl", "5s"]).await.refused(&[fix]);
     kvctl(&cluster, &["lock", "job", "--", "/bin/true"]).await.refused(&[fix]);

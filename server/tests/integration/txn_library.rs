@@ -98,10 +98,13 @@ async fn total_is_constant_while_32_clients_transfer_and_nodes_are_killed_in_tur
     let (mut cluster, client) = start(3).await;
     let accounts = || (0..100).map(|account| format!("account/{account}"));
     accounts().fold(client.transaction(), |all, key| all.put("data", key, "100")).await.unwrap();
-    let (stop, transfers, audits) = (&AtomicBool::new(false), &AtomicU32::new(0), &AtomicU32::new(0));
+    let stop = &AtomicBool::new(false);
+    let transfers = &AtomicU32::new(0);
+    let audits = &AtomicU32::new(0);
     let tellers = (0..32).map(|seed| (seed, connect(&cluster))).collect::<Vec<_>>();
     let tellers = join_all(tellers.iter().map(|(seed, client)| async move {
-        let (mut rng, mut count) = (SmallRng::seed_from_u64(*seed), 0);
+        let mut rng = SmallRng::seed_from_u64(*seed);
+        let mut count = 0;
         while !stop.load(Relaxed) {
             transfer(client, *seed, &mut rng).await.unwrap();
             transfers.fetch_add(1, Relaxed);
@@ -144,7 +147,8 @@ async fn total_is_constant_while_32_clients_transfer_and_nodes_are_killed_in_tur
 #[tokio::test]
 async fn one_shot_transaction_is_atomic_and_safe_to_repeat() {
     let (_cluster, client) = start(1).await;
-    let (data, session) = (client.keyspace("data"), client.keyspace("default").session());
+    let data = client.keyspace("data");
+    let session = client.keyspace("default").session();
     let mut watch = data.watch("a").await.unwrap();
     let order = || {
         let first = Put::new("a", "1").condition(Condition::Absent);
@@ -190,7 +194,8 @@ async fn interactive_transaction_reads_its_own_writes_and_writes_nothing_after_a
     assert_eq!(keys(&client, "data").await, ["a", "b", "c", "d"]);
 
     // An error that comes from an inconsistent view is not returned.
-    let (client, is_first) = (&client, &AtomicBool::new(true));
+    let client = &client;
+    let is_first = &AtomicBool::new(true);
     let compare = client.transact_with(TransactOptions::default(), |txn| async move {
         let a = txn.get("data", "a").await?;
         if is_first.swap(false, Relaxed) {
@@ -225,7 +230,9 @@ async fn concurrent_inserts_into_a_scanned_range_are_no_phantoms() {
 #[tokio::test]
 async fn slow_transaction_finishes_under_constant_conflicting_writes() {
     let (_cluster, client) = start(1).await;
-    let (client, stop, attempts) = (&client, &AtomicBool::new(false), &AtomicU32::new(0));
+    let client = &client;
+    let stop = &AtomicBool::new(false);
+    let attempts = &AtomicU32::new(0);
     let writer = async {
         let mut count = 0;
         while !stop.load(Relaxed) {
@@ -261,7 +268,8 @@ async fn slow_transaction_finishes_under_constant_conflicting_writes() {
 #[tokio::test]
 async fn bad_transactions_are_refused_with_the_reason_and_write_nothing() {
     let (_cluster, client) = start(1).await;
-    let (admin, data) = (client.admin(), client.keyspace("data"));
+    let admin = client.admin();
+    let data = client.keyspace("data");
     admin.create_keyspace("carts", KeyspaceSpec { mode: "ap".to_owned(), ..KeyspaceSpec::default() }).await.unwrap();
     admin.create_keyspace("doomed", KeyspaceSpec::default()).await.unwrap();
     let begun = || client.transaction().put("data", "a", "1").put("default", "a", "1");
@@ -302,7 +310,8 @@ async fn bad_transactions_are_refused_with_the_reason_and_write_nothing() {
 
 #[tokio::test]
 async fn transaction_needs_a_grant_for_every_key() {
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let tls = ca.tls_config(files.path());
     let cluster = Cluster::start_with(1, |_| tls.clone()).await;
     let connect = |security: Security| Client::new_secure(cluster.endpoints(), options(), security.ca_pem(ca.pem()));
@@ -311,7 +320,8 @@ async fn transaction_needs_a_grant_for_every_key() {
     root.auth().enable().await.unwrap();
     let scope = vec![grant(Action::Read, "default", ""), grant(Action::Write, "default", "own/")];
     let token = root.auth().create_token(None, HOUR, scope).await.unwrap().secret;
-    let (root, user) = (&root, connect(Security::default().token(token)).unwrap());
+    let root = &root;
+    let user = connect(Security::default().token(token)).unwrap();
 
     let denied = user.transaction().put("default", "own/a", "1").put("default", "other", "1").await.unwrap_err();
     assert_eq!((denied.failure().unwrap().kind, denied.effect()), (FailureKind::Denied, Effect::None));
@@ -334,7 +344,8 @@ async fn transaction_needs_a_grant_for_every_key() {
 #[tokio::test]
 async fn keys_go_with_their_lease_and_a_leader_kill_does_not_shorten_it() {
     let (mut cluster, client) = start(3).await;
-    let (data, ttl) = (client.keyspace("data"), Duration::from_secs(4));
+    let data = client.keyspace("data");
+    let ttl = Duration::from_secs(4);
     let attach = |lease| {
         let put = |key: u32| Put::new(format!("k{key}"), "v");
         (0..24).fold(client.transaction(), |all, key| all.put_with_lease("data", put(key), lease))
@@ -392,7 +403,8 @@ async fn lock_is_fair_and_fences_a_holder_that_lost_it() {
 
     let mut waiters = tokio::task::JoinSet::new();
     for place in 0..4 {
-        let (data, client) = (data.clone(), client.clone());
+        let data = data.clone();
+        let client = client.clone();
         let waiter = waiters.spawn(async move {
             let lock = data.lock("job").ttl(HOUR).await.unwrap();
             let turn = client.transaction().holding(&lock).increment("default", "turns", 1).await.unwrap();
@@ -450,7 +462,8 @@ async fn keyspace_is_not_dropped_while_it_holds_a_decision_that_another_needs() 
         client.keyspace(name).put("k", "old").await.unwrap().receipt.node.0
     };
     // The keyspace that is created last has the primary shard.
-    let (participant, primary) = (create("kept").await, create("dropped").await);
+    let participant = create("kept").await;
+    let primary = create("dropped").await;
     assert_ne!(participant, primary);
     let mut service = TxnClient::new(cluster.node(primary).channel());
     let coordinator = Client::new([cluster.node(primary).address()], options()).unwrap();

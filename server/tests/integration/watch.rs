@@ -57,7 +57,8 @@ fn value(change: &Change) -> Option<Bytes> {
 
 /// Every change that was acknowledged before the call.
 async fn drain(watch: &mut WatchStream) -> Vec<Change> {
-    let (request, mut changes) = (Instant::now(), Vec::new());
+    let request = Instant::now();
+    let mut changes = Vec::new();
     while request.elapsed() < WAIT_TIMEOUT {
         watch.marker().mark();
         while let Ok(event) = timeout(Duration::from_secs(1), next_event(watch)).await {
@@ -136,7 +137,8 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
     kvctl(&cluster, &["keyspace", "drop", "k", "--yes"]).await.ok();
     assert!(next_event(&mut watch).await.unwrap_err().to_string().contains("keyspace"));
     assert!(watch.next().await.is_none());
-    let (cached, name) = (connect(&cluster).await.keyspace("full"), "full");
+    let cached = connect(&cluster).await.keyspace("full");
+    let name = "full";
     drop(cached.watch("a").await.unwrap());
     kvctl(&cluster, &["keyspace", "drop", name, "--yes"]).await.ok();
     kvctl(&cluster, &["keyspace", "create", name]).await.ok();
@@ -147,7 +149,8 @@ async fn live_events_carry_values_and_replayed_ones_say_what_was_not_kept() {
 async fn cp_watch_shows_every_change_once_across_kills_moves_and_its_own_restart() {
     let (mut cluster, keyspace) = start(3, "", &["--shard-by", "hash:4"]).await;
     let mut watch = keyspace.watch_prefix("n").await.unwrap();
-    let (mut seen, mut written) = (BTreeMap::<Bytes, Vec<_>>::new(), BTreeMap::<Bytes, Vec<_>>::new());
+    let mut seen = BTreeMap::<Bytes, Vec<_>>::new();
+    let mut written = BTreeMap::<Bytes, Vec<_>>::new();
     for round in 0..5 {
         let disturb = async {
             match round {
@@ -188,7 +191,8 @@ async fn cp_watch_shows_every_change_once_across_kills_moves_and_its_own_restart
 /// Stops and resumes in the middle of the snapshot, on other replicas, while rows before and after the cursor change.
 async fn initial_rows_and_changes_add_up_to_the_keyspace(flags: &[&str], is_cp: bool) {
     let (mut cluster, keyspace) = start(3, "", flags).await;
-    let (key, mut expected) = (|number: usize| Bytes::from(format!("r{number:04}")), BTreeMap::new());
+    let key = |number: usize| Bytes::from(format!("r{number:04}"));
+    let mut expected = BTreeMap::new();
     let mut put = async |numbers: Vec<usize>, text: String| {
         let write = |number: &usize| match is_cp {
             true => keyspace.put(key(*number), text.clone()).into_future(),
@@ -206,7 +210,8 @@ async fn initial_rows_and_changes_add_up_to_the_keyspace(flags: &[&str], is_cp: 
     for first in (0..3_000).step_by(500) {
         put((first..first + 500).collect(), "0".to_owned()).await;
     }
-    let (mut rows, mut start) = (BTreeMap::new(), Start::Now);
+    let mut rows = BTreeMap::new();
+    let mut start = Start::Now;
     let mut apply = |change: Change| {
         let before = rows.insert(change.key.clone(), (change.version, value(&change).unwrap_or_default()));
         assert!(
@@ -249,7 +254,8 @@ async fn ap_watch_needs_a_changelog_and_never_goes_back() {
     run(&cluster, &["watch", "a"]).await.refused(&["kvctl keyspace alter k --changes"]);
     kvctl(&cluster, &["keyspace", "alter", "k", "--changes"]).await.ok();
     let mut watch = keyspace.watch("a").await.unwrap();
-    let (keyspace, mut newest) = (keyspace.leaderless(), 0);
+    let keyspace = keyspace.leaderless();
+    let mut newest = 0;
     for node in 1..=3 {
         cluster.node(node).kill();
         let last = 20 * node;
@@ -348,7 +354,8 @@ async fn trimmed_cursor_is_refused_with_the_oldest_position() {
 #[tokio::test]
 async fn watcher_that_does_not_read_blocks_neither_writers_nor_other_watchers() {
     let (cluster, keyspace) = start(1, "[limits]\nwatches_max = 2\nwatch_buffer = \"1MiB\"\n", &[]).await;
-    let (mut stalled, mut live) = (keyspace.watch_prefix("").await.unwrap(), keyspace.watch_prefix("").await.unwrap());
+    let mut stalled = keyspace.watch_prefix("").await.unwrap();
+    let mut live = keyspace.watch_prefix("").await.unwrap();
     let third = run(&cluster, &["watch", "a", "--timeout", "2s"]).await;
     assert!(third.code == 9 && third.err.contains("watches_max"), "{third:?}");
     let large = Bytes::from(vec![b'v'; 64 << 10]);
@@ -368,7 +375,8 @@ async fn any_node_serves_a_plain_grpc_watch_of_all_shards() {
     keyspace.put("before", "0").await.unwrap();
     let request = proto::WatchRequest { keyspace: "k".to_owned(), prefix: true, initial: true, ..Default::default() };
     let mut replies = WatchClient::new(cluster.node(1).channel()).watch(request.clone()).await.unwrap().into_inner();
-    let (mut keys, mut cursor) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut cursor = String::new();
     while let Some(reply) = replies.message().await.unwrap() {
         keys.extend(reply.events.into_iter().map(|event| (event.initial, event.entry.unwrap().key)));
         cursor = reply.cursor;

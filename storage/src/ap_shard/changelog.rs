@@ -63,7 +63,8 @@ pub(super) struct PendingChanges {
 
 impl PendingChanges {
     pub(super) fn push(&mut self, key: &Bytes, old: Option<Entry>, new: &Entry, principal: Option<&str>) {
-        let (version, time_ms) = (new.version, new.version.stamp.ms());
+        let version = new.version;
+        let time_ms = new.version.stamp.ms();
         let old = old.filter(|old| !old.is_deleted() && !old.is_expired_at(time_ms));
         let is_deleted = new.is_deleted();
         let kind = match (&old, is_deleted) {
@@ -75,8 +76,10 @@ impl PendingChanges {
         if new.rule == MergeRule::Lww {
             self.dots.push(Dot { actor: version.actor, number: new.number });
         }
-        let (key, new) = (key.clone(), (!is_deleted).then(|| new.clone()));
-        let (request, principal) = (None, principal_bytes(principal));
+        let key = key.clone();
+        let new = (!is_deleted).then(|| new.clone());
+        let request = None;
+        let principal = principal_bytes(principal);
         self.changes.push(Change {
             seq: 0,
             is_last_of_batch: true,
@@ -98,7 +101,8 @@ impl LogState {
         let row = engine.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApChangelog, shard))?;
         let mut state = LogState { next_seq: 1, overflow: VersionVector::new(), stored: None, oldest_ms: 0 };
         if let Some((bounds, next_seq)) = row.map(decode_bounds).transpose()? {
-            (state.stored, state.next_seq) = (Some(bounds), next_seq);
+            state.stored = Some(bounds);
+            state.next_seq = next_seq;
             let last = Page::at(&*engine.view(), shard, next_seq - 1)?;
             state.overflow = last.map(|page| page.end.overflow).unwrap_or_default();
         }
@@ -139,7 +143,8 @@ impl LogState {
         }
         let changes = ChangeBatch { changes, dots, end: self.point(vector) };
         if let Some(stored) = self.stored.as_mut().filter(|_| !changes.changes.is_empty()) {
-            let (key, page) = (keys::change_key(shard, self.next_seq - 1), encode_page(&changes, stored.images));
+            let key = keys::change_key(shard, self.next_seq - 1);
+            let page = encode_page(&changes, stored.images);
             stored.bytes += (key.len() + page.len()) as u64;
             batch.put(ColumnFamily::Changes, key, page);
             self.put_bounds(batch, shard);
@@ -166,11 +171,14 @@ fn decode_bounds(row: Bytes) -> Result<(StoredBounds, u64), StorageError> {
         .into_iter()
         .find(|images| *images as u8 == number);
     let images = images.ok_or_else(|| reader.format_error(format!("images {number}")))?;
-    let (oldest_seq, next_seq, bytes) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let oldest_seq = reader.u64()?;
+    let next_seq = reader.u64()?;
+    let bytes = reader.u64()?;
     if !(1..=next_seq).contains(&oldest_seq) {
         return Err(reader.format_error(format!("seqs {oldest_seq} to {next_seq}")));
     }
-    let (vector, overflow) = (reader.vector()?, reader.vector()?);
+    let vector = reader.vector()?;
+    let overflow = reader.vector()?;
     reader.end()?;
     let oldest = Point { next_seq: oldest_seq, vector, overflow, ..Point::default() };
     Ok((StoredBounds { images, oldest, bytes }, next_seq))
@@ -198,9 +206,12 @@ struct Page {
 
 impl Page {
     fn open(key: &[u8], row: Bytes) -> Result<Self, StorageError> {
-        let (last_seq, bytes) = (keys::change_seq(key), key.len() + row.len());
+        let last_seq = keys::change_seq(key);
+        let bytes = key.len() + row.len();
         let mut reader = Reader::open("changelog page", row, PAGE_FORMAT)?;
-        let (vector, overflow, count) = (reader.vector()?, reader.vector()?, reader.count(12)? as u64);
+        let vector = reader.vector()?;
+        let overflow = reader.vector()?;
+        let count = reader.count(12)? as u64;
         if !(1..=last_seq).contains(&count) {
             return Err(reader.format_error(format!("{count} changes up to seq {last_seq}")));
         }
@@ -236,7 +247,9 @@ impl ApShard {
         if current.stored.as_ref().map(|stored| stored.images) == images {
             return Ok(());
         }
-        let (mut log, mut batch, shard) = (current.clone(), Batch::new(), self.spec.shard);
+        let mut log = current.clone();
+        let mut batch = Batch::new();
+        let shard = self.spec.shard;
         log.stored = match (log.stored.take(), images) {
             (Some(stored), Some(images)) => Some(StoredBounds { images, ..stored }),
             (None, Some(images)) => Some(StoredBounds { images, oldest: log.point(&self.vector()), bytes: 0 }),
@@ -258,16 +271,21 @@ impl ApShard {
     /// # Errors
     /// The engine's, or `Installing`.
     pub fn trim_changelog(&self, keep_from_ms: u64, bytes_max: u64) -> Result<TrimResult, StorageError> {
-        let (before, mut trimmed) = (self.begin_write()?.clone(), TrimResult::default());
+        let before = self.begin_write()?.clone();
+        let mut trimmed = TrimResult::default();
         let is_due =
             |stored: &StoredBounds| stored.bytes > bytes_max || stored.bytes > 0 && before.oldest_ms < keep_from_ms;
         let Some(stored) = before.stored.as_ref().filter(|stored| is_due(stored)) else { return Ok(trimmed) };
-        let (shard, mut batch, mut oldest, mut oldest_ms) = (self.spec.shard, Batch::new(), stored.oldest.clone(), 0);
+        let shard = self.spec.shard;
+        let mut batch = Batch::new();
+        let mut oldest = stored.oldest.clone();
+        let mut oldest_ms = 0;
         let mut cursor =
             self.view()?.cursor(ColumnFamily::Changes, keys::changes_from(shard, oldest.next_seq), Direction::Forward);
         while let Some((key, row)) = cursor.next()? {
             let page = Page::open(&key, row)?;
-            let (bytes, page) = (page.bytes as u64, page.decode()?);
+            let bytes = page.bytes as u64;
+            let page = page.decode()?;
             let time_ms = page.changes.iter().map(|change| change.time_ms).max().unwrap_or_default();
             if time_ms >= keep_from_ms && stored.bytes.saturating_sub(trimmed.bytes) <= bytes_max {
                 oldest_ms = time_ms;
@@ -277,7 +295,8 @@ impl ApShard {
                 trimmed.more = true;
                 break;
             }
-            (trimmed.changes, trimmed.bytes) = (trimmed.changes + page.changes.len() as u64, trimmed.bytes + bytes);
+            trimmed.changes = trimmed.changes + page.changes.len() as u64;
+            trimmed.bytes = trimmed.bytes + bytes;
             oldest = page.end;
             batch.delete(ColumnFamily::Changes, key);
         }
@@ -287,7 +306,8 @@ impl ApShard {
         let Some(now) = log.stored.as_mut().filter(|now| now.oldest == stored.oldest) else {
             return Ok(TrimResult::default());
         };
-        (now.oldest, now.bytes) = (oldest, now.bytes.saturating_sub(trimmed.bytes));
+        now.oldest = oldest;
+        now.bytes = now.bytes.saturating_sub(trimmed.bytes);
         log.put_bounds(&mut batch, shard);
         self.engine.write_consuming(batch)?;
         *current = log;
@@ -335,14 +355,16 @@ impl ChangeSource for ApShard {
         let mut cursor =
             view.cursor(ColumnFamily::Changes, keys::changes_from(self.spec.shard, from_seq), Direction::Forward);
         let end = Point { next_seq: from_seq, ..Point::default() };
-        let (mut read, mut bytes) = (Changes { first_seq: from_seq, batches: Vec::new(), end }, 0);
+        let mut read = Changes { first_seq: from_seq, batches: Vec::new(), end };
+        let mut bytes = 0;
         while bytes < bytes_max.max(1) && read.end.next_seq < until_seq {
             let page = cursor.next()?.map(|(key, row)| Page::open(&key, row)).transpose()?;
             let Some(page) = page.filter(|page| page.end.next_seq - page.count <= read.end.next_seq) else {
                 let found = format!("no page with seq {}", read.end.next_seq);
                 return Err(StorageError::UnknownFormat { what: "changelog", found }.into());
             };
-            (bytes, read.end) = (bytes + page.bytes, page.end.clone());
+            bytes = bytes + page.bytes;
+            read.end = page.end.clone();
             read.batches.push(Arc::new(page.decode()?));
         }
         Ok(read)
@@ -383,7 +405,8 @@ mod tests {
     use crate::{changelog::tests::sample, mutate::raw_and_mutated};
 
     fn page() -> ChangeBatch {
-        let (change, mut vector) = (sample(), VersionVector::new());
+        let change = sample();
+        let mut vector = VersionVector::new();
         let dot = Dot { actor: change.version.actor, number: 7 };
         vector.add(dot);
         ChangeBatch { changes: vec![change], dots: vec![dot], end: Point { next_seq: 10, vector, ..Point::default() } }
@@ -395,7 +418,8 @@ mod tests {
 
     #[test]
     fn page_and_bounds_golden_bytes() {
-        let (change, no_overflow) = (sample().with_images(ChangeImages::Keys).encode(), [0, 0]);
+        let change = sample().with_images(ChangeImages::Keys).encode();
+        let no_overflow = [0, 0];
         let count_and_dot = [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7];
         let length = (change.len() as u32).to_be_bytes();
         let expected = [&[3], &vector_bytes()[..], &no_overflow, &count_and_dot, &length, &change].concat();
@@ -413,7 +437,8 @@ mod tests {
 
     #[test]
     fn fuzz_damaged_pages_never_panic() {
-        let (key, sound) = (keys::change_key(ShardId(3), 9), encode_page(&page(), ChangeImages::NewAndOld));
+        let key = keys::change_key(ShardId(3), 9);
+        let sound = encode_page(&page(), ChangeImages::NewAndOld);
         assert_eq!(Page::open(&key, sound.clone()).unwrap().decode().unwrap().changes, page().changes);
         bolero::check!().with_iterations(2_000).with_max_len(200).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&sound, input) {

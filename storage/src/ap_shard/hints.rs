@@ -53,7 +53,8 @@ impl PendingHints {
     /// Records a miss that has no hint, which the next full repair must cover.
     fn record_unhinted_miss(&mut self, merged: u64) {
         self.peer_hints.needs_full_repair = true;
-        (self.lost_at, self.is_repairing) = (merged, false);
+        self.lost_at = merged;
+        self.is_repairing = false;
     }
 }
 
@@ -210,7 +211,8 @@ impl ApShard {
         if !pending.peer_hints.needs_full_repair || repair.merged < pending.lost_at {
             return Ok(());
         }
-        (pending.peer_hints.needs_full_repair, pending.is_repairing) = (false, false);
+        pending.peer_hints.needs_full_repair = false;
+        pending.is_repairing = false;
         self.write_peer(Batch::new(), repair.replica, pending)
     }
 

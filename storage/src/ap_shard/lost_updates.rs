@@ -25,7 +25,8 @@ pub struct OverwrittenWrite {
 impl ApShard {
     /// Records a local write that another node's write is about to overwrite.
     pub(super) fn record_overwritten(&self, stored: &Entry, incoming: &Entry) {
-        let (here, by) = (self.spec.node, incoming.version.actor.node);
+        let here = self.spec.node;
+        let by = incoming.version.actor.node;
         if stored.version.actor.node != here
             || by == here
             || incoming.version <= stored.version

@@ -210,7 +210,8 @@ impl ApShard {
         }
         let mut superseded = Vec::with_capacity(records.len());
         let mut state = self.state();
-        let (mut batch, mut gc_due) = (Batch::new(), NEVER);
+        let mut batch = Batch::new();
+        let mut gc_due = NEVER;
         let mut pending = (log.is_stored() || self.ring.get().is_some()).then(PendingChanges::default);
         let vector = Arc::make_mut(&mut state.vector);
         for (index, record) in records {
@@ -281,7 +282,8 @@ impl ApShard {
         let entry = match stored {
             Some(_) if planted!("bug-last-come-wins") => write.entry.clone(),
             Some(stored) => {
-                let (version, digest) = (stored.version, stored.digest());
+                let version = stored.version;
+                let digest = stored.digest();
                 if planted!("bug-tie-left-open") && version.stamp == write.entry.version.stamp {
                     return Ok(None);
                 }

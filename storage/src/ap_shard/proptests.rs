@@ -181,7 +181,9 @@ impl Model {
         let disk = MemDisk::new();
         let engine = disk.open();
         let shard = Self::open(&engine);
-        let (log, resolved, has) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        let log = BTreeMap::new();
+        let resolved = BTreeSet::new();
+        let has = BTreeMap::new();
         Model { disk, engine, shard, log, durable: 0, resolved, has, stamp: 0, replay: None, repair: None }
     }
 
@@ -254,7 +256,8 @@ impl Model {
         self.engine = self.disk.open();
         self.shard = Self::open(&self.engine);
         self.log.retain(|index, _| *index <= self.durable);
-        (self.replay, self.repair) = (None, None);
+        self.replay = None;
+        self.repair = None;
         // After a restart, every record above the acked index counts as unacknowledged.
         let acked_index = self.acked_index();
         self.resolved.retain(|index| *index <= acked_index);

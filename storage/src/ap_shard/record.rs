@@ -297,7 +297,8 @@ pub(super) mod tests {
 
         #[test]
         fn record_covers_its_writes_dots_and_its_covered_vector(record in any_record()) {
-            let (mut covered, mut expected) = (VersionVector::new(), record.covered.clone());
+            let mut covered = VersionVector::new();
+            let mut expected = record.covered.clone();
             record.add_dots_to(&mut covered);
             for (at, write) in record.writes.iter().enumerate() {
                 let coordinated = record.first.map(|first| Dot { number: first.number + at as u64, ..first });
@@ -357,8 +358,8 @@ pub(super) mod tests {
             last_clean_shutdown: 5,
             crdt_watermark: Stamp(1),
         };
-        let (sample, copies) =
-            (sample().encode(), ApRecord { first: None, marks, epoch: 4, boot: 5, ..with_principal() }.encode());
+        let sample = sample().encode();
+        let copies = ApRecord { first: None, marks, epoch: 4, boot: 5, ..with_principal() }.encode();
         bolero::check!().with_iterations(4_000).with_max_len(200).for_each(|input: &[u8]| {
             for bytes in [raw_and_mutated(&sample, input), raw_and_mutated(&copies, input)].concat() {
                 if let Ok(record) = ApRecord::decode(bytes.clone()) {

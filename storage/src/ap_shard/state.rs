@@ -126,17 +126,20 @@ pub(super) fn decode(shard: ShardId, row: Bytes) -> Result<(ApShardSpec, ApShard
     let keyspace = KeyspaceId(reader.u32()?);
     let Some(range) = reader.range()? else { return Err(reader.format_error("no range")) };
     let node = NodeId(reader.u64()?);
-    let (merged, highest) = (reader.u64()?, reader.stamp()?);
+    let merged = reader.u64()?;
+    let highest = reader.stamp()?;
     // Format 1 has no `gc_due`, so assume that there may be garbage.
     let (marks, gc_due, lost_updates) = match format {
         1 => (DurableMarks::default(), Stamp(0), 0),
         _ => (reader.marks(format == FORMAT_CRDT_WATERMARK)?, reader.stamp()?, reader.u64()?),
     };
-    let (vector, logged) = (Arc::new(reader.vector()?), Arc::new(reader.vector()?));
+    let vector = Arc::new(reader.vector()?);
+    let logged = Arc::new(reader.vector()?);
     let mut hints = BTreeMap::new();
     for _ in 0..reader.count(PEER_BYTES)? {
         let replica = ReplicaId(reader.u64()?);
-        let (acked_index, keys) = (reader.u64()?, reader.u64()?);
+        let acked_index = reader.u64()?;
+        let keys = reader.u64()?;
         let peer = PeerHints { acked_index, keys, needs_full_repair: reader.flags(NEEDS_FULL_REPAIR)? != 0 };
         if acked_index > merged || hints.last_key_value().is_some_and(|(before, _)| *before >= replica) {
             return Err(reader.format_error("a peer that is out of order or acked beyond the merged index"));
@@ -172,18 +175,17 @@ mod tests {
             (ReplicaId(8), PeerHints { acked_index: 2, keys: 0, needs_full_repair: false }),
             (ReplicaId(9), PeerHints { acked_index: 3, keys: 10, needs_full_repair: true }),
         ];
-        let (vector, logged) = (Arc::new(vector), Arc::new(logged));
-        let (marks, hints) = (
-            DurableMarks {
-                joint_epoch: 1,
-                gc_fence: Stamp(2),
-                gc_watermark: Stamp(1),
-                last_start: 5,
-                last_clean_shutdown: 6,
-                crdt_watermark: Stamp(0),
-            },
-            hints.into(),
-        );
+        let vector = Arc::new(vector);
+        let logged = Arc::new(logged);
+        let marks = DurableMarks {
+            joint_epoch: 1,
+            gc_fence: Stamp(2),
+            gc_watermark: Stamp(1),
+            last_start: 5,
+            last_clean_shutdown: 6,
+            crdt_watermark: Stamp(0),
+        };
+        let hints = hints.into();
         ApShardState { merged: 3, vector, logged, highest: Stamp(4), marks, gc_due: Stamp(9), lost_updates: 11, hints }
     }
 
@@ -196,8 +198,10 @@ mod tests {
         ) {
             let peer = |(acked_index, keys, needs_full_repair)| PeerHints { acked_index, keys, needs_full_repair };
             let hints = hints.into_iter().map(|(replica, of)| (ReplicaId(replica), peer(of))).collect();
-            let (vector, logged) = (Arc::new(vector), Arc::new(logged));
-            let (highest, gc_due) = (Stamp(highest), Stamp(gc_due));
+            let vector = Arc::new(vector);
+            let logged = Arc::new(logged);
+            let highest = Stamp(highest);
+            let gc_due = Stamp(gc_due);
             let mut state = ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates, hints };
             let read = decode(ShardId(1), encode(&spec(), &state)).unwrap();
             // Encoding caps the acked index at `merged`, since a crash can drop later records.

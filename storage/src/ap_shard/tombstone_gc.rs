@@ -96,14 +96,17 @@ impl ApShard {
         let range = PlacementRange { start: Bytes::copy_from_slice(start), end: None };
         let marks = self.marks();
         let mut rows = self.view()?.cursor(ColumnFamily::Data, self.rows(&range), Direction::Forward);
-        let (mut read, mut bytes, mut garbage) = (0, 0, Vec::new());
+        let mut read = 0;
+        let mut bytes = 0;
+        let mut garbage = Vec::new();
         let mut progress = GcProgress { next: None, removed: 0, gc_due: NEVER };
         while let Some((key, row)) = rows.next()? {
             if read >= rows_max || bytes > SWEEP_BYTES {
                 progress.next = Some(keys::placement_key(&key));
                 break;
             }
-            (read, bytes) = (read + 1, bytes + key.len() + row.len());
+            read = read + 1;
+            bytes = bytes + key.len() + row.len();
             let entry = Entry::decode(row)?;
             match entry.gc_due() {
                 gc_due if gc_due <= marks.watermark_of(entry.rule) => garbage.push(key),

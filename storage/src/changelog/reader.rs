@@ -99,7 +99,9 @@ impl ChangeReader {
         }
         let range = keys::changes_from(shard.spec().shard, from_seq);
         let mut cursor = view.cursor(ColumnFamily::Changes, range, Direction::Forward);
-        let (mut bytes, mut next_seq, mut is_full) = (0, from_seq, false);
+        let mut bytes = 0;
+        let mut next_seq = from_seq;
+        let mut is_full = false;
         while !is_full && let Some((key, row)) = cursor.next()? {
             let mut page = PageReader::open(keys::change_seq(&key), row)?;
             if page.next_seq() > next_seq {

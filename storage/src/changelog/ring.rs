@@ -128,7 +128,8 @@ struct State {
 impl Ring {
     /// Appends a batch. One that does not follow the head (a snapshot was installed) restarts the ring.
     pub(crate) fn push(&self, batch: ChangeBatch) {
-        let (bytes, next_seq) = (batch.bytes(), batch.end.next_seq);
+        let bytes = batch.bytes();
+        let next_seq = batch.end.next_seq;
         let mut state = self.state.lock();
         if batch.first_seq() != state.head.next_seq {
             self.evict_while(&mut state, |_| true);
@@ -256,7 +257,8 @@ impl RingReader {
             return Err(RingMiss::Behind(oldest));
         }
         let first = state.batches.partition_point(|(batch, _)| batch.end.next_seq <= self.next_seq);
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         for (batch, size) in state.batches.range(first..) {
             bytes += size;
             if batch.first_seq() >= until_seq || bytes > bytes_max && !batches.is_empty() {
@@ -305,8 +307,10 @@ mod tests {
 
     #[test]
     fn memory_is_released_once_every_reader_has_passed() {
-        let (slot, budget) = (RingSlot::default(), RingBudget::new(1 << 30));
-        let (mut fast, mut slow) = (slot.attach(&budget, || point(1)), slot.attach(&budget, || point(1)));
+        let slot = RingSlot::default();
+        let budget = RingBudget::new(1 << 30);
+        let mut fast = slot.attach(&budget, || point(1));
+        let mut slow = slot.attach(&budget, || point(1));
         push(&slot, 1..3, 1);
         push(&slot, 3..5, 1);
         assert_eq!(seqs(&mut fast), Ok(vec![1, 2, 3, 4]));
@@ -320,8 +324,10 @@ mod tests {
 
     #[test]
     fn stalled_reader_falls_behind_and_memory_stays_within_the_budget() {
-        let (slot, budget) = (RingSlot::default(), RingBudget::new(1 << 20));
-        let (mut live, mut stalled) = (slot.attach(&budget, || point(1)), slot.attach(&budget, || point(1)));
+        let slot = RingSlot::default();
+        let budget = RingBudget::new(1 << 20);
+        let mut live = slot.attach(&budget, || point(1));
+        let mut stalled = slot.attach(&budget, || point(1));
         for seq in 1..100 {
             push(&slot, seq..seq + 1, 100_000);
             assert!(budget.used() <= 1 << 20);
@@ -332,7 +338,8 @@ mod tests {
 
     #[test]
     fn jump_in_seqs_is_not_hidden_from_readers() {
-        let (slot, budget) = (RingSlot::default(), RingBudget::new(1 << 20));
+        let slot = RingSlot::default();
+        let budget = RingBudget::new(1 << 20);
         let mut reader = slot.attach(&budget, || point(1));
         push(&slot, 1..2, 1);
         push(&slot, 9..9, 1);

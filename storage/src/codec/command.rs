@@ -61,7 +61,9 @@ pub fn encode_proposal(proposal: &Proposal) -> Bytes {
 /// Unknown format or malformed bytes.
 pub fn decode_proposal(bytes: Bytes) -> Result<Proposal, StorageError> {
     let mut reader = Reader::open("proposal", bytes, FORMAT)?;
-    let (time_ms, stamp, actor) = (reader.u64()?, reader.stamp()?, reader.actor()?);
+    let time_ms = reader.u64()?;
+    let stamp = reader.stamp()?;
+    let actor = reader.actor()?;
     let count = reader.count(2)?;
     let commands = (0..count).map(|_| command(&mut reader)).collect::<Result<_, _>>()?;
     reader.end()?;
@@ -210,7 +212,8 @@ pub(super) fn operation(reader: &mut Reader) -> Result<Operation, StorageError> 
             let flags = reader.flags(RETURN_PREVIOUS | HAS_TTL)?;
             let ttl_ms = if flags & HAS_TTL != 0 { Some(reader.u64()?) } else { None };
             let condition = condition(reader)?;
-            let (key, value) = (reader.bytes()?, reader.bytes()?);
+            let key = reader.bytes()?;
+            let value = reader.bytes()?;
             Operation::Put { key, value, ttl_ms, condition, return_previous: flags & RETURN_PREVIOUS != 0 }
         }
         DELETE => {

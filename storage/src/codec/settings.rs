@@ -151,8 +151,11 @@ pub(super) mod tests {
 
     #[test]
     fn short_layout_golden_bytes() {
-        let (range, epoch) = (PlacementRange::all(), 1);
-        let (images, request_window_ms, request_outcomes_max) = (ChangeImages::New, 13, 14);
+        let range = PlacementRange::all();
+        let epoch = 1;
+        let images = ChangeImages::New;
+        let request_window_ms = 13;
+        let request_outcomes_max = 14;
         let short = Settings {
             feature_version: 1,
             images,
@@ -171,7 +174,9 @@ pub(super) mod tests {
     fn ranged_layout_golden_bytes() {
         let settings = |start: &'static str, end: Option<&'static str>, epoch| {
             let range = PlacementRange { start: start.into(), end: end.map(Bytes::from) };
-            let (images, request_window_ms, request_outcomes_max) = (ChangeImages::NewAndOld, 2, 3);
+            let images = ChangeImages::NewAndOld;
+            let request_window_ms = 2;
+            let request_outcomes_max = 3;
             Settings {
                 feature_version: 1,
                 images,

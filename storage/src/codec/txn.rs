@@ -48,7 +48,9 @@ with!(kvorum_api::PlacementRange, |writer, it| writer.range(Some(it)), |reader| 
     reader.range()?.ok_or_else(|| reader.format_error("a span without a range"))
 });
 with!(Footprint, |writer, it| (it.hold.put(writer), it.keys.put(writer), it.spans.put(writer)).2, |reader| {
-    let (hold, keys, spans): (_, Vec<(Key, bool)>, _) = (Field::get(reader)?, Field::get(reader)?, Field::get(reader)?);
+    let hold = Field::get(reader)?;
+    let keys: Vec<(Key, bool)> = Field::get(reader)?;
+    let spans = Field::get(reader)?;
     match keys.is_sorted_by(|left, right| left.0 < right.0) {
         true => Ok(Footprint { hold, keys, spans }),
         false => Err(reader.format_error("locks out of order")),
@@ -165,7 +167,8 @@ mod tests {
     });
 
     fn commands() -> Vec<TxnCommand> {
-        let (key, span) = (Key(Table::Data, "k".into()), Span::of(Table::Leases, PlacementRange::all()));
+        let key = Key(Table::Data, "k".into());
+        let span = Span::of(Table::Leases, PlacementRange::all());
         let steps = [
             Step::Write(Table::Data, Operation::Increment { key: "n".into(), delta: -1, return_previous: true }),
             Step::Get(key.clone()),

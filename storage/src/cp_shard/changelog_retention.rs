@@ -55,7 +55,8 @@ impl CpShard {
             while let Some((key, row)) = cursor.next()? {
                 let bytes = (key.len() + row.len()) as u64;
                 let page = PageReader::open(keys::change_seq(&key), row)?;
-                let (seq, changes) = (page.next_seq(), keys::change_seq(&key) + 1 - page.next_seq());
+                let seq = page.next_seq();
+                let changes = keys::change_seq(&key) + 1 - page.next_seq();
                 let is_over = state.change_bytes - trimmed.bytes > bytes_max;
                 if !is_over {
                     // A page's age is that of its newest change.

@@ -213,7 +213,8 @@ impl CpShard {
             state.next_expiry_ms.is_some()
                 && Entry::decode(row.clone()).is_ok_and(|entry| entry.expires_ms == state.next_expiry_ms)
         };
-        let (mut operations_left, mut data_key) = (INLINE_OPERATIONS_MAX, Vec::new());
+        let mut operations_left = INLINE_OPERATIONS_MAX;
+        let mut data_key = Vec::new();
         let mut is_cached = |key: &Bytes| {
             let Some(left) = operations_left.checked_sub(1) else { return false };
             operations_left = left;
@@ -466,7 +467,8 @@ impl CpShard {
 
     /// Publishes a state to readers. Its rows must already be visible in the engine.
     fn publish(&self, state: ShardState) {
-        let (position, tail) = (state.applied.position, state.change_next_seq);
+        let position = state.applied.position;
+        let tail = state.change_next_seq;
         *self.state.write() = state;
         self.applied.send_if_modified(|applied| std::mem::replace(applied, position) != position);
         self.tail.send_if_modified(|seen| std::mem::replace(seen, tail) != tail);

@@ -103,8 +103,10 @@ proptest! {
     fn state_is_independent_of_batching_and_crashes(
         history in history(), runs in proptest::collection::vec((1..9usize, 0..4u8), 1..9)
     ) {
-        let (mut single_fixture, mut other_fixture) = (MemFixture::default(), MemFixture::default());
-        let (mut single, mut other) = (TestReplica::new(&mut single_fixture), TestReplica::new(&mut other_fixture));
+        let mut single_fixture = MemFixture::default();
+        let mut other_fixture = MemFixture::default();
+        let mut single = TestReplica::new(&mut single_fixture);
+        let mut other = TestReplica::new(&mut other_fixture);
         for (commands, step_ms) in history {
             single.time_ms += step_ms;
             single.apply(commands);
@@ -169,12 +171,15 @@ proptest! {
     /// Two histories that differ in one value differ in their hash from there on.
     #[test]
     fn rolling_hash_distinguishes_histories(history in history(), at in any::<prop::sample::Index>()) {
-        let (mut left_fixture, mut right_fixture) = (MemFixture::default(), MemFixture::default());
-        let (mut left, mut right) = (TestReplica::new(&mut left_fixture), TestReplica::new(&mut right_fixture));
+        let mut left_fixture = MemFixture::default();
+        let mut right_fixture = MemFixture::default();
+        let mut left = TestReplica::new(&mut left_fixture);
+        let mut right = TestReplica::new(&mut right_fixture);
         let differs_at = at.index(history.len());
         for (number, (commands, step_ms)) in history.into_iter().enumerate() {
             prop_assert_eq!(left.state().rolling_hash == right.state().rolling_hash, number <= differs_at);
-            (left.time_ms, right.time_ms) = (left.time_ms + step_ms, right.time_ms + step_ms);
+            left.time_ms = left.time_ms + step_ms;
+            right.time_ms = right.time_ms + step_ms;
             let write = |operation| {
                 Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] })
             };
@@ -328,7 +333,8 @@ fn concurrent_readers_see_only_committed_states() {
     let mut fixture = MemFixture::default();
     let mut replica = TestReplica::new(&mut fixture);
     replica.write_ok(vec![put_ttl("a", "0", 1), put_ttl("b", "0", 1)]);
-    let (shard, is_done) = (replica.shard.clone(), AtomicBool::new(false));
+    let shard = replica.shard.clone();
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::SeqCst) {

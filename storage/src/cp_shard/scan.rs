@@ -134,7 +134,8 @@ impl RowPager {
                 continue;
             }
             if self.keys_only {
-                (entry.value, entry.rule) = (Some(Bytes::new()), MergeRule::Lww);
+                entry.value = Some(Bytes::new());
+                entry.rule = MergeRule::Lww;
             }
             return Ok(Some(Row { key: keys::placement_key(&key), entry }));
         }

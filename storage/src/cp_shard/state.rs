@@ -160,7 +160,8 @@ impl ShardState {
         }
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::ChangelogBounds, spec.shard))? {
             let mut reader = Reader::open("changelog bounds", bytes, FORMAT)?;
-            (state.change_oldest_seq, state.change_bytes) = (reader.u64()?, reader.u64()?);
+            state.change_oldest_seq = reader.u64()?;
+            state.change_bytes = reader.u64()?;
             reader.end()?;
         }
         Ok(state)
@@ -319,7 +320,8 @@ mod tests {
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
         let state = state();
-        let (applied, replicated) = (state.applied.encode(), state.encode_replicated());
+        let applied = state.applied.encode();
+        let replicated = state.encode_replicated();
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&applied, input) {
                 if let Ok(read) = Applied::decode(bytes.clone()) {
@@ -341,7 +343,8 @@ mod tests {
         let mut state = state();
         let settings = state.settings.as_mut().unwrap();
         settings.range = PlacementRange { start: "b".into(), end: Some("d".into()) };
-        (settings.epoch, settings.has_leases) = (15, true);
+        settings.epoch = 15;
+        settings.has_leases = true;
         #[rustfmt::skip]
         let replicated: &[u8] = &[
             1, 1,  0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 0, 0, 0, 0, 6,

@@ -76,7 +76,8 @@ impl CounterState {
             RESET => {
                 let mut reader = Reader::open("reset", payload, RESET).ok()?;
                 for _ in 0..reader.count(RESET_ENTRY_BYTES).ok()? {
-                    let (actor, number) = (reader.actor().ok()?, reader.u64().ok()?);
+                    let actor = reader.actor().ok()?;
+                    let number = reader.u64().ok()?;
                     let seen = ActorTotal { number, total: reader.u128().ok()?.cast_signed() };
                     let newest = self.resets.entry(actor).or_default();
                     *newest = seen.max(*newest);

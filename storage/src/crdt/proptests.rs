@@ -108,7 +108,8 @@ impl Model {
             }
             Step::Flush(at) => self.flushed[at] = self.local[at].clone(),
             Step::Restart(at, loses) => {
-                (self.start_counts[at], self.numbers[at]) = (self.start_counts[at] + 1, 0);
+                self.start_counts[at] = self.start_counts[at] + 1;
+                self.numbers[at] = 0;
                 if loses {
                     self.local[at] = self.flushed[at].clone();
                 }

@@ -96,7 +96,9 @@ impl Batch {
 
     /// Adds a point edit.
     fn add(&mut self, edit: Edit) {
-        let (edits, hasher, index) = (&self.edits, &self.hasher, self.edits.len());
+        let edits = &self.edits;
+        let hasher = &self.hasher;
+        let index = self.edits.len();
         let (column, key) = edit.column_and_key();
         let is_same = |other: &usize| edits[*other].column_and_key() == (column, key);
         match self
@@ -116,7 +118,8 @@ impl Batch {
     /// Removes every key from `start` (inclusive) to `end` (exclusive), including those put earlier in this batch. An
     /// empty range is ignored.
     pub fn delete_range(&mut self, column: ColumnFamily, start: impl Into<Bytes>, end: impl Into<Bytes>) {
-        let (start, end) = (start.into(), end.into());
+        let start = start.into();
+        let end = end.into();
         if start >= end {
             return;
         }
@@ -158,7 +161,8 @@ impl Batch {
             Some(end) => Bound::Excluded(end),
             None => Bound::Unbounded,
         };
-        let (edits, ranges) = (&self.edits, &self.ranges);
+        let edits = &self.edits;
+        let ranges = &self.ranges;
         ordered.range::<[u8], _>((Bound::Included(range.start.as_slice()), end)).map(move |(key, edit)| {
             let is_removed = last_covering_range(edits, ranges, column, key).is_some_and(|range| range > *edit);
             (key, if is_removed { None } else { edits[*edit].value() })

@@ -66,7 +66,9 @@ impl Buffer {
     /// A buffer whose writers write back a full memtable themselves. For simulation and tests.
     #[must_use]
     pub fn inline(engine: Arc<dyn Engine>, options: BufferOptions) -> Self {
-        let (memtables, writeback_lock, rows) = (RwLock::default(), Mutex::default(), RowCache::new(options.row_bytes));
+        let memtables = RwLock::default();
+        let writeback_lock = Mutex::default();
+        let rows = RowCache::new(options.row_bytes);
         Buffer {
             shared: Arc::new(Shared { engine, memtables, rows, writeback_lock, bytes_max: options.memtable_bytes }),
             writeback: None,

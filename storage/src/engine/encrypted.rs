@@ -181,7 +181,8 @@ mod tests {
 
     impl EncryptedFixture {
         fn new() -> Self {
-            let (disk, runs) = (MemDisk::new(), Runs::default());
+            let disk = MemDisk::new();
+            let runs = Runs::default();
             EncryptedFixture { engine: Encrypted::new(disk.open(), runs.start()), disk, runs }
         }
     }
@@ -220,7 +221,9 @@ mod tests {
 
     #[test]
     fn every_way_to_write_encrypts() {
-        let (engine, column, value) = (EncryptedFixture::new().engine, ColumnFamily::Data, Bytes::from("marker"));
+        let engine = EncryptedFixture::new().engine;
+        let column = ColumnFamily::Data;
+        let value = Bytes::from("marker");
         let mut batch = Batch::new();
         batch.put(column, "a", value.clone());
         batch.put_new(column, "b", value.clone());

@@ -128,7 +128,8 @@ impl FileJournal {
 
 impl Signals {
     fn run(&self, mut writer: Writer) {
-        let (mut sched, mut records) = (SchedSlice::default(), 0);
+        let mut sched = SchedSlice::default();
+        let mut records = 0;
         loop {
             match writer.unsynced() {
                 0 => sched.before_batch(records),

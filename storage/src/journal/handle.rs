@@ -227,7 +227,8 @@ fn coalesced_read_bytes<'a>(first: RecordLocation, next: impl Iterator<Item = &'
     let start = u64::from(first.offset);
     let mut end = start + u64::from(first.bytes);
     for location in next {
-        let (from, to) = (u64::from(location.offset), u64::from(location.offset) + u64::from(location.bytes));
+        let from = u64::from(location.offset);
+        let to = u64::from(location.offset) + u64::from(location.bytes);
         let is_close = location.epoch == first.epoch && from >= end && from - end <= READ_GAP_BYTES;
         if !is_close || to - start > READ_BYTES {
             break;

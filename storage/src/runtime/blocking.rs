@@ -235,7 +235,8 @@ mod tests {
 
     #[test]
     fn background_work_does_not_block_the_main_pool() {
-        let (blocking, (open, gate)) = (Blocking::pool(1, 1), mpsc::channel());
+        let blocking = Blocking::pool(1, 1);
+        let (open, gate) = mpsc::channel();
         let background = blocking.background();
         let mut long = pin!(background.run(move || gate.recv_timeout(std::time::Duration::from_secs(30))));
         assert!(poll_once(long.as_mut()).is_pending());
@@ -334,7 +335,8 @@ mod tests {
             let results = runtime().block_on(async {
                 let mut callers = tokio::task::JoinSet::new();
                 for number in 0..jobs {
-                    let (blocking, runs) = (blocking.clone(), Arc::clone(&runs));
+                    let blocking = blocking.clone();
+                    let runs = Arc::clone(&runs);
                     callers.spawn(async move {
                         let job = move || {
                             runs.fetch_add(1, Ordering::SeqCst);
@@ -354,7 +356,8 @@ mod tests {
     #[tokio::test]
     async fn blocked_maintenance_does_not_block_other_pools() {
         let blocking = Blocking::pool(1, 1);
-        let (maintenance, (release, released)) = (blocking.maintenance(), std::sync::mpsc::channel());
+        let maintenance = blocking.maintenance();
+        let (release, released) = std::sync::mpsc::channel();
         let others = async {
             blocking.run(|| ()).await;
             blocking.background().run(move || release.send(())).await

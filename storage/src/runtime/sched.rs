@@ -115,7 +115,8 @@ mod tests {
             // Policy and niceness: fields 41 and 19 in proc(5), where the name is the second.
             (fields[41 - 3].parse::<i32>().unwrap(), fields[19 - 3].to_owned(), slice_ns())
         };
-        let (blocking, usual) = (crate::Blocking::pool(1, 1), rank());
+        let blocking = crate::Blocking::pool(1, 1);
+        let usual = rank();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let (policy, nice, slice) = runtime.block_on(blocking.background().run(rank));
         assert_eq!(runtime.block_on(blocking.run(rank)), usual);
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn slices_are_short_while_batches_are_small() {
-        let (usual, nice) = (slice_ns(), rustix::process::getpriority_process(None).unwrap());
+        let usual = slice_ns();
+        let nice = rustix::process::getpriority_process(None).unwrap();
         let mut sched = SchedSlice::default();
         sched.before_batch(0);
         if let SchedSlice::Unsupported = sched {

@@ -34,7 +34,8 @@ impl Footprint {
 
     #[must_use]
     pub fn of_steps(steps: &[(u32, Step)], hold: Hold) -> Self {
-        let (mut keys, mut spans) = (Vec::with_capacity(steps.len()), Vec::new());
+        let mut keys = Vec::with_capacity(steps.len());
+        let mut spans = Vec::new();
         for (_, step) in steps {
             match step.target() {
                 Target::Row { table, key, is_write } => keys.push((Key(table, key.clone()), is_write)),

@@ -92,7 +92,8 @@ impl Model {
             apply(&mut next, group, record);
             snapshots.push(next);
         }
-        let (reported, upto) = (self.reported.clone(), self.history.len() + snapshots.len() - 1);
+        let reported = self.reported.clone();
+        let upto = self.history.len() + snapshots.len() - 1;
         let done = Completion::Signal(Box::new(move |result| {
             if result.is_ok() {
                 reported.fetch_max(upto, Ordering::SeqCst);

@@ -149,7 +149,8 @@ impl Case {
         let (expected, _) = Cpu::default().scan(&query, chunks, &limits)?;
         let value = |state: &kvorum_analytics::aggregate::State| state.finish(&query.aggregates[0].function);
         for (group, other) in partial.groups().iter().zip(expected.groups()) {
-            let (found, wanted) = (value(&group.states[0]), value(&other.states[0]));
+            let found = value(&group.states[0]);
+            let wanted = value(&other.states[0]);
             let is_same = match (&found, &wanted) {
                 (Value::F64(found), Value::F64(wanted)) => (found - wanted).abs() <= 1e-9 * wanted.abs(),
                 (found, wanted) => found == wanted,
@@ -214,8 +215,12 @@ impl Row<'_> {
         let last = self.rounds.len() - 1;
         let rate = self.bytes / self.rounds[last / 2].as_secs_f64().max(1e-9);
         let percent = |share: Option<f64>| share.map_or("-".to_owned(), |share| format!("{:.0} %", share * 100.0));
-        let (name, median, low, high) = (self.name, milliseconds(last / 2), milliseconds(0), milliseconds(last));
-        let (of_peak, occupancy) = (percent(self.peak.map(|peak| rate / peak)), percent(self.occupancy));
+        let name = self.name;
+        let median = milliseconds(last / 2);
+        let low = milliseconds(0);
+        let high = milliseconds(last);
+        let of_peak = percent(self.peak.map(|peak| rate / peak));
+        let occupancy = percent(self.occupancy);
         let rate = rate / 1e9;
         let line =
             format!("| {name} | {median:.3} [{low:.3}, {high:.3}] | {rate:.0} | {of_peak} | {occupancy} | {more} |");

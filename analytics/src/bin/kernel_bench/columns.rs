@@ -39,7 +39,8 @@ impl Columns {
     pub fn read(directory: &Path) -> Result<Columns, Failure> {
         let schema = Schema::of(NAMES)?;
         let mut by_chunk: Vec<Vec<Column>> = Vec::new();
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
         for (name, kind) in NAMES {
             let bytes = std::fs::read(directory.join(format!("{name}.bin")))?;
             let patterns: Vec<u64> =

@@ -28,7 +28,8 @@ impl TimedKernel for Cuda {
 pub fn measure(bytes: usize, rounds: usize) -> Result<(), Failure> {
     let device = open()?;
     let peak = device.measure(Measured::Launches)?.peak;
-    let (name, compiler) = (device.device_name(), device.stats().compiler);
+    let name = device.device_name();
+    let compiler = device.stats().compiler;
     writeln!(stdout(), "{name}, {:.0} GB/s; {compiler}; columns of {} MiB\n", peak / 1e9, bytes >> 20)?;
     Row::head()?;
     let mut copies = repeat(rounds, || Ok(device.measure(Measured::Copy(bytes))?.took))?;

@@ -51,7 +51,10 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &[String]) -> Result<(), Failure> {
-    let (mut threads, mut mib, mut rounds, mut words) = (1, 1_024, 20, Vec::new());
+    let mut threads = 1;
+    let mut mib = 1_024;
+    let mut rounds = 20;
+    let mut words = Vec::new();
     let mut rest = arguments.iter();
     while let Some(word) = rest.next() {
         let option = match word.as_str() {
@@ -134,7 +137,8 @@ fn query_by_name(name: &str) -> Option<(&'static str, Option<&'static str>, Opti
 
 fn serve(directory: &Path, threads: usize) -> Result<(), Failure> {
     let columns = Columns::read(directory)?;
-    let (cpu, limits) = (Cpu::new(threads), Limits::default());
+    let cpu = Cpu::new(threads);
+    let limits = Limits::default();
     writeln!(stdout(), "ready")?;
     for line in stdin().lock().lines() {
         let name = line?;
@@ -196,7 +200,8 @@ fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
         (0..200).map(|place| series.column(place % series.len())[place..place + 252].to_vec()).collect();
     for (name, series) in [("as loaded", series), ("200 × 252", Series::new(wide)?)] {
         let rows = series.rows();
-        let (mut fast, mut plain) = (Vec::new(), Vec::new());
+        let mut fast = Vec::new();
+        let mut plain = Vec::new();
         for _ in 0..9 {
             let (matrix, took) = timed(|| series.matrix(0, rows, threads));
             fast.push(took);
@@ -210,7 +215,9 @@ fn correlate(path: &Path, threads: usize) -> Result<(), Failure> {
         fast.sort();
         plain.sort();
         let ratio = plain[4].as_secs_f64() / fast[4].as_secs_f64();
-        let (series, fast, plain) = (series.len(), fast[4], plain[4]);
+        let series = series.len();
+        let fast = fast[4];
+        let plain = plain[4];
         writeln!(stdout(), "{name}: {series} series, {rows} rows: {fast:?}, plain loop {plain:?}: {ratio:.1}×")?;
     }
     Ok(())

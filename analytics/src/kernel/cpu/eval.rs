@@ -99,7 +99,8 @@ impl<'a> Batch<'a> {
                 Ok(Numbers { bits: vec![value.pattern().unwrap_or(0); self.rows].into(), known })
             }
             Expr::Arithmetic { operator, left, right, place: location } => {
-                let (left, right) = (self.numbers(left, selected)?, self.numbers(right, selected)?);
+                let left = self.numbers(left, selected)?;
+                let right = self.numbers(right, selected)?;
                 let known = and_validity(self.level, left.known, right.known);
                 if expr.kind() == ValueType::F64 {
                     return Ok(Numbers { bits: float_arithmetic(*operator, &left.bits, &right.bits).into(), known });
@@ -163,17 +164,20 @@ impl<'a> Batch<'a> {
                     return Ok(truth);
                 }
                 let is_float = left.kind() == ValueType::F64;
-                let (left, right) = (self.numbers(left, selected)?, self.numbers(right, selected)?);
+                let left = self.numbers(left, selected)?;
+                let right = self.numbers(right, selected)?;
                 let mut holds = vec![0; self.rows];
                 loops::compare(self.level, *operator, is_float, &left.bits, &right.bits, &mut holds);
                 Ok(self.truth_of(holds, and_validity(self.level, left.known, right.known)))
             }
             Expr::And(left, right) => {
-                let (left, right) = (self.truth(left, selected)?, self.truth(right, selected)?);
+                let left = self.truth(left, selected)?;
+                let right = self.truth(right, selected)?;
                 Ok(self.conjunction(left, right))
             }
             Expr::Or(left, right) => {
-                let (left, right) = (self.truth(left, selected)?, self.truth(right, selected)?);
+                let left = self.truth(left, selected)?;
+                let right = self.truth(right, selected)?;
                 Ok(self.negate(self.conjunction(self.negate(left), self.negate(right))))
             }
             Expr::Not(inner) => Ok(self.negate(self.truth(inner, selected)?)),
@@ -240,10 +244,12 @@ impl<'a> Batch<'a> {
 
     fn texts(&self, operator: Comparison, left: usize, right: usize) -> Truth {
         let side = |column: usize| self.column(column).dictionary().expect("the query was checked");
-        let ((texts, codes), (other_texts, other_codes)) = (side(left), side(right));
+        let (texts, codes) = side(left);
+        let (other_texts, other_codes) = side(right);
         let known = and_validity(self.level, self.present(left), self.present(right));
         let holds = (0..self.rows).map(|row| {
-            let (one, other) = (codes.get(self.first + row) as usize, other_codes.get(self.first + row) as usize);
+            let one = codes.get(self.first + row) as usize;
+            let other = other_codes.get(self.first + row) as usize;
             // In an all-missing column the dictionary is empty and the codes are out of range.
             let is_present = one < texts.len() && other < other_texts.len();
             let holds = is_present && operator.holds(texts.get(one).cmp(other_texts.get(other)));
@@ -306,7 +312,8 @@ pub fn code_range(operator: Comparison, base: i64, value: &Value) -> Option<(u32
         Comparison::Greater => (constant + 1, top, true),
         Comparison::GreaterOrEqual => (constant, top, true),
     };
-    let (low, high) = (low.max(0), high.min(top));
+    let low = low.max(0);
+    let high = high.min(top);
     if low > high { Some((1, 0, is_inside)) } else { Some((low as u32, high as u32, is_inside)) }
 }
 
@@ -350,7 +357,8 @@ fn integer_arithmetic(
         },
         Arithmetic::Remainder => |left, right| (if right == 0 { 0 } else { left.wrapping_rem(right) }, false),
     };
-    let (mut bits, mut has_overflow) = (Vec::with_capacity(left.len()), false);
+    let mut bits = Vec::with_capacity(left.len());
+    let mut has_overflow = false;
     for (row, (left, right)) in pairs().enumerate() {
         let (result, overflows) = compute(left, right);
         bits.push(result.cast_unsigned());

@@ -53,11 +53,13 @@ pub fn filtered_sum(level: Level, query: &Query, chunk: &Chunk) -> Option<(u64, 
     }
     match numbers.lanes() {
         Lanes::U8(codes) => {
-            let (low, high) = (u8::try_from(low).ok()?, u8::try_from(high).unwrap_or(u8::MAX));
+            let low = u8::try_from(low).ok()?;
+            let high = u8::try_from(high).unwrap_or(u8::MAX);
             Some(run(level, Filtered { codes, low, width: high - low, words }))
         }
         Lanes::U16(codes) => {
-            let (low, high) = (u16::try_from(low).ok()?, u16::try_from(high).unwrap_or(u16::MAX));
+            let low = u16::try_from(low).ok()?;
+            let high = u16::try_from(high).unwrap_or(u16::MAX);
             Some(run(level, Filtered { codes, low, width: high - low, words }))
         }
         Lanes::U32(codes) => Some(run(level, Filtered { codes, low, width: high - low, words })),
@@ -78,7 +80,8 @@ impl<T: Code> Work for Filtered<'_, T> {
     #[inline(always)]
     fn work(self) -> (u64, f64) {
         let Filtered { codes, low, width, words } = self;
-        let (mut sums, mut counts) = ([0.0_f64; LANES], [0_u64; LANES]);
+        let mut sums = [0.0_f64; LANES];
+        let mut counts = [0_u64; LANES];
         let (blocks, rest) = words.as_chunks::<LANES>();
         let (code_blocks, rest_codes) = codes[..words.len()].as_chunks::<LANES>();
         for (block, codes) in blocks.iter().zip(code_blocks) {

@@ -75,7 +75,8 @@ impl GroupKeys {
                     let end = |value: &Value| value.pattern().map(u64::cast_signed);
                     let min = of_column.clone().filter_map(|column| end(&column.zone().min)).min();
                     let max = of_column.filter_map(|column| end(&column.zone().max)).max();
-                    let (min, max) = (min.unwrap_or(0), max.unwrap_or(0));
+                    let min = min.unwrap_or(0);
+                    let max = max.unwrap_or(0);
                     let values = max.checked_sub(min).filter(|span| span.cast_unsigned() < DENSE_MAX);
                     values.map_or(Codes::Patterns, |span| Codes::Range { min, values: span as u32 + 1 })
                 }

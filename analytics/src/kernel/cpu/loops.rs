@@ -300,7 +300,8 @@ impl Work for IntegerTotal<'_> {
     #[inline(always)]
     fn work(self) -> i128 {
         // Sum the 32-bit halves separately in 64 bits, which is exact for 2^31 rows.
-        let (mut low, mut high) = (0_u64, 0_i64);
+        let mut low = 0_u64;
+        let mut high = 0_i64;
         for (number, mask) in self.numbers.iter().zip(self.mask) {
             let number = number & wide(*mask);
             low = low.wrapping_add(number & 0xFFFF_FFFF);
@@ -335,7 +336,8 @@ impl Work for MinMax<'_> {
 
 #[inline(always)]
 fn min_max_of(numbers: &[u64], mask: &[u8], key: impl Fn(u64) -> i64) -> (i64, i64) {
-    let (mut min, mut max) = (i64::MAX, i64::MIN);
+    let mut min = i64::MAX;
+    let mut max = i64::MIN;
     for (number, mask) in numbers.iter().zip(mask) {
         let number = key(*number);
         min = min.min(if *mask == 0 { i64::MAX } else { number });

@@ -162,7 +162,8 @@ impl<'a> Scan<'a> {
     fn span(&self, chunks: &[ChunkToScan<'_>]) -> Result<(GroupAccumulators<'a>, GroupNumbering<'a>), QueryError> {
         let mut numbering = GroupNumbering::new(self.keys);
         let mut totals = GroupAccumulators::new(self.query, self.limits, self.keys.dense());
-        let (mut numbers, mut mask) = (Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut mask = Vec::new();
         for (chunk, all_rows_pass) in chunks {
             if self.fused(&mut totals, chunk) {
                 totals.end_chunk();

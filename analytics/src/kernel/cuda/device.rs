@@ -143,7 +143,8 @@ fn check_driver_version() -> Result<(), String> {
         sys::cuDriverGetVersion(&raw mut version).result().map_err(open_failed)?;
     }
     if version < DRIVER_VERSION_MIN {
-        let (major, minor) = (version / 1_000, version % 1_000 / 10);
+        let major = version / 1_000;
+        let minor = version % 1_000 / 10;
         return Err(format!("the NVIDIA driver supports CUDA {major}.{minor}; 12.0 is needed (driver 525 or later)"));
     }
     Ok(())
@@ -234,7 +235,8 @@ impl Driver {
 
     fn time_copy(&self, words: usize) -> Result<Duration, DriverError> {
         let stream = &self.staging.stream;
-        let (from, mut to) = (stream.alloc_zeros::<u64>(words)?, stream.alloc_zeros::<u64>(words)?);
+        let from = stream.alloc_zeros::<u64>(words)?;
+        let mut to = stream.alloc_zeros::<u64>(words)?;
         let begin = timestamp(stream)?;
         stream.memcpy_dtod(&from, &mut to)?;
         elapsed(&begin, &timestamp(stream)?)

@@ -32,7 +32,8 @@ fn driver_device_and_nvrtc_versions_are_handled() {
         return CASES[case.parse::<usize>().unwrap()].1();
     }
     let directory = tempfile::tempdir().unwrap();
-    let (source, library) = (directory.path().join("mock.cpp"), directory.path().join("libcuda.so"));
+    let source = directory.path().join("mock.cpp");
+    let library = directory.path().join("libcuda.so");
     std::fs::write(&source, [include_str!("emulate.h"), EMBEDDED, include_str!("mock_driver.cpp")].concat()).unwrap();
     let flags = ["-std=c++17", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-o"];
     let Ok(compiled) = Command::new("c++").args(flags).arg(&library).arg(&source).output() else {
@@ -49,7 +50,8 @@ fn driver_device_and_nvrtc_versions_are_handled() {
             .envs(["MOCK_DRIVER", "MOCK_CAPABILITY", "MOCK_NVRTC"].into_iter().zip(versions.map(|it| it.to_string())))
             .output()
             .unwrap();
-        let (stdout, stderr) = (String::from_utf8_lossy(&child.stdout), String::from_utf8_lossy(&child.stderr));
+        let stdout = String::from_utf8_lossy(&child.stdout);
+        let stderr = String::from_utf8_lossy(&child.stderr);
         let has_passed = child.status.success() && stdout.contains("1 passed") && !stderr.contains("panicked");
         assert!(has_passed, "case {case}, {versions:?}: {}\n{stdout}\n{stderr}", child.status);
     }

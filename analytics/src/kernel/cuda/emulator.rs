@@ -151,7 +151,8 @@ impl Emulated {
 
 fn compile(source: &str) -> Result<(libloading::Library, tempfile::TempDir), Box<dyn std::error::Error>> {
     let directory = tempfile::tempdir()?;
-    let (input, output) = (directory.path().join("kernel.cpp"), directory.path().join("kernel.so"));
+    let input = directory.path().join("kernel.cpp");
+    let output = directory.path().join("kernel.so");
     std::fs::write(&input, format!("{}\n{source}\n{HOST}", include_str!("emulate.h")))?;
     let flags = ["-std=c++17", "-O1", "-ffp-contract=off", "-w", "-shared", "-fPIC", "-o"];
     let compiled = Command::new("c++").args(flags).arg(&output).arg(&input).output()?;

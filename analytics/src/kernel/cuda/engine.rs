@@ -195,7 +195,8 @@ impl Engine {
         if batch.bytes() > self.scratch_free {
             self.free_scratch(kept);
         }
-        let (address, chunks) = (self.allocate_scratch(batch.bytes() as usize / 8)?, batch.chunks as u64);
+        let address = self.allocate_scratch(batch.bytes() as usize / 8)?;
+        let chunks = batch.chunks as u64;
         let (words, table) = batch.finish(address);
         self.write(address, &words)?;
         self.launch(code, &Call { table, chunks, ..call })

@@ -58,7 +58,8 @@ impl Fixture {
 
     /// Runs a query and checks its answer against the scalar kernel.
     fn run(&self, store: &Store, query: &Query, choice: KernelChoice) -> Explain {
-        let (chunks, limits) = (store.chunks(), Limits::default());
+        let chunks = store.chunks();
+        let limits = Limits::default();
         let execute =
             |choice| self.executor.execute((store.schema(), &chunks), query, choice, &limits, &Duration::default);
         let (answer, explain) = execute(choice).unwrap();
@@ -118,7 +119,9 @@ fn only_delete_bitmaps_and_the_open_chunk_move_and_dropped_chunks_are_freed() {
 #[test]
 fn reused_chunks_evict_the_least_recently_used_and_one_shot_chunks_evict_nothing() {
     let Some(gpu) = Fixture::new(SMALL) else { return };
-    let (old, recent, new) = (store(2), store(2), store(2));
+    let old = store(2);
+    let recent = store(2);
+    let new = store(2);
     assert_eq!([gpu.traffic(&old), gpu.traffic(&recent)], [(2, 0), (2, 0)]);
     for _ in 0..3 {
         assert_eq!(gpu.traffic(&store(3)), (3, 0));
@@ -147,7 +150,8 @@ fn shards_that_exceed_the_budget_are_streamed_without_thrashing() {
 #[test]
 fn columns_of_every_encoding_can_be_streamed() {
     let Some(gpu) = Fixture::new(200 * COLUMN_BYTES) else { return };
-    let (filler, (schema, chunks)) = (store(150), suite::chunks(1, &[2_100, 65, 700]));
+    let filler = store(150);
+    let (schema, chunks) = suite::chunks(1, &[2_100, 65, 700]);
     gpu.traffic(&filler);
     let aggregates = "sum(wide), sum(sorted), sum(far), max(few), min(x), count(flag)";
     let text = Text { aggregates, filter: Some("place like '%1%'"), groups: Some("name") };
@@ -159,7 +163,9 @@ fn columns_of_every_encoding_can_be_streamed() {
 #[test]
 fn budget_follows_the_memory_that_other_processes_leave() {
     let Some(gpu) = Fixture::new(u64::MAX) else { return };
-    let (first, second, budget) = (store(8), store(2), gpu.cuda.stats().budget_bytes);
+    let first = store(8);
+    let second = store(2);
+    let budget = gpu.cuda.stats().budget_bytes;
     gpu.traffic(&first);
     gpu.emulator.set_memory_bytes(8 * COLUMN_BYTES + 100);
     assert_eq!(gpu.sum(&second).fallbacks, ["cuda: the GPU is out of memory"]);
@@ -172,7 +178,8 @@ fn budget_follows_the_memory_that_other_processes_leave() {
 
 #[test]
 fn lost_device_falls_back_is_reported_and_is_not_used_again() {
-    let (warm, cold) = (store(2), store(2));
+    let warm = store(2);
+    let cold = store(2);
     // Lost before the scan, while a column is uploaded, and when the output is read.
     for calls in [0, 7, 14] {
         let Some(gpu) = Fixture::new(u64::MAX) else { return };
@@ -246,7 +253,8 @@ fn auto_opens_the_device_and_moves_a_query_there_once_repeats_would_have_paid_fo
     let executor = Executor::on_demand(Cpu::new(1), move || emulator.open_device());
     let mut store = store(0);
     append(&mut store, 3 * crate::limits::CHUNK_ROWS as u64);
-    let (chunks, query) = (store.chunks(), parse(&store, "min(n)", None));
+    let chunks = store.chunks();
+    let query = parse(&store, "min(n)", None);
     // By this clock every scan takes 10 ms, so the model learns that the CPU is slow.
     let now = std::cell::Cell::new(Duration::ZERO);
     let clock = || now.replace(now.get() + Duration::from_millis(10));
@@ -266,7 +274,8 @@ fn auto_opens_the_device_and_moves_a_query_there_once_repeats_would_have_paid_fo
 fn forecast_amortizes_only_what_will_stay_resident() {
     let Some(gpu) = Fixture::new(SMALL) else { return };
     let store = store(6);
-    let (chunks, query) = (store.chunks(), parse(&store, "sum(n)", None));
+    let chunks = store.chunks();
+    let query = parse(&store, "sum(n)", None);
     assert_eq!(gpu.cuda.forecast(&query, &chunks).unwrap().upload_bytes_amortized, 6 * COLUMN_BYTES);
     (0..3).for_each(|_| gpu.cuda.record_cpu_scan(&query, &chunks));
     let forecast = gpu.cuda.forecast(&query, &chunks).unwrap();

@@ -280,7 +280,8 @@ fn start(
     let compiler = compiler.unwrap_or_else(|reason| format!("embedded kernel: {reason}"));
     let mut state = shared.lock();
     tracing::info!(device = name, compiler, budget_bytes = state.stats.budget_bytes, "GPU opened");
-    (state.stats.name, state.stats.compiler) = (name.clone(), compiler);
+    state.stats.name = name.clone();
+    state.stats.compiler = compiler;
     drop(state);
     Ok(Cuda { requests, shared, settings, name, has_compiler })
 }
@@ -358,7 +359,8 @@ impl Kernel for Cuda {
     }
 
     fn bytes_to_move(&self, query: &Query, chunks: &[Arc<Chunk>]) -> u64 {
-        let ((chunks, _), columns) = (chunks_to_read(query, chunks), query.columns());
+        let (chunks, _) = chunks_to_read(query, chunks);
+        let columns = query.columns();
         let state = self.shared.lock();
         let missing = |chunk: &Arc<Chunk>| {
             let missing = columns.iter().filter(|index| state.residency.get(column_id(chunk, **index)).is_none());

@@ -17,7 +17,8 @@ pub struct Nvrtc {
 
 impl Nvrtc {
     pub fn open() -> Result<Nvrtc, String> {
-        let (mut major, mut minor) = (0, 0);
+        let mut major = 0;
+        let mut minor = 0;
         #[expect(unsafe_code, reason = "sound: it opens a library, and every NVRTC writes two integers here")]
         unsafe {
             if !sys::is_culib_present() {

@@ -61,7 +61,8 @@ impl Plan {
         let keys = GroupKeys::new(query, chunks.iter().copied());
         let dense = keys.dense().ok_or_else(|| Unsupported::Feature("groups that are not dense".to_owned()))?;
         let groups = (!keys.is_ungrouped()).then(|| GroupMemory::capacity(dense, shape.words()));
-        let (columns, key_columns) = (query.columns(), keys.dense_columns());
+        let columns = query.columns();
+        let key_columns = keys.dense_columns();
         let mut by_layout: BTreeMap<Signature, Vec<Arc<Chunk>>> = BTreeMap::new();
         for chunk in chunks {
             by_layout.entry(Signature::new(chunk, &columns)).or_default().push(Arc::clone(chunk));

@@ -26,7 +26,8 @@ pub(super) fn products(engine: &mut Engine, columns: &[Vec<f64>]) -> Result<Vec<
     let slices = rows.div_ceil(slice_rows);
     let words = [rows * tiles * TILE, pairs * slices * TILE * TILE, pairs * TILE * TILE];
     let input = engine.allocate_scratch(words[0])?;
-    let (parts, sums) = (engine.allocate_scratch(words[1])?, engine.allocate_scratch(words[2])?);
+    let parts = engine.allocate_scratch(words[1])?;
+    let sums = engine.allocate_scratch(words[2])?;
     let mut numbers = Vec::with_capacity(words[0]);
     for column in columns {
         numbers.extend(column.iter().map(|number| number.to_bits()));
@@ -48,7 +49,8 @@ fn square(sums: &[u64], columns: usize, tiles: usize) -> Vec<f64> {
     let pairs = (0..tiles).flat_map(|one| (one..tiles).map(move |other| (one, other)));
     for ((one, other), tile) in pairs.zip(sums.chunks_exact(TILE * TILE)) {
         for (index, bits) in tile.iter().enumerate() {
-            let (left, right) = (one * TILE + index / TILE, other * TILE + index % TILE);
+            let left = one * TILE + index / TILE;
+            let right = other * TILE + index % TILE;
             if left < columns && right < columns {
                 out[left * columns + right] = f64::from_bits(*bits);
                 out[right * columns + left] = f64::from_bits(*bits);

@@ -71,7 +71,9 @@ impl<'a> Program<'a> {
         (columns, signature): (&'a [usize], &'a Signature),
         keys: &[KeyColumn],
     ) -> Result<Program<'a>, Unsupported> {
-        let (words, locations, tests) = (Vec::new(), Vec::new(), Vec::new());
+        let words = Vec::new();
+        let locations = Vec::new();
+        let tests = Vec::new();
         let mut program = Program { columns, signature, words, locations, tests, depth: 0 };
         if let Some(filter) = &query.filter {
             program.expr(filter)?;

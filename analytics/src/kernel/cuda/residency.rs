@@ -72,7 +72,8 @@ impl Residency {
 
     /// Decides what a scan would admit and evict. Changes nothing.
     pub fn admission(&self, chunks: &[&Arc<Chunk>], columns: &[usize]) -> Admission {
-        let (mut needed, mut missing) = (BTreeSet::new(), Vec::new());
+        let mut needed = BTreeSet::new();
+        let mut missing = Vec::new();
         for (chunk, index) in chunks.iter().flat_map(|chunk| columns.iter().map(move |index| (chunk, *index))) {
             let id = column_id(chunk, index);
             if needed.insert(id) && self.get(id).is_none() {
@@ -91,7 +92,8 @@ impl Residency {
         let mut idle = &idle[..];
         let mut admission = Admission { upload_bytes, ..Admission::default() };
         for (id, bytes, last_use, uses) in missing {
-            let (mut room, mut victims) = (free, 0);
+            let mut room = free;
+            let mut victims = 0;
             while room < bytes && idle.get(victims).is_some_and(|(idle_since, ..)| *idle_since < last_use) {
                 room += idle[victims].2;
                 victims += 1;
@@ -101,7 +103,8 @@ impl Residency {
                 continue;
             }
             admission.victims.extend(idle[..victims].iter().map(|(_, id, _)| id));
-            (free, idle) = (room - bytes, &idle[victims..]);
+            free = room - bytes;
+            idle = &idle[victims..];
             admission.admitted.insert(id);
             admission.admitted_bytes += bytes;
             admission.upload_bytes_amortized += bytes / (uses + 1);

@@ -152,7 +152,8 @@ fn scale(argument: &Expr, chunks: &[&Arc<Chunk>]) -> Option<f64> {
 
 /// The largest magnitude among the live rows of an f64 column; `None` if no row is deleted.
 fn largest_alive(chunk: &Chunk, index: usize) -> Option<f64> {
-    let (deleted, column) = (chunk.deleted()?, &chunk.columns()[index]);
+    let deleted = chunk.deleted()?;
+    let column = &chunk.columns()[index];
     let mut patterns = vec![0; chunk.rows()];
     column.patterns(0, &mut patterns);
     let counts = |row: &usize| !deleted.contains(*row) && column.present().is_none_or(|present| present.contains(*row));

@@ -49,7 +49,10 @@ impl<'a> KernelGenerator<'a> {
         (keys, groups): (&'a [KeyColumn], Option<usize>),
     ) -> KernelGenerator<'a> {
         let group_memory = GroupMemory::new(groups, shape.words());
-        let (locations, tests, constants, body) = (Vec::new(), Vec::new(), Vec::new(), String::new());
+        let locations = Vec::new();
+        let tests = Vec::new();
+        let constants = Vec::new();
+        let body = String::new();
         let groups = groups.unwrap_or(1);
         KernelGenerator {
             query,
@@ -132,7 +135,8 @@ impl<'a> KernelGenerator<'a> {
     /// `double` and everything else `i64`. `counts` is the condition under which an overflow in this row is an error.
     fn expr(&mut self, expr: &Expr, counts: &str) -> Result<(String, String), Unsupported> {
         let id = self.name();
-        let (value, known) = (format!("v{id}"), format!("n{id}"));
+        let value = format!("v{id}");
+        let known = format!("n{id}");
         match expr {
             Expr::Column { index, kind } => {
                 let column = self.local(*index);
@@ -190,10 +194,12 @@ impl<'a> KernelGenerator<'a> {
         match expr {
             Expr::Compare { operator, left, right } => {
                 let is_float = left.kind() == ValueType::F64;
-                let ((one, one_known), (other, other_known)) = (self.expr(left, counts)?, self.expr(right, counts)?);
+                let (one, one_known) = self.expr(left, counts)?;
+                let (other, other_known) = self.expr(right, counts)?;
                 let ordered =
                     |name: &str| if is_float { format!("kv_ordered(kv_bits({name}))") } else { name.to_owned() };
-                let (one, other) = (ordered(&one), ordered(&other));
+                let one = ordered(&one);
+                let other = ordered(&other);
                 let sign = sign(*operator);
                 self.line(&format!(
                     "bool {known} = {one_known} && {other_known}; bool {value} = {known} && {one} {sign} {other};"
@@ -201,7 +207,8 @@ impl<'a> KernelGenerator<'a> {
             }
             Expr::And(left, right) | Expr::Or(left, right) => {
                 let is_and = matches!(expr, Expr::And(..));
-                let ((a, ak), (b, bk)) = (self.expr(left, counts)?, self.expr(right, counts)?);
+                let (a, ak) = self.expr(left, counts)?;
+                let (b, bk) = self.expr(right, counts)?;
                 let (decides, joined) = if is_and { ("!", "&&") } else { ("", "||") };
                 self.line(&format!(
                     "bool {known} = ({ak} && {bk}) || ({ak} && {decides}{a}) || ({bk} && {decides}{b}); \
@@ -220,7 +227,8 @@ impl<'a> KernelGenerator<'a> {
                 self.line(&format!("bool {value} = !{of_known}; bool {known} = true;"));
             }
             Expr::Text { column, .. } => {
-                let (test, column) = (self.tests.len(), self.local(*column));
+                let test = self.tests.len();
+                let column = self.local(*column);
                 self.tests.push(expr.clone());
                 self.line(&format!(
                     "bool {known} = k{column}[r]; \
@@ -240,7 +248,8 @@ impl<'a> KernelGenerator<'a> {
         (value, known): (&str, &str),
     ) -> Result<(), Unsupported> {
         let is_float = left.kind() == ValueType::F64;
-        let ((a, ak), (b, bk)) = (self.expr(left, counts)?, self.expr(right, counts)?);
+        let (a, ak) = self.expr(left, counts)?;
+        let (b, bk) = self.expr(right, counts)?;
         self.line(&format!("bool {known} = {ak} && {bk};"));
         if is_float {
             let text = match operator {
@@ -302,7 +311,9 @@ impl<'a> KernelGenerator<'a> {
                 }
                 AggregateLayout::Float { scale } => {
                     self.line(&count);
-                    let (scale, undo) = (self.constant(scale.to_bits()), self.constant((1.0 / scale).to_bits()));
+                    let inverse = 1.0 / scale;
+                    let scale = self.constant(scale.to_bits());
+                    let undo = self.constant(inverse.to_bits());
                     self.line(&format!(
                         "u64 h{id}, l{id}; kv_limbs(w{id} ? {value} : 0.0, {scale}, {undo}, &h{id}, &l{id});"
                     ));
@@ -317,7 +328,8 @@ impl<'a> KernelGenerator<'a> {
                     self.line(&into((at + 1).to_string(), format!("(u64)(w{id} ? {key} : {nothing})"), op));
                 }
                 AggregateLayout::Bins { low, high, bins } => {
-                    let (low, high) = (self.constant(low.to_bits()), self.constant(high.to_bits()));
+                    let low = self.constant(low.to_bits());
+                    let high = self.constant(high.to_bits());
                     self.line(&format!("double l{id} = kv_f64({low}), u{id} = kv_f64({high});"));
                     self.line(&format!("bool i{id} = {value} >= l{id} && {value} < u{id};"));
                     let bin = format!("({value} - l{id}) / (u{id} - l{id}) * {bins}.0");
@@ -334,7 +346,9 @@ impl<'a> KernelGenerator<'a> {
     }
 
     fn assemble(&self) -> String {
-        let (words, groups, columns) = (self.shape.words(), self.groups, self.columns.len());
+        let words = self.shape.words();
+        let groups = self.groups;
+        let columns = self.columns.len();
         let is_narrow = |(layout, has_gaps): &(Layout, bool)| matches!(layout, Layout::Packed(_)) && !has_gaps;
         // As many rows at once as fit in registers without spilling, at five blocks per multiprocessor.
         let is_few = columns <= 2 && self.group_memory == GroupMemory::Registers;

@@ -61,7 +61,8 @@ fn gpu_correlation_matrix_matches_cpu() {
     };
     let columns = (0..40).map(|column| (0..500).map(|row| number(column, row)).collect()).collect();
     let series = crate::correlate::Series::new(columns).unwrap();
-    let (on_gpu, on_cpu) = (series.matrix_on(&cuda, 100, 300).unwrap(), series.matrix(100, 300, 1));
+    let on_gpu = series.matrix_on(&cuda, 100, 300).unwrap();
+    let on_cpu = series.matrix(100, 300, 1);
     for (on_gpu, on_cpu) in on_gpu.coefficients().iter().zip(on_cpu.coefficients()) {
         assert!((on_gpu - on_cpu).abs() < 1e-12, "{on_gpu} {on_cpu}");
     }
@@ -75,7 +76,8 @@ fn resident_columns_are_not_uploaded_again() {
         let text = Text { aggregates, filter: None, groups: None };
         Query::parse(text, &schema, &Limits::default()).unwrap()
     };
-    let (some, others) = (parse_query("sum(half)"), parse_query("sum(half), sum(y)"));
+    let some = parse_query("sum(half)");
+    let others = parse_query("sum(half), sum(y)");
     let all = cuda.bytes_to_move(&others, &chunks);
     assert_eq!(cuda.bytes_to_move(&some, &chunks), 2 * 3_000 + 2 * 200, "two bytes per row");
     cuda.scan(&some, &chunks, &Limits::default()).unwrap();

@@ -100,7 +100,8 @@ struct Bench {
 }
 
 pub async fn run(arguments: CacheArguments) -> Result<()> {
-    let (core, root) = (pin_generator().ok(), arguments.directory.clone().unwrap_or_else(std::env::temp_dir));
+    let core = pin_generator().ok();
+    let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let storage = format!("[storage]\nrow_cache = \"{}MiB\"\n", arguments.cache_mib);
     let cluster = Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, &storage).await?;
     let workload = Workload { keys: arguments.keys, ..Workload::plain(&arguments.workload)? };
@@ -116,7 +117,9 @@ pub async fn run(arguments: CacheArguments) -> Result<()> {
     let options = |strategy| {
         CacheOptions::new(strategy, Duration::from_millis(arguments.staleness_ms)).bytes_max(arguments.cache_mib << 20)
     };
-    let (mut rows, mut hits, mut remote_gets) = (rows(options), Vec::new(), Vec::new());
+    let mut rows = rows(options);
+    let mut hits = Vec::new();
+    let mut remote_gets = Vec::new();
     for repetition in 1..=arguments.repetitions {
         for row in &mut rows {
             eprintln!("run {repetition} of {}: {}", arguments.repetitions, row.name);
@@ -126,7 +129,8 @@ pub async fn run(arguments: CacheArguments) -> Result<()> {
         remote_gets.push(bench.remote_get_ns().await?);
     }
     print_table(&rows, workload.kind);
-    let (hit, remote_get) = (Spread::of(hits), Spread::of(remote_gets));
+    let hit = Spread::of(hits);
+    let remote_get = Spread::of(remote_gets);
     println!(
         "\nOne caller, ns: a hit {}; a remote get {}; ratio {}",
         hit.text(),
@@ -195,7 +199,8 @@ impl Bench {
         // Other seeds than the warm-up's: replaying its keys would inflate the hit ratio.
         let first_seed = 2 * self.clients * row.samples.len();
         self.drive(&store, first_seed).await?;
-        let ((hits_before, reads_before), began) = (self.hits_and_reads(&store).await?, Instant::now());
+        let (hits_before, reads_before) = self.hits_and_reads(&store).await?;
+        let began = Instant::now();
         let latencies = self.drive(&store, first_seed + self.clients).await?;
         let seconds = began.elapsed().as_secs_f64();
         let (hits, reads) = self.hits_and_reads(&store).await?;
@@ -210,17 +215,21 @@ impl Bench {
 
     /// Runs the clients, then flushes, so that write-behind is charged for all its writes.
     async fn drive(&self, store: &Store, first_seed: usize) -> Result<Latencies> {
-        let (chooser, values) =
-            (RequestGenerator::new(self.workload, self.clients), Values::of(self.workload.value_bytes));
-        let (end, mut clients) = (Instant::now() + self.duration, JoinSet::new());
+        let chooser = RequestGenerator::new(self.workload, self.clients);
+        let values = Values::of(self.workload.value_bytes);
+        let end = Instant::now() + self.duration;
+        let mut clients = JoinSet::new();
         for seed in first_seed..first_seed + self.clients {
-            let (store, keys, mut chooser) = (store.clone(), self.keys.clone(), chooser.of_client(seed));
+            let store = store.clone();
+            let keys = self.keys.clone();
+            let mut chooser = chooser.of_client(seed);
             clients.spawn(async move {
                 let mut latencies = Latencies::new()?;
                 loop {
                     // Hits never wait, and the cache's tasks run on this thread.
                     consume_budget().await;
-                    let (request, began) = (chooser.next(), Instant::now());
+                    let request = chooser.next();
+                    let began = Instant::now();
                     let histogram = match request {
                         _ if began >= end => return anyhow::Ok(latencies),
                         Request::Get(numbers) => {
@@ -270,7 +279,8 @@ impl Bench {
     }
 
     async fn set_policy(&self, policy: RowCachePolicy) -> Result<()> {
-        let (options, began) = (KeyspaceOptions::default().row_cache(policy), Instant::now());
+        let options = KeyspaceOptions::default().row_cache(policy);
+        let began = Instant::now();
         self.client.admin().alter_keyspace_with(KEYSPACE, KeyspaceSpec::default(), options).await?;
         while self.row_caches().await?.iter().any(|node| node.policy != policy) {
             ensure!(began.elapsed() < REQUEST_TIMEOUT, "not every node has switched its row cache to {policy}");
@@ -281,20 +291,24 @@ impl Bench {
 
     /// The mean time of a hit. Passes over the keys in which a mark came too late, and a read missed, do not count.
     async fn hit_ns(&self, options: CacheOptions) -> Result<f64> {
-        let (cache, began) = (self.client.keyspace(KEYSPACE).near_cache(options).await?, Instant::now());
+        let cache = self.client.keyspace(KEYSPACE).near_cache(options).await?;
+        let began = Instant::now();
         let keys = &self.keys[..HIT_KEYS.min(self.keys.len())];
-        let (mut hits, mut took) = (0, Duration::ZERO);
+        let mut hits = 0;
+        let mut took = Duration::ZERO;
         while hits == 0 || began.elapsed() < self.duration {
             ensure!(
                 began.elapsed() < self.duration + 3 * REQUEST_TIMEOUT,
                 "no pass without a miss: raise --staleness-ms"
             );
-            let (pass_began, mut has_missed) = (Instant::now(), false);
+            let pass_began = Instant::now();
+            let mut has_missed = false;
             for key in keys {
                 has_missed |= black_box(cache.get(key).await?).source != Source::Cache;
             }
             if !has_missed {
-                (hits, took) = (hits + keys.len(), took + pass_began.elapsed());
+                hits = hits + keys.len();
+                took = took + pass_began.elapsed();
             }
             tokio::task::yield_now().await;
         }
@@ -303,10 +317,13 @@ impl Bench {
 
     /// The mean time of a linearizable get of the same keys, one at a time, on the thread of the connections.
     async fn remote_get_ns(&self) -> Result<f64> {
-        let (keyspace, keys, duration) = (self.client.keyspace(KEYSPACE), self.keys.clone(), self.duration);
+        let keyspace = self.client.keyspace(KEYSPACE);
+        let keys = self.keys.clone();
+        let duration = self.duration;
         let mut caller = JoinSet::new();
         caller.spawn(async move {
-            let (began, mut gets) = (Instant::now(), 0);
+            let began = Instant::now();
+            let mut gets = 0;
             while began.elapsed() < duration {
                 keyspace.get(&keys[gets % HIT_KEYS.min(keys.len())]).await?;
                 gets += 1;

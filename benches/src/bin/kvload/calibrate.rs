@@ -96,7 +96,8 @@ fn cases(peer: System, target: &Target) -> Result<Vec<Case>> {
     // Same key format as kvload: a prefix and twelve digits.
     let key = "key-__rand_int__";
     let value = "v".repeat(256);
-    let (put, get) = (Workload::plain("put")?, Workload::plain("get")?);
+    let put = Workload::plain("put")?;
+    let get = Workload::plain("get")?;
     let case = |name, workload, clients, native, read| Case { name, workload, clients, native, parse_rate: read };
     Ok(match peer {
         System::Redis => vec![
@@ -123,7 +124,8 @@ impl Case {
             warm_up: Duration::from_millis(500),
             measured: Duration::from_secs_f64(seconds),
         };
-        let (mut native, mut ours) = (Vec::new(), Vec::new());
+        let mut native = Vec::new();
+        let mut ours = Vec::new();
         for _ in 0..repetitions {
             native.push(self.native().await?);
             let cell = CaseResult::measure(target, &trial).await?;
@@ -132,9 +134,12 @@ impl Case {
             }
             ours.push(cell.operations_per_second);
         }
-        let (native, ours) = (Spread::of(native), Spread::of(ours));
+        let native = Spread::of(native);
+        let ours = Spread::of(ours);
         let share = ours.median / native.median;
-        let (driver, name, tool) = (target.driver.name(), self.name, &self.native[0]);
+        let driver = target.driver.name();
+        let name = self.name;
+        let tool = &self.native[0];
         println!("{driver}, {name}: {} ops/s, {tool} {}: {share:.2} of it", ours.text(), native.text());
         Ok(share)
     }

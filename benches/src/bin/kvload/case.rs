@@ -287,7 +287,8 @@ async fn run_closed_loop(
     for (number, caller) in callers.into_iter().enumerate() {
         clients.spawn(client(caller, chooser.of_client(number), phase.clone()));
     }
-    let (warm_up, measured) = (spec.warm_up, spec.measured);
+    let warm_up = spec.warm_up;
+    let measured = spec.measured;
     let probes =
         Schedule { rate: LAG_PROBES_PER_SECOND, arrivals: Arrivals::Fixed, started: Instant::now(), warm_up, measured };
     let queue = Arc::new(Queue::default());
@@ -365,10 +366,12 @@ async fn run_open_loop(
     // Sampling stalls the generator and the servers for milliseconds, so no sample is taken while requests are
     // scheduled.
     let first = UsageSample::first(target).await?;
-    let (due, started) = (queue.clone(), Instant::now());
+    let due = queue.clone();
+    let started = Instant::now();
     let schedule = Schedule { rate, arrivals, started, warm_up, measured };
     tokio::task::spawn_blocking(move || schedule.run(&due)).await?;
-    let (mut sum, deadline) = (Counters::new(), Instant::now() + REQUEST_TIMEOUT);
+    let mut sum = Counters::new();
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut unanswered = 0;
     loop {
         match timeout_at(deadline, clients.join_next()).await {
@@ -411,7 +414,8 @@ async fn open_loop_client(mut caller: Caller, mut chooser: RequestGenerator, que
 
 /// Writes every key once, so that reads find values and all systems start from the same state.
 pub async fn preload(target: &Target, workload: &Workload) -> Result<()> {
-    let (writers, started) = (16, Instant::now());
+    let writers = 16;
+    let started = Instant::now();
     let batch = (FILL_BYTES / workload.value_bytes.max(1)).clamp(1, FILL_BATCH);
     let workload = Workload { batch, level: None, ..*workload };
     let target = &Target { driver: target.driver.preload_driver(), ..target.clone() };

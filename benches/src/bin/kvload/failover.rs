@@ -48,7 +48,8 @@ pub async fn run(arguments: FailoverArguments) -> Result<()> {
             eprintln!("skipping {}: not installed. {}", system.name(), system.install_command());
             continue;
         };
-        let (options, mut millis) = (ClusterOptions::three(program, None, &root), Vec::new());
+        let options = ClusterOptions::three(program, None, &root);
+        let mut millis = Vec::new();
         for _ in 0..arguments.kills {
             let cluster = Cluster::of_system(system, &options).await?;
             millis.push(kill_leader(cluster, driver).await?.as_secs_f64() * 1e3);
@@ -59,7 +60,8 @@ pub async fn run(arguments: FailoverArguments) -> Result<()> {
 }
 
 async fn kill_leader(mut cluster: Cluster, driver: Driver) -> Result<Duration> {
-    let (target, workload) = (cluster.target(driver), Workload::plain("put")?);
+    let target = cluster.target(driver);
+    let workload = Workload::plain("put")?;
     let mut caller = target.callers(&workload, 1).await?.remove(0);
     let started = Instant::now();
     while started.elapsed() < WARM_UP {

@@ -220,7 +220,8 @@ async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> 
         let placement = Sharding::Hash.placement_key(&key);
         let index = ranges.iter().position(|range| range.contains(&placement)).context("the shards leave a gap")?;
         if keys[index].is_none() {
-            (keys[index], missing) = (Some(key), missing - 1);
+            keys[index] = Some(key);
+            missing = missing - 1;
         }
     }
     Ok(keys.into_iter().flatten().collect())
@@ -285,7 +286,8 @@ async fn busy(cluster: &Cluster, repetitions: usize) -> Result<(BusyResults, Bus
         warm_up: Duration::from_secs(1),
         measured: Duration::from_secs(3),
     };
-    let (mut one, mut many) = (Vec::new(), Vec::new());
+    let mut one = Vec::new();
+    let mut many = Vec::new();
     for _ in 0..repetitions {
         for (keyspace, results) in [("load", &mut one), (BUSY, &mut many)] {
             let mut target = cluster.target(Driver::Unary);

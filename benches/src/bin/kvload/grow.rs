@@ -173,7 +173,8 @@ pub async fn run(arguments: GrowArguments) -> Result<()> {
     let setting = ClusterOptions::three(arguments.kvd.clone(), core, &root);
     let mut cluster = Cluster::kvorum(&setting, arguments.shards, &extra_config).await?;
     let client = Client::connect(cluster.endpoints.clone(), Options::default()).await?;
-    let (admin, keyspace) = (client.admin(), client.keyspace("load"));
+    let admin = client.admin();
+    let keyspace = client.keyspace("load");
     let keys = (arguments.mib << 20) / VALUE_BYTES;
     progress(&format!("loading {} MiB into {} shards", arguments.mib, arguments.shards));
     let started = Instant::now();
@@ -230,7 +231,8 @@ fn progress(what: &str) {
 async fn fill(keyspace: &Keyspace<Cp>, keys: u64) -> Result<()> {
     let long_timeout = keyspace.clone().with_timeout(Duration::from_secs(60));
     let put = |number: u64| {
-        let (long_timeout, value) = (&long_timeout, payload(VALUE_BYTES as usize, number));
+        let long_timeout = &long_timeout;
+        let value = payload(VALUE_BYTES as usize, number);
         async move { long_timeout.put(key(number), value).await.map(drop) }
     };
     stream::iter(0..keys).map(put).buffer_unordered(FILL_CONCURRENCY).try_collect::<()>().await?;
@@ -316,7 +318,9 @@ async fn wait_until_balanced(
     timeout: Duration,
     is_as_wanted: impl Fn(&[proto::NodeStatusReply]) -> bool,
 ) -> Result<Balanced> {
-    let (mut quiet, mut first, mut moved) = (0, 0.0, BTreeSet::new());
+    let mut quiet = 0;
+    let mut first = 0.0;
+    let mut moved = BTreeSet::new();
     let mut reviewed = started;
     loop {
         let open = admin.operators(ListOperatorsRequest::default()).await;
@@ -336,7 +340,8 @@ async fn wait_until_balanced(
         if !is_quiet {
             quiet = 0;
         } else if quiet == 0 {
-            (quiet, first) = (1, started.elapsed().as_secs_f64());
+            quiet = 1;
+            first = started.elapsed().as_secs_f64();
         } else {
             quiet += 1;
         }
@@ -359,7 +364,8 @@ fn replicas(statuses: &[proto::NodeStatusReply]) -> BTreeMap<u64, usize> {
 }
 
 fn is_even(replicas: &BTreeMap<u64, usize>) -> bool {
-    let (least, most) = (replicas.values().min(), replicas.values().max());
+    let least = replicas.values().min();
+    let most = replicas.values().max();
     least.zip(most).is_some_and(|(least, most)| most - least <= 1)
 }
 

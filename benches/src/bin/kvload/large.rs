@@ -57,7 +57,8 @@ pub struct LargeArguments {
 }
 
 pub async fn run(arguments: LargeArguments) -> Result<()> {
-    let (root, core) = (arguments.directory.clone().unwrap_or_else(std::env::temp_dir), Some(pin_generator()?));
+    let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
+    let core = Some(pin_generator()?);
     let has_kvorum = arguments.drivers.iter().any(|driver| driver == "stream");
     anyhow::ensure!(has_kvorum || arguments.kvd.is_none(), "--kvd has no effect without `stream` in --drivers");
     for driver in &arguments.drivers {
@@ -87,16 +88,19 @@ pub async fn run(arguments: LargeArguments) -> Result<()> {
 }
 
 async fn measure(target: &Target, arguments: &LargeArguments) -> Result<()> {
-    let (name, keys) = (target.driver.system().name(), arguments.keys);
+    let name = target.driver.system().name();
+    let keys = arguments.keys;
     for part in 0..PARTS {
-        let (started, range) = (Instant::now(), part * keys / PARTS..(part + 1) * keys / PARTS);
+        let started = Instant::now();
+        let range = part * keys / PARTS..(part + 1) * keys / PARTS;
         let longest_ms = fill(target, range.clone(), keys).await?.as_millis();
         let rate = format_value((range.end - range.start) as f64 / started.elapsed().as_secs_f64());
         println!("{name}: fill to {} keys: {rate} a second, longest write {longest_ms} ms", range.end);
     }
     wait_until_idle(&target.server_pids, SETTLE_TIMEOUT).await?;
     for mix in ["ycsb-c", "ycsb-b", "ycsb-e", "ycsb-a"] {
-        let (workload, measured) = (Workload { keys, ..Workload::plain(mix)? }, Duration::from_secs(arguments.seconds));
+        let workload = Workload { keys, ..Workload::plain(mix)? };
+        let measured = Duration::from_secs(arguments.seconds);
         let spec = CaseSpec { workload, load: Load::Closed { clients: 64 }, warm_up: measured / 4, measured };
         let result = CaseResult::measure(target, &spec).await?;
         result.invalid_reason().map_or(Ok(()), |reason| Err(anyhow!("{mix} on {name} is invalid: {reason}")))?;

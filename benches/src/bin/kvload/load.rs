@@ -128,7 +128,8 @@ impl Schedule {
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         let mut rng = Rng::new(self.rate.to_bits());
         let mut at = self.started;
-        let (begin, end) = (self.started + self.warm_up, self.started + self.warm_up + self.measured);
+        let begin = self.started + self.warm_up;
+        let end = self.started + self.warm_up + self.measured;
         loop {
             at += Duration::from_secs_f64(match self.arrivals {
                 Arrivals::Fixed => 1.0 / self.rate,
@@ -169,13 +170,16 @@ pub async fn check_rate(rate: f64) -> Result<()> {
     if !(0.1..=10_000_000.0).contains(&rate) {
         bail!("a rate of {rate} per second: must be 0.1 to 10,000,000");
     }
-    let (queue, mut tasks, started) = (Arc::new(Queue::default()), JoinSet::new(), Instant::now());
+    let queue = Arc::new(Queue::default());
+    let mut tasks = JoinSet::new();
+    let started = Instant::now();
     for _ in 0..16 {
         let queue = queue.clone();
         tasks.spawn(async move { while queue.next().await.is_some() {} });
     }
     // The schedule starts in the past, so nothing sleeps.
-    let (arrivals, measured) = (Arrivals::Fixed, Duration::from_secs(1));
+    let arrivals = Arrivals::Fixed;
+    let measured = Duration::from_secs(1);
     let schedule = Schedule {
         rate: f64::from(PROBE_REQUESTS),
         arrivals,

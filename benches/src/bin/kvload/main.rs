@@ -179,7 +179,8 @@ async fn run(command: Command) -> Result<()> {
 }
 
 async fn interrupted() -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}
@@ -253,7 +254,8 @@ impl RunArguments {
             security: self.security()?,
             metrics: Vec::new(),
         };
-        let (warm_up, measured) = (Duration::from_secs_f64(self.warm_up), Duration::from_secs_f64(self.seconds));
+        let warm_up = Duration::from_secs_f64(self.warm_up);
+        let measured = Duration::from_secs_f64(self.seconds);
         Ok((CaseSpec { workload, load, warm_up, measured }, target))
     }
 }

@@ -63,7 +63,9 @@ struct Sample {
 
 impl Phase {
     fn new(name: &'static str) -> Self {
-        let (started, latency, failures) = (Instant::now(), histogram(), BTreeMap::new());
+        let started = Instant::now();
+        let latency = histogram();
+        let failures = BTreeMap::new();
         Phase { name, started, latency, failures, samples: Vec::new(), seconds: 0.0 }
     }
 
@@ -138,7 +140,8 @@ fn lines(phases: &[Phase]) -> String {
     let mut lines = String::from("phase,meant_ms,took_us,operation,outcome\n");
     for (phase, sample) in phases.iter().flat_map(|phase| phase.samples.iter().map(move |sample| (phase.name, sample)))
     {
-        let (meant_ms, took_us) = (sample.scheduled.as_millis(), sample.took.as_micros());
+        let meant_ms = sample.scheduled.as_millis();
+        let took_us = sample.took.as_micros();
         let operation = if sample.is_put { "put" } else { "get" };
         let outcome = if sample.has_failed { "failed" } else { "ok" };
         let _ = writeln!(lines, "{phase},{meant_ms},{took_us},{operation},{outcome}");
@@ -153,7 +156,8 @@ fn end_last(phases: &mut [Phase]) {
 }
 
 async fn send(spec: LoadSpec, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
-    let (started, mut in_flight) = (Instant::now(), JoinSet::new());
+    let started = Instant::now();
+    let mut in_flight = JoinSet::new();
     for number in 0_u64.. {
         let scheduled = started + Duration::from_secs_f64(number as f64 / spec.rate);
         sleep_until(scheduled).await;
@@ -162,14 +166,17 @@ async fn send(spec: LoadSpec, phases: Arc<Mutex<Vec<Phase>>>) -> Result<()> {
             bail!("{IN_FLIGHT_MAX} requests are in flight at once: lower --rate");
         }
         let Some(phase) = running(&phases.lock()) else { return drain(in_flight).await };
-        let (spec, phases) = (spec.clone(), phases.clone());
+        let spec = spec.clone();
+        let phases = phases.clone();
         in_flight.spawn(async move {
             let outcome = send_one(&spec, number).await;
             let took = scheduled.elapsed();
             let phase = &mut phases.lock()[phase];
             // Failed requests count too, or an outage would appear to improve latency.
             record_latency(&mut phase.latency, took);
-            let (scheduled, is_put, has_failed) = (scheduled - started, is_put(number), outcome.is_err());
+            let scheduled = scheduled - started;
+            let is_put = is_put(number);
+            let has_failed = outcome.is_err();
             phase.samples.push(Sample { scheduled, took, is_put, has_failed });
             if let Err(reason) = outcome {
                 *phase.failures.entry(reason).or_default() += 1;

@@ -106,8 +106,11 @@ fn cpu_of_children(pid: u32) -> Result<Duration> {
 /// Waits up to `timeout` for these processes to finish deferred work such as compaction. Returns the CPU time that it
 /// used.
 pub async fn wait_until_idle(pids: &[u32], timeout: Duration) -> Result<Duration> {
-    let (started, first) = (Instant::now(), Usage::of(pids)?.cpu);
-    let (mut last, mut last_busy, mut idle_samples) = (first, first, 0);
+    let started = Instant::now();
+    let first = Usage::of(pids)?.cpu;
+    let mut last = first;
+    let mut last_busy = first;
+    let mut idle_samples = 0;
     while !pids.is_empty()
         && (idle_samples < IDLE_SAMPLES_MIN || SAMPLE_INTERVAL * idle_samples < timeout / IDLE_TIMEOUT_DIVISOR)
         && started.elapsed() < timeout

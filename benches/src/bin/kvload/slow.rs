@@ -82,7 +82,8 @@ pub async fn run(arguments: SlowArguments) -> Result<()> {
             warm_up: Duration::from_secs_f64(arguments.warm_up),
             measured: Duration::from_secs_f64(arguments.seconds),
         };
-        let (mut healthy, mut slow) = (Vec::new(), Vec::new());
+        let mut healthy = Vec::new();
+        let mut slow = Vec::new();
         for _ in 0..arguments.repetitions {
             for (delay_ms, found) in [(0, &mut healthy), (arguments.delay_ms, &mut slow)] {
                 proxies.set_delay(0);
@@ -111,7 +112,8 @@ fn summary(level: Level, healthy: &mut [u64], slow: &mut [u64]) -> String {
         of.sort_unstable();
         (of[of.len() / 2], format!("{} [{}, {}]", of[of.len() / 2], of[0], of[of.len() - 1]))
     };
-    let ((before, healthy), (after, slow)) = (spread(healthy), spread(slow));
+    let (before, healthy) = spread(healthy);
+    let (after, slow) = spread(slow);
     let times = after as f64 / before.max(1) as f64;
     format!("get at {}: p99.9 {healthy} µs with all well, {slow} µs with one slow: {times:.2} times", level.name())
 }
@@ -132,7 +134,8 @@ impl DelayProxies {
     /// Starts a proxy for `address` and returns its own address. It runs until the last clone is dropped.
     pub async fn proxy(&self, address: String) -> Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (proxy_address, delay_ms) = (listener.local_addr()?.to_string(), self.delay_ms.clone());
+        let proxy_address = listener.local_addr()?.to_string();
+        let delay_ms = self.delay_ms.clone();
         self.listeners.lock().spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((from, _)) = listener.accept().await {
@@ -141,7 +144,8 @@ impl DelayProxies {
                 if from.set_nodelay(true).and_then(|()| to.set_nodelay(true)).is_err() {
                     continue;
                 }
-                let ((client_read, client_write), (server_read, server_write)) = (from.into_split(), to.into_split());
+                let (client_read, client_write) = from.into_split();
+                let (server_read, server_write) = to.into_split();
                 connections.spawn(pump(client_read, server_write, delay_ms.clone()));
                 connections.spawn(pump(server_read, client_write, Arc::default()));
             }
@@ -192,7 +196,8 @@ mod tests {
         let mut stream = TcpStream::connect(proxies.proxy(address).await.unwrap()).await.unwrap();
         for delay_ms in [0, 80] {
             proxies.set_delay(delay_ms);
-            let (started, mut echo) = (Instant::now(), [0; 5]);
+            let started = Instant::now();
+            let mut echo = [0; 5];
             stream.write_all(b"hello").await.unwrap();
             stream.read_exact(&mut echo).await.unwrap();
             assert_eq!(&echo, b"hello");

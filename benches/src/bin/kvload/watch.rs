@@ -63,7 +63,8 @@ pub struct WatchArguments {
 type Deliveries = (BoxStream<'static, Result<usize>>, usize);
 
 pub async fn run(arguments: WatchArguments) -> Result<()> {
-    let (core, root) = (pin_generator().ok(), arguments.directory.clone().unwrap_or_else(std::env::temp_dir));
+    let core = pin_generator().ok();
+    let root = arguments.directory.clone().unwrap_or_else(std::env::temp_dir);
     let kvorum = Cluster::kvorum(&ClusterOptions::three(arguments.kvd.clone(), core, &root), 1, "").await?;
     let idle_bytes = idle_bytes(&kvorum, arguments.idle).await?;
     println!("{} idle watches: {:.1} MiB in the servers", arguments.idle, idle_bytes as f64 / f64::from(1 << 20));
@@ -75,7 +76,8 @@ pub async fn run(arguments: WatchArguments) -> Result<()> {
         (None, Some(program)) => bail!("--etcd {}: it does not run", program.display()),
         (None, None) => None,
     };
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for _ in 0..arguments.repetitions {
         ours.push(measure_kvorum(&kvorum, &arguments).await?);
         if let Some(etcd) = &etcd {
@@ -100,7 +102,8 @@ async fn connect(cluster: &Cluster) -> Result<Client> {
 }
 
 async fn idle_bytes(cluster: &Cluster, count: u32) -> Result<u64> {
-    let (keyspace, pids) = (connect(cluster).await?.keyspace("load"), cluster.target(Driver::Unary).server_pids);
+    let keyspace = connect(cluster).await?.keyspace("load");
+    let pids = cluster.target(Driver::Unary).server_pids;
     let _first = keyspace.watch("idle").await?;
     sleep(Duration::from_secs(1)).await;
     let before = Usage::of(&pids)?.resident_bytes;
@@ -123,7 +126,8 @@ async fn measure_kvorum(cluster: &Cluster, arguments: &WatchArguments) -> Result
 
 async fn measure_etcd(cluster: &Cluster, arguments: &WatchArguments) -> Result<f64> {
     let target = cluster.target(crate::drivers::Driver::Etcd);
-    let (leader, mut deliveries) = (target.leader().await?, Vec::<Deliveries>::new());
+    let leader = target.leader().await?;
+    let mut deliveries = Vec::<Deliveries>::new();
     for connection in 0..CONNECTIONS_MAX {
         let watchers = (connection..arguments.watchers as usize).step_by(CONNECTIONS_MAX).count();
         let create = etcd::WatchCreateRequest { key: PREFIX.into(), range_end: PREFIX.replace('/', "0").into() };
@@ -147,7 +151,8 @@ async fn measure(
     deliveries: Vec<Deliveries>,
     put: impl AsyncFn(Bytes, Bytes) -> Result<()>,
 ) -> Result<f64> {
-    let (puts, pids) = (arguments.rate * arguments.seconds, cluster.target(Driver::Unary).server_pids);
+    let puts = arguments.rate * arguments.seconds;
+    let pids = cluster.target(Driver::Unary).server_pids;
     let mut watchers = JoinSet::new();
     for (mut counts, per_put) in deliveries {
         watchers.spawn(async move {
@@ -159,7 +164,9 @@ async fn measure(
             anyhow::Ok((delivered, counts))
         });
     }
-    let (before, start, put) = (Usage::of(&pids)?.cpu, Instant::now(), &put);
+    let before = Usage::of(&pids)?.cpu;
+    let start = Instant::now();
+    let put = &put;
     let mut pending = FuturesUnordered::new();
     for number in 0..puts {
         pending.push(put(format!("{PREFIX}{}", number % 1_000).into(), vec![b'v'; VALUE_BYTES].into()));

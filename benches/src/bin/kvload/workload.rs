@@ -266,7 +266,9 @@ impl RequestGenerator {
 
     /// Two different keys, of different classes if there is more than one.
     fn pair<T: PartialEq>(&mut self, class_of: fn(u64) -> T) -> [u64; 2] {
-        let (first, drawn, keys) = (self.key(), self.key(), self.workload.keys);
+        let first = self.key();
+        let drawn = self.key();
+        let keys = self.workload.keys;
         let class = class_of(first);
         let second = (drawn..drawn + keys).map(|number| number % keys).find(|number| class_of(*number) != class);
         [first, second.unwrap_or((first + 1) % keys)]
@@ -310,7 +312,8 @@ struct Zipf {
 impl Zipf {
     fn new(count: u64) -> Self {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-ZIPF)).sum::<f64>();
-        let (of_two, of_all) = (zeta(2), zeta(count));
+        let of_two = zeta(2);
+        let of_all = zeta(count);
         let eta = (1.0 - (2.0 / count as f64).powf(1.0 - ZIPF)) / (1.0 - of_two / of_all);
         Zipf { count: count as f64, zeta: of_all, eta }
     }
@@ -407,7 +410,8 @@ mod tests {
             counts.into_iter().max().unwrap()
         };
         // 1 / zeta(1,000) = 13 % of all draws are of the first rank.
-        let (zipf, uniform) = (most(Distribution::Zipf), most(Distribution::Uniform));
+        let zipf = most(Distribution::Zipf);
+        let uniform = most(Distribution::Uniform);
         assert!((2_000..3_500).contains(&zipf) && uniform < 60, "{zipf} and {uniform}");
         assert_eq!(most(Distribution::Hot), 20_000);
     }
@@ -415,7 +419,8 @@ mod tests {
     #[test]
     fn latest_reads_recent_keys_and_inserts_are_new() {
         let mut generator = RequestGenerator::new(workload("ycsb-d"), 4);
-        let (mut newest, mut reads) = (1_000, 0);
+        let mut newest = 1_000;
+        let mut reads = 0;
         for _ in 0..2_000 {
             match generator.next() {
                 Request::Put(keys) => {

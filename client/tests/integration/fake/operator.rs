@@ -237,7 +237,8 @@ impl Admin for FakeNode {
                 ScriptedError::new(Code::NotFound, "NOT_FOUND", &[("effect", "none"), ("retry", "never")]).status()
             );
         };
-        (operator.state, operator.ended_ms) = ("cancelled".to_owned(), Some(2));
+        operator.state = "cancelled".to_owned();
+        operator.ended_ms = Some(2);
         let operator = Some(operator.clone());
         Ok(Response::new(proto::ChangeReply { operator, ..proto::ChangeReply::default() }))
     }

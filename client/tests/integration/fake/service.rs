@@ -151,7 +151,8 @@ impl FakeNode {
         });
         let apply = || {
             let mut world = self.world.lock();
-            let (stamp, keyspace) = (world.stamp_of(self.node), world.keyspace);
+            let stamp = world.stamp_of(self.node);
+            let keyspace = world.keyspace;
             let shard = world.shard_of(&key);
             let reply = shard.write(&frame).map_err(|_expired| {
                 let metadata = [("effect", "unknown"), ("retry", "never")];
@@ -236,7 +237,8 @@ impl FakeNode {
             }
         };
         let mut world = self.world.lock();
-        let (stamp, keyspace) = (world.stamp_of(self.node), world.keyspace);
+        let stamp = world.stamp_of(self.node);
+        let keyspace = world.keyspace;
         let receipt = world.shard_of(key).receipt(self.node, keyspace, stamp);
         Ok(proto::Receipt { level, staleness_ms, ..receipt })
     }

@@ -82,7 +82,8 @@ impl Shard {
         let watermark = self.watermarks.entry(client.clone()).or_default();
         self.outcomes.retain(|(of, sequence), _| of != client || *sequence >= *watermark);
         let of_client = self.outcomes.keys().filter(|(of, _)| of == client).map(|(_, sequence)| *sequence);
-        let (count, lowest) = (of_client.clone().count(), of_client.min());
+        let count = of_client.clone().count();
+        let lowest = of_client.min();
         if let Some(lowest) = lowest.filter(|_| count > OUTCOMES_MAX) {
             self.outcomes.remove(&(client.clone(), lowest));
             *watermark = (*watermark).max(lowest + 1);

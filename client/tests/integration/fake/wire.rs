@@ -50,7 +50,9 @@ impl FakeNode {
             let request = frame::Request::decode(frame.body).unwrap();
             self.world.lock().frames.push((self.node, request.calls.len()));
             for call in &request.calls {
-                let (node, responses, call) = (self.clone(), responses.clone(), call.clone());
+                let node = self.clone();
+                let responses = responses.clone();
+                let call = call.clone();
                 let head = frame::Request { calls: Vec::new(), ..request.clone() };
                 calls.spawn(async move { node.respond(head, call, responses).await });
             }

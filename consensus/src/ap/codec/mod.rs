@@ -97,7 +97,9 @@ fn put_version(out: &mut BytesMut, version: &Version) {
 }
 
 fn version(reader: &mut Reader) -> Result<Version, DecodeError> {
-    let (stamp, node, start) = (Stamp(reader.u64()?), NodeId(reader.u64()?), StartCount(reader.u64()?));
+    let stamp = Stamp(reader.u64()?);
+    let node = NodeId(reader.u64()?);
+    let start = StartCount(reader.u64()?);
     Ok(Version { stamp, actor: Actor { node, start } })
 }
 
@@ -401,7 +403,9 @@ mod tests {
             let digest = known_digest.map(|stamp| EntryDigest { version: a_version(stamp), context_hash: mark });
             let request = ReadRequest { epoch: last, known_digest: digest, key };
             prop_assert_eq!(ReadRequest::decode(request.encode()), Ok(request));
-            let (expires_ms, number, rule) = (None, 0, MergeRule::Lww);
+            let expires_ms = None;
+            let number = 0;
+            let rule = MergeRule::Lww;
             let newer = known_digest.map(|stamp| Entry { version: a_version(stamp), value, expires_ms, number, rule });
             let covers = Arc::new(a_vector(last));
             let response = ReadResponse { header, newer, is_same, shows: covers.clone(), covers };
@@ -489,7 +493,8 @@ mod tests {
 
     #[test]
     fn fuzz_decode_never_panics() {
-        let (covers, shows) = (Arc::new(a_vector(4)), Arc::new(a_vector(5)));
+        let covers = Arc::new(a_vector(4));
+        let shows = Arc::new(a_vector(5));
         let valid = [
             ReadResponse { header: ReplyHeader::default(), newer: None, is_same: true, covers, shows }.encode(),
             encode_versions(&[(Bytes::from_static(b"k"), a_digest(1, 1))]),

@@ -48,7 +48,8 @@ impl ScanDigestRequest {
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::open(bytes, Self::WHAT)?;
-        let (epoch, reverse) = (reader.u64()?, reader.bool()?);
+        let epoch = reader.u64()?;
+        let reverse = reader.bool()?;
         match <[RangeDigest; 1]>::try_from(decode_range_digests(reader.rest())?) {
             Ok([range_digest]) => Ok(ScanDigestRequest { epoch, reverse, range_digest }),
             Err(_) => Err(DecodeError::Invalid { what: Self::WHAT, why: "expected exactly one range".to_owned() }),

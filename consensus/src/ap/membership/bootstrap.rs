@@ -64,7 +64,8 @@ pub(crate) struct BootstrapSource(Mutex<Option<(ReplicaId, Instant)>>);
 impl BootstrapSource {
     /// Accepts `replica` as the bootstrap source unless another one is active.
     pub(crate) fn accept(&self, replica: ReplicaId) -> Result<(), ApError> {
-        let (mut source, now) = (self.0.lock(), Instant::now());
+        let mut source = self.0.lock();
+        let now = Instant::now();
         match *source {
             Some((other, last_seen)) if other != replica && now.duration_since(last_seen) < SOURCE_IDLE_TIMEOUT => {
                 Err(ApError::OtherSource(other))
@@ -212,7 +213,8 @@ impl Reconfiguration {
         check_ready_quorum(&quorum, leaving, &committed)?;
         let mut wanted = VersionVector::new();
         committed.values().flatten().for_each(|covered| wanted.join(covered));
-        let (shard, replica) = (self.core.shard_id(), self.core.id);
+        let shard = self.core.shard_id();
+        let replica = self.core.id;
         tracing::info!(
             %shard, %replica, committed = ready.len(),
             "joint quorum entered; the joining replica now receives quorum requests"
@@ -258,7 +260,8 @@ impl Reconfiguration {
     /// Stops coordinating and checks that all other replicas cover the local version vector.
     async fn leave_shard(&self) -> Result<(), ApError> {
         self.enter_joint(self.core.config().settings.epoch).await?;
-        let (own, others) = (self.core.shard.vector(), self.core.others());
+        let own = self.core.shard.vector();
+        let others = self.core.others();
         for (replica, node) in others {
             let theirs = self.core.fetch_vector((replica, node), &own).await;
             if !theirs.map_err(|error| ApError::PeerUnchecked(node, Box::new(error)))?.covers(&own) {
@@ -340,7 +343,8 @@ mod tests {
     #[test]
     fn joining_or_leaving_replica_drives_change_and_one_member_reports() {
         let address = |replica: u64| Some((ReplicaId(replica), NodeId(replica)));
-        let (mine, other) = (address(4), address(1));
+        let mine = address(4);
+        let other = address(1);
         let running = || OperatorState::Running;
         assert_eq!(role(Task::Change { add: mine, remove: other }, running(), 2, false), ReconfigRole::Join);
         assert_eq!(role(Task::Change { add: other, remove: mine }, running(), 4, false), ReconfigRole::None);

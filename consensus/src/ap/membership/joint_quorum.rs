@@ -35,7 +35,8 @@ impl JointQuorum {
             let rows = config.replicas.iter().filter(move |row| row.state != excluded);
             rows.map(|row| row.replica).collect()
         };
-        let (before, after) = (without(ReplicaState::Joining), without(ReplicaState::Leaving));
+        let before = without(ReplicaState::Joining);
+        let after = without(ReplicaState::Leaving);
         let zones = &config.ap.zones;
         let same_zone = config.replicas.iter().map(|row| row.replica);
         let same_zone = same_zone.filter(|replica| zones.get(replica) == zones.get(&me)).collect();
@@ -98,7 +99,8 @@ pub(crate) mod tests {
     /// Builds the old and new sets of an epoch.
     pub(in crate::ap) fn quorum_of(epoch: u64, before: &[u64], after: &[u64]) -> JointQuorum {
         let set = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>();
-        let (before, after) = (set(before), set(after));
+        let before = set(before);
+        let after = set(after);
         JointQuorum { epoch, same_zone: &before | &after, before, after }
     }
 
@@ -125,8 +127,9 @@ pub(crate) mod tests {
                 1 => (&all[..count as usize], &all[..]),
                 _ => (&all[..], &all[1..]),
             };
-            let (old, moving, new) =
-                (quorum_of(1, before, before), quorum_of(2, before, after), quorum_of(3, after, after));
+            let old = quorum_of(1, before, before);
+            let moving = quorum_of(2, before, after);
+            let new = quorum_of(3, after, after);
             let is_enough =
                 |quorum: &JointQuorum, responders, is_joint| quorum.is_quorum(responders, majority, is_joint);
             let is_shared = !one.is_disjoint(&other);

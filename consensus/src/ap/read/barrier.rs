@@ -25,7 +25,8 @@ pub(crate) async fn read_barrier(
     context: &RequestContext,
 ) -> Result<Receipt, ReadError> {
     reads.check_may_read_range(level, context).await?;
-    let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
+    let began = Instant::now();
+    let deadline = Instant::now() + context.timeout;
     let wanted = match level {
         ReadLevel::One => VersionVector::new(),
         ReadLevel::Session => reads.session_writes(context.session.as_ref())?,
@@ -54,13 +55,15 @@ async fn gather(
     needed: fn(usize) -> usize,
     deadline: Instant,
 ) -> Result<VersionVector, ReadError> {
-    let (quorum, mut is_joint) = (JointQuorum::of(&reads.core.config(), reads.core.id), reads.core.is_joint());
+    let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
+    let mut is_joint = reads.core.is_joint();
     // Any key will do: the answer to a read carries the vector and shows whether it counts.
     let key = reads.core.shard.spec().range.start.clone();
     let request = ReadRequest { epoch: quorum.epoch, known_digest: None, key }.encode();
     let mut answers = reads.broadcast(MessageKind::Read, request, deadline, ReadResponse::decode);
-    let (mut heard, mut union, mut problem) =
-        (BTreeSet::from([reads.core.id]), VersionVector::new(), "timed out".to_owned());
+    let mut heard = BTreeSet::from([reads.core.id]);
+    let mut union = VersionVector::new();
+    let mut problem = "timed out".to_owned();
     while !quorum.is_quorum(&heard, needed, is_joint) {
         let Ok(Some((from, answer))) = timeout_at(deadline, answers.next()).await else {
             let why = format!("{} of {} replicas answered: {problem}", heard.len(), quorum.len());

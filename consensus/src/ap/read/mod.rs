@@ -192,7 +192,8 @@ impl ReadCoordinator {
 
     /// The writes of this shard that the session has seen.
     fn session_writes(&self, session: Option<&SessionToken>) -> Result<VersionVector, ReadError> {
-        let (shard, incarnation) = (self.core.shard_id(), self.core.config().incarnation);
+        let shard = self.core.shard_id();
+        let incarnation = self.core.config().incarnation;
         match session.and_then(|token| token.vectors.get(&shard)) {
             None => Ok(VersionVector::new()),
             Some(seen) if seen.incarnation == incarnation => Ok(seen.writes.clone()),
@@ -271,7 +272,8 @@ impl ReadCoordinator {
         seen: &VersionVector,
         deadline: Instant,
     ) -> Result<ReadResult, AttemptError> {
-        let (began, quorum) = (Instant::now(), JointQuorum::of(&self.core.config(), self.core.id));
+        let began = Instant::now();
+        let quorum = JointQuorum::of(&self.core.config(), self.core.id);
         let mut state =
             ResponseState { is_joint: self.core.is_joint(), newest_epoch: quorum.epoch, quorum, failures: Vec::new() };
         let covers = self.core.shard.vector();

@@ -81,8 +81,8 @@ async fn read_all_local(
 /// Builds the result from entries that were just read.
 fn multi_get_result(reads: &ReadCoordinator, mut entries: Vec<Option<Entry>>, level: ReadLevel) -> MultiGetResult {
     // Read after the entries, so it covers them and possibly more.
-    let (seen, now_ms) =
-        (session_vector(&reads.core, &reads.core.shard.seen(), None), reads.core.node.hlc.physical_ms());
+    let seen = session_vector(&reads.core, &reads.core.shard.seen(), None);
+    let now_ms = reads.core.node.hlc.physical_ms();
     let receipt = reads.receipt(level, None, seen);
     let is_live = |entry: &Entry| entry.value.is_some() && !entry.is_expired_at(now_ms);
     let mut covering = receipt.seen.clone();
@@ -109,7 +109,8 @@ async fn read_by_digest(
     needed: fn(usize) -> usize,
     context: &RequestContext,
 ) -> Result<Vec<Result<ReadResult, ReadError>>, ReadError> {
-    let (began, deadline) = (Instant::now(), Instant::now() + context.timeout);
+    let began = Instant::now();
+    let deadline = Instant::now() + context.timeout;
     let quorum = JointQuorum::of(&reads.core.config(), reads.core.id);
     let entries = reads.core.look_up_all(keys.clone()).await.map_err(|error| reads.read_error(error))?;
     let digests = keys.iter().cloned().zip(entries.iter().map(|entry| digest_of(entry.as_ref())));
@@ -137,10 +138,12 @@ async fn compare_digests(
     needed: fn(usize) -> usize,
     deadline: Instant,
 ) -> Vec<bool> {
-    let (count, payload) = (request.digests.len(), request.encode());
+    let count = request.digests.len();
+    let payload = request.encode();
     let decode = move |bytes| DigestReadResponse::decode(bytes, count);
     let mut responses = reads.broadcast(MessageKind::DigestRead, payload, deadline, decode);
-    let (mut is_joint, mut responders) = (reads.core.is_joint(), BTreeSet::from([reads.core.id]));
+    let mut is_joint = reads.core.is_joint();
+    let mut responders = BTreeSet::from([reads.core.id]);
     // Per key index, the replicas that differ. Usually empty.
     let mut differing: BTreeMap<usize, BTreeSet<ReplicaId>> = BTreeMap::new();
     while !quorum.is_quorum(&responders, needed, is_joint)

@@ -50,7 +50,8 @@ pub(crate) fn session_vector<'a>(
     local: &VersionVector,
     entries: impl IntoIterator<Item = &'a Entry>,
 ) -> VersionVector {
-    let (mut seen, own) = (local.clone(), core.node.actor);
+    let mut seen = local.clone();
+    let own = core.node.actor;
     let contiguous_max = core.replicated_dots.contiguous_max.load(Ordering::Acquire);
     let unreplicated = local.last_of(own).saturating_sub(contiguous_max);
     if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !core.others().is_empty() {
@@ -67,7 +68,8 @@ mod tests {
 
     #[test]
     fn watermark_stops_at_first_gap() {
-        let (abroad, actor) = (ReplicatedDots::default(), Actor { node: NodeId(1), start: StartCount(2) });
+        let abroad = ReplicatedDots::default();
+        let actor = Actor { node: NodeId(1), start: StartCount(2) };
         let contiguous_max = || abroad.contiguous_max.load(Ordering::Acquire);
         abroad.add(actor, 4, 3);
         assert_eq!(contiguous_max(), 0);

@@ -54,7 +54,8 @@ impl ReadResolver {
             let is_same = response.is_same && self.entry.is_none();
             return if is_same { self.holders.push(from) } else { self.stale.push(from) };
         };
-        let (ours, own) = (self.entry.as_ref().map(Entry::digest), theirs.digest());
+        let ours = self.entry.as_ref().map(Entry::digest);
+        let own = theirs.digest();
         let merged = match self.entry.take() {
             Some(entry) => entry.merge(theirs),
             None => theirs,

@@ -72,7 +72,8 @@ pub(crate) async fn scan_range(
     let needed: fn(usize) -> usize = match level {
         ReadLevel::One => return scan_local(reads, range, level).await,
         ReadLevel::Session => {
-            let (seen, covers) = (reads.session_writes(context.session.as_ref())?, reads.core.shard.vector());
+            let seen = reads.session_writes(context.session.as_ref())?;
+            let covers = reads.core.shard.vector();
             if covers.covers(&seen) {
                 return scan_local(reads, range, level).await;
             }
@@ -121,7 +122,8 @@ async fn try_confirm_page(
     rest: &PlacementRange,
     deadline: Instant,
 ) -> Result<ConfirmedPage, AttemptError> {
-    let (request, reverse) = (rest.clone(), options.reverse);
+    let request = rest.clone();
+    let reverse = options.reverse;
     let own = reads.core.blocking(move |shard| shard.scan_page(&request, reverse, PAGE_ROWS)).await;
     let own = own.map_err(|error| reads.read_error(error))?;
     let mut shows = VersionVector::clone(&reads.core.shard.seen());
@@ -140,7 +142,8 @@ async fn try_confirm_page(
         shows.join(&found.receipt.seen);
         entries.insert(key, found.entry);
     }
-    let (range, now_ms) = (diff.range, reads.core.node.hlc.physical_ms());
+    let range = diff.range;
+    let now_ms = reads.core.node.hlc.physical_ms();
     let within = entries.into_iter().filter(|(key, _)| range.contains(key));
     let present = within.filter_map(|(key, entry)| Some(Row { key, entry: entry? }));
     let rows = present.filter(|row| !row.entry.is_deleted() && !row.entry.is_expired_at(now_ms)).collect();
@@ -159,9 +162,11 @@ async fn compare_page(
     let request = ScanDigestRequest { epoch: quorum.epoch, reverse: options.reverse, range_digest: seen }.encode();
     let mut responses = reads.broadcast(MessageKind::ScanDigest, request, deadline, ScanDigestResponse::decode);
     let mut is_joint = reads.core.is_joint();
-    let (mut matching, mut responders) = (BTreeSet::from([reads.core.id]), BTreeSet::from([reads.core.id]));
+    let mut matching = BTreeSet::from([reads.core.id]);
+    let mut responders = BTreeSet::from([reads.core.id]);
     let mut diff = PageDiff { range: own.range.clone(), differing: BTreeSet::new() };
-    let (mut newest, mut failures) = (quorum.epoch, Vec::new());
+    let mut newest = quorum.epoch;
+    let mut failures = Vec::new();
     loop {
         let are_enough = |these: &BTreeSet<ReplicaId>| quorum.is_quorum(these, options.needed, is_joint);
         if are_enough(&matching) {
@@ -254,7 +259,8 @@ impl QuorumRows {
         }
         if self.options.keys_only {
             for row in &mut rows {
-                (row.entry.value, row.entry.rule) = (Some(Bytes::new()), MergeRule::Lww);
+                row.entry.value = Some(Bytes::new());
+                row.entry.rule = MergeRule::Lww;
             }
         }
         self.buffered.extend(rows);
@@ -274,7 +280,8 @@ impl Rows for QuorumRows {
                 let page = confirm_page(&self.reads, &self.options, &rest).await?;
                 self.push_page(page);
             }
-            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut bytes = 0;
             while let Some(row) = self.buffered.front() {
                 bytes += row.bytes();
                 if !rows.is_empty() && (rows.len() >= rows_max || bytes > bytes_max) {

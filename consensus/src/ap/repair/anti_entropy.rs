@@ -105,7 +105,9 @@ impl PeerRepair {
     /// Compares the peer's version vector with the local state, and tracks how long the peer has lagged.
     fn classify(&mut self, local: &ApShardState, theirs: &VersionVector, now: Instant) -> SyncState {
         if theirs.covers(&local.vector) {
-            (self.in_sync_at, self.lagging_since, self.full_repairs) = (Some(local.merged), None, 0);
+            self.in_sync_at = Some(local.merged);
+            self.lagging_since = None;
+            self.full_repairs = 0;
             self.is_expedited = false;
             return SyncState::InSync;
         }
@@ -127,7 +129,8 @@ impl PeerRepair {
     }
 
     fn finish_round(&mut self, outcome: Result<(), ApError>, now: Instant) {
-        (self.is_running, self.compared_bytes) = (false, None);
+        self.is_running = false;
+        self.compared_bytes = None;
         let failures = self.failed.as_ref().map_or(0, |(failures, _, _)| *failures);
         self.failed = outcome.err().map(|why| {
             let pause = BACKOFF_MIN * 2_u32.pow(failures.min(BACKOFF_DOUBLINGS_MAX));
@@ -180,7 +183,8 @@ impl Repairer {
 
     /// The repair status towards each peer.
     pub(crate) fn status(&self) -> RepairStatus {
-        let (state, others) = (self.core.shard.state(), self.core.others());
+        let state = self.core.shard.state();
+        let others = self.core.others();
         let repairs = self.peers.lock();
         let others = others.into_iter().map(|(replica, node)| {
             let hints = state.hints.get(&replica).copied().unwrap_or_default();
@@ -215,7 +219,8 @@ impl Repairer {
             let last = self.core.log.last();
             let mut repairs = self.peers.lock();
             let repair = repairs.entry(from).or_default();
-            (repair.unclean_boot, repair.start_after_index) = (boot, repair.start_after_index.max(last));
+            repair.unclean_boot = boot;
+            repair.start_after_index = repair.start_after_index.max(last);
         }
         Ok(())
     }
@@ -235,7 +240,8 @@ impl Repairer {
     /// Starts a round with every live peer that may be out of sync. Each runs in its own task, so that a long full
     /// repair does not delay the others.
     pub(crate) fn start_rounds(self: &Arc<Self>) {
-        let (state, now) = (self.core.shard.state(), Instant::now());
+        let state = self.core.shard.state();
+        let now = Instant::now();
         let live = self.core.others().into_iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node));
         for peer in live {
             let hints = state.hints.get(&peer.0).copied().unwrap_or_default();
@@ -285,14 +291,16 @@ impl Repairer {
         }
         let sync_state = self.peers.lock().entry(replica).or_default().classify(&local, &theirs, Instant::now());
         if sync_state == SyncState::Stuck {
-            let (shard, node) = (self.core.shard_id(), peer.1);
+            let shard = self.core.shard_id();
+            let node = peer.1;
             let is_expedited = std::mem::take(&mut self.peers.lock().entry(replica).or_default().is_expedited);
             let cause = if is_expedited { "gossiped digests stay different" } else { "the peer has long been behind" };
             tracing::info!(%shard, %node, local = %local.vector, there = %theirs, "starting a full repair: {cause}");
             self.full_repair(peer, boot).await?;
             let mut repairs = self.peers.lock();
             let repair = repairs.entry(replica).or_default();
-            (repair.lagging_since, repair.full_repairs) = (None, repair.full_repairs + 1);
+            repair.lagging_since = None;
+            repair.full_repairs = repair.full_repairs + 1;
         }
         Ok(())
     }
@@ -338,7 +346,8 @@ impl Repairer {
     async fn send_entries(&self, peer: Peer, keys: Vec<Bytes>) -> Result<(), ApError> {
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
-            let (mut writes, mut bytes) = (Vec::new(), 0);
+            let mut writes = Vec::new();
+            let mut bytes = 0;
             while let Some(key) = keys.next_if(|_| bytes < REPLAY_BYTES_MAX) {
                 let entry = self.core.get_entry(key.clone()).await?;
                 if let Some(entry) = entry {
@@ -386,7 +395,8 @@ impl Repairer {
         mut start: Bytes,
     ) -> Result<(Vec<RangeDigest>, u64, Option<Bytes>), StorageError> {
         let ranges = self.core.blocking(move |shard| {
-            let (mut ranges, mut bytes) = (Vec::new(), 0);
+            let mut ranges = Vec::new();
+            let mut bytes = 0;
             while ranges.len() < RANGES_PER_MESSAGE {
                 let range_digest = shard.next_range_digest(&start, RANGE_ROWS)?;
                 bytes += range_digest.bytes as u64;
@@ -436,7 +446,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peer_that_stays_behind_gets_full_repair() {
-        let (mut repair, mut now) = (PeerRepair::default(), Instant::now());
+        let mut repair = PeerRepair::default();
+        let mut now = Instant::now();
         assert_eq!(repair.classify(&local(5), &vector(4), now), SyncState::Lagging);
         now += FULL_REPAIR_AFTER - Duration::from_millis(1);
         assert_eq!(repair.classify(&local(9), &vector(4), now), SyncState::Lagging);
@@ -462,7 +473,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peer_in_sync_needs_no_round_until_next_write() {
-        let (mut repair, now) = (PeerRepair::default(), Instant::now());
+        let mut repair = PeerRepair::default();
+        let now = Instant::now();
         assert!(repair.is_due(&PeerHints::default(), 0, now));
         assert_eq!(repair.classify(&local(5), &vector(7), now), SyncState::InSync);
         assert!(!repair.is_due(&PeerHints::default(), 5, now));
@@ -473,7 +485,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_round_is_retried_with_exponential_backoff() {
-        let (mut repair, now) = (PeerRepair::default(), Instant::now());
+        let mut repair = PeerRepair::default();
+        let now = Instant::now();
         let pauses = [1, 2, 4, 8].map(|times| {
             repair.finish_round(Err(ApError::ShuttingDown), now);
             let is_due = |after: Duration| repair.is_due(&PeerHints::default(), 1, now + after);

@@ -329,13 +329,17 @@ impl TombstoneGc {
 
     /// Scans all rows once and removes the deleted and expired entries below the watermark.
     async fn sweep(&self) -> Result<(), ApError> {
-        let (mut next, mut removed, mut due) = (Some(self.core.shard.spec().range.start.clone()), 0, NEVER);
+        let mut next = Some(self.core.shard.spec().range.start.clone());
+        let mut removed = 0;
+        let mut due = NEVER;
         let watermark = self.watermark();
         self.core.blocking(move |shard| shard.begin_sweep()).await;
         while let Some(start) = next.take() {
             let progress = self.core.blocking(move |shard| shard.sweep(&start, SWEEP_ROWS)).await;
             let progress = progress.inspect_err(|error| poison_if_fatal(&self.core.node.health, error))?;
-            (removed, due, next) = (removed + progress.removed, due.min(progress.gc_due), progress.next);
+            removed = removed + progress.removed;
+            due = due.min(progress.gc_due);
+            next = progress.next;
             if next.is_some() {
                 sleep(SWEEP_STEP_DELAY).await;
             }

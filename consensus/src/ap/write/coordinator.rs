@@ -127,7 +127,8 @@ impl WriteCoordinator {
     }
 
     async fn enqueue_and_wait(self: &Arc<Self>, request: WriteRequest, deadline: Duration) -> WriteResults {
-        let (command_count, shard) = (request.commands.len(), self.core.shard_id());
+        let command_count = request.commands.len();
+        let shard = self.core.shard_id();
         let refuse = |error: WriteError| vec![Err(error); command_count];
         let QueueHandle { ticket, response_rx, is_first } = match self.queue.push(request) {
             Ok(joined) => joined,
@@ -167,7 +168,8 @@ impl WriteCoordinator {
                 return Err(WriteError::ClockSuspect { why });
             }
         }
-        let (shard, config) = (self.core.shard_id(), self.core.config());
+        let shard = self.core.shard_id();
+        let config = self.core.config();
         if let Some(why) = self.core.node.peers.identity_doubt() {
             let why = format!("a peer disputes this node's identity, ask another node: {why}");
             return Err(WriteError::Stopped { shard, why, effect: Effect::None });
@@ -188,7 +190,8 @@ impl WriteCoordinator {
         let live =
             others.iter().filter(|(_, node)| !self.core.node.liveness.is_lost(*node)).map(|(replica, _)| *replica);
         let live: BTreeSet<ReplicaId> = live.chain([self.core.id]).collect();
-        let (ack, quorum) = (context.ack, JointQuorum::of(&config, self.core.id));
+        let ack = context.ack;
+        let quorum = JointQuorum::of(&config, self.core.id);
         let quorum = quorum.for_ack(ack);
         if !quorum.is_quorum(&live, |replicas| ack.needs(replicas), false) {
             let live = quorum.count(&live);
@@ -225,7 +228,8 @@ impl WriteCoordinator {
         }
         let (mut span, trace) = Span::shared("ap.replicate", queued.iter().map(|queued| &queued.request.trace));
         span.number("kvorum.shard", self.core.shard_id().0);
-        let (rule, epoch) = (self.core.config().ap.rule, self.core.config().settings.epoch);
+        let rule = self.core.config().ap.rule;
+        let epoch = self.core.config().settings.epoch;
         let (ap_record, waiters) = match rule {
             MergeRule::Lww => self.plan(queued),
             rule => CrdtPlanner::new(&self.core, &self.pending_entries, rule).plan(queued, &self.queue).await,
@@ -264,7 +268,8 @@ impl WriteCoordinator {
         let ttl_start_ms = later_wall_ms.unwrap_or_else(|| self.core.node.hlc.physical_ms());
         let first = next_dot(&self.core);
         let actor = first.actor;
-        let (mut stamp, mut record) = (self.core.next_stamp(), ApRecord { first: Some(first), ..ApRecord::default() });
+        let mut stamp = self.core.next_stamp();
+        let mut record = ApRecord { first: Some(first), ..ApRecord::default() };
         let waiters = queued.into_iter().map(|QueuedWrite { request, responder: answer, .. }| {
             let no_space = disk_space::rejection(&self.core, request.ack);
             let planned = request.commands.into_iter().map(|mut command| {
@@ -275,7 +280,8 @@ impl WriteCoordinator {
                 }
                 let principal = command.principal.take();
                 let ApWrite { key, entry } = self.write_of(command, ttl_start_ms, no_space.as_ref())?;
-                let (write_index, version) = (record.writes.len() as u32, Version { stamp, actor });
+                let write_index = record.writes.len() as u32;
+                let version = Version { stamp, actor };
                 stamp = stamp.next();
                 let number = first.number + u64::from(write_index);
                 record.writes.push(ApWrite { key, entry: Entry { version, number, ..entry } });
@@ -337,14 +343,16 @@ impl WriteCoordinator {
             return Err(error.clone());
         }
         check_key(&self.core, &key)?;
-        let (version, rule) = (Version::default(), MergeRule::Lww);
+        let version = Version::default();
+        let rule = MergeRule::Lww;
         Ok(ApWrite { key, entry: Entry { version, value, expires_ms, number: 0, rule } })
     }
 
     /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for
     /// those that do not.
     async fn replicate_round(self: Arc<Self>, mut round: Round, own: (AppendedRecord, OwnedSemaphorePermit)) {
-        let (mut own, mut resolved) = (Some(own), BTreeSet::new());
+        let mut own = Some(own);
+        let mut resolved = BTreeSet::new();
         for attempt in 1.. {
             let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
             let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
@@ -374,12 +382,16 @@ impl WriteCoordinator {
         own: Option<(AppendedRecord, OwnedSemaphorePermit)>,
         resolved: &mut BTreeSet<ReplicaId>,
     ) -> (AckTracker, u64) {
-        let (config, others) = (self.core.config(), self.core.others());
+        let config = self.core.config();
+        let others = self.core.others();
         let mut acks = AckTracker::new(JointQuorum::of(&config, self.core.id), self.core.id);
-        let (index, epoch) = (round.index, acks.epoch());
+        let index = round.index;
+        let epoch = acks.epoch();
         let mut newest = epoch;
         // Hints are recorded only after the local apply, because a full repair covers only applied rows.
-        let (mut missed, mut superseded, mut unseen) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut missed = Vec::new();
+        let mut superseded = BTreeSet::new();
+        let mut unseen = BTreeSet::new();
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
         match appended {
@@ -543,13 +555,16 @@ pub(super) fn check_key(core: &ReplicaCore, key: &[u8]) -> Result<(), WriteError
     if core.shard.spec().range.contains(key) {
         return Ok(());
     }
-    let (shard, epoch) = (core.shard_id(), core.config().settings.epoch);
+    let shard = core.shard_id();
+    let epoch = core.config().settings.epoch;
     Err(WriteError::StaleEpoch { shard, epoch, why: "a written key is outside this shard's range".into() })
 }
 
 /// Converts a write back into the command that would produce it.
 fn command_of(write: &ApWrite, principal: Option<Arc<str>>, now_ms: u64) -> WriteCommand {
-    let (key, condition, return_previous) = (write.key.clone(), Condition::Always, false);
+    let key = write.key.clone();
+    let condition = Condition::Always;
+    let return_previous = false;
     let operation = match write.entry.value.clone() {
         Some(value) => {
             let ttl_ms = write.entry.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms).max(1));

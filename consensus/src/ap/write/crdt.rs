@@ -75,7 +75,8 @@ impl<'a> CrdtPlanner<'a> {
 
     /// Returns the record, and a waiter for each request. Requests that do not fit return to the head of `queue`.
     pub(crate) async fn plan(mut self, queued: Vec<QueuedWrite>, queue: &WriteQueue) -> (ApRecord, Vec<Waiter>) {
-        let (mut waiters, mut queued) = (Vec::new(), queued.into_iter());
+        let mut waiters = Vec::new();
+        let mut queued = queued.into_iter();
         while self.bytes < self.core.node.size_limits.proposal_bytes_max
             && let Some(QueuedWrite { request, responder: answer, .. }) = queued.next()
         {
@@ -119,7 +120,8 @@ impl<'a> CrdtPlanner<'a> {
             }
             (None, _) => self.state_of(self.current_entry(&key).await?, observed),
         };
-        let (mut state, before) = (held.clone(), held.bytes());
+        let mut state = held.clone();
+        let before = held.bytes();
         let dot = Dot { number: self.first.number + position as u64, ..self.first };
         let number = state.change(dot, change).map_err(|overflow| {
             let problem = format!("is refused: {overflow}, and the counter stays as it is");
@@ -166,7 +168,8 @@ impl<'a> CrdtPlanner<'a> {
     /// Size limits apply only to writes that grow the value. A value that exceeds them through concurrent merges is
     /// kept and may only shrink.
     fn check_size(&self, before: &CrdtState, after: &CrdtState) -> Result<(), Refused> {
-        let (rule, bytes_max) = (self.rule, self.core.config().ap.value_bytes_max);
+        let rule = self.rule;
+        let bytes_max = self.core.config().ap.value_bytes_max;
         if rule == MergeRule::Siblings && after.items() > SIBLINGS_MAX && after.items() > before.items() {
             return Err(Refused::OverLimit {
                 field: "siblings",

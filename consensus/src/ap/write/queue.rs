@@ -105,14 +105,17 @@ impl WriteQueue {
     /// Takes the requests for one round. If the result is empty, the consumer must exit.
     pub(crate) fn take(&self, commands_max: usize, bytes_max: usize) -> Vec<QueuedWrite> {
         let mut waiting = self.waiting.lock();
-        let (mut taken, mut commands, mut bytes) = (Vec::new(), 0, 0);
+        let mut taken = Vec::new();
+        let mut commands = 0;
+        let mut bytes = 0;
         while let Some(next) = waiting.queued.pop_front() {
             let weight = next.weight;
             if next.responder.is_closed() {
                 waiting.bytes -= weight;
                 continue;
             }
-            (commands, bytes) = (commands + next.request.commands.len(), bytes + weight);
+            commands = commands + next.request.commands.len();
+            bytes = bytes + weight;
             if !taken.is_empty() && (commands > commands_max || bytes > bytes_max) {
                 waiting.queued.push_front(next);
                 break;
@@ -137,7 +140,8 @@ impl WriteQueue {
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.is_closed = true;
-        (waiting.queued, waiting.bytes) = (VecDeque::new(), 0);
+        waiting.queued = VecDeque::new();
+        waiting.bytes = 0;
     }
 }
 
@@ -157,7 +161,8 @@ mod tests {
     fn request(values: &[usize]) -> WriteRequest {
         let commands = values.iter().map(|bytes| {
             let value = Bytes::from(vec![0; *bytes]);
-            let (key, condition) = (Bytes::from_static(b"k"), Condition::Always);
+            let key = Bytes::from_static(b"k");
+            let condition = Condition::Always;
             let operation = Operation::Put { key, value, ttl_ms: None, condition, return_previous: false };
             WriteCommand { request: None, principal: None, operations: vec![operation] }
         });

@@ -62,7 +62,8 @@ impl Waiter {
 
     /// Responds according to the acknowledgements counted.
     pub(crate) fn respond(self, core: &ReplicaCore, acks: &AckTracker) {
-        let (ack, shard) = (self.ack, core.shard_id());
+        let ack = self.ack;
+        let shard = core.shard_id();
         if acks.status(ack) == AckStatus::Failed {
             let (durable, replicas) = acks.acked_and_total(ack);
             let why = acks.last_error().to_owned();

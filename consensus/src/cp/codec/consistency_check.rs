@@ -37,7 +37,9 @@ pub fn decode_hash_check_request(bytes: Bytes) -> Result<Vec<AppliedHash>, Decod
     let mut reader = Reader::open(bytes, "hash check request")?;
     let count = reader.count(24)?;
     let hashes = (0..count).map(|_| {
-        let (index, high, low) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let index = reader.u64()?;
+        let high = reader.u64()?;
+        let low = reader.u64()?;
         Ok((index, u128::from(high) << 64 | u128::from(low)))
     });
     let hashes = hashes.collect::<Result<Vec<_>, _>>()?;

@@ -267,7 +267,8 @@ fn quorum_send_time(
     if !has_committed_in_term {
         return None;
     }
-    let (matched, last_ack) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+    let matched = metrics.replication.as_ref()?;
+    let last_ack = metrics.heartbeat.as_ref()?;
     let sent = |voter: u64| {
         let knows_lease_setting =
             matched.get(&voter).copied().flatten().is_some_and(|log_id| log_id.index >= enabled_at);
@@ -366,8 +367,10 @@ mod tests {
         let ack_times = AckTimes::default();
         let log_id = LogId::new_term_index(3, 7);
         let mut metrics = Metrics::new_initial(1);
-        (metrics.state, metrics.current_term) = (ServerState::Leader, 3);
-        (metrics.last_log_index, metrics.cluster_committed) = (Some(7), Some(log_id));
+        metrics.state = ServerState::Leader;
+        metrics.current_term = 3;
+        metrics.last_log_index = Some(7);
+        metrics.cluster_committed = Some(log_id);
         for voter in [2, 3, 4] {
             ack_times.record(voter, 3, sent);
         }

@@ -165,7 +165,8 @@ impl ReadPath {
             }
             ReadLevel::Linearizable => {
                 let proven = timeout_at(deadline, self.prove_linearizable(deadline, attempt)).await;
-                let (shard, deadline) = (self.core.shard_id(), context.timeout);
+                let shard = self.core.shard_id();
+                let deadline = context.timeout;
                 proven.unwrap_or(Err(ReadError::DeadlineExceeded { shard, deadline }))
             }
             ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => {

@@ -82,7 +82,8 @@ struct RoundRunner {
 
 /// Creates the handle and the worker that serves it.
 pub(crate) fn read_index(core: Arc<GroupState>, raft: Raft<Types, StateMachine>) -> (ReadIndex, ReadIndexWorker) {
-    let ((majority, majority_queue), (leader, leader_queue)) = (new_batcher(), new_batcher());
+    let (majority, majority_queue) = new_batcher();
+    let (leader, leader_queue) = new_batcher();
     let rounds = ReadIndexWorker { majority: majority_queue, leader: leader_queue, runner: RoundRunner { core, raft } };
     (ReadIndex { majority, leader }, rounds)
 }

@@ -238,8 +238,9 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut queue: mpsc::Receiver<Waiter>) {
-        let (mut waiters, mut batch_delay, mut overlap) =
-            (Vec::new(), BatchDelay::default(), pin!(sleep(OVERLAP_AFTER)));
+        let mut waiters = Vec::new();
+        let mut batch_delay = BatchDelay::default();
+        let mut overlap = pin!(sleep(OVERLAP_AFTER));
         loop {
             tokio::select! {
                 // Responses first: they release reads.
@@ -264,7 +265,8 @@ impl Worker {
 
     /// `now` must be taken after the last of `waiters` arrived.
     fn start_round(&mut self, waiters: &mut Vec<Waiter>, now: Instant) {
-        let (mut groups, mut readers) = (Vec::new(), 0);
+        let mut groups = Vec::new();
+        let mut readers = 0;
         let mut checks: BTreeMap<NodeId, Vec<(usize, TermCheck)>> = BTreeMap::new();
         waiters.sort_by_key(|waiter| waiter.core.group);
         let mut waiters = waiters.drain(..).peekable();
@@ -287,7 +289,8 @@ impl Worker {
             metrics::read_round(readers);
         }
         if !checks.is_empty() {
-            (self.last_round, self.is_holding) = (self.last_round + 1, true);
+            self.last_round = self.last_round + 1;
+            self.is_holding = true;
             self.rounds.insert(self.last_round, Round { groups, open_calls: checks.len() });
             checks.into_iter().for_each(|(node, checks)| self.call(node, checks, now));
         }
@@ -305,7 +308,8 @@ impl Worker {
             payload: encode_term_checks(&checks),
             timeout: self.latencies.begin_call(node, now),
         };
-        let (peers, round) = (self.peers.clone(), self.last_round);
+        let peers = self.peers.clone();
+        let round = self.last_round;
         self.calls.push(Box::pin(async move {
             let answers = peers.call(message).await.ok().and_then(|reply| decode_confirmations(reply).ok());
             let confirmed = answers.filter(|answers| answers.len() == checks.len()).map(|answers| {
@@ -368,7 +372,8 @@ mod tests {
 
     #[test]
     fn fastest_peers_are_asked_and_the_others_once_an_interval() {
-        let (quorum, now) = (quorum(&[&[1, 2, 3, 4, 5]]), Instant::now());
+        let quorum = quorum(&[&[1, 2, 3, 4, 5]]);
+        let now = Instant::now();
         let mut latencies = Latencies { samples: BTreeMap::new(), interval: INTERVAL, timeout_max: 2 * INTERVAL };
         let asked = |latencies: &Latencies, at| -> Vec<u64> {
             quorum.choose(latencies, at).into_iter().map(|(_, node)| node.0).collect()

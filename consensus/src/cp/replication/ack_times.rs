@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn keeps_latest_acknowledged_send_time_per_term() {
-        let (ack_times, first) = (AckTimes::default(), Instant::now());
+        let ack_times = AckTimes::default();
+        let first = Instant::now();
         let later = first + Duration::from_millis(10);
         assert_eq!(ack_times.in_term(3, 2), None);
         ack_times.record(2, 3, later);

@@ -82,7 +82,8 @@ impl LazyFollowers {
         let mut followers = self.followers.lock();
         let state = followers.entry(follower).or_default();
         let had_waiting_reader = state.has_waiting_reader();
-        (state.eager_until, state.is_lazy) = (Some(Instant::now() + CATCH_UP_DURATION), false);
+        state.eager_until = Some(Instant::now() + CATCH_UP_DURATION);
+        state.is_lazy = false;
         if !had_waiting_reader {
             self.changed.notify_waiters();
         }
@@ -170,7 +171,8 @@ impl Drop for LazyStream {
     fn drop(&mut self) {
         let mut followers = self.policy.followers.lock();
         let Some(gone) = followers.get_mut(&self.follower) else { return };
-        let (had_acked, was_lazy) = (gone.matching.take().is_some(), std::mem::take(&mut gone.is_lazy));
+        let had_acked = gone.matching.take().is_some();
+        let was_lazy = std::mem::take(&mut gone.is_lazy);
         if had_acked && !was_lazy {
             followers.values_mut().for_each(|other| other.is_lazy = false);
             self.policy.changed.notify_waiters();
@@ -198,7 +200,8 @@ mod tests {
 
     #[test]
     fn follower_acking_after_majority_is_lazy_until_it_acks_first() {
-        let (policy, three): (_, &[&[u64]]) = (LazyFollowers::default(), &[&[1, 2, 3]]);
+        let policy = LazyFollowers::default();
+        let three: &[&[u64]] = &[&[1, 2, 3]];
         assert_eq!(lazy_after(&policy, three, &[(2, 5), (3, 5)]), [3]);
         assert_eq!(lazy_after(&policy, three, &[(2, 6), (2, 7), (3, 7)]), [3]);
         assert!(lazy_after(&policy, three, &[(3, 8)]).is_empty());
@@ -214,10 +217,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delay_ends_on_waiting_read_or_loss_of_other_follower() {
-        let (policy, three): (_, &[&[u64]]) = (Arc::new(LazyFollowers::default()), &[&[1, 2, 3]]);
+        let policy = Arc::new(LazyFollowers::default());
+        let three: &[&[u64]] = &[&[1, 2, 3]];
         let stream =
             |follower| policy.stream(follower, DELAY, CrossShardBatcher::new(IdleProbe::idle(), &Timing::default()));
-        let (needed, lazy, start) = (stream(2), stream(3), Instant::now());
+        let needed = stream(2);
+        let lazy = stream(3);
+        let start = Instant::now();
         assert_eq!(lazy_after(&policy, three, &[(2, 5), (3, 5)]), [3]);
         lazy.delay(start + DELAY, None).await;
         tokio::join!(lazy.delay(start + 2 * DELAY, None), async { drop(needed) });

@@ -222,7 +222,8 @@ impl RaftNetworkV2<Types> for Link {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         let route = self.route.clone();
-        let (delay_max, batcher) = (route.core.context.timing.lazy_follower_delay_max, route.core.batcher.clone());
+        let delay_max = route.core.context.timing.lazy_follower_delay_max;
+        let batcher = route.core.batcher.clone();
         let lazy_stream = (route.append_lane == Lane::Data)
             .then(|| route.core.lazy_followers.stream(route.target, delay_max, batcher));
         let send = move |request| -> BoxFuture<'static, _> { Box::pin(route.clone().append(request, option.clone())) };

@@ -132,8 +132,8 @@ where
         loop {
             let room = if *self.is_responsive { APPENDS_MAX } else { 1 };
             let has_room = self.in_flight.len() < room && self.delayed_until.is_none();
-            let (lazy_stream, generation) =
-                (self.lazy_stream.as_ref(), self.announced.map(|announced| announced.generation));
+            let lazy_stream = self.lazy_stream.as_ref();
+            let generation = self.announced.map(|announced| announced.generation);
             let batched_stream = lazy_stream.filter(|_| generation.is_some());
             tokio::select! {
                 // Responses first: polling them is what starts the queued requests, in order.
@@ -191,7 +191,8 @@ where
     /// The commit index to send: within a generation, the one sent with its first entries. Only uncommitted entries
     /// hold a commit back, because their own commit notification always follows.
     fn commit_to_announce(&mut self, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
-        let (now, commit) = (Instant::now(), request.leader_commit);
+        let now = Instant::now();
+        let commit = request.leader_commit;
         let fresh = |lazy_stream: &LazyStream| {
             Some(AnnouncedCommit { generation: lazy_stream.generation()?, commit, until: now + lazy_stream.delay_max })
         };
@@ -249,7 +250,8 @@ where
     fn end(&mut self) {
         self.input = None;
         self.held = None;
-        (self.lazy_stream, self.delayed_until) = (None, None);
+        self.lazy_stream = None;
+        self.delayed_until = None;
         self.in_flight.clear();
     }
 }
@@ -366,10 +368,14 @@ mod tests {
         respond: impl Fn(u64) -> AppendResult + Send + Sync + 'static,
     ) -> (Vec<Result<StreamAppendResult<Types>, RPCError<Types>>>, usize, usize) {
         let (input, taken) = input(count);
-        let (in_flight, max_in_flight) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let (highest, respond) = (Arc::clone(&max_in_flight), Arc::new(respond));
+        let in_flight = Arc::new(AtomicUsize::new(0));
+        let max_in_flight = Arc::new(AtomicUsize::new(0));
+        let highest = Arc::clone(&max_in_flight);
+        let respond = Arc::new(respond);
         let send = move |request: AppendEntriesRequest<Types>| {
-            let (in_flight, highest, respond) = (Arc::clone(&in_flight), Arc::clone(&highest), Arc::clone(&respond));
+            let in_flight = Arc::clone(&in_flight);
+            let highest = Arc::clone(&highest);
+            let respond = Arc::clone(&respond);
             async move {
                 highest.fetch_max(1 + in_flight.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
                 let index = request.prev_log_id.map_or(0, |log_id| log_id.index);
@@ -409,7 +415,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn failure_ends_stream_and_discards_later_appends() {
         let requested = Arc::new(Mutex::new(Vec::new()));
-        let (recorder, received) = (Arc::clone(&requested), Arc::clone(&requested));
+        let recorder = Arc::clone(&requested);
+        let received = Arc::clone(&requested);
         let mut is_responsive = true;
         let (results, _, _) = run(80, &mut is_responsive, move |index| {
             recorder.lock().push(index);

@@ -49,7 +49,8 @@ impl ReplicaStore {
         if let Some(upto) = upto {
             self.advance_past_purge(upto);
         }
-        let (engine, stage) = (self.engine.clone(), staged.manifest.id);
+        let engine = self.engine.clone();
+        let stage = staged.manifest.id;
         self.blocking.run(move || engine.discard_stage(stage)).await
     }
 }

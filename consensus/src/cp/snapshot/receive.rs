@@ -262,7 +262,8 @@ impl Stager {
         if let Some(IncomingSnapshot { stage, receiver, .. }) = previous {
             self.discard(stage, receiver).await;
         }
-        let (shard, stage) = (self.core.store.shard.clone(), self.core.store.next_stage());
+        let shard = self.core.store.shard.clone();
+        let stage = self.core.store.next_stage();
         let receiver = self.core.store.blocking.run(move || shard.receive_snapshot(stage)).await;
         let receiver = Some(receiver.map_err(|error| self.failed(&error))?);
         tracing::info!(group = %self.core.group, from, last = ?begin.meta.last_log_id, "receiving a snapshot");

@@ -83,7 +83,8 @@ impl<'link> SnapshotSender<'link> {
         let SnapshotBytes::Pinned(view) = snapshot.snapshot else {
             return Err(StreamingError::Network(NetworkError::from_string("a snapshot without bytes cannot be sent")));
         };
-        let (core, target) = (self.link.core().clone(), self.target());
+        let core = self.link.core().clone();
+        let target = self.target();
         core.snapshot_started(target, snapshot.meta.last_log_id.map_or(0, |last| last.index));
         let begin = SnapshotBegin { session: self.session, vote, meta: snapshot.meta };
         let mut guard = FailureGuard(Some((core, target)));

@@ -57,7 +57,8 @@ pub(crate) async fn erase(env: &Env, shard: Arc<CpShard>) -> Result<(), StorageE
 /// # Errors
 /// Engine errors.
 pub(crate) async fn erase_former_replica(env: &Env, spec: ShardSpec) -> Result<(), StorageError> {
-    let (engine, id) = (env.engine.clone(), spec.shard);
+    let engine = env.engine.clone();
+    let id = spec.shard;
     // The stored rows determine the mode, since the map may describe a later incarnation of the shard.
     if let Some(ap_spec) = env.blocking.run(move || ApShardSpec::stored(&*engine, id)).await? {
         disown(env, id.into()).await?;

@@ -50,7 +50,8 @@ pub(crate) struct LogEnd {
 /// Reads the end of a replica's log from the journal, so it also works while the group is hibernated.
 pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, StorageError> {
     let group = GroupId::from(shard.spec().shard);
-    let (state, applied) = (journal.group(group), shard.state().applied);
+    let state = journal.group(group);
+    let applied = shard.state().applied;
     let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose().map_err(unknown_format)?;
     let committed = state.committed.map(decode_log_id).transpose().map_err(unknown_format)?;
     let mut end = LogEnd {
@@ -162,7 +163,8 @@ pub(crate) async fn write_first_entry(
     shard: Arc<CpShard>,
     (me, initial_members): (ReplicaId, &[(ReplicaId, NodeId)]),
 ) -> std::io::Result<()> {
-    let (parts, health) = ((env.journal.clone(), env.engine.clone(), env.blocking.clone()), health.clone());
+    let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
+    let health = health.clone();
     let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await.map_err(to_io)?;
     let members: BTreeMap<_, _> =
         initial_members.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();

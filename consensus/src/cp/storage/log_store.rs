@@ -109,7 +109,8 @@ impl LogStore {
         let is_signal = matches!(flushed, IOFlushed::Signal(_));
         let flushed = Arc::new(Mutex::new(Some((flushed, span))));
         loop {
-            let (store, callback_slot) = (self.store.clone(), flushed.clone());
+            let store = self.store.clone();
+            let callback_slot = flushed.clone();
             let on_complete = Box::new(move |result: Result<(), StorageError>| {
                 if let Err(error) = &result {
                     store.poison_if_fatal(error);
@@ -303,7 +304,8 @@ mod tests {
     /// openraft sees a purge at once, but the journal drops only flushed entries. The rest follow after the next flush.
     #[tokio::test]
     async fn purge_never_passes_the_flushed_position() {
-        let (engine, journal) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let journal = MemDisk::new();
         let mut fixture = open(&engine, &journal);
         append(&mut fixture.log, 0..10).await;
         let mut machine = StateMachine::new(fixture.store.clone());
@@ -334,7 +336,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unsynced_entries_are_not_applied() {
-        let (engine, disk) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let disk = MemDisk::new();
         let mut fixture = open(&engine, &disk);
         disk.stall(true);
         let (done, _durable) = Types::oneshot();
@@ -354,7 +357,8 @@ mod tests {
     /// Stalls the sync, flushes the engine, loses power and restarts. The journal must hold everything the engine kept.
     #[tokio::test(start_paused = true)]
     async fn engine_is_not_ahead_of_journal_after_power_loss() {
-        let (engine, disk) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let disk = MemDisk::new();
         let mut fixture = open(&engine, &disk);
         fixture.log.append([blank(0)], IOFlushed::noop()).await.unwrap();
         let mut machine = StateMachine::new(fixture.store.clone());
@@ -375,7 +379,8 @@ mod tests {
 
     #[tokio::test]
     async fn vote_is_durable_when_save_vote_returns() {
-        let (engine, disk) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let disk = MemDisk::new();
         let mut fixture = open(&engine, &disk);
         let vote = Vote::new(7, 20);
         fixture.log.save_vote(&vote).await.unwrap();
@@ -388,11 +393,14 @@ mod tests {
     /// openraft would treat an error as fatal.
     #[tokio::test(start_paused = true)]
     async fn vote_truncate_and_install_wait_for_disk_space() {
-        let (engine, disk) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let disk = MemDisk::new();
         let mut fixture = open(&engine, &disk);
         append(&mut fixture.log, 0..3).await;
         fill(&fixture, &disk);
-        let (mut voter, mut truncator, store) = (fixture.log.clone(), fixture.log.clone(), fixture.store.clone());
+        let mut voter = fixture.log.clone();
+        let mut truncator = fixture.log.clone();
+        let store = fixture.store.clone();
         let vote = Vote::new(7, 20);
         let work = async {
             tokio::join!(
@@ -418,7 +426,8 @@ mod tests {
     /// A purge is deferred, and a blocked append does not keep the replica from stopping.
     #[tokio::test(start_paused = true)]
     async fn full_disk_neither_stops_replica_nor_blocks_shutdown() {
-        let (engine, disk) = (EngineDisk::new(), MemDisk::new());
+        let engine = EngineDisk::new();
+        let disk = MemDisk::new();
         let mut fixture = open(&engine, &disk);
         append(&mut fixture.log, 0..6).await;
         let mut machine = StateMachine::new(fixture.store.clone());

@@ -126,7 +126,8 @@ impl ReplicaStore {
         let applied = shard_state.applied.position.map(|position| position.index);
         let has_leases = shard_state.settings.is_some_and(|settings| settings.has_leases)
             || log_enables_leases(&*journal, group, applied)?;
-        let (flushed, applied_hash) = (shard.flushed()?.position, shard.applied_hash());
+        let flushed = shard.flushed()?.position;
+        let applied_hash = shard.applied_hash();
         let stage_first = Self::own_stages(group, &engine.stages()?).max().map_or(0, |stage| stage + 1);
         Ok(Arc::new(ReplicaStore {
             group,

@@ -139,7 +139,8 @@ impl StateMachine {
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let read =
             move || entries.into_iter().map(|entry| to_logged_entry(entry, batch)).collect::<Result<Vec<_>, _>>();
-        let (store, token) = (self.store.clone(), self.token.clone());
+        let store = self.store.clone();
+        let token = self.token.clone();
         let apply = move |entries: &[LoggedEntry]| {
             let _guard = token.enter().ok_or(StorageError::Stopped)?;
             note_leases(&store, entries);
@@ -166,7 +167,8 @@ impl StateMachine {
 
     /// Copies a pinned view of another replica of this process into a stage of this one.
     async fn stage(&self, mut view: Box<ShardSnapshot>) -> Result<StagedSnapshot, StorageError> {
-        let (shard, stage) = (self.store.shard.clone(), self.store.next_stage());
+        let shard = self.store.shard.clone();
+        let stage = self.store.next_stage();
         let staged = self.store.blocking.run(move || {
             let mut receiver = shard.receive_snapshot(stage)?;
             while let Some(chunk) = view.next_chunk(LOCAL_CHUNK_BYTES)? {

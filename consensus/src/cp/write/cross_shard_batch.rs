@@ -120,7 +120,8 @@ impl CrossShardBatcher {
 
     /// Waits until the next batch is released. Cancel-safe: a dropped caller does not delay the others.
     pub(crate) async fn wait_for_batch(self: &Arc<Self>) -> BatchSlot {
-        let (mut last_released, arrived_at) = (self.last_released.subscribe(), Instant::now());
+        let mut last_released = self.last_released.subscribe();
+        let arrived_at = Instant::now();
         let number = *last_released.borrow_and_update() + 1;
         tokio::select! {
             // Do not release a batch twice.
@@ -196,8 +197,11 @@ impl State {
         self.backoff_until = (self.idle_latency < CPU_BOUND_THRESHOLD).then_some(now + PROBE_BACKOFF);
         let has_enough_shards = self.entries.max(self.busy_shards) >= BUSY_SHARDS_MIN;
         self.credit = if has_enough_shards { SPARSE_BATCHES_MAX } else { self.credit.saturating_sub(1) };
-        (self.entries, self.pending, self.commands) = (0, 0, 0);
-        (self.released_at, self.completed_at) = (Some(now), None);
+        self.entries = 0;
+        self.pending = 0;
+        self.commands = 0;
+        self.released_at = Some(now);
+        self.completed_at = None;
         if self.generation.is_none_or(|(_, began)| now - began >= generation_length) {
             self.generation = Some((self.generation.map_or(0, |(number, _)| number + 1), now));
         }

@@ -74,10 +74,14 @@ impl Proposer {
     /// Runs until aborted. Waiting callers then see that the replica stopped.
     pub(crate) async fn run(self) {
         let mut in_flight: FuturesUnordered<BoxFuture<'static, usize>> = FuturesUnordered::new();
-        let (mut commands_in_flight, mut batch_delay) = (0, BatchDelay::default());
-        let (mut last_progress, time_limit) = (Instant::now(), self.core.context.timing.election_min);
-        let (limits, batcher) = (self.core.context.size_limits, &self.core.batcher);
-        let (mut is_initialized, mut busy) = (false, None);
+        let mut commands_in_flight = 0;
+        let mut batch_delay = BatchDelay::default();
+        let mut last_progress = Instant::now();
+        let time_limit = self.core.context.timing.election_min;
+        let limits = self.core.context.size_limits;
+        let batcher = &self.core.batcher;
+        let mut is_initialized = false;
+        let mut busy = None;
         let mut batch_wait: Option<BoxFuture<'_, BatchSlot>> = None;
         loop {
             let has_room = in_flight.len() < limits.proposals_in_flight_max.max(1) && batch_wait.is_none();

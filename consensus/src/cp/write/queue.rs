@@ -107,7 +107,8 @@ impl ProposalQueue {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        (state.commands, state.bytes) = (VecDeque::new(), 0);
+        state.commands = VecDeque::new();
+        state.bytes = 0;
     }
 
     /// Wakes the proposer even if nothing is queued.
@@ -151,7 +152,8 @@ impl ProposalQueue {
     /// Takes what fits into one proposal: at least one command, if there is one.
     pub(crate) fn take(&self, bytes_max: usize, commands_max: usize) -> Vec<QueuedCommand> {
         let mut state = self.state.lock();
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = state.commands.front() {
             if taken.len() >= commands_max.max(1) || (!taken.is_empty() && bytes + next.weight > bytes_max) {
                 break;
@@ -194,7 +196,8 @@ mod tests {
     #[test]
     fn command_is_either_taken_or_withdrawn() {
         let queue = ProposalQueue::new(1 << 20);
-        let (first, second) = (put_one(&queue, 1), put_one(&queue, 1));
+        let first = put_one(&queue, 1);
+        let second = put_one(&queue, 1);
         assert!(matches!(first.close()[..], [ProposalOutcome::Withdrawn]));
         let taken = queue.take(usize::MAX, 10);
         assert_eq!(taken.len(), 1);
@@ -236,7 +239,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn closing_the_queue_releases_all_callers() {
         let queue = ProposalQueue::new(1_000);
-        let (taken, before) = (put_one(&queue, 1), put_one(&queue, 1));
+        let taken = put_one(&queue, 1);
+        let before = put_one(&queue, 1);
         let in_flight = queue.take(usize::MAX, 1);
         queue.close();
         let after = put_one(&queue, 1);

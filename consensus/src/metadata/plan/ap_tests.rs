@@ -133,7 +133,9 @@ fn ap_replica_change_increments_epoch() {
     );
     assert_eq!((map.shards[&shard].epoch, shards_of_ap(&map)[&shard].clone()), (epoch + 2, holders));
     let (of_cp, row) = map.shards.iter().find(|(shard, _)| map.mode_of(**shard) == Mode::Cp).unwrap();
-    let (of_cp, epoch, from) = (*of_cp, row.epoch, row.replicas[0].node);
+    let of_cp = *of_cp;
+    let epoch = row.epoch;
+    let from = row.replicas[0].node;
     apply_command(&mut map, &operate(of_cp, OperatorSpec::Move { from, to: NodeId(4) }), &BTreeSet::new());
     assert_eq!(map.shards[&of_cp].epoch, epoch, "in CP, Raft tracks the membership");
 }

@@ -28,7 +28,8 @@ impl PlanBuilder<'_> {
         let Some(mut row) = self.map.keyspaces.get(&id).filter(|row| row.options.is_restoring).cloned() else {
             return Err(AdminError::NotFound { what: format!("restore into keyspace number {id}") });
         };
-        (row.name, row.options.is_restoring) = (name.to_owned(), false);
+        row.name = name.to_owned();
+        row.options.is_restoring = false;
         self.take_name(name, id, &[]);
         self.put(Row::Keyspace(row));
         Ok(())

@@ -195,7 +195,8 @@ fn check_split_points(points: &[Bytes]) -> Result<(), AdminError> {
         return Err(invalid("split_at", problem));
     }
     for (at, point) in points.iter().enumerate() {
-        let (number, shown) = (at + 1, point.escape_ascii());
+        let number = at + 1;
+        let shown = point.escape_ascii();
         if point.is_empty() {
             return Err(invalid("split_at", format!("point {number} is empty: a point is the first key of a shard")));
         }

@@ -77,8 +77,13 @@ pub fn plan(
             builder.join(row, lost)?;
         }
         MetadataCommand::Announce { node, client, peer, zone, feature_version, build } => {
-            let (client, peer, zone, build) = (client.clone(), peer.clone(), zone.clone(), build.clone());
-            let (node, feature_version, state) = (*node, *feature_version, NodeState::Active);
+            let client = client.clone();
+            let peer = peer.clone();
+            let zone = zone.clone();
+            let build = build.clone();
+            let node = *node;
+            let feature_version = *feature_version;
+            let state = NodeState::Active;
             builder.announce(NodeRow { node, client, peer, zone, directory: 0, state, feature_version, build })?;
         }
         MetadataCommand::Operate { shard, spec, origin, cause } => {
@@ -131,7 +136,8 @@ pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, Adm
     for (name, spec) in &config.keyspaces {
         let mut builder = PlanBuilder::new(&map);
         builder.create(name, spec, now_ms, &BTreeSet::new())?;
-        let (rows, counters) = (builder.edits, builder.counters);
+        let rows = builder.edits;
+        let counters = builder.counters;
         rows.into_iter().for_each(|edit| push_edit(&mut map, edit));
         map.counters = counters;
     }
@@ -435,7 +441,8 @@ impl<'a> PlanBuilder<'a> {
             ));
         }
         if row.feature_version < self.map.feature_version {
-            let (supported, required) = (row.feature_version.0, self.map.feature_version.0);
+            let supported = row.feature_version.0;
+            let required = self.map.feature_version.0;
             let problem = format!(
                 "build {:?} supports feature versions up to {supported}, and the cluster has been raised to \
                  {required}: start a newer build",
@@ -506,7 +513,8 @@ mod tests {
     const NOW_MS: u64 = 1_700_000_000_000;
 
     fn node(id: u64) -> NodeRow {
-        let (client, peer) = (format!("10.0.0.{id}:7101"), format!("10.0.0.{id}:7201"));
+        let client = format!("10.0.0.{id}:7101");
+        let peer = format!("10.0.0.{id}:7201");
         NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0)
     }
 
@@ -772,7 +780,8 @@ mod tests {
             peer: peer.to_owned(),
             zone: String::new(),
         };
-        let (client, peer) = (node(2).client, node(2).peer);
+        let client = node(2).client;
+        let peer = node(2).peer;
         for (field, command) in [("peer", join("h:1", &peer)), ("client", join(&client, "h:2"))] {
             let refused = try_plan(&map, &command).unwrap_err().to_string();
             assert!(
@@ -948,7 +957,8 @@ mod tests {
         let mut map = mixed(5, 3);
         apply_command(&mut map, &create("k", hash(1)));
         let settings = |map: &ClusterMap| {
-            let (keyspace, shard) = (map.keyspaces.values().next().unwrap(), map.shards.values().next().unwrap());
+            let keyspace = map.keyspaces.values().next().unwrap();
+            let shard = map.shards.values().next().unwrap();
             crate::metadata::model::settings_of(keyspace, shard, map.feature_version)
         };
         assert_eq!(
@@ -987,14 +997,17 @@ mod tests {
     #[test]
     fn node_that_never_started_does_not_count_for_the_majority_of_nodes() {
         let mut map = bootstrapped(3);
-        let (client, peer) = ("new:1".to_owned(), "new:2".to_owned());
+        let client = "new:1".to_owned();
+        let peer = "new:2".to_owned();
         let join =
             MetadataCommand::Join { directory: 9, client: client.clone(), peer: peer.clone(), zone: String::new() };
         let node = apply_command(&mut map, &join).node.unwrap();
         apply_command(&mut map, &create("k", hash(4)));
         assert!(map.shards.keys().any(|shard| map.replica_on(*shard, node).is_some()));
         assert!(!map.holders().contains(&node));
-        let (zone, version, build) = (String::new(), map.feature_version, "kvd".to_owned());
+        let zone = String::new();
+        let version = map.feature_version;
+        let build = "kvd".to_owned();
         apply_command(
             &mut map,
             &MetadataCommand::Announce { node, client, peer, zone, feature_version: version, build },

@@ -95,7 +95,8 @@ impl PlanBuilder<'_> {
     pub(crate) fn finish_operator(&mut self, operator: OperatorId, result: &OperatorResult, now_ms: u64) {
         let Some(row) = self.map.operators.get(&operator).filter(|row| row.is_open()) else { return };
         self.operator = Some(operator);
-        let (added, removed) = (row.task.added(), row.task.removed());
+        let added = row.task.added();
+        let removed = row.task.removed();
         let is_done = *result == OperatorResult::Done;
         let mut replicas = self.map.replicas_of(row.shard).to_vec();
         let gone = if is_done { removed } else { added };
@@ -141,8 +142,8 @@ impl PlanBuilder<'_> {
         let Some(row) = self.map.shards.get(&shard) else { return };
         // In AP, a new replica set is a new epoch, because acknowledgements count only within one epoch.
         let is_new_epoch = self.map.mode_of(shard) == Mode::Ap && replicas != row.replicas;
-        let (epoch, preferred_leader) =
-            (row.epoch + u64::from(is_new_epoch), preferred_leader.unwrap_or(row.preferred_leader));
+        let epoch = row.epoch + u64::from(is_new_epoch);
+        let preferred_leader = preferred_leader.unwrap_or(row.preferred_leader);
         let changed = ShardRow { replicas, epoch, preferred_leader, ..row.clone() };
         if changed != *row {
             self.put(Row::Shard(changed));
@@ -184,7 +185,8 @@ impl<'a> OperatorCheck<'a> {
             map.keyspaces.get(&row.keyspace).map_or(1, |keyspace| keyspace.replicas as usize)
         };
         if let Some(operator) = map.operator_of(shard) {
-            let (id, task) = (operator.id, operator.task);
+            let id = operator.id;
+            let task = operator.task;
             let problem = format!(
                 "operator {id} ({task}) is under way on shard {shard}: wait for it (kvctl operator show {id}), or cancel it (kvctl operator cancel {id})"
             );
@@ -202,7 +204,8 @@ impl<'a> OperatorCheck<'a> {
     }
 
     fn check(&self, spec: OperatorSpec, origin: Origin) -> Result<(), AdminError> {
-        let (shard, count) = (self.shard, self.replicas.len());
+        let shard = self.shard;
+        let count = self.replicas.len();
         let may_shrink = origin == Origin::Drain && count > 1 && self.map.drop_of(shard).is_some();
         match spec {
             OperatorSpec::Move { from, to } => {

@@ -177,7 +177,8 @@ fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
         let row = map.shards.get_mut(&shard).expect("its key was just read");
         let (gone, left): (Vec<_>, Vec<_>) = row.replicas.iter().partition(|replica| lost.contains(&replica.node));
         if !gone.is_empty() && !left.is_empty() {
-            (row.replicas, row.epoch) = (left, row.epoch + 1);
+            row.replicas = left;
+            row.epoch = row.epoch + 1;
         }
     }
 }
@@ -195,7 +196,8 @@ fn remove_lost_nodes(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
 /// The edits that turn `from` into `to`, except for the counters, which every change writes.
 fn differences(from: &ClusterMap, to: &ClusterMap) -> Vec<RowEdit> {
     let by_key = |map: &ClusterMap| map.rows().map(|row| (row.key(), row)).collect::<BTreeMap<RowKey, Row>>();
-    let (before, after) = (by_key(from), by_key(to));
+    let before = by_key(from);
+    let after = by_key(to);
     let gone = before.keys().filter(|key| !after.contains_key(key)).map(|key| RowEdit::Remove(*key));
     let gone: Vec<RowEdit> = gone.collect();
     let is_changed = |(key, row): &(RowKey, Row)| *key != RowKey::Counters && before.get(key) != Some(row);
@@ -271,7 +273,8 @@ mod tests {
     #[test]
     fn survivor_becomes_sole_successor_and_lost_nodes_are_removed() {
         let (mut map, shard) = cluster(3);
-        let (source, other) = (replica_address(&map, shard, 1), replica_address(&map, shard, 2));
+        let source = replica_address(&map, shard, 1);
+        let other = replica_address(&map, shard, 2);
         let spec = OperatorSpec::Lead(NodeId(2));
         let cause = String::new();
         apply_command(&mut map, &MetadataCommand::Operate { shard, spec, origin: Origin::User, cause });
@@ -336,7 +339,8 @@ mod tests {
             apply_command(&mut side, &recover(&request));
             side
         };
-        let (one, other) = (side(*one), side(*other));
+        let one = side(*one);
+        let other = side(*other);
         assert_ne!(one.shards[&shard].incarnation, other.shards[&shard].incarnation);
         assert_ne!(one.shards[&shard].replicas[0].replica, other.shards[&shard].replicas[0].replica);
         assert_ne!(one.metadata[0].replica, other.metadata[0].replica);
@@ -368,7 +372,8 @@ mod tests {
         let spec = KeyspaceSpec { mode: Some(Mode::Ap), ..KeyspaceSpec::default() };
         apply_command(&mut map, &MetadataCommand::CreateKeyspace { name: "carts".to_owned(), spec });
         let carts = *map.shards.keys().find(|id| map.mode_of(**id) == Mode::Ap).unwrap();
-        let (before, source) = (map.shards[&carts].clone(), replica_address(&map, shard, 1));
+        let before = map.shards[&carts].clone();
+        let source = replica_address(&map, shard, 1);
         apply_command(&mut map, &recover(&recovery(5, &[2, 3], vec![recovered_shard(shard, Some(source))])));
         let row = &map.shards[&carts];
         assert_eq!(row.replicas.iter().map(|replica| replica.node).collect::<Vec<_>>(), [NodeId(1)]);

@@ -386,7 +386,8 @@ pub(super) mod tests {
     pub(in crate::metadata) const LONG: Duration = Duration::from_secs(3_600);
 
     fn node(id: u64, zone: u64) -> NodeRow {
-        let (client, peer) = (format!("10.0.0.{id}:7101"), format!("10.0.0.{id}:7201"));
+        let client = format!("10.0.0.{id}:7101");
+        let peer = format!("10.0.0.{id}:7201");
         NodeRow::of_this_build(NodeId(id), client, peer, format!("z{zone}"), 0)
     }
 

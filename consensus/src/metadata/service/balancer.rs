@@ -81,7 +81,8 @@ impl MetadataService {
 
     /// The unreachable nodes, and for how long this node has continuously seen them down.
     fn lost_for(&self) -> BTreeMap<NodeId, Duration> {
-        let (now, lost) = (Instant::now(), self.lost());
+        let now = Instant::now();
+        let lost = self.lost();
         let mut lost_since = self.lost_since.lock();
         lost_since.retain(|node, _| lost.contains(node));
         lost.into_iter().map(|node| (node, now - *lost_since.entry(node).or_insert(now))).collect()
@@ -89,7 +90,9 @@ impl MetadataService {
 
     /// Approximate size in bytes of each local replica.
     pub async fn local_shard_sizes(&self) -> BTreeMap<ShardId, u64> {
-        let (map, me, engine) = (self.map(), self.me, Arc::clone(&self.env.engine));
+        let map = self.map();
+        let me = self.me;
+        let engine = Arc::clone(&self.env.engine);
         let local_shard_sizes = move || {
             let held = map.shards.values().filter(|row| row.replicas.iter().any(|replica| replica.node == me));
             let (shards, ranges): (Vec<ShardId>, Vec<_>) =
@@ -173,7 +176,9 @@ impl MetadataService {
                 "this node does not lead the metadata".to_owned(),
             ));
         }
-        let (map, command, stats) = (self.map(), command.clone(), self.stats());
+        let map = self.map();
+        let command = command.clone();
+        let stats = self.stats();
         match self.env.blocking.run(move || dry_run(&map, &command, &stats)).await {
             Ok(result) => MetadataResponse::DryRun(result),
             Err(error) => MetadataResponse::CommandResult(CommandResult::Refused(error)),

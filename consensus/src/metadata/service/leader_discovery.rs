@@ -158,7 +158,8 @@ impl MetadataService {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, MetadataError> {
-        let (from_replica, to_replica) = (ReplicaId(0), ReplicaId(0));
+        let from_replica = ReplicaId(0);
+        let to_replica = ReplicaId(0);
         let message =
             Outgoing { to, lane: Lane::Data, group: NODE_GROUP, from_replica, to_replica, kind, payload, timeout };
         self.peers.call(message).await.map_err(Into::into)

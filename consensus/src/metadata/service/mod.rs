@@ -446,7 +446,9 @@ impl MetadataService {
 
     /// Runs on the blocking pool, because placing thousands of shards is slow.
     async fn plan(&self, map: Arc<ClusterMap>, command: &MetadataCommand) -> Result<Plan, AdminError> {
-        let (command, now_ms, lost) = (command.clone(), self.env.clock.now_ms(), self.lost());
+        let command = command.clone();
+        let now_ms = self.env.clock.now_ms();
+        let lost = self.lost();
         self.env.blocking.run(move || plan(&map, &command, now_ms, &lost)).await
     }
 

@@ -107,7 +107,8 @@ impl MetadataService {
             // A timeout is not a failure; the step ends so that the worker shows progress.
             let _ = timeout(CHANGELOG_WAIT_TIMEOUT, map_reader.reader.wait()).await;
         }
-        let (map_reader, shard) = (slot.take(), Arc::clone(&local.shard));
+        let map_reader = slot.take();
+        let shard = Arc::clone(&local.shard);
         let read = self.env.blocking.run(move || match map_reader {
             Some(map_reader) => map_reader.catch_up(),
             None => MapReader::begin(&shard),
@@ -246,7 +247,8 @@ impl MetadataService {
         // A map from before the last recovery may belong to an abandoned history.
         let is_same_history = request.revision > 1 && request.revision >= newer.history_start();
         if is_same_history && newer.revision - request.revision <= EDITS_MAX {
-            let (shard, upto) = (Arc::clone(&local.shard), newer.revision);
+            let shard = Arc::clone(&local.shard);
+            let upto = newer.revision;
             let edits = self.env.blocking.run(move || edits_since(&shard, request, upto)).await;
             if let Some(edits) = edits? {
                 return Ok(MapUpdate::Edits(newer.revision, edits).encode());
@@ -307,7 +309,8 @@ impl MapReader {
     }
 
     fn take(&mut self, change: Change) -> Result<(), StorageError> {
-        let (end, is_last) = (change.seq + 1, change.is_last_of_batch);
+        let end = change.seq + 1;
+        let is_last = change.is_last_of_batch;
         self.pending.extend(edit_of(change)?);
         if is_last {
             self.pending.drain(..).for_each(|edit| self.map.apply(edit));
@@ -342,7 +345,8 @@ fn sync_source(map: &ClusterMap, me: NodeId, turn: usize) -> Option<(NodeId, boo
     let others: Vec<NodeId> = others.collect();
     let round = holders.len() + usize::from(!others.is_empty());
     // Offset by node id, to spread the load over the holders.
-    let (position, spread) = (turn.checked_rem(round)?, me.0 as usize);
+    let position = turn.checked_rem(round)?;
+    let spread = me.0 as usize;
     Some(match position < holders.len() {
         true => (holders[(spread + position) % holders.len()], true),
         false => (others[(spread + turn / round) % others.len()], false),
@@ -419,7 +423,8 @@ mod tests {
     }
 
     fn node(id: u64) -> Row {
-        let (client, peer) = (format!("node-{id}:1"), format!("node-{id}:2"));
+        let client = format!("node-{id}:1");
+        let peer = format!("node-{id}:2");
         Row::Node(NodeRow::of_this_build(NodeId(id), client, peer, String::new(), 0))
     }
 

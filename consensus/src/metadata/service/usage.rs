@@ -61,9 +61,11 @@ impl MetadataService {
     }
 
     async fn count_range(&self, range: KeyRange) -> Result<u64, StorageError> {
-        let (mut total, mut rest) = (0, Some(range));
+        let mut total = 0;
+        let mut rest = Some(range);
         while let Some(range) = rest {
-            let (engine, started) = (Arc::clone(&self.env.engine), Instant::now());
+            let engine = Arc::clone(&self.env.engine);
+            let started = Instant::now();
             let page = move || {
                 let mut cursor = engine.view().cursor(ColumnFamily::Data, range.clone(), Direction::Forward);
                 let mut bytes = 0;
@@ -76,7 +78,8 @@ impl MetadataService {
                 Ok::<_, StorageError>((bytes, None))
             };
             let (bytes, next) = self.env.blocking.run(page).await?;
-            (total, rest) = (total + bytes, next);
+            total = total + bytes;
+            rest = next;
             sleep((started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1))).await;
         }
         Ok(total)

@@ -64,7 +64,8 @@ impl CpReplica {
         let live: Vec<ReplicaId> = live.into_iter().map(|voter| voter.replica).collect();
         let skipped = skipped.into_iter().map(|voter| voter.replica).collect();
         hibernate::pause_raft(&group);
-        let (request, rpc_timeout) = (HibernateRequest { term, index }, self.context.timing.election_min);
+        let request = HibernateRequest { term, index };
+        let rpc_timeout = self.context.timing.election_min;
         let agreed = tokio::select! {
             biased;
             agreed = hibernate::request_hibernate(&group, request, &live, rpc_timeout) => agreed,
@@ -186,7 +187,8 @@ impl CpReplica {
     async fn handle_hibernate(self: &Arc<Self>, message: Incoming) -> Result<Bytes, HandleError> {
         let request =
             HibernateRequest::decode(message.payload).map_err(|error| HandleError::Refused(error.to_string()))?;
-        let (from, me) = (message.from_replica, self.clone());
+        let from = message.from_replica;
+        let me = self.clone();
         let (result_tx, result_rx) = oneshot::channel();
         // Spawned, so that a replica that agreed hibernates even if the call is cancelled.
         self.context.tasks.spawn(async move {

@@ -246,7 +246,8 @@ mod tests {
     #[tokio::test]
     async fn group_is_blocked_only_by_lost_nodes() {
         let nodes = |states: [NodeLiveness; 3]| [ME, OTHER, NodeId(3)].into_iter().zip(states).collect::<Vec<_>>();
-        let (lost, unknown) = (NodeLiveness::Lost, NodeLiveness::Unknown);
+        let lost = NodeLiveness::Lost;
+        let unknown = NodeLiveness::Unknown;
         assert_eq!(blocked_reason(&nodes([alive(), alive(), lost])), None);
         assert_eq!(blocked_reason(&nodes([alive(), unknown, lost])), None, "an unknown node may be alive");
         let reason = blocked_reason(&nodes([alive(), lost, lost]));

@@ -71,7 +71,8 @@ impl CpReplica {
     ) -> Result<Box<dyn Rows>, ReadError> {
         self.reject_stale_epoch(context)?;
         let _ = self.context.hlc.observe(context.stamp);
-        let (shard, blocking) = (self.shard.clone(), self.context.env.blocking.clone());
+        let shard = self.shard.clone();
+        let blocking = self.context.env.blocking.clone();
         let scan = blocking.run(move || shard.scan(range)).await;
         let scan = scan.map_err(|error| to_read_error(self.shard_id(), error))?;
         let receipt = self.hibernated_receipt(level, scan.position().unwrap_or_default(), None);

@@ -75,7 +75,8 @@ pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataS
     let stopped = causes.poisoned.or_else(|| causes.draining.then(|| "it is stopping".to_owned()));
     for row in map.operators.values().filter(|row| row.is_open()) {
         if let (Some(replica), None) = (replicas.ap_replica(row.shard), &stopped) {
-            let (metadata, map) = (Arc::clone(metadata), Arc::clone(&map));
+            let metadata = Arc::clone(metadata);
+            let map = Arc::clone(&map);
             replicas.context.tasks.spawn(async move { replica.drive_reconfig(&metadata, &map).await });
         }
         let Some(replica) = replicas.get(GroupId::from(row.shard)) else { continue };
@@ -98,7 +99,8 @@ pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataS
 
 /// Runs one step in the background, unless one is in progress.
 fn spawn_step(metadata: &Arc<MetadataService>, replica: Arc<CpReplica>, map: &Arc<ClusterMap>) {
-    let (metadata, map) = (Arc::clone(metadata), Arc::clone(map));
+    let metadata = Arc::clone(metadata);
+    let map = Arc::clone(map);
     replica.context.clone().tasks.spawn(async move {
         let Ok(_guard) = replica.step_lock.try_lock() else { return };
         let result = replica.take_step(&metadata, &map).await;

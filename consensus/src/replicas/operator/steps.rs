@@ -60,7 +60,8 @@ pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipV
         Task::Lead(_) if is_cancelled => OperatorStep::End(OperatorResult::Cancelled),
         Task::Lead(node) => OperatorStep::TransferLeader(node),
         Task::Change { add, remove } => {
-            let (add, remove) = (add.map(|(replica, _)| replica), remove.map(|(replica, _)| replica));
+            let add = add.map(|(replica, _)| replica);
+            let remove = remove.map(|(replica, _)| replica);
             if is_cancelled { roll_back(voters, add, remove, view) } else { advance(voters, add, remove, view) }
         }
     }
@@ -327,7 +328,8 @@ mod tests {
             rounds in proptest::collection::vec((any::<Index>(), any::<bool>(), 0..12_u8), 60),
         ) {
             let before: BTreeSet<ReplicaId> = (1..=replicas).map(ReplicaId).collect();
-            let (add, remove) = (has_add.then_some(9), has_remove.then_some(1));
+            let add = has_add.then_some(9);
+            let remove = has_remove.then_some(1);
             let mut operator = change(add, remove);
             let mut model = Model { voters: vec![before.clone()], learners: BTreeSet::new() };
             let mut ended = None;
@@ -340,7 +342,8 @@ mod tests {
                 let me = *leader.get(&voters);
                 let lag = model.learners.contains(&NEW).then_some(0);
                 let responsive = voters.iter().copied().chain(model.learners.iter().copied()).collect();
-                let (voters, learners) = (model.voters.clone(), model.learners.clone());
+                let voters = model.voters.clone();
+                let learners = model.learners.clone();
                 let view = MembershipView { me, voters, learners, is_committed: true, lag, responsive };
                 let step = next_step(&operator, HERE, &view);
                 if let OperatorStep::End(ending) = &step {
@@ -470,7 +473,10 @@ mod tests {
             let group = Model { voters: vec![nodes_by_replica.keys().copied().collect()], learners: BTreeSet::new() };
             let first =
                 Leader { me: *nodes_by_replica.keys().next().unwrap(), term: 1, stale_view: None, step: Stage::Idle };
-            let (leaders, old_maps, late, timed_out) = (vec![first], Vec::new(), Vec::new(), Vec::new());
+            let leaders = vec![first];
+            let old_maps = Vec::new();
+            let late = Vec::new();
+            let timed_out = Vec::new();
             let mut sim =
                 Simulation { guards, map, old_maps, group, version: 0, nodes_by_replica, leaders, late, timed_out };
             sim.change(&MetadataCommand::ShardsReady { shards: vec![SHARD] });
@@ -499,7 +505,8 @@ mod tests {
 
         fn elect(&mut self, chosen: Index) {
             let voters: Vec<ReplicaId> = self.group.voters.iter().flatten().copied().collect();
-            let (me, term) = (*chosen.get(&voters), self.term() + 1);
+            let me = *chosen.get(&voters);
+            let term = self.term() + 1;
             for former in self.leaders.iter_mut().filter(|leader| leader.stale_view.is_none()) {
                 former.stale_view = Some((self.group.clone(), self.version));
             }
@@ -509,9 +516,11 @@ mod tests {
 
         /// Advances a leader's step by one stage.
         fn drive(&mut self, leader: usize, map: Option<Index>, responsive: impl Fn(ReplicaId) -> bool, fault: u8) {
-            let (current, guards) = (self.term(), self.guards);
+            let current = self.term();
+            let guards = self.guards;
             let Leader { me, term, stale_view, step } = &mut self.leaders[leader];
-            let (me, is_current) = (*me, *term == current);
+            let me = *me;
+            let is_current = *term == current;
             match std::mem::replace(step, Stage::Idle) {
                 Stage::Idle => {
                     let is_old = |_: &Index| !guards.is_map_fresh && !self.old_maps.is_empty();

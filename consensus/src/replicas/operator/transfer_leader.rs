@@ -60,7 +60,8 @@ impl CpReplica {
         let assignment = self.assignment();
         assignment.config.replica_on(node).ok_or_else(|| {
             let holders: Vec<String> = assignment.config.holders().map(|holder| holder.to_string()).collect();
-            let (shard, holders) = (self.shard_id(), holders.join(", "));
+            let shard = self.shard_id();
+            let holders = holders.join(", ");
             TransferError::NoReplica(format!("node {node} holds no replica of shard {shard}: nodes {holders} do"))
         })
     }

@@ -123,7 +123,8 @@ struct Search<'a> {
 impl Search<'_> {
     /// The shortest cycle whose opening edge leaves `start`.
     fn through(&mut self, start: usize, length_max: usize) -> Option<Vec<Hop>> {
-        let (Automaton { states, opening, .. }, links) = (self.automaton, &self.component.links);
+        let Automaton { states, opening, .. } = self.automaton;
+        let links = &self.component.links;
         let goal = start * states + states - 1;
         let mut queue = VecDeque::from([(goal, 0)]);
         let mut pending: Vec<&Link> = Vec::new();
@@ -161,7 +162,9 @@ impl Search<'_> {
 
     /// Follows the parents from `goal` back to it; `None` if a vertex repeats.
     fn cycle(&self, goal: usize) -> Option<Vec<Hop>> {
-        let (mut hops, mut vertices, mut at) = (Vec::new(), BTreeSet::new(), goal);
+        let mut hops = Vec::new();
+        let mut vertices = BTreeSet::new();
+        let mut at = goal;
         while vertices.insert(at / self.automaton.states) {
             hops.push(self.parents[at].1);
             at = self.parents[at].0;

@@ -80,7 +80,8 @@ impl Findings {
             let example = self.examples.entry(anomaly).or_insert_with(new);
             example.count += 1;
             if size < example.size {
-                (example.finding, example.size) = (finding(), size);
+                example.finding = finding();
+                example.size = size;
             }
         }
     }
@@ -157,10 +158,13 @@ impl Findings {
             Kind::WriteWrite | Kind::WriteRead | Kind::ReadWrite | Kind::Relay => Order::None,
         });
         self.add_sized(Anomaly::Cycle(shape, order.max().unwrap_or(Order::None)), hops.len(), || {
-            let (mut transactions, mut because) = (Vec::new(), Vec::new());
+            let mut transactions = Vec::new();
+            let mut because = Vec::new();
             for hop in hops {
-                let (first, last) = (&graph.edges[hop.first], &graph.edges[hop.last]);
-                let (a, b) = (first.from, last.to);
+                let first = &graph.edges[hop.first];
+                let last = &graph.edges[hop.last];
+                let a = first.from;
+                let b = last.to;
                 let reason = match last.label {
                     Some(cause) => dependency(first.kind, (a, b), cause, has_lists, &mut transactions),
                     None if first.kind == Kind::Process => "one client ran them in this order".to_owned(),
@@ -186,7 +190,8 @@ impl Findings {
 /// Words a dependency on data, and adds the transactions that prove it to `witnesses`.
 fn dependency(kind: Kind, (a, b): (usize, usize), cause: Cause, has_lists: bool, witnesses: &mut Vec<usize>) -> String {
     let Cause { before, after, evidence, .. } = cause;
-    let (key, wrote) = (cause.key.to_name(), if has_lists { "appended" } else { "wrote" });
+    let key = cause.key.to_name();
+    let wrote = if has_lists { "appended" } else { "wrote" };
     let up_to = if has_lists { "up to" } else { "as" };
     let fact = match kind {
         Kind::WriteWrite => format!("#{a} {wrote} {before} to {key}, and #{b} {wrote} {after} later"),

@@ -73,7 +73,8 @@ impl<L: Copy> Graph<L> {
         }
         // Relay `up + i` leads to the targets from i on, and `down + i` to those up to i.
         let count = targets.len();
-        let (up, down) = (self.add_relays(count), self.add_relays(count));
+        let up = self.add_relays(count);
+        let down = self.add_relays(count);
         for (at, (target, label)) in targets.iter().enumerate() {
             self.link(up + at, *target, Kind::Relay, Some(*label));
             self.link(down + at, *target, Kind::Relay, Some(*label));
@@ -152,8 +153,11 @@ impl<L: Copy> Graph<L> {
 /// higher number.
 pub fn component_numbers<I: Iterator<Item = usize>>(nodes: usize, successors: impl Fn(usize) -> I) -> Vec<usize> {
     const NONE: usize = usize::MAX;
-    let (mut number, mut index) = (vec![NONE; nodes], vec![NONE; nodes]);
-    let (mut unassigned, mut visited, mut components) = (Vec::new(), 0, 0);
+    let mut number = vec![NONE; nodes];
+    let mut index = vec![NONE; nodes];
+    let mut unassigned = Vec::new();
+    let mut visited = 0;
+    let mut components = 0;
     // The path of the depth-first search: each node, the lowest index that it reaches, and its remaining successors.
     let mut path: Vec<(usize, usize, I)> = Vec::new();
     // Later transactions first, so that the numbers roughly follow time.
@@ -172,7 +176,8 @@ pub fn component_numbers<I: Iterator<Item = usize>>(nodes: usize, successors: im
                 Some(next) if number[next] == NONE => *low = (*low).min(index[next]),
                 Some(_) => {}
                 None => {
-                    let (node, low) = (*node, *low);
+                    let node = *node;
+                    let low = *low;
                     path.pop();
                     if low == index[node] {
                         while let Some(member) = unassigned.pop_if(|member| index[*member] >= low) {

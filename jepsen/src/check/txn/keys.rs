@@ -54,7 +54,8 @@ impl<'a> Key<'a> {
             // A failed attempt may be repeated with the same values.
             Some(_) if !by.may_have_happened() => return Ok(()),
             Some(other) if other.may_have_happened() && (other.id != by.id || step.function == Function::Append) => {
-                let (line, first) = (by.line, other.line);
+                let line = by.line;
+                let first = other.line;
                 return Err(InvalidHistory(format!(
                     "line {line}: value: {step} repeats a write of line {first}: write each value to a key only once"
                 )));

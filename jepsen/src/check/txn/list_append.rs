@@ -19,10 +19,12 @@ pub fn analyze<'a>(key: &Key<'a>, graph: &mut Graph<Cause<'a>>, findings: &mut F
         findings.check_future(key, accesses, |list, element| elements(list).contains(element));
     }
     let Some(longest) = key.reads().rev().max_by_key(|read| elements(read.value).len()) else { return };
-    let (witness, order) = (longest.by.id, elements(longest.value));
+    let witness = longest.by.id;
+    let order = elements(longest.value);
     check_elements(key, longest, findings);
     for read in key.reads() {
-        let (reader, list) = (read.by.id, elements(read.value));
+        let reader = read.by.id;
+        let list = elements(read.value);
         if let Some(last) = list.last() {
             findings.check_final(key, reader, last);
         }
@@ -42,7 +44,8 @@ fn elements(list: &Value) -> &[Value] {
 
 /// Checks that each read of a transaction is its previous read plus its appends since.
 fn check_internal(key: &Key, accesses: &[Access], findings: &mut Findings) {
-    let (mut known, mut appended): (Option<&[Value]>, Vec<&Value>) = (None, Vec::new());
+    let mut known: Option<&[Value]> = None;
+    let mut appended: Vec<&Value> = Vec::new();
     for Access { by, is_write, value } in accesses {
         if *is_write {
             appended.push(value);
@@ -61,7 +64,9 @@ fn check_internal(key: &Key, accesses: &[Access], findings: &mut Findings) {
 
 /// Checks that a list consists of committed appends, each once, and each transaction's in their order.
 fn check_elements(key: &Key, read: &Access, findings: &mut Findings) {
-    let (reader, mut seen, mut failed) = (read.by.id, BTreeSet::new(), None);
+    let reader = read.by.id;
+    let mut seen = BTreeSet::new();
+    let mut failed = None;
     for element in elements(read.value) {
         if !seen.insert(element) {
             let what = |key: &str| format!("#{reader} read {element} twice in {key}");
@@ -109,7 +114,8 @@ fn link<'a>(key: &Key<'a>, longest: &Access<'a>, graph: &mut Graph<Cause<'a>>) {
         let missed = next.into_iter().map(|(later, after)| (later, cause(before, after, Evidence::Plain))).collect();
         graph.link_all(readers.get(before).map_or(&[], Vec::as_slice), missed, Kind::ReadWrite);
     };
-    let (mut before, mut listed) = (&Value::Nil, BTreeSet::new());
+    let mut before = &Value::Nil;
+    let mut listed = BTreeSet::new();
     for element in elements(longest.value) {
         if let Some(later) = writer(element).filter(|_| listed.insert(element)) {
             follow(before, vec![(later, element)], Evidence::Listed(longest.by.id));

@@ -16,7 +16,8 @@ pub fn find(keys: &[Key]) -> Result<Option<Finding>, InvalidHistory> {
     for key in keys {
         let mut writes = key.accesses.iter().filter(|access| access.is_write && access.by.may_have_happened());
         if let Some(second) = writes.nth(1) {
-            let (line, name) = (second.by.line, key.name);
+            let line = second.by.line;
+            let name = key.name;
             return Err(InvalidHistory(format!("line {line}: value: key {name} is written again: use rw-register")));
         }
         for read in key.transactions().map(|accesses| accesses[0]).filter(|access| !access.is_write) {
@@ -33,7 +34,8 @@ pub fn find(keys: &[Key]) -> Result<Option<Finding>, InvalidHistory> {
             let at = one.iter().zip(other).position(|(one, other)| *one && !other)?;
             (names == other_names).then(|| names[at].to_name())
         };
-        let (x, y) = (only(by_a, by_b)?, only(by_b, by_a)?);
+        let x = only(by_a, by_b)?;
+        let y = only(by_b, by_a)?;
         let what = format!("long-fork: #{a} saw the write of {x} but not that of {y}, and #{b} saw the opposite");
         Some(Finding::new(None, what, &[**a, **b]))
     }))

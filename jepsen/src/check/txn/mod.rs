@@ -118,7 +118,8 @@ impl<'a> Analysis<'a> {
         if is_empty {
             limits.push(format!("{EMPTY_GRAPH}: no transaction is known to depend on another"));
         }
-        let (coverage, notes) = (self.coverage(), self.notes());
+        let coverage = self.coverage();
+        let notes = self.notes();
         let (mut anomalies, findings) = self.findings.finish();
         anomalies.extend(is_empty.then(|| EMPTY_GRAPH.to_owned()));
         Report { anomalies, notes, ..Report::new(model, coverage, findings, limits) }

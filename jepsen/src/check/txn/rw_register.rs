@@ -82,7 +82,8 @@ pub fn analyze<'a>(
         }
         for edges in order.edges.chunk_by(|a, b| a.from == b.from) {
             let next = |edge: &Edge<_>| Some((versions[edge.to].writer?, cause(edge.from, edge.to, edge.label?)));
-            let (version, next) = (&versions[edges[0].from], edges.iter().filter_map(next).collect::<Vec<_>>());
+            let version = &versions[edges[0].from];
+            let next = edges.iter().filter_map(next).collect::<Vec<_>>();
             graph.link_all(version.writer.as_slice(), next.clone(), Kind::WriteWrite);
             graph.link_all(&version.readers, next, Kind::ReadWrite);
         }
@@ -101,7 +102,8 @@ fn check_reads(key: &Key, findings: &mut Findings) {
         if let Some([earlier, read]) =
             accesses.windows(2).find(|pair| !pair[1].is_write && pair[0].value != pair[1].value)
         {
-            let (by, did) = (read.by.id, if earlier.is_write { "wrote" } else { "read" });
+            let by = read.by.id;
+            let did = if earlier.is_write { "wrote" } else { "read" };
             findings.add(Anomaly::Internal, key, &[by], |key| {
                 format!("#{by} {did} {} in {key} and then read {}", earlier.value, read.value)
             });
@@ -112,7 +114,8 @@ fn check_reads(key: &Key, findings: &mut Findings) {
 /// The values that transactions found in the key or left in it, nil first, and the visits in invocation order.
 fn versions<'a>(key: &Key<'a>) -> (Vec<Version<'a>>, Vec<Visit<'a>>) {
     let mut versions = vec![Version { value: &Value::Nil, writer: None, readers: Vec::new() }];
-    let (mut numbers, mut visits) = (BTreeMap::from([(&Value::Nil, 0)]), Vec::new());
+    let mut numbers = BTreeMap::from([(&Value::Nil, 0)]);
+    let mut visits = Vec::new();
     for accesses in key.transactions().filter(|accesses| accesses[0].by.may_have_happened()) {
         let mut number = |access: &Access<'a>| {
             let number = *numbers.entry(access.value).or_insert(versions.len());
@@ -182,9 +185,11 @@ fn link_in_time(order: &mut Graph<Evidence>, visits: &[Visit], budget: &mut Rese
 }
 
 fn explain_cycle(key: &Key, versions: &[Version], edges: &[&Edge<Evidence>]) -> Finding {
-    let (mut transactions, mut because) = (Vec::new(), Vec::new());
+    let mut transactions = Vec::new();
+    let mut because = Vec::new();
     for edge in edges {
-        let (before, after) = (versions[edge.from].value, versions[edge.to].value);
+        let before = versions[edge.from].value;
+        let after = versions[edge.to].value;
         let (witnesses, proof) = edge.label.unwrap_or(Evidence::Plain).explain(before, after);
         transactions.extend(witnesses);
         because.push(format!("{before} comes before {after}: {proof}"));

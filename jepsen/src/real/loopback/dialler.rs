@@ -19,7 +19,8 @@ fn holds(process: u32, socket: &str) -> bool {
 
 /// The inode of the connecting side's socket in `/proc/net/tcp`.
 fn inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    let (local, remote) = (format_address(local)?, format_address(remote)?);
+    let local = format_address(local)?;
+    let remote = format_address(remote)?;
     let row = table.lines().skip(1).find(|row| {
         let mut columns = row.split_ascii_whitespace().skip(1);
         columns.next() == Some(&local) && columns.next() == Some(&remote)
@@ -47,8 +48,8 @@ mod tests {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
                      0: 0100007F:1F90 0100007F:C350 01 00000000:00000000 00:00000000 00000000     0        0 11 1\n\
                      1: 0100007F:C350 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 12 1\n";
-        let (listener_address, from): (SocketAddr, SocketAddr) =
-            ("127.0.0.1:8080".parse().unwrap(), "127.0.0.1:50000".parse().unwrap());
+        let listener_address: SocketAddr = "127.0.0.1:8080".parse().unwrap();
+        let from: SocketAddr = "127.0.0.1:50000".parse().unwrap();
         assert_eq!(inode(table, from, listener_address), Some(12));
         assert_eq!(inode(table, "127.0.0.1:50001".parse().unwrap(), listener_address), None);
     }

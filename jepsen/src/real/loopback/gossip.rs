@@ -39,7 +39,9 @@ pub async fn relay(
         match links.datagram(link).filter(|_| in_flight.len() < IN_FLIGHT_MAX) {
             None => links.count(link, |stats| stats.dropped_bytes += length as u64),
             Some(wait) => {
-                let (proxy, links, due) = (proxies[&sender].clone(), links.clone(), Instant::now() + wait);
+                let proxy = proxies[&sender].clone();
+                let links = links.clone();
+                let due = Instant::now() + wait;
                 in_flight.spawn(async move {
                     sleep_until(due).await;
                     if links.state(link).is_cut() {

@@ -95,7 +95,8 @@ impl Links {
         }
         self.count(link, |stats| stats.disturbed += 1);
         let sent = {
-            let (mut busy_until, now) = (self.busy_until.lock(), Instant::now());
+            let mut busy_until = self.busy_until.lock();
+            let now = Instant::now();
             let until = busy_until.entry(link).or_insert(now);
             *until = now.max(*until) + takes;
             *until
@@ -174,7 +175,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_share_the_bandwidth_of_their_link() {
-        let (links, link, began) = (Links::new(3, 1), Link::between(1, 2), Instant::now());
+        let links = Links::new(3, 1);
+        let link = Link::between(1, 2);
+        let began = Instant::now();
         links.change(link, |state| state.faults = LinkFaults { bandwidth_mbit: 8.0, ..LinkFaults::default() });
         tokio::join!(
             links.send(link, 1_000_000),

@@ -48,13 +48,16 @@ impl LoopbackProxies {
         let mut ports = PortRange::default();
         let links = Arc::new(Links::new(nodes, seed));
         let processes = Processes::default();
-        let (mut addresses, mut proxies) = (BTreeMap::new(), JoinSet::new());
+        let mut addresses = BTreeMap::new();
+        let mut proxies = JoinSet::new();
         let mut gossip = BTreeMap::new();
         for node in 1..=nodes {
             let (client_listener, client) = ports.listen().await.context("cannot open a client proxy port")?;
             let (peer_listener, socket, peer) = ports.listen_both().await.context("cannot open a peer proxy port")?;
             let [listen_client, listen_peer, listen_admin] = [ports.free()?, ports.free()?, ports.free()?];
-            let (watch, listen_http, listen_redis) = (listen_client, ports.free()?, ports.free()?);
+            let watch = listen_client;
+            let listen_http = ports.free()?;
+            let listen_redis = ports.free()?;
             addresses.insert(
                 node,
                 Addresses { listen_client, listen_peer, listen_admin, listen_http, listen_redis, client, peer, watch },
@@ -159,7 +162,8 @@ async fn run_proxy(listener: TcpListener, resolver: SourceResolver, node: u64, t
 }
 
 async fn connection(stream: TcpStream, from: End, node: u64, target: SocketAddr, links: Arc<Links>) {
-    let (forward, back) = (Link { from, to: End::Node(node) }, Link { from: End::Node(node), to: from });
+    let forward = Link { from, to: End::Node(node) };
+    let back = Link { from: End::Node(node), to: from };
     // A handshake needs both directions.
     for link in [forward, back] {
         links.until_open(link).await;

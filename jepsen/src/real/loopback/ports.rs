@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn concurrent_ranges_share_no_port() {
-        let (mut one, mut other) = (PortRange::default(), PortRange::default());
+        let mut one = PortRange::default();
+        let mut other = PortRange::default();
         let ports: std::collections::BTreeSet<_> =
             (0..20).flat_map(|_| [one.free().unwrap(), other.free().unwrap()]).collect();
         assert_eq!(ports.len(), 40);

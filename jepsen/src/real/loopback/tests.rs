@@ -46,7 +46,8 @@ async fn setup() -> (LoopbackProxies, JoinSet<()>) {
 #[tokio::test]
 async fn cut_blocks_one_direction_until_restored() {
     let (network, _nodes) = setup().await;
-    let (forward, back) = (Link::between(1, 2), Link::between(2, 1));
+    let forward = Link::between(1, 2);
+    let back = Link::between(2, 1);
     let mut stream = TcpStream::connect(network.addresses(2).peer).await.unwrap();
     assert_eq!(round_trip(&mut stream, b"open", LONG).await.as_ref(), Some(b"open"));
     network.cut(back);
@@ -100,9 +101,10 @@ async fn delay_is_applied_and_counted() {
 #[tokio::test]
 async fn datagrams_come_from_senders_proxy_and_obey_cuts() {
     let (network, _nodes) = setup().await;
-    let (one, two) = (network.addresses(1), network.addresses(2));
-    let (first, second) =
-        (UdpSocket::bind(one.listen_peer).await.unwrap(), UdpSocket::bind(two.listen_peer).await.unwrap());
+    let one = network.addresses(1);
+    let two = network.addresses(2);
+    let first = UdpSocket::bind(one.listen_peer).await.unwrap();
+    let second = UdpSocket::bind(two.listen_peer).await.unwrap();
     let mut buffer = [0; 16];
     first.send_to(b"hello", two.peer).await.unwrap();
     let (length, from) = timeout(LONG, second.recv_from(&mut buffer)).await.unwrap().unwrap();

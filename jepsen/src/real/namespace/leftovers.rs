@@ -25,7 +25,8 @@ pub fn name(harness: ProcessIdentity, subnets: u16, node: u64) -> String {
 /// The process that created a namespace, if the name is one of ours.
 fn owner(name: &str) -> Option<ProcessIdentity> {
     let mut parts = name.strip_prefix(PREFIX)?.strip_prefix('-')?.splitn(3, '-');
-    let (id, started_ticks) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let id = parts.next()?.parse().ok()?;
+    let started_ticks = parts.next()?.parse().ok()?;
     Some(ProcessIdentity { id, started_ticks })
 }
 

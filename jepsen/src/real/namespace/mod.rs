@@ -88,7 +88,8 @@ impl Namespaces {
         resources.ip.batch(None, &settings(subnets, End::Clients))?;
         let mut devices = BTreeMap::from([(End::Clients, clients)]);
         for node in 1..=nodes {
-            let (name, end) = (leftovers::name(harness, subnets.0, node), End::Node(node));
+            let name = leftovers::name(harness, subnets.0, node);
+            let end = End::Node(node);
             resources.ip.run(&["netns", "add", &name])?;
             resources.namespaces.push(name.clone());
             let device = open(&device_name(subnets, end))?;
@@ -166,7 +167,8 @@ impl Network for Namespaces {
 
     fn addresses(&self, node: u64) -> Addresses {
         let at = |plane, port| SocketAddr::from((self.subnets.address(plane, End::Node(node)), port));
-        let (client, peer) = (at(Plane::Faulty, CLIENT_PORT), at(Plane::Faulty, PEER_PORT));
+        let client = at(Plane::Faulty, CLIENT_PORT);
+        let peer = at(Plane::Faulty, PEER_PORT);
         Addresses {
             // Listen on both subnets: clients use one and the harness the other.
             listen_client: SocketAddr::from(([0, 0, 0, 0], CLIENT_PORT)),

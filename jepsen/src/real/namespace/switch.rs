@@ -96,7 +96,8 @@ impl Switch {
     pub fn route(&mut self, from: End, packet: &[u8], now: Instant) -> Forwarding {
         let Some((plane, to, is_reset)) = self.destination(from, packet) else { return Forwarding::Dropped };
         self.number += 1;
-        let (number, length) = (self.number, packet.len() as u64);
+        let number = self.number;
+        let length = packet.len() as u64;
         if plane == Plane::Monitoring {
             return Forwarding::Now(Delivery { to, link: None, number, length, is_reset });
         }
@@ -197,7 +198,8 @@ impl Switch {
     /// Removes all cuts and faults.
     pub fn heal(&mut self) {
         for state in self.links.values_mut() {
-            (state.cuts, state.faults) = (0, LinkFaults::default());
+            state.cuts = 0;
+            state.faults = LinkFaults::default();
         }
     }
 
@@ -312,7 +314,8 @@ mod tests {
     #[test]
     fn loss_matches_rate_and_repeats_per_seed() {
         let run = |seed| {
-            let (mut switch, now) = (Switch::new(SUBNETS, 3, seed), Instant::now());
+            let mut switch = Switch::new(SUBNETS, 3, seed);
+            let now = Instant::now();
             switch.degrade(FORWARD, LinkFaults { loss_percent: 20.0, ..LinkFaults::default() });
             (0..1_000).map(|_| pass(&mut switch, FORWARD, now)).collect::<Vec<_>>()
         };

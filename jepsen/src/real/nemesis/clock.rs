@@ -36,7 +36,8 @@ pub struct ClockSkew {
 impl ClockSkew {
     pub fn new(is_strobe: bool, spec: &NemesisSpec, target: &str, mut rng: SmallRng) -> Result<Self> {
         let range = units::duration_range(spec.offset.as_deref().unwrap_or(OFFSET)).context("offset")?;
-        let (least, most) = (range.start().as_secs_f64().max(0.001), range.end().as_secs_f64().max(0.001));
+        let least = range.start().as_secs_f64().max(0.001);
+        let most = range.end().as_secs_f64().max(0.001);
         // Log-uniform, to cover both offsets that a node tolerates and those it does not.
         let magnitude_ms = (rng.random_range(least.ln()..=most.ln()).exp() * 1_000.0) as i64;
         let offset_ms = if rng.random() { magnitude_ms } else { -magnitude_ms };

@@ -74,7 +74,8 @@ pub struct CorruptEngine {
 
 impl CorruptEngine {
     pub fn new(target: &str, rng: SmallRng) -> Self {
-        let (target, flipped) = (target.to_owned(), Vec::new());
+        let target = target.to_owned();
+        let flipped = Vec::new();
         CorruptEngine { target, rng, node: 0, is_held_down: false, crashes_before: 0, flipped }
     }
 

@@ -52,7 +52,8 @@ impl DegradeLinks {
         if faults == LinkFaults::default() {
             bail!("degrade-links without delay, jitter, bandwidth_mbit or any percent does nothing");
         }
-        let (links, before) = (Vec::new(), NetworkStats::default());
+        let links = Vec::new();
+        let before = NetworkStats::default();
         Ok(DegradeLinks { target: target.to_owned(), rng, faults, links, before })
     }
 }

@@ -109,7 +109,8 @@ fn is_to(link: &Link, node: u64) -> bool {
 }
 
 fn with_clients(node: u64) -> [Link; 2] {
-    let (node, clients) = (End::Node(node), End::Clients);
+    let node = End::Node(node);
+    let clients = End::Clients;
     [Link { from: node, to: clients }, Link { from: clients, to: node }]
 }
 
@@ -133,7 +134,8 @@ fn ring(numbers: &[u64]) -> Vec<Link> {
 pub(super) fn stats_between(links: &[Link], before: &NetworkStats, now: &NetworkStats) -> LinkStats {
     let mut sum = LinkStats::default();
     for link in links {
-        let (now, before) = (now.get(link).copied().unwrap_or_default(), before.get(link).copied().unwrap_or_default());
+        let now = now.get(link).copied().unwrap_or_default();
+        let before = before.get(link).copied().unwrap_or_default();
         sum.add(&now.since(&before));
     }
     sum

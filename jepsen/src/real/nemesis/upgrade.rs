@@ -21,7 +21,8 @@ pub struct Upgrade;
 impl Nemesis for Upgrade {
     fn start<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            let (nodes, new) = (cluster.members(), find_kvd(None)?);
+            let nodes = cluster.members();
+            let new = find_kvd(None)?;
             if nodes.iter().any(|number| cluster.node(*number).program.is_some()) {
                 return Ok(Outcome::Skipped("the cluster is upgraded already".to_owned()));
             }

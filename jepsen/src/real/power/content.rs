@@ -106,7 +106,8 @@ enum Outcome {
 
 impl Syncs {
     fn of(records: &[Record]) -> Self {
-        let (mut begun, mut spans) = (BTreeMap::new(), BTreeMap::new());
+        let mut begun = BTreeMap::new();
+        let mut spans = BTreeMap::new();
         for (at, record) in records.iter().enumerate() {
             match record {
                 Record::SyncBegun { file, number } => {
@@ -153,7 +154,8 @@ pub fn unsynced_changes(records: &[Record]) -> BTreeMap<Inode, UnsyncedChanges> 
                 by_file.entry(*file).or_default().push(at, range, (*old_length, new_length), before);
             }
             Record::Length { file, old_length, new_length, before } => {
-                let (least, most) = ((*old_length).min(*new_length), (*old_length).max(*new_length));
+                let least = (*old_length).min(*new_length);
+                let most = (*old_length).max(*new_length);
                 by_file.entry(*file).or_default().push(at, (least, most - least), (*old_length, *new_length), before);
             }
             Record::SyncEnded { file, number, .. } => {

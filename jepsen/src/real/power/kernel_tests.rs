@@ -54,7 +54,8 @@ impl Kernel {
             Step::Write(sector) => {
                 let place = sector as usize;
                 let before = vec![self.cache[place]; SECTOR_BYTES as usize];
-                let (offset, old_length) = (sector * SECTOR_BYTES, SECTORS * SECTOR_BYTES);
+                let offset = sector * SECTOR_BYTES;
+                let old_length = SECTORS * SECTOR_BYTES;
                 self.writes[place].push(self.log.len());
                 self.log.push(Record::Write { file: 1, offset, bytes: SECTOR_BYTES, old_length, before });
                 self.number += 1;
@@ -125,7 +126,8 @@ proptest! {
         let syncs = kernel.syncs.iter_mut();
         let failing: Vec<RunningSync> = syncs.filter_map(|sync| sync.take_if(|sync| !sync.is_ok)).collect();
         failing.into_iter().for_each(|sync| kernel.end(sync));
-        let (now, changes) = (kernel.now(), unsynced_changes(&kernel.log).remove(&1).unwrap_or_default());
+        let now = kernel.now();
+        let changes = unsynced_changes(&kernel.log).remove(&1).unwrap_or_default();
         let versions = changes.versions(&now);
         for sector in 0..SECTORS as usize {
             let possible: Vec<u8> = match versions.get(&(sector as u64)) {

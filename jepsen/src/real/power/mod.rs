@@ -281,10 +281,13 @@ mod tests {
 
     impl Program {
         fn new(root: &Path) -> Self {
-            let (data, home) = (root.join("data"), root.join("shim"));
+            let data = root.join("data");
+            let home = root.join("shim");
             fs::create_dir(&data).unwrap();
             fs::create_dir_all(home.join(HELD)).unwrap();
-            let (contents, names, held) = (Vec::new(), vec![Names::new()], Vec::new());
+            let contents = Vec::new();
+            let names = vec![Names::new()];
+            let held = Vec::new();
             Program { data, home, log: vec![VERSION], syncs: 0, contents, names, held }
         }
 
@@ -347,7 +350,8 @@ mod tests {
                 FileOp::Truncate { name, length } if exists(name) => {
                     let file = self.inode(&text(name));
                     self.change(&text(name), |content| {
-                        let (old_length, new_length) = (content.len() as u64, u64::from(*length));
+                        let old_length = content.len() as u64;
+                        let new_length = u64::from(*length);
                         let before = content.get(*length as usize..).unwrap_or_default().to_vec();
                         content.resize(*length as usize, 0);
                         Record::Length { file, old_length, new_length, before }
@@ -379,13 +383,15 @@ mod tests {
                 let before = content[from.min(old_length)..to.min(old_length)].to_vec();
                 content.resize(old_length.max(to), 0);
                 content[from..to].fill(fill);
-                let (offset, bytes) = (from as u64, (to - from) as u64);
+                let offset = from as u64;
+                let bytes = (to - from) as u64;
                 Record::Write { file, offset, bytes, old_length: old_length as u64, before }
             });
         }
 
         fn create(&mut self, name: &str) {
-            let (directory, is_directory) = (self.directory(), false);
+            let directory = self.directory();
+            let is_directory = false;
             self.record(&Record::Created { directory, name: name.into(), is_directory });
             fs::write(self.path(name), b"").unwrap();
             self.record(&Record::Born { file: self.inode(name) });
@@ -397,7 +403,9 @@ mod tests {
 
         fn remove(&mut self, name: &str) {
             self.hold(name);
-            let (directory, file, is_directory) = (self.directory(), self.inode(name), false);
+            let directory = self.directory();
+            let file = self.inode(name);
+            let is_directory = false;
             self.record(&Record::Removed { directory, name: name.into(), file, is_directory });
             fs::remove_file(self.path(name)).unwrap();
             let mut names = self.now();
@@ -412,7 +420,8 @@ mod tests {
                 replaced = self.inode(to);
                 self.hold(to);
             }
-            let (directory, file) = (self.directory(), self.inode(from));
+            let directory = self.directory();
+            let file = self.inode(from);
             self.record(&Record::Renamed {
                 from: (directory, from.into()),
                 to: (directory, to.into()),
@@ -494,8 +503,9 @@ mod tests {
         fs::create_dir(&two).unwrap();
         fs::write(two.join("x"), b"new").unwrap();
         // Inode reuse cannot be forced, so the log pretends that `one` had the inode of `two`.
-        let (data, number, x) =
-            (program.directory(), fs::metadata(&two).unwrap().ino(), fs::metadata(two.join("x")).unwrap().ino());
+        let data = program.directory();
+        let number = fs::metadata(&two).unwrap().ino();
+        let x = fs::metadata(two.join("x")).unwrap().ino();
         let held = program.home.join(HELD).join("held");
         fs::write(&held, b"old").unwrap();
         let a = fs::metadata(&held).unwrap().ino();
@@ -505,7 +515,8 @@ mod tests {
             let name = name.into();
             Record::Removed { directory, name, file, is_directory }
         };
-        let (born, in_it) = (|file| Record::Born { file }, |program: &mut Program| program.synced(number));
+        let born = |file| Record::Born { file };
+        let in_it = |program: &mut Program| program.synced(number);
         [made(data, "one", true), born(number), made(number, "a", false), born(a)]
             .iter()
             .for_each(|r| program.record(r));
@@ -528,7 +539,8 @@ mod tests {
     }
 
     fn one_of_each() -> Vec<Record> {
-        let (name, directory) = (b"a".to_vec(), 3);
+        let name = b"a".to_vec();
+        let directory = 3;
         vec![
             Record::Write { file: 1, offset: 2, bytes: 3, old_length: 4, before: vec![5] },
             Record::Length { file: 1, old_length: 2, new_length: 3, before: vec![] },
@@ -550,7 +562,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         bolero::check!().with_iterations(1_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in kvorum_storage::mutate::raw_and_mutated(&valid, input) {
-                let (mut rest, mut read) = (&bytes[..], Vec::new());
+                let mut rest = &bytes[..];
+                let mut read = Vec::new();
                 while let Ok(Some(record)) = Record::decode(&mut rest) {
                     read.push(record);
                 }
@@ -572,7 +585,8 @@ mod tests {
         let mut log = Vec::new();
         one_of_each().iter().for_each(|record| record.encode(&mut log));
         for cut in 0..log.len() {
-            let (mut rest, mut read) = (&log[..cut], Vec::new());
+            let mut rest = &log[..cut];
+            let mut read = Vec::new();
             while let Some(record) = Record::decode(&mut rest).unwrap() {
                 read.push(record);
             }

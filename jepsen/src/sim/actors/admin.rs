@@ -47,7 +47,8 @@ impl AdminActor {
 
     fn next_command(&mut self, nodes: &[NodeId], map: &ClusterMap) -> Option<MetadataCommand> {
         let random_node = *self.rng.pick(nodes);
-        let (draw, choice) = (self.rng.any() >> 32, self.rng.within(0..16));
+        let draw = self.rng.any() >> 32;
+        let choice = self.rng.within(0..16);
         let nth = |count: usize| (draw as usize).checked_rem(count);
         let command = match choice {
             0..=9 => {

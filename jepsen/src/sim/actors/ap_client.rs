@@ -90,7 +90,8 @@ impl ApClient {
     fn next_op(&mut self) -> (Bytes, ApInvocation) {
         let rng = &mut self.client.rng;
         let name = Bytes::from(format!("k{}", rng.within(0..self.scenario.keys)));
-        let (ack, bound) = (*rng.pick(&WriteAck::ALL), rng.millis(1..2_500));
+        let ack = *rng.pick(&WriteAck::ALL);
+        let bound = rng.millis(1..2_500);
         let ack = if self.scenario.interval_ms.is_some() { ack.max(WriteAck::Quorum) } else { ack };
         let op = match rng.within(0..20) {
             0..=7 => ApInvocation::Put(Bytes::from(format!("g{}-{}", self.client.id, self.client.sequence)), ack),
@@ -111,7 +112,9 @@ impl ApClient {
         }
         client.sequence += 1;
         let key = Key { keyspace: self.keyspace, name: name.clone() };
-        let (session_version, began, began_at) = (client.session_version(&key), client.ctx.tick(), Instant::now());
+        let session_version = client.session_version(&key);
+        let began = client.ctx.tick();
+        let began_at = Instant::now();
         client.ctx.trace.event(format_args!("AP client {} invokes {op:?} of {key}", client.id));
         let target = client.pick_target(&key, false).await;
         // A stamp from a clock too far ahead is not propagated, so such a write may win over later ones.
@@ -176,7 +179,8 @@ impl ApClient {
                 (Operation::Delete { key: placement, condition, return_previous: false }, *ack)
             }
         };
-        let (stored_key, epochs) = (operation.key().clone(), Epochs::of(&client.ctx, self.shard));
+        let stored_key = operation.key().clone();
+        let epochs = Epochs::of(&client.ctx, self.shard);
         let command = WriteCommand { request: None, principal: None, operations: vec![operation] };
         let written = tokio::select! {
             biased;

@@ -29,7 +29,9 @@ impl World {
             if let Some((node, _)) = self.leader_of(METADATA_SHARD).and_then(|leader| self.network.node(leader)) {
                 for (name, merge) in [(NAME, MergeRule::Lww), (crdt::NAME, crdt::rule_of(self.seed))] {
                     let images = (name == NAME && self.scenario.has_ap_changelog()).then_some(images);
-                    let (mode, merge, replicas) = (Some(Mode::Ap), Some(merge), Some(replicas));
+                    let mode = Some(Mode::Ap);
+                    let merge = Some(merge);
+                    let replicas = Some(replicas);
                     let interval_ms = self.scenario.leaderless.as_ref().and_then(|scenario| scenario.interval_ms);
                     let interval_ms = interval_ms.filter(|_| name == NAME);
                     let spec = KeyspaceSpec { mode, merge, replicas, images, interval_ms, ..KeyspaceSpec::default() };

@@ -179,7 +179,8 @@ impl ChangelogReader {
             return ReadOutcome::Unavailable;
         }
         let began = (self.ctx.tick(), self.ctx.began.elapsed());
-        let (bytes_max, changes_max) = (self.rng.within(1..4_096) as usize, self.rng.within(1..20) as usize);
+        let bytes_max = self.rng.within(1..4_096) as usize;
+        let changes_max = self.rng.within(1..20) as usize;
         let read = if force_resync { Ok(None) } else { reader.read(bytes_max, changes_max).map(Some) };
         match read {
             Ok(Some(changes)) => {
@@ -241,7 +242,8 @@ impl ChangelogReader {
                 ChangeKind::RemoveAbsent => false,
             };
             if !is_consistent {
-                let (id, shard) = (self.id, self.shard.expect("the shard is chosen before the first read"));
+                let id = self.id;
+                let shard = self.shard.expect("the shard is chosen before the first read");
                 let key = key.escape_ascii();
                 self.ctx.report_violation(format!(
                     "reader {id} of shard {shard} gets {kind:?} of {key} at seq {seq}, and {key} is there: {exists}"
@@ -302,7 +304,8 @@ impl ChangelogReader {
             }
             Delivery::Resync(next_seq) => self.event(format_args!("of shard {shard} goes on from seq {next_seq}")),
         }
-        let (moments, at) = ((moment, self.ctx.tick()), (at, self.ctx.began.elapsed()));
+        let moments = (moment, self.ctx.tick());
+        let at = (at, self.ctx.began.elapsed());
         self.ctx.changelog_reads.lock().push(ChangelogRead { reader: self.id, shard, moments, at, delivery: what });
     }
 

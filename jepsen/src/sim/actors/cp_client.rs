@@ -186,10 +186,14 @@ impl Client {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while Instant::now() < deadline {
             let op = Invocation::Read(ReadLevel::Linearizable);
-            let (invoked, began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+            let invoked = self.ctx.tick();
+            let began_at = self.ctx.began.elapsed();
             if let (Attempt::Decided(result, receipt), _) = self.read(key, ReadLevel::Linearizable).await {
-                let (completed, at) = (self.ctx.tick(), (began_at, self.ctx.began.elapsed()));
-                let (client, key, receipt) = (self.id, key.clone(), Some(*receipt));
+                let completed = self.ctx.tick();
+                let at = (began_at, self.ctx.began.elapsed());
+                let client = self.id;
+                let key = key.clone();
+                let receipt = Some(*receipt);
                 let result = (result, receipt);
                 return Ok(Record::new((client, key, op), (invoked, completed), at, result));
             }
@@ -246,7 +250,8 @@ impl Client {
         let key = |name: String| Key { keyspace, name: Bytes::from(name) };
         let register = key(format!("{letter}-r{}", self.rng.within(0..self.ctx.scenario.registers)));
         let counter = key(format!("{letter}-n0"));
-        let (bound_ms, ttl_key) = (self.rng.within(1..2_500), self.rng.within(0..3));
+        let bound_ms = self.rng.within(1..2_500);
+        let ttl_key = self.rng.within(0..3);
         let level = match self.rng.within(0..10) {
             0..=4 => ReadLevel::Linearizable,
             5..=6 => ReadLevel::Session,
@@ -267,18 +272,23 @@ impl Client {
     }
 
     async fn perform(&mut self, key: Key, op: Invocation) {
-        let (mut invoked, mut began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+        let mut invoked = self.ctx.tick();
+        let mut began_at = self.ctx.began.elapsed();
         let mut timeout = self.rng.millis(1_000..20_000);
         let began = Instant::now();
         self.sequence += 1;
         self.first_sent = Stamp::default();
         self.ctx.trace.event(format_args!("client {} invokes {op:?} of {key}", self.id));
-        let (mut is_indeterminate, mut staleness, mut session_version, mut receipt) = (false, None, None, None);
+        let mut is_indeterminate = false;
+        let mut staleness = None;
+        let mut session_version = None;
+        let mut receipt = None;
         let result = loop {
             let attempt = match &op {
                 Invocation::Read(level) => {
                     // A failed read has no effect, so each attempt counts as a new operation.
-                    (invoked, began_at) = (self.ctx.tick(), self.ctx.began.elapsed());
+                    invoked = self.ctx.tick();
+                    began_at = self.ctx.began.elapsed();
                     session_version = self.session_version(&key).filter(|_| *level == ReadLevel::Session);
                     let (attempt, age) = self.read(&key, *level).await;
                     staleness = age;
@@ -312,7 +322,8 @@ impl Client {
             self.seen = Some((key.clone(), found.clone()));
         }
         self.ctx.trace.event(format_args!("client {} gets {result:?}", self.id));
-        let (completed, at) = (self.ctx.tick(), (began_at, self.ctx.began.elapsed()));
+        let completed = self.ctx.tick();
+        let at = (began_at, self.ctx.began.elapsed());
         let session = self.sessions.get(&key.keyspace).map(|session| session.name.clone());
         let record = Record::new((self.id, key, op), (invoked, completed), at, (result, receipt));
         let record = Record { staleness, session_version, session, ..record };

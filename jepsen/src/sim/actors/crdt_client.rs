@@ -90,7 +90,8 @@ impl CrdtClient {
         let op = match (self.rule, &self.seen) {
             (MergeRule::Counter, _) => CrdtInvocation::Count(1 + rng.within(0..9) as i64, ack),
             (MergeRule::Set, Some((seen, elements, _))) if rng.hits(300) && !elements.is_empty() => {
-                let (seen, elements) = (seen.clone(), elements.iter().cloned().collect::<Vec<_>>());
+                let seen = seen.clone();
+                let elements = elements.iter().cloned().collect::<Vec<_>>();
                 return (seen, CrdtInvocation::Remove(rng.pick(&elements).clone(), ack));
             }
             (MergeRule::Siblings, Some((seen, elements, _))) if rng.hits(700) => {
@@ -166,8 +167,10 @@ impl CrdtClient {
 
     /// The write to send, or `None` for a read.
     fn operation(&self, key: &Key, placement: Bytes, op: &CrdtInvocation) -> Option<(Operation, WriteAck)> {
-        let (condition, return_previous) = (Condition::Always, false);
-        let (key, name) = (placement, &key.name);
+        let condition = Condition::Always;
+        let return_previous = false;
+        let name = &key.name;
+        let key = placement;
         Some(match op {
             CrdtInvocation::Add(element, replaced, ack) => {
                 let seen = self.seen.as_ref().filter(|(seen, elements, _)| seen == name && elements == replaced);

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn ledger_outcomes_must_match_the_map() {
-        let (nothing, never) = (ClusterMap::default(), BTreeSet::new());
+        let nothing = ClusterMap::default();
+        let never = BTreeSet::new();
         let run_check = |created, dropped| ledger(created, dropped).violations(&nothing, &never).join("\n");
         assert!(run_check(Outcome::Done, None).contains("is gone"));
         assert!(run_check(Outcome::Done, Some(Outcome::Denied)).contains("is gone"));

@@ -335,7 +335,9 @@ impl AdminTask {
         let mut again = self.rng.within(1..3);
         loop {
             let place = |port: u32| format!("machine-{directory}:{port}");
-            let (client, peer, zone) = (place(1), place(2), String::new());
+            let client = place(1);
+            let peer = place(2);
+            let zone = String::new();
             let join = MetadataCommand::Join { directory, client, peer, zone };
             let Some((node, id)) = self.submit(join).await else { continue };
             let map = node.map();

@@ -137,7 +137,8 @@ impl SimDisk {
 
     /// Cancels any scheduled power failure.
     pub fn cancel_power_failure(&mut self) {
-        (self.fails_in_start, self.fails_from_start) = (None, None);
+        self.fails_in_start = None;
+        self.fails_from_start = None;
         self.journal.cancel_power_loss();
         self.engine.cancel_power_loss();
     }
@@ -164,7 +165,9 @@ impl SimDisk {
 
     /// `has_failed` as a closure, for tasks that cannot borrow the disk.
     pub fn failure_probe(&self) -> impl Fn() -> bool + Send + 'static {
-        let (has_failed, journal, engine) = (Arc::clone(&self.has_failed), self.journal.clone(), self.engine.clone());
+        let has_failed = Arc::clone(&self.has_failed);
+        let journal = self.journal.clone();
+        let engine = self.engine.clone();
         move || has_failed.load(Ordering::SeqCst) || journal.is_out_of_power() || engine.is_out_of_power()
     }
 
@@ -216,7 +219,8 @@ impl SimDisk {
     ) -> Result<OpenedDisk, StorageError> {
         self.starts = StartCount(self.starts).next(now_ms).0;
         self.has_failed.store(false, Ordering::SeqCst);
-        let (mut events, mut violations) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut violations = Vec::new();
         // Vary the memtable size, from one per batch to one that never fills.
         let options =
             BufferOptions { memtable_bytes: (seed % 6) as usize * 3_000, row_bytes: (seed % 2) as usize * 20_000 };
@@ -224,7 +228,8 @@ impl SimDisk {
         if let Some(operations) = self.fails_from_start.take() {
             self.engine.fail_after_operations(operations);
         }
-        let (mut applied_by_shard, mut leaderless) = (Vec::new(), Vec::new());
+        let mut applied_by_shard = Vec::new();
+        let mut leaderless = Vec::new();
         for spec in shards {
             if let Some(spec) = ApShardSpec::stored(&*engine, spec.shard)? {
                 leaderless.push(ApShard::open(engine.clone(), spec)?);
@@ -470,7 +475,8 @@ mod tests {
         disk.intact = Some(disk.journal.image());
         disk.journal = copies[0].image();
         disk.set_full(true);
-        let (intact, options) = (disk.intact.take().unwrap(), disk.options.clone());
+        let intact = disk.intact.take().unwrap();
+        let options = disk.options.clone();
         let outcome = disk.check_corruption(&intact, &options).unwrap();
         assert!(matches!(outcome, CorruptionOutcome::Undetected(_)), "two votes are gone");
         assert!(disk.is_full() && MemJournal::open(uncapped_copy(&disk.journal), disk.options.clone()).is_ok());

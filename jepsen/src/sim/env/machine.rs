@@ -73,7 +73,8 @@ pub struct Running {
 impl Machine {
     /// A fresh machine for an initial member.
     pub fn new(began: Instant, journal: JournalOptions, bootstrap: BootstrapConfig) -> Self {
-        let (clock, disk) = (SimClock::new(began), SimDisk::new(journal));
+        let clock = SimClock::new(began);
+        let disk = SimDisk::new(journal);
         Machine { clock, disk, running: None, bootstrap, maps: Vec::new(), maps_min: 0 }
     }
 
@@ -97,7 +98,8 @@ impl Machine {
 
     /// Restores a stopped machine from an image.
     pub fn restore(&mut self, image: Image) {
-        (self.disk, self.maps) = (image.disk, image.maps);
+        self.disk = image.disk;
+        self.maps = image.maps;
     }
 
     /// Caches the map if its revision differs from the last one.
@@ -112,7 +114,8 @@ impl Machine {
 
     /// The cached map that a new boot finds: usually the latest, sometimes an older one or none.
     pub fn cached_map(&mut self, rng: &mut SimRng) -> Option<ClusterMap> {
-        let (choice, draw) = (rng.within(0..10), rng.any() as usize);
+        let choice = rng.within(0..10);
+        let draw = rng.any() as usize;
         let survived = match choice {
             0 => 0,
             1..=3 => draw % (self.maps.len() + 1),
@@ -152,7 +155,8 @@ pub fn node_config(node: NodeId, start: StartCount, boot_nonce: u64, bootstrap: 
 
 /// The cluster map row of a simulated node.
 pub fn node_row(node: NodeId) -> NodeRow {
-    let (client, peer) = (format!("node-{node}:1"), format!("node-{node}:2"));
+    let client = format!("node-{node}:1");
+    let peer = format!("node-{node}:2");
     NodeRow::of_this_build(node, client, peer, String::new(), 0)
 }
 

@@ -91,7 +91,9 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         let keyspace = if spec.mode == Mode::Cp { CP_KEYSPACE } else { ap::NAME };
         let workload = (spec.make)(SimStore::new(ctx, keyspace, rng.any())?);
         let recorder = Arc::new(Recorder::in_memory(ctx.began));
-        let (endpoints, deadline, callers) = (Vec::new(), Duration::ZERO, CLIENTS + 1);
+        let endpoints = Vec::new();
+        let deadline = Duration::ZERO;
+        let callers = CLIENTS + 1;
         let setting = CallerConfig {
             adapters: crate::workload::Adapters::default(),
             endpoints,
@@ -106,7 +108,8 @@ pub fn start(clients: &mut JoinSet<()>, seed: u64, ctx: &WorkloadContext) -> Vec
         let think_ms = *rng.pick(&[30, 100, 300]);
         let mut caller = |number| Caller::new(number, SmallRng::seed_from_u64(rng.any()), setting.clone()).ok();
         for number in 0..CLIENTS {
-            let (mut rng, pause) = (SimRng::new(seed, &format!("{} {number}", spec.name)), spec.pause);
+            let mut rng = SimRng::new(seed, &format!("{} {number}", spec.name));
+            let pause = spec.pause;
             let began = ctx.began;
             let pause = move || pause(&mut rng, began.elapsed(), think_ms);
             clients.spawn(work(workload.clone(), caller(number)?, pause, ctx.until));

@@ -56,9 +56,12 @@ impl Queries {
 
     pub(super) async fn aggregate(&self, store: &SimStore) -> Result<Aggregated, CallError> {
         let mut clauses = Clauses::default();
-        (clauses.aggregates, clauses.filter, clauses.group_by) = (AGGREGATES, FILTER, GROUP_BY);
+        clauses.aggregates = AGGREGATES;
+        clauses.filter = FILTER;
+        clauses.group_by = GROUP_BY;
         let text = Statement::of_clauses(clauses, Statement::TERMS_MAX).map_err(failed)?;
-        let (plan, level) = (Arc::new(Plan::new(text, &[], None).map_err(failed)?), store.level(ReadLevel::Quorum));
+        let plan = Arc::new(Plan::new(text, &[], None).map_err(failed)?);
+        let level = store.level(ReadLevel::Quorum);
         let task = Task { plan, job: Job::Aggregate, kinds: Vec::new(), executor: KernelChoice::Cpu, level };
         let result = coordinator::aggregate(&self.runner, &Dispatch(self, store), task).await.map_err(failed)?;
         let group = |row: &Vec<Value>| match &row[..] {
@@ -75,7 +78,8 @@ impl Queries {
         if let Some(mirror) = mirrors.get(&(*node, shard)).filter(|mirror| mirror.is_of(replicator, &spec)) {
             return mirror.clone();
         }
-        let (mirror, boot) = (Mirror::new(replicator.clone(), spec, self.env.clone()), boot.clone());
+        let mirror = Mirror::new(replicator.clone(), spec, self.env.clone());
+        let boot = boot.clone();
         mirrors.insert((*node, shard), mirror.clone());
         let run = mirror.clone().run();
         self.tasks.lock().spawn(async move {
@@ -98,13 +102,16 @@ impl Shards for Dispatch<'_> {
 
     async fn run(&self, index: usize, task: Task) -> Result<ShardOutput, QueryFailure> {
         let Dispatch(queries, store) = *self;
-        let (id, mode, sharding, mut rng) =
-            (store.shards[index], store.keyspace.mode, store.keyspace.sharding, store.rng());
+        let id = store.shards[index];
+        let mode = store.keyspace.mode;
+        let sharding = store.keyspace.sharding;
+        let mut rng = store.rng();
         for _ in 0..ATTEMPTS_MAX {
             let Ok(replica) = store.any_replica(id, &mut rng) else { break };
             let spec = MirrorSpec { mode, sharding, schema: None };
             let mirror = rng.hits(MIRROR_PER_MILLE).then(|| queries.mirror(id, &replica, spec));
-            let (replicator, range) = (replica.replicator, ScanRange::default());
+            let replicator = replica.replicator;
+            let range = ScanRange::default();
             let shard = LocalShard { id, replicator, mirror, mode, sharding, range, keys: None, context: context() };
             match store.call(replica.node, &replica.boot, queries.runner.run(shard, task.clone())).await {
                 Some(Err(failure)) if failure.is_transient() => {}

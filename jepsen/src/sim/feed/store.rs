@@ -118,12 +118,14 @@ impl SimStore {
         if_unanswered: Effect,
         request: impl Fn(Target) -> F,
     ) -> Result<T, CallError> {
-        let (key, mut rng) = (Key { keyspace: self.keyspace.id, name }, self.rng());
-        let (mut client, mut last) =
-            (Client::new(0, rng.any(), self.workload.clone()), failed("no replica was reached"));
+        let key = Key { keyspace: self.keyspace.id, name };
+        let mut rng = self.rng();
+        let mut client = Client::new(0, rng.any(), self.workload.clone());
+        let mut last = failed("no replica was reached");
         for _ in 0..ATTEMPTS_MAX {
             let Some(reached) = client.pick_target(&key, false).await else { continue };
-            let (node, boot) = (reached.node, reached.boot.clone());
+            let node = reached.node;
+            let boot = reached.boot.clone();
             last = match self.call(node, &boot, request(reached)).await {
                 Some(Ok(reply)) => return Ok(reply),
                 Some(Err(failure)) => failure,
@@ -138,7 +140,8 @@ impl SimStore {
 
     async fn put(self, key: Bytes, value: Option<Bytes>) -> Result<Receipt, CallError> {
         let request = |Target { replicator, placement: key, context, .. }| {
-            let (condition, return_previous) = (Condition::Always, false);
+            let condition = Condition::Always;
+            let return_previous = false;
             let operation = match value.clone() {
                 Some(value) => Operation::Put { key, value, ttl_ms: None, condition, return_previous },
                 None => Operation::Delete { key, condition, return_previous },

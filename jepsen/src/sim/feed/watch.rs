@@ -50,11 +50,15 @@ struct Follower {
 
 impl SimWatch {
     pub(super) async fn open(store: SimStore, prefix: &'static str, initial: bool) -> Result<Self, CallError> {
-        let (sharding, marks) = (store.keyspace.sharding, watch::Sender::new(0));
+        let sharding = store.keyspace.sharding;
+        let marks = watch::Sender::new(0);
         let spec = WatchSpec { filter: KeyFilter::new(Bytes::from(prefix), true), sharding, wants_values: true };
         let start = if initial { WatchStart::Snapshot } else { WatchStart::Now };
         let open = |shard: &ShardId| {
-            let (store, spec, start, marks) = (store.clone(), spec.clone(), start.clone(), marks.subscribe());
+            let store = store.clone();
+            let spec = spec.clone();
+            let start = start.clone();
+            let marks = marks.subscribe();
             let mut follower = Follower { rng: store.rng(), store, shard: *shard, spec, start, marks, current: None };
             async move {
                 follower.connect().await?;
@@ -62,7 +66,8 @@ impl SimWatch {
             }
         };
         let followers = try_join_all(store.shards.iter().map(open)).await?;
-        let (confirmed, mut shards) = (vec![0; followers.len()], SelectAll::new());
+        let confirmed = vec![0; followers.len()];
+        let mut shards = SelectAll::new();
         for (index, follower) in followers.into_iter().enumerate() {
             let next = move |mut follower: Follower| async move { Some(((index, follower.next().await), follower)) };
             shards.push(stream::unfold(follower, next).boxed());
@@ -71,7 +76,8 @@ impl SimWatch {
     }
 
     pub(super) fn marker(&self) -> impl Fn() + Send + use<> {
-        let (epoch, marks) = (self.epoch, self.marks.clone());
+        let epoch = self.epoch;
+        let marks = self.marks.clone();
         move || {
             marks.send_replace(epoch.elapsed().as_micros() as u64);
         }
@@ -84,7 +90,8 @@ impl SimWatch {
             ChangeKind::Modify => "modify",
             ChangeKind::Remove | ChangeKind::RemoveAbsent | ChangeKind::Expire => "remove",
         };
-        let (key, value) = (self.sharding.key(&change.key), change.new.and_then(|entry| entry.value));
+        let key = self.sharding.key(&change.key);
+        let value = change.new.and_then(|entry| entry.value);
         Event::Change { key, kind: kind.to_owned(), version: change.version, value }
     }
 }
@@ -118,7 +125,9 @@ impl Follower {
         for _ in 0..ATTEMPTS_MAX {
             sleep(self.rng.millis(1..60)).await;
             let Ok(replica) = self.store.any_replica(self.shard, &mut self.rng) else { continue };
-            let (mode, spec, start) = (self.store.keyspace.mode, self.spec.clone(), self.start.clone());
+            let mode = self.store.keyspace.mode;
+            let spec = self.spec.clone();
+            let start = self.start.clone();
             let open = async {
                 if mode == Mode::Cp {
                     replica.replicator.read_barrier(ReadLevel::Linearizable, context()).await?;

@@ -46,7 +46,8 @@ impl World {
         if !self.wait_until(CONVERGE_TIMEOUT, World::ap_has_converged).await {
             let states = self.ap_replicas(NAME).chain(self.ap_replicas(crdt::NAME)).map(|(id, replica)| {
                 let hints = replica.shard().state().hints;
-                let (shard, covers) = (replica.shard_id(), replica.shard().vector());
+                let shard = replica.shard_id();
+                let covers = replica.shard().vector();
                 format!("node {id}, shard {shard} covers {covers}, has hints {hints:?}, holds {:?}", rows(&replica))
             });
             let states: Vec<String> = states.collect();
@@ -71,7 +72,8 @@ impl World {
         for violation in violations(&records, replicas, &held) {
             self.report_violation(violation);
         }
-        let (rule, had_replica_loss) = (crdt::rule_of(self.seed), self.replica_history(crdt::NAME).had_replica_loss);
+        let rule = crdt::rule_of(self.seed);
+        let had_replica_loss = self.replica_history(crdt::NAME).had_replica_loss;
         let elements =
             self.ap_replicas(crdt::NAME).next().map(|(_, replica)| crdt_elements(&replica, rule)).unwrap_or_default();
         for violation in crdt_history::violations(rule, &ctx.crdt_history.lock(), &elements, had_replica_loss) {
@@ -82,7 +84,8 @@ impl World {
     /// Weakens a record to what interval durability guarantees: nothing if two nodes lost power before it was durable,
     /// and no session guarantee once any node has.
     fn relax_for_power_loss(&self, record: &mut ApOpRecord, ctx: &WorkloadContext) {
-        let (began, ended) = (ctx.began + record.times.0, ctx.began + record.times.1);
+        let began = ctx.began + record.times.0;
+        let ended = ctx.began + record.times.1;
         let at_risk = self.crashes.iter().filter(|(_, at)| (began..ended + SYNC_DELAY_MAX).contains(at));
         if at_risk.map(|(node, _)| node).collect::<BTreeSet<_>>().len() > 1 && record.observed_version().is_some() {
             record.result = if matches!(record.result, ApCompletion::Written(..)) {

@@ -56,8 +56,10 @@ impl DotChecker {
         journal: &dyn Journal,
         has_durable_rows: bool,
     ) -> (Vec<String>, Vec<Logged>) {
-        let (mut violations, mut own) = (Vec::new(), Vec::new());
-        let (shard, id) = (replica.shard(), (id, replica.id()));
+        let mut violations = Vec::new();
+        let mut own = Vec::new();
+        let shard = replica.shard();
+        let id = (id, replica.id());
         // Read errors are left to the node to report.
         if self.read_log(id, shard, journal, &mut violations, &mut own).is_ok() && has_durable_rows {
             drop(self.check_rows(id, shard, &mut violations));
@@ -197,13 +199,17 @@ mod tests {
     }
 
     fn shard() -> Arc<ApShard> {
-        let (shard, keyspace, range, node) = (ShardId(1), KeyspaceId(1), PlacementRange::all(), NodeId(1));
+        let shard = ShardId(1);
+        let keyspace = KeyspaceId(1);
+        let range = PlacementRange::all();
+        let node = NodeId(1);
         ApShard::open(MemEngine::fresh(), ApShardSpec { shard, keyspace, range, node }).unwrap()
     }
 
     #[test]
     fn dot_or_version_reused_for_another_write_is_detected() {
-        let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+        let mut dots = DotChecker::default();
+        let mut violations = Vec::new();
         dots.register(NodeId(1), merge(1, "a", 5), &mut violations);
         dots.register(NodeId(2), merge(1, "a", 5), &mut violations);
         assert_eq!(violations, Vec::<String>::new());
@@ -214,7 +220,8 @@ mod tests {
 
     #[test]
     fn missing_covered_write_and_row_regression_are_detected() {
-        let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+        let mut dots = DotChecker::default();
+        let mut violations = Vec::new();
         dots.register(NodeId(2), merge(1, "a", 5), &mut violations);
         dots.register(NodeId(2), merge(2, "a", 6), &mut violations);
         let correct = shard();
@@ -235,14 +242,16 @@ mod tests {
     #[test]
     fn write_lost_with_its_coordinator_may_be_absent() {
         let violation_count = |was_kept: bool| {
-            let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+            let mut dots = DotChecker::default();
+            let mut violations = Vec::new();
             dots.register(NodeId(1), merge(1, "a", 5), &mut violations);
             if was_kept {
                 let correct = shard();
                 correct.merge(&[(1, merge(1, "a", 5))]).unwrap();
                 dots.check_rows(ONE, &correct, &mut violations).unwrap();
             }
-            let (other, mut covered) = (shard(), VersionVector::new());
+            let other = shard();
+            let mut covered = VersionVector::new();
             covered.retire_actors_before(actor().node, StartCount(2));
             other.merge(&[(1, ApRecord { covered, ..ApRecord::default() })]).unwrap();
             dots.check_rows(THREE, &other, &mut violations).unwrap();
@@ -254,7 +263,8 @@ mod tests {
     #[test]
     fn only_keys_deleted_below_watermark_may_disappear() {
         let gone = |deletes: bool, watermark| {
-            let (mut dots, mut violations) = (DotChecker::default(), Vec::new());
+            let mut dots = DotChecker::default();
+            let mut violations = Vec::new();
             let mut last = merge(2, "a", 6);
             last.writes[0].entry.value = last.writes[0].entry.value.take().filter(|_| !deletes);
             dots.register(NodeId(2), merge(1, "a", 5), &mut violations);

@@ -58,7 +58,9 @@ impl Handoff {
     }
 
     fn check_move(&mut self, replica: &ApReplica) -> Option<String> {
-        let (id, config, covered) = (replica.id(), replica.config(), replica.shard().vector());
+        let id = replica.id();
+        let config = replica.config();
+        let covered = replica.shard().vector();
         self.vectors.insert((id, replica.shard().marks().joint_epoch), covered.clone());
         if config.replicas.iter().any(|row| row.replica == id && row.state == ReplicaState::Joining) {
             let old = config.replicas.iter().filter(|row| row.is_member()).map(|row| row.replica);

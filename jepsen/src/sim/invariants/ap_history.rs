@@ -208,7 +208,8 @@ fn check_quorum_overlap(read: &ApOpRecord, records: &[&ApOpRecord], replicas: Re
         return;
     }
     let overlaps = |earlier: &&&ApOpRecord| {
-        let (held_by, read_replicas) = (earlier.held_by(replicas), read.read_replicas(replicas));
+        let held_by = earlier.held_by(replicas);
+        let read_replicas = read.read_replicas(replicas);
         let must_survive = !replicas.had_replica_loss || held_by > replicas.count / 2;
         earlier.ticks.1 < read.ticks.0 && must_survive && held_by + read_replicas > replicas.count
     };

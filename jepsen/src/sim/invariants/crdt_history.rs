@@ -107,9 +107,11 @@ pub fn violations(
 ) -> Vec<String> {
     let mut names: BTreeMap<&Bytes, Vec<&CrdtOpRecord>> = BTreeMap::new();
     records.iter().for_each(|record| names.entry(&record.name).or_default().push(record));
-    let (mut found, none) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let none = BTreeSet::new();
     for (name, records) in names {
-        let (key, end) = (String::from_utf8_lossy(name), held.get(name).unwrap_or(&none));
+        let key = String::from_utf8_lossy(name);
+        let end = held.get(name).unwrap_or(&none);
         let wrong = check_value(rule, &records, end, &|record| record.must_survive(had_replica_loss));
         found.extend(wrong.into_iter().map(|what| format!("{key}: {what} at the end")));
         for read in &records {

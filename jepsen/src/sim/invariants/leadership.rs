@@ -43,7 +43,8 @@ impl LeadershipChecker {
         }
         for sample in all.iter().filter(|sample| sample.status.role == Role::Leader) {
             let ReplicaStatus { shard, term, last_log_index, .. } = sample.status;
-            let (newest, committed) = (self.terms.get(&shard).copied(), self.committed_index(shard));
+            let newest = self.terms.get(&shard).copied();
+            let committed = self.committed_index(shard);
             if newest == Some(term) && last_log_index < committed {
                 violations.push(format!(
                     "node {} leads shard {shard} in term {term} and its log ends at {last_log_index}, before \
@@ -59,7 +60,9 @@ impl LeadershipChecker {
                 other.status.shard == shard && other.status.role == Role::Leader && other.status.term > term
             });
             if let Some(later) = later {
-                let (node, other, elected) = (holder.node, later.node, later.status.term);
+                let node = holder.node;
+                let other = later.node;
+                let elected = later.status.term;
                 violations.push(format!(
                     "node {node} trusts its lease on shard {shard} of term {term}, and node {other} leads in term \
                      {elected}"
@@ -86,7 +89,9 @@ impl LeadershipChecker {
 
     fn check_replica(&mut self, sample: &ReplicaSample, violations: &mut Vec<String>) {
         let ReplicaSample { node, status, .. } = sample;
-        let (node, shard, term) = (*node, status.shard, status.term);
+        let node = *node;
+        let shard = status.shard;
+        let term = status.term;
         let key = (node, shard, status.replica);
         let newest = self.terms.entry(shard).or_default();
         *newest = (*newest).max(term);

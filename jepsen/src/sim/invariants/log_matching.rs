@@ -68,7 +68,8 @@ impl LogMatchingChecker {
             fresh.push(record);
         }
         for record in fresh {
-            let (index, term) = (record.index, record.term);
+            let index = record.index;
+            let term = record.term;
             let before = index.checked_sub(1).and_then(|before| held.get(&before)).copied();
             let hash = xxhash_rust::xxh3::xxh3_64(&record.payload);
             let known = self.entries.entry((group, index, term)).or_insert(Entry { hash, before, node });
@@ -98,7 +99,8 @@ mod tests {
     #[test]
     fn diverging_logs_are_detected() {
         let journal = || MemJournal::open(MemDisk::new(), JournalOptions::small()).unwrap();
-        let (left, right) = (journal(), journal());
+        let left = journal();
+        let right = journal();
         let mut logs = LogMatchingChecker::default();
         append(&left, 1, 1, "a");
         append(&left, 2, 2, "b");

@@ -106,7 +106,9 @@ impl Default for Observer {
 impl Observer {
     /// Checks all running nodes at one instant and returns the violations.
     pub fn check<'a>(&mut self, nodes: impl Iterator<Item = ObservedNode<'a>>) -> Vec<String> {
-        let (mut found, mut seen, mut durable) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut found = Vec::new();
+        let mut seen = Vec::new();
+        let mut durable = BTreeMap::new();
         let mut groups = Vec::new();
         for observed in nodes {
             let first = seen.len();

@@ -130,7 +130,8 @@ impl World {
         let active = map.nodes.values().filter(|row| row.state == NodeState::Active).count();
         let is_balanced = self.scenario.membership.as_ref().is_some_and(|membership| membership.balancer.is_enabled);
         if is_balanced && map.metadata.len() != metadata_replicas(active) {
-            let (has, desired) = (map.metadata.len(), metadata_replicas(active));
+            let has = map.metadata.len();
+            let desired = metadata_replicas(active);
             found.push(format!("the metadata has {has} replicas and should have {desired}"));
         }
         for shard in shards(map) {

@@ -25,7 +25,9 @@ pub(super) fn check(all: &[RunningGroup]) -> Vec<String> {
 }
 
 fn check_deposed(leader: &RunningGroup, all: &[RunningGroup]) -> Option<String> {
-    let (node, shard, term) = (leader.node, leader.shard, leader.leader_term?);
+    let node = leader.node;
+    let shard = leader.shard;
+    let term = leader.leader_term?;
     let peers = || all.iter().filter(|other| other.shard == shard && other.node != node);
     let successor = peers().find(|peer| peer.leader_term > Some(term))?.node;
     let confirming: Vec<_> =
@@ -36,7 +38,9 @@ fn check_deposed(leader: &RunningGroup, all: &[RunningGroup]) -> Option<String> 
 }
 
 fn check_joint(leader: &RunningGroup) -> Option<String> {
-    let (node, shard, term) = (leader.node, leader.shard, leader.leader_term?);
+    let node = leader.node;
+    let shard = leader.shard;
+    let term = leader.leader_term?;
     let voter_sets = leader.group.voter_sets();
     let [old, new] = &voter_sets[..] else { return None };
     // All voters confirm, except those of one majority that does not need the leader.

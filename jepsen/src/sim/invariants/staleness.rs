@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn read_older_than_its_bound_is_detected() {
-        let (first, second) = (put((1, 10), 5), put((20, 30), 6));
+        let first = put((1, 10), 5);
+        let second = put((20, 30), 6);
         assert_eq!(run_check(&[&first, &second, &bounded((100, 105), 70, Some(5))]), "", "30 was not before 100 - 70");
         assert!(run_check(&[&first, &second, &bounded((101, 105), 70, Some(5))]).contains("staler than reported"));
         assert!(run_check(&[&first, &bounded((101, 105), 70, None)]).contains("staler than reported"));

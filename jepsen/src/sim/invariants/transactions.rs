@@ -15,7 +15,8 @@ impl LockTableChecker {
     pub fn check(&mut self, id: NodeId, replica: &CpReplica) -> Option<String> {
         let state = replica.shard().state();
         let position = state.applied.position.filter(|_| !state.is_installing)?;
-        let (shard, pending) = (replica.shard_id(), replica.shard().pending_transactions());
+        let shard = replica.shard_id();
+        let pending = replica.shard().pending_transactions();
         let (known, first) = self.0.entry((shard, position)).or_insert_with(|| (pending.clone(), id));
         (*known != pending).then(|| {
             format!(
@@ -43,7 +44,8 @@ impl World {
             let applied = |replica: &CpReplica| replica.shard().state().applied.position.map(|it| it.index);
             let newest = replicas().filter_map(|(_, replica)| applied(&replica)).max();
             for (id, replica) in replicas().filter(|(_, replica)| applied(replica) == newest) {
-                let (pending, leases) = (replica.shard().pending_transactions(), replica.shard().leases().len());
+                let pending = replica.shard().pending_transactions();
+                let leases = replica.shard().leases().len();
                 if !pending.is_empty() || leases > 0 {
                     found.push(format!("shard {shard} on node {id} has {leases} leases and {pending:?}"));
                 }

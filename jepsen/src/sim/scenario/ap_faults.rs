@@ -24,14 +24,16 @@ pub async fn run(seed: u64, workload: WorkloadContext) {
         let Some(row) = shard_in(&map, NAME) else { continue };
         let holders: Vec<NodeId> = row.replicas.iter().map(|replica| replica.node).collect();
         let free: Vec<NodeId> = nodes.into_iter().filter(|node| !holders.contains(node)).collect();
-        let (from, other) = (*rng.pick(&holders), *rng.pick(&holders));
+        let from = *rng.pick(&holders);
+        let other = *rng.pick(&holders);
         let to = (workload.scenario.membership.is_some() && !free.is_empty()).then(|| *rng.pick(&free));
         let misses_map = to.is_some() && rng.hits(600);
         let filter = Filter { misses_writes: Some(to.unwrap_or(from)), misses_map: misses_map.then_some(other) };
         workload.trace.event(format_args!("now: {filter:?}"));
         workload.network.set_filter(filter);
         if let Some(to) = to {
-            let (spec, cause) = (OperatorSpec::Move { from, to }, "the nemesis moves it".to_owned());
+            let spec = OperatorSpec::Move { from, to };
+            let cause = "the nemesis moves it".to_owned();
             let command = MetadataCommand::Operate { shard: row.shard, spec, origin: Origin::Balance, cause };
             let reply = timeout(COMMAND_TIMEOUT, node.change_metadata(command, COMMAND_TIMEOUT)).await;
             workload.trace.event(format_args!("the AP shard moves from node {from} to node {to}: {reply:?}"));

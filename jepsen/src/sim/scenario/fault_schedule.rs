@@ -286,7 +286,8 @@ impl ScheduleBuilder<'_> {
     /// Two sides joined by a bridge node, a bidirectional ring, or a minority of two.
     fn large_cluster_links(&mut self, kind: Kind, node: NodeId, others: &[NodeId]) -> Links {
         let at = self.rng.within(0..others.len() as u64) as usize;
-        let (companion, bridge) = (others[at], others[(at + 1) % others.len()]);
+        let companion = others[at];
+        let bridge = others[(at + 1) % others.len()];
         let side = [node, companion];
         match kind {
             Kind::Pair => {

@@ -57,7 +57,8 @@ pub fn until_burst(elapsed: Duration) -> Duration {
 /// The CPU idle probe for one boot of a node. `idle_waits` counts the waits on it.
 pub fn idle_probe(high_load: Option<HighLoad>, seed: u64, idle_waits: &Arc<AtomicUsize>) -> IdleProbe {
     let Some(HighLoad { idle_after_ms, .. }) = high_load else { return IdleProbe::idle() };
-    let (rng, idle_waits) = (Mutex::new(SimRng::new(seed, "lulls")), Arc::clone(idle_waits));
+    let rng = Mutex::new(SimRng::new(seed, "lulls"));
+    let idle_waits = Arc::clone(idle_waits);
     IdleProbe::new(move |_| {
         idle_waits.fetch_add(1, Ordering::Relaxed);
         Box::pin(sleep(rng.lock().millis(0..idle_after_ms)))

@@ -96,7 +96,8 @@ impl Scenario {
             replicas: replicas[0],
             ..random_options(&mut rng)
         };
-        let (high_load, orders) = (HighLoad::new(seed), hashed_keyspace(&mut rng));
+        let high_load = HighLoad::new(seed);
+        let orders = hashed_keyspace(&mut rng);
         let shards = high_load.map(|high_load| high_load.shards).or(orders.shards);
         let orders = KeyspaceSpec { replicas: replicas[1], shards, ..orders };
         let leaderless = ApScenario::new(seed, membership.as_ref(), nodes);

@@ -72,7 +72,8 @@ impl SimCluster {
         &self,
         request: impl FnOnce(Arc<Node>) -> F,
     ) -> Result<T, TxnError> {
-        let (mut rng, workload) = (self.rng(), &self.hash.workload);
+        let mut rng = self.rng();
+        let workload = &self.hash.workload;
         sleep(rng.millis(0..3)).await;
         let id = *rng.pick(&workload.nodes());
         let (node, boot) = workload.network.node(id).ok_or_else(|| unavailable("the node is down", Effect::None))?;
@@ -82,9 +83,11 @@ impl SimCluster {
 
     /// Runs a transaction until it has an outcome. `None` if a condition failed, or it lost a conflict or its lease.
     pub(super) async fn commit(&self, mut request: Request) -> Outcome<Vec<ActionResult>> {
-        let (mut rng, until) = (self.rng(), Instant::now() + REPEAT_TIMEOUT);
+        let mut rng = self.rng();
+        let until = Instant::now() + REPEAT_TIMEOUT;
         let writes = request.actions.iter().any(|(_, action)| matches!(action, Action::Write(..)));
-        let (gives_up, mut effect) = (rng.hits(GIVEN_UP_PER_MILLE), Effect::None);
+        let gives_up = rng.hits(GIVEN_UP_PER_MILLE);
+        let mut effect = Effect::None;
         let result = loop {
             let timeout = [rng.millis(1..30), 3 * REQUEST_TIMEOUT].get(rng.within(0..10) as usize).copied();
             let send = |node: Arc<Node>| {
@@ -250,8 +253,8 @@ impl Client for SimCluster {
     }
 
     async fn grant(&self, keyspace: Sharding) -> Result<u64, CallError> {
-        let (keyspace, lease) =
-            (self.id(keyspace), Lease { ttl_ms: LEASE_TTL.as_millis() as u64, owner: None, scope: 0 });
+        let keyspace = self.id(keyspace);
+        let lease = Lease { ttl_ms: LEASE_TTL.as_millis() as u64, owner: None, scope: 0 };
         let grant =
             |node: Arc<Node>| async move { node.transactions().leases(keyspace, REQUEST_TIMEOUT).grant(lease).await };
         Ok(self.call(grant).await.map_err(failed)?.id.0)

@@ -31,7 +31,8 @@ fn read(caller: &Caller, key: &str, node: usize) -> Get {
 impl Workload for ApCounters {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let (key, node) = (self.keys.pick(&mut caller.rng), caller.any_node());
+            let key = self.keys.pick(&mut caller.rng);
+            let node = caller.any_node();
             if caller.rng.random_bool(0.3) {
                 let get = read(caller, &key, node);
                 let call = Call { level: Some(ReadLevel::Quorum), ..Call::read(key.as_str()) };

@@ -38,14 +38,16 @@ impl ApRegisters {
         let (key, writes) = writers.entry(caller.number).or_default();
         *writes += 1;
         if *writes > WRITES_MAX {
-            (*key, *writes) = (*key + 1, 1);
+            *key = *key + 1;
+            *writes = 1;
         }
         format!("cart/{}/{key}", caller.number)
     }
 
     fn retire_key(&self, caller: &Caller) {
         if let Some((key, writes)) = self.writers.lock().get_mut(&caller.number) {
-            (*key, *writes) = (*key + 1, 0);
+            *key = *key + 1;
+            *writes = 0;
         }
     }
 

@@ -48,7 +48,8 @@ impl Workload for ApSets {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let set = format!("tags/{}", self.adds.fetch_add(1, Ordering::Relaxed) / ELEMENTS_MAX);
-            let (element, node) = (caller.unique(), caller.any_node());
+            let element = caller.unique();
+            let node = caller.any_node();
             let add = caller.keyspace_at(TAGS, node).sets().add(set.as_str(), element.to_string()).ack(WriteAck::One);
             caller.record(Call::write("add", set, element), run_write(add)).await;
         })
@@ -74,7 +75,8 @@ impl Workload for ApSets {
                         break;
                     }
                     if Instant::now() > until {
-                        let (nodes, after) = (by_node.len(), CONVERGE_TIMEOUT.as_secs());
+                        let nodes = by_node.len();
+                        let after = CONVERGE_TIMEOUT.as_secs();
                         bail!(
                             "{set:?} has not converged on {REPLICAS} nodes {after} s after healing ({nodes} responded)"
                         );

@@ -60,7 +60,8 @@ impl<S: Store> Caches<S> {
         let level = Some(ReadLevel::Bounded(cache.options().staleness_max));
         let call = Call { operation: "get", level, session: session(caller.number), ..Call::read(key) };
         // A slow application, so that invalidations overtake its fill.
-        let (load, delay) = (self.store.read(caller, key), Duration::from_millis(caller.rng.random_range(0..40)));
+        let load = self.store.read(caller, key);
+        let delay = Duration::from_millis(caller.rng.random_range(0..40));
         let made = async {
             let Reply { value, version, source, staleness, .. } = match cache.options().strategy {
                 Strategy::CacheAside => match cache.lookup(key)? {
@@ -81,7 +82,8 @@ impl<S: Store> Caches<S> {
     }
 
     async fn write(&self, caller: &mut Caller, cache: &Cache<S::Backend>, key: &str) {
-        let (value, is_buffered) = (next_value(caller), matches!(cache.options().strategy, Strategy::WriteBehind(_)));
+        let value = next_value(caller);
+        let is_buffered = matches!(cache.options().strategy, Strategy::WriteBehind(_));
         let name = match value {
             _ if is_buffered => "buffer",
             Some(_) => "write",

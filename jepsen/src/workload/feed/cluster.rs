@@ -67,7 +67,9 @@ impl Store for ClusterStore {
     async fn prepare(&self, caller: &Caller) -> Result<()> {
         let admin = caller.admin().with_timeout(CREATE_TIMEOUT);
         if !admin.keyspace_options().await?.contains_key(self.name) {
-            let (mode, shard_by, changes) = (self.mode.to_string(), "hash".to_owned(), "keys".to_owned());
+            let mode = self.mode.to_string();
+            let shard_by = "hash".to_owned();
+            let changes = "keys".to_owned();
             let spec = KeyspaceSpec { mode, shard_by, shards: SHARDS, changes, ..KeyspaceSpec::default() };
             admin.create_keyspace_with(self.name, spec, KeyspaceOptions::default().columnar(true)).await?;
         }
@@ -83,7 +85,8 @@ impl Store for ClusterStore {
         key: &str,
         value: Option<String>,
     ) -> impl Future<Output = Result<(Receipt, bool), CallError>> + Send + use<> {
-        let (keyspace, key) = (caller.keyspace(self.name), key.to_owned());
+        let keyspace = caller.keyspace(self.name);
+        let key = key.to_owned();
         async move {
             let written = match value {
                 Some(value) => keyspace.put(key, value).await?,
@@ -127,7 +130,9 @@ impl Store for ClusterStore {
     }
 
     fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<> {
-        let (admin, name, count) = (caller.admin(), self.name, self.aggregates.fetch_add(1, Ordering::Relaxed) + 1);
+        let admin = caller.admin();
+        let name = self.name;
+        let count = self.aggregates.fetch_add(1, Ordering::Relaxed) + 1;
         let query = caller.keyspace(name).aggregate(AGGREGATES).filter(FILTER).group_by(GROUP_BY);
         let query = query.level(self.level(ReadLevel::Quorum)).timeout(caller.deadline());
         async move {

@@ -58,10 +58,13 @@ impl<W: Watch> Watcher<W> {
 
     /// Takes at most `events_max` events, or without a limit all up to a progress mark. Returns whether that came.
     async fn poll(&mut self, caller: &mut Caller, events_max: Option<usize>) -> bool {
-        let (call, mut is_confirmed) = (self.call("poll"), false);
+        let call = self.call("poll");
+        let mut is_confirmed = false;
         let Some(mut watch) = self.watch.take() else { return false };
         let made = async {
-            let (began, mut events, mut has_failed) = (Instant::now(), Vec::new(), false);
+            let began = Instant::now();
+            let mut events = Vec::new();
+            let mut has_failed = false;
             if events_max.is_none() {
                 // Marks are rounded down, and simulated time may not advance.
                 sleep(Duration::from_millis(1)).await;
@@ -101,7 +104,8 @@ impl<S: Store> Workload for Watches<S> {
     fn step<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let kept = self.watchers.lock().remove(&caller.number);
-            let (key, initial) = (format!("{PREFIX}{}", caller.rng.random_range(0..KEYS)), caller.rng.random());
+            let key = format!("{PREFIX}{}", caller.rng.random_range(0..KEYS));
+            let initial = caller.rng.random();
             let mut watcher = match kept {
                 Some(watcher) if watcher.watch.is_some() && !caller.rng.random_ratio(1, 200) => watcher,
                 _ => self.open(caller, initial).await,

@@ -43,7 +43,8 @@ impl<S: Store> Bank<S> {
     async fn open(&self, caller: &mut Caller) -> bool {
         if !self.is_open.load(Ordering::Relaxed) {
             let open = |key: &Key| Op::Swap(key.clone(), None, OPENING_BALANCE.to_string());
-            let (client, ops) = (self.store.client(caller), Vec::from_iter(self.accounts.iter().map(open)));
+            let client = self.store.client(caller);
+            let ops = Vec::from_iter(self.accounts.iter().map(open));
             let value = self.balances(std::iter::repeat(OPENING_BALANCE.into()));
             // A failed condition means that another attempt has opened them.
             let made = async { client.execute(&ops).await.map(|_| Some(Value::Nil)) };
@@ -54,13 +55,16 @@ impl<S: Store> Bank<S> {
     }
 
     async fn transfer(&self, caller: &mut Caller) {
-        let (from, amount) = (caller.rng.random_range(0..GROUP_KEYS), caller.rng.random_range(1..=AMOUNT_MAX));
+        let from = caller.rng.random_range(0..GROUP_KEYS);
+        let amount = caller.rng.random_range(1..=AMOUNT_MAX);
         let to = (from + caller.rng.random_range(1..GROUP_KEYS)) % GROUP_KEYS;
-        let (from, to) = (&self.accounts[from], &self.accounts[to]);
+        let from = &self.accounts[from];
+        let to = &self.accounts[to];
         let value =
             map([("from", from.name.as_str().into()), ("to", to.name.as_str().into()), ("amount", amount.into())]);
         let steps = [Step::Add(from.clone(), -amount), Step::Add(to.clone(), amount)];
-        let (client, way) = (self.store.client(caller), Way::draw(&steps, &mut caller.rng));
+        let client = self.store.client(caller);
+        let way = Way::draw(&steps, &mut caller.rng);
         let made = async { Ok(way.run(&client, &steps).await?.map(|_| Value::Nil)) };
         caller.record_conditional(Call { operation: "transfer", value, is_write: true, ..Call::default() }, made).await;
     }
@@ -68,7 +72,8 @@ impl<S: Store> Bank<S> {
     /// Returns whether it was answered.
     async fn read(&self, caller: &mut Caller) -> bool {
         let steps = read_all(&self.accounts, &mut caller.rng);
-        let (client, way) = (self.store.client(caller), Way::draw(&steps, &mut caller.rng));
+        let client = self.store.client(caller);
+        let way = Way::draw(&steps, &mut caller.rng);
         let decode = |stored: Option<String>| stored.map(|stored| value_of(stored.as_bytes())).unwrap_or_default();
         let made = async { Ok(way.run(&client, &steps).await?.map(|it| self.balances(it.into_iter().map(decode)))) };
         caller.record_conditional(Call { operation: "read", ..Call::default() }, made).await.is_some()

@@ -87,7 +87,8 @@ impl Store for ClusterStore {
     }
 
     fn client(&self, caller: &mut Caller) -> ClusterClient {
-        let (mut nodes, deadline) = (caller.clients().to_vec(), caller.deadline());
+        let mut nodes = caller.clients().to_vec();
+        let deadline = caller.deadline();
         nodes.rotate_left(caller.any_node());
         let short = Duration::from_millis(caller.rng.random_range(1..20));
         ClusterClient { nodes, deadline, first_timeout: if caller.rng.random_ratio(1, 10) { short } else { deadline } }
@@ -171,7 +172,8 @@ impl super::Client for ClusterClient {
                 return Ok(Some(self.keyspace(key.keyspace).get(key.name).await?.entry.map(row).into_iter().collect()));
             }
             Op::Scan(Range { keyspace, start, end }) => {
-                let (mut scan, mut rows) = (self.keyspace(keyspace).scan().start(start).end(end).await?, Rows::new());
+                let mut scan = self.keyspace(keyspace).scan().start(start).end(end).await?;
+                let mut rows = Rows::new();
                 while let Some(entry) = scan.next().await? {
                     rows.extend([row(entry)]);
                 }
@@ -186,7 +188,8 @@ impl super::Client for ClusterClient {
 
     async fn transact(&self, steps: &[Step]) -> Outcome<Reads> {
         // A repeated commit does not return the closure's value.
-        let (until, last) = (Instant::now() + REPEAT_TIMEOUT, &Mutex::new(None));
+        let until = Instant::now() + REPEAT_TIMEOUT;
+        let last = &Mutex::new(None);
         let body = |mut txn: Txn| async move {
             let reads = run_steps(steps, &mut txn).await?;
             *last.lock() = reads;
@@ -249,7 +252,8 @@ async fn hold_library_lock(caller: &mut Caller) {
         let request = client.keyspace(Sharding::Hash).lock(LIBRARY_LOCK).ttl(LEASE_TTL).wait(client.deadline);
         let Some(lock) = outcome(request.await)? else { return Ok(None) };
         // The library reports a lock as lost a tenth of its time to live early.
-        let (lasts, token) = (began.elapsed() + LEASE_TTL / 11, Value::Int(lock.token().cast_signed()));
+        let lasts = began.elapsed() + LEASE_TTL / 11;
+        let token = Value::Int(lock.token().cast_signed());
         let claimed = claim(&token, if lock.is_lost() { Duration::ZERO } else { lasts });
         held = Some((lock, token));
         Ok(Some(claimed))

@@ -51,7 +51,8 @@ impl<S: Store> Dependencies<S> {
     }
 
     fn draw(&self, caller: &mut Caller) -> Vec<Step> {
-        let (keys, mut steps) = (self.keys_after(self.writes.load(Ordering::Relaxed)), Vec::new());
+        let keys = self.keys_after(self.writes.load(Ordering::Relaxed));
+        let mut steps = Vec::new();
         if self.model == Model::LongFork {
             if caller.rng.random_ratio(2, 3) {
                 return read_all(&keys, &mut caller.rng);
@@ -81,7 +82,8 @@ impl<S: Store> Dependencies<S> {
             Model::ListAppend => Value::List(stored.split(',').map(|element| value_of(element.as_bytes())).collect()),
             Model::RwRegister | Model::LongFork => value_of(stored.as_bytes()),
         };
-        let (mut reads, mut encoded) = (reads.into_iter().map(|read| read.map(decode)), Vec::new());
+        let mut reads = reads.into_iter().map(|read| read.map(decode));
+        let mut encoded = Vec::new();
         let mut push = |function: &str, key: &Key, value| {
             encoded.push(Value::List(vec![function.into(), key.name.as_str().into(), value]));
         };
@@ -97,8 +99,10 @@ impl<S: Store> Dependencies<S> {
 
     /// Returns whether it committed.
     async fn run(&self, caller: &mut Caller, steps: &[Step]) -> bool {
-        let (client, way) = (self.store.client(caller), Way::draw(steps, &mut caller.rng));
-        let (value, is_write) = (self.encode(steps, Reads::new()), steps.iter().any(Step::is_write));
+        let client = self.store.client(caller);
+        let way = Way::draw(steps, &mut caller.rng);
+        let value = self.encode(steps, Reads::new());
+        let is_write = steps.iter().any(Step::is_write);
         let made = async { Ok(way.run(&client, steps).await?.map(|reads| self.encode(steps, reads))) };
         caller.record_conditional(Call { operation: "txn", value, is_write, ..Call::default() }, made).await.is_some()
     }
@@ -125,8 +129,8 @@ impl<S: Store> Workload for Dependencies<S> {
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for writes in (0..=self.writes.load(Ordering::Relaxed)).step_by(self.writes_per_group() as usize) {
-                let (began, steps) =
-                    (Instant::now(), Vec::from_iter(self.keys_after(writes).into_iter().map(Step::Get)));
+                let began = Instant::now();
+                let steps = Vec::from_iter(self.keys_after(writes).into_iter().map(Step::Get));
                 while !self.run(caller, &steps).await {
                     retry_finally(began, "the read of a group of keys").await?;
                 }

@@ -51,7 +51,8 @@ async fn try_lock(client: &impl Client, (holder, counter): &(Key, Key)) -> Outco
 
 impl<S: Store> Mutexes<S> {
     async fn hold(&self, caller: &mut Caller) {
-        let (client, lock) = (self.0.client(caller), &locks()[caller.rng.random_range(0..2)]);
+        let client = self.0.client(caller);
+        let lock = &locks()[caller.rng.random_range(0..2)];
         let (holder, counter) = lock;
         let call = |operation, value: Value| Call::write(operation, holder.name.as_str(), value);
         let mut held = None;
@@ -93,7 +94,8 @@ impl<S: Store> Workload for Mutexes<S> {
 
     fn final_reads<'a>(&'a self, caller: &'a mut Caller) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (began, client) = (Instant::now(), self.0.client(caller));
+            let began = Instant::now();
+            let client = self.0.client(caller);
             for (holder, _) in locks() {
                 while !is_free(&client, &holder).await.unwrap_or(false) {
                     retry_finally(began, &format!("the expiry of {}", holder.name)).await?;

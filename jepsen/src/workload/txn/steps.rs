@@ -133,7 +133,8 @@ impl Way {
 
 /// One operation per step. An update is a swap of what a plain get returned.
 async fn operations(client: &impl Client, steps: &[Step]) -> Outcome<Vec<Op>> {
-    let (mut ops, mut written) = (Vec::new(), BTreeMap::new());
+    let mut ops = Vec::new();
+    let mut written = BTreeMap::new();
     for step in steps {
         ops.push(match step {
             Step::Get(key) => Op::Get(key.clone()),

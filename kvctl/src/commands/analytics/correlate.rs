@@ -66,7 +66,8 @@ pub async fn run(globals: &Globals, output: &Output, correlate: &Correlate) -> a
     let starts = series.windows(window, step).map_err(usage)?;
     // A return belongs to the row it leads to.
     let shift = usize::from(measure == Of::Returns);
-    let (mut rows, mut has_warned) = (Vec::new(), false);
+    let mut rows = Vec::new();
+    let mut has_warned = false;
     for first in starts {
         let (matrix, fallback) = computer.matrix(&series, first, window);
         if let Some(reason) = fallback.filter(|_| !std::mem::replace(&mut has_warned, true)) {
@@ -103,8 +104,8 @@ fn computer(correlate: &Correlate) -> anyhow::Result<Backend> {
 
 /// The columns to correlate: those named; else those declared as numbers, if they are several; else all of numbers.
 fn columns(dataset: &mut Dataset, correlate: &Correlate) -> anyhow::Result<Vec<(usize, String)>> {
-    let (schema, is_number) =
-        (dataset.store().schema().clone(), |kind| matches!(kind, ValueType::I64 | ValueType::F64));
+    let schema = dataset.store().schema().clone();
+    let is_number = |kind| matches!(kind, ValueType::I64 | ValueType::F64);
     let named = correlate
         .columns
         .iter()

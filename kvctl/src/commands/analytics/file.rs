@@ -58,7 +58,8 @@ pub fn run(
     let loaded = start.elapsed();
     // As read: the types that one query adapts are not those of the file.
     let kept = Store::of_chunks((**dataset.store().schema()).clone(), dataset.store().chunks());
-    let (checked, columns) = (dataset.check(&statement), statement.columns().map_err(usage)?);
+    let checked = dataset.check(&statement);
+    let columns = statement.columns().map_err(usage)?;
     let is_used = |name: &str| flags.keep.is_some() || columns.iter().any(|column| column.eq_ignore_ascii_case(name));
     dataset.warnings(is_used).iter().for_each(|warning| warn(warning));
     checked.map_err(usage)?;
@@ -67,7 +68,8 @@ pub fn run(
     }
     drop(kept);
     let cpu = flags.threads.map_or_else(Cpu::default, |threads| Cpu::new(usize::from(threads)));
-    let (executor, memory_max) = (Executor::on_demand(cpu, open_device), flags.memory_max.unwrap_or(MEMORY_DEFAULT));
+    let executor = Executor::on_demand(cpu, open_device);
+    let memory_max = flags.memory_max.unwrap_or(MEMORY_DEFAULT);
     let outcome =
         dataset.run(&statement, (&executor, choice(flags.executor)), memory_max as usize, &|| start.elapsed());
     let outcome = outcome.map_err(usage)?;

@@ -39,7 +39,8 @@ pub fn refuse_file_flags(reading: &Reading, others: &[(&'static str, bool)]) -> 
 /// A keyspace has no fixed columns, so `*` is the fields of its first rows; for an object, the fields within it.
 async fn star_columns(globals: &Globals, access: &KeyspaceAccess) -> anyhow::Result<Vec<String>> {
     let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
-    let (mut stream, mut names) = (scan.limit(STAR_ROWS).await?, Vec::<(String, bool)>::new());
+    let mut stream = scan.limit(STAR_ROWS).await?;
+    let mut names = Vec::<(String, bool)>::new();
     while let Some(entry) = stream.next().await? {
         let note = |name: &str, json: &str| match names.iter().position(|(known, _)| known == name) {
             Some(index) => names[index].1 |= json.starts_with('{'),
@@ -61,9 +62,11 @@ pub async fn run(
     request: Request<'_>,
     flags: &Execution,
 ) -> anyhow::Result<()> {
-    let (threads, keep) = (("--threads", flags.threads.is_some()), ("--keep", flags.keep.is_some()));
+    let threads = ("--threads", flags.threads.is_some());
+    let keep = ("--keep", flags.keep.is_some());
     refuse_file_flags(reading, &[threads, keep, ("--memory-max", flags.memory_max.is_some())])?;
-    let (access, started) = (KeyspaceAccess::open(globals)?, Instant::now());
+    let access = KeyspaceAccess::open(globals)?;
+    let started = Instant::now();
     let request = match request {
         Request::Sql(text, false) => access.query(text),
         Request::Sql(text, true) => access.query(text).star_columns(star_columns(globals, &access).await?),
@@ -216,7 +219,9 @@ pub async fn series(globals: &Globals, output: &Output, wanted: &[String]) -> an
     let wanted: Vec<&str> = wanted.iter().map(|name| name.trim()).collect();
     let scan = globals.level.into_iter().fold(access.scan(), |scan, level| scan.level(level));
     let mut stream = scan.select(wanted.iter().copied()).await?;
-    let (mut keys, mut fields, mut skipped) = (Vec::new(), BTreeMap::new(), Skipped::default());
+    let mut keys = Vec::new();
+    let mut fields = BTreeMap::new();
+    let mut skipped = Skipped::default();
     while let Some(entry) = stream.next().await? {
         match serde_json::from_slice(&entry.value) {
             Ok(Json::Object(object)) => collect_fields(&mut fields, keys.len(), "", object),

@@ -26,7 +26,8 @@ use std::{path::Path, process::ExitCode};
 
 pub async fn aggregate(globals: &Globals, output: &Output, flags: &Aggregate) -> anyhow::Result<ExitCode> {
     let mut clauses = Clauses::default();
-    (clauses.aggregates, clauses.limit) = (&flags.aggregates, flags.limit);
+    clauses.aggregates = &flags.aggregates;
+    clauses.limit = flags.limit;
     for (clause, flag, text) in [
         (&mut clauses.filter, "--where", &flags.filter),
         (&mut clauses.group_by, "--group-by", &flags.group_by),

@@ -137,7 +137,8 @@ async fn create_token(auth: &Auth, output: &Output, flags: CreateToken, keyspace
     output.line(&escaped(token.secret.as_bytes()))?;
     if !output.quiet {
         let token = token.description;
-        let (scope, expires) = (print::scope_text(&token.scope), time_text(token.expires_ms));
+        let scope = print::scope_text(&token.scope);
+        let expires = time_text(token.expires_ms);
         print_stderr(&format!("token {} · user {} · {scope} · expires {expires}", token.id, token.user));
     }
     Ok(())

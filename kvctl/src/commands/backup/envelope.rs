@@ -57,7 +57,9 @@ impl Envelope {
         read.with_context(|| format!("cannot read the key file {}", path.display()))?;
         let trimmed = secret.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&secret).trim_ascii();
         if secret.len() > *KEY_FILE_BYTES.end() || !KEY_FILE_BYTES.contains(&trimmed.len()) {
-            let (path, min, max) = (path.display(), KEY_FILE_BYTES.start(), KEY_FILE_BYTES.end());
+            let path = path.display();
+            let min = KEY_FILE_BYTES.start();
+            let max = KEY_FILE_BYTES.end();
             let fix = "make one with `openssl rand -hex 32`";
             return Err(Usage(format!("the key file {path} must hold {min} to {max} bytes: {fix}")).into());
         }

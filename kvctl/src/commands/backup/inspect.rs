@@ -99,7 +99,8 @@ pub async fn list(destination: &Destination, output: &Output) -> anyhow::Result<
 }
 
 pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>) -> anyhow::Result<ExitCode> {
-    let (inventory, mut problems) = (Inventory::read(destination).await?, BTreeSet::new());
+    let inventory = Inventory::read(destination).await?;
+    let mut problems = BTreeSet::new();
     let manifests: Vec<&Manifest> = match id {
         Some(id) => inventory.chain(destination, inventory.get(destination, id)?)?,
         None => inventory.finished().collect(),
@@ -117,7 +118,8 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
     if manifests.is_empty() && problems.is_empty() {
         return Err(NotFound(format!("{} has no finished backup", destination.name)).into());
     }
-    let (progress, files) = (Progress::new(output, "checked", None), || manifests.iter().flat_map(|it| it.files()));
+    let progress = Progress::new(output, "checked", None);
+    let files = || manifests.iter().flat_map(|it| it.files());
     let check = |file| async move { (file, destination.get_rows(file).await.map(drop)) };
     let mut checks = stream::iter(files()).map(check).buffer_unordered(FILES_AT_ONCE);
     while let Some((file, checked)) = checks.next().await {
@@ -127,7 +129,8 @@ pub async fn verify(destination: &Destination, output: &Output, id: Option<&str>
         }
     }
     progress.hide();
-    let (backups, files) = (manifests.len(), files().count());
+    let backups = manifests.len();
+    let files = files().count();
     match output.format {
         OutputFormat::Json => output.json(&json!({ "backups": backups, "files": files, "problems": problems }))?,
         _ if problems.is_empty() => output.line(&format!("ok: {backups} backups, {files} data files"))?,

@@ -50,7 +50,8 @@ const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspace: bool) -> anyhow::Result<ExitCode> {
-    let (timeout, only) = (globals.timeout.unwrap_or(TIMEOUT_DEFAULT), has_keyspace.then(|| globals.keyspace.clone()));
+    let timeout = globals.timeout.unwrap_or(TIMEOUT_DEFAULT);
+    let only = has_keyspace.then(|| globals.keyspace.clone());
     let open = |location| Destination::open(location, timeout, false);
     match &command {
         Backup::Create(create) => {
@@ -62,7 +63,8 @@ pub async fn run(globals: &Globals, output: &Output, command: Backup, has_keyspa
         Backup::Verify(verify) => inspect::verify(&open(&verify.location)?, output, verify.id.as_deref()).await,
         Backup::Prune(prune) => Box::pin(prune::command(globals, &open(&prune.location)?, output, prune)).await,
         Backup::Restore(restore) => {
-            let (cluster, destination) = (Cluster::new(globals, timeout)?, open(&restore.location)?);
+            let cluster = Cluster::new(globals, timeout)?;
+            let destination = open(&restore.location)?;
             Box::pin(restore::restore((&cluster, &destination), output, restore, only.as_deref())).await
         }
     }
@@ -111,7 +113,8 @@ impl Cluster {
 
 /// Completes at Ctrl-C or SIGTERM.
 fn interruption() -> io::Result<impl Future<Output = ()>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

@@ -205,7 +205,8 @@ mod tests {
     fn newest_and_recent_backups_stay_with_their_parents() {
         let ids: Vec<String> = (1..=7).map(|second| new_id(second * 1_000)).collect();
         let finished = |parent: Option<usize>, only: Option<&str>| {
-            let (parent, only) = (parent.map(|at| ids[at].clone()), only.map(str::to_owned));
+            let parent = parent.map(|at| ids[at].clone());
+            let only = only.map(str::to_owned);
             State::Finished(Manifest { parent, only, ..Manifest::default() })
         };
         let states = [

@@ -51,7 +51,8 @@ impl Replay {
             decides && row.kind == Kind::Present as i32
         });
         if file.kind == FileKind::ScanStart {
-            (self.decided, self.wanted) = (BTreeSet::new(), Some(std::mem::take(&mut self.unchanged)));
+            self.decided = BTreeSet::new();
+            self.wanted = Some(std::mem::take(&mut self.unchanged));
         }
         rows
     }
@@ -76,10 +77,12 @@ mod tests {
         let row = |text: &str| {
             let kind = [Kind::Present, Kind::Deleted, Kind::Unchanged]["+-=".find(&text[1..2]).unwrap()];
             let version = Version { stamp: Stamp::from_ms(text[2..].parse().unwrap_or(0)), ..Version::default() };
-            let (key, version) = (text[..1].to_owned().into(), version.to_bytes().to_vec().into());
+            let key = text[..1].to_owned().into();
+            let version = version.to_bytes().to_vec().into();
             BackupRow { kind: kind.into(), key, version, values: vec![text.to_owned().into()], expires_ms: None }
         };
-        let (mut replay, mut values) = (Replay::new(time_ms), Vec::new());
+        let mut replay = Replay::new(time_ms);
+        let mut values = Vec::new();
         for &(kind, after_ms, rows) in files.iter().rev() {
             let file = DataFile { path: String::new(), kind, after_ms, rows: 0, bytes: 0, checksum: String::new() };
             let rows = replay.rows_of(&file, rows.split_whitespace().map(row).collect());

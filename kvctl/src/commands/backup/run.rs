@@ -337,7 +337,8 @@ impl Run {
         }
         for shard in self.manifest.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.shards) {
             if self.copies.get(&shard.id).is_some_and(|copy| copy.ends_after_scan) {
-                (shard.windows, shard.is_exact) = (vec![(cut_ms, cut_ms)], false);
+                shard.windows = vec![(cut_ms, cut_ms)];
+                shard.is_exact = false;
             }
         }
         self.is_caught_up = true;

@@ -30,10 +30,12 @@ pub struct Issued {
 
 impl Authority {
     pub fn generate(name: &str) -> anyhow::Result<Self> {
-        let (key, mut params) = (KeyPair::generate()?, params(name, &[], CA_TTL)?);
+        let key = KeyPair::generate()?;
+        let mut params = params(name, &[], CA_TTL)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let (certificate, expires) = (params.self_signed(&key)?.pem(), params.not_after);
+        let certificate = params.self_signed(&key)?.pem();
+        let expires = params.not_after;
         Ok(Authority { issuer: Issuer::new(params, key), certificate, expires })
     }
 
@@ -42,7 +44,8 @@ impl Authority {
             let problem = || format!("cannot read {} (--dir is where `cert init` wrote)", path.display());
             fs::read_to_string(path).with_context(problem)
         };
-        let (certificate_path, key_path) = (directory.join("ca.pem"), directory.join("ca.key"));
+        let certificate_path = directory.join("ca.pem");
+        let key_path = directory.join("ca.key");
         let certificate = read(&certificate_path)?;
         let key = KeyPair::from_pem(&read(&key_path)?)
             .map_err(|_| Usage(format!("{} is no PKCS #8 key in PEM: restore the CA's key", key_path.display())))?;
@@ -66,7 +69,8 @@ impl Authority {
             let text = format!("--ttl is beyond {}, when the CA expires: give a shorter one", self.expires.date());
             return Err(Usage(text).into());
         }
-        let (key, mut params) = (KeyPair::generate()?, params(name, hosts, ttl)?);
+        let key = KeyPair::generate()?;
+        let mut params = params(name, hosts, ttl)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -80,10 +84,12 @@ impl Authority {
 }
 
 fn params(name: &str, hosts: &[String], ttl: Duration) -> anyhow::Result<CertificateParams> {
-    let (mut params, now) = (CertificateParams::new(hosts)?, OffsetDateTime::now_utc());
+    let mut params = CertificateParams::new(hosts)?;
+    let now = OffsetDateTime::now_utc();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    (params.not_before, params.not_after) = (now - BACKDATE, now + ttl);
+    params.not_before = now - BACKDATE;
+    params.not_after = now + ttl;
     Ok(params)
 }
 

@@ -36,13 +36,15 @@ pub fn run(output: &Output, command: Cert) -> anyhow::Result<ExitCode> {
 }
 
 fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
-    let (nodes, dir) = (nodes::parse(&flags.hosts)?, &flags.dir);
+    let nodes = nodes::parse(&flags.hosts)?;
+    let dir = &flags.dir;
     let endpoints: Vec<String> = nodes.iter().map(Node::client_address).collect();
     let mut contexts = if flags.context.is_some() { Contexts::load()? } else { Contexts::default() };
     if let Some(name) = flags.context.as_ref().filter(|name| contexts.contexts.contains_key(*name)) {
         return Err(Usage(format!("context {name} exists: choose another name, or `kvctl context remove` it")).into());
     }
-    let (cluster_id, cluster_key) = (random_hex::<16>()?, random_hex::<32>()?);
+    let cluster_id = random_hex::<16>()?;
+    let cluster_key = random_hex::<32>()?;
     let authority = Authority::generate(&format!("Kvorum CA {cluster_id}"))?;
     let admin = authority.issue("admin", &[], flags.ttl)?;
     let mut files = vec![
@@ -65,7 +67,9 @@ fn init(output: &Output, flags: &CertInit) -> anyhow::Result<()> {
     create_all(&files, "choose another directory")?;
     if let Some(name) = &flags.context {
         let path = |name| std::path::absolute(dir.join(name)).map(Some);
-        let (cacert, cert, key_file) = (path("ca.pem")?, path("admin.pem")?, path("admin.key")?);
+        let cacert = path("ca.pem")?;
+        let cert = path("admin.pem")?;
+        let key_file = path("admin.key")?;
         let credentials = Credentials { cacert, cert, key_file, ..Credentials::default() };
         contexts.contexts.insert(name.clone(), Context { endpoints: endpoints.clone(), credentials });
         contexts.save().context("the certificates are made, but the context is not saved")?;
@@ -128,7 +132,8 @@ fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue
     let authority = Authority::load(dir)?;
     let issued = authority.issue(name, &hosts, *ttl)?;
     let stem = if hosts.is_empty() { name.clone() } else { format!("{name}/node") };
-    let (certificate, key) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.key")));
+    let certificate = dir.join(format!("{stem}.pem"));
+    let key = dir.join(format!("{stem}.key"));
     let files = [(key.clone(), issued.key), (certificate.clone(), issued.certificate)];
     if *renew {
         keep_old_certificate(&certificate)?;
@@ -149,7 +154,8 @@ fn issue(output: &Output, CertIssue { name, dir, ttl, hosts, renew }: &CertIssue
             "expires_ms": issued.expires_ms,
         })),
         _ => {
-            let (certificate, key) = (shell_word(&certificate), shell_word(&key));
+            let certificate = shell_word(&certificate);
+            let key = shell_word(&key);
             output.line(&format!("wrote {certificate} and {key}, valid until {}", time_text(issued.expires_ms)))
         }
     }

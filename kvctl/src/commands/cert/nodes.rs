@@ -43,7 +43,8 @@ pub fn parse(entries: &[String]) -> Result<Vec<Node>, Usage> {
     if entries.len() > NODES_MAX {
         return Err(Usage(format!("--hosts: list at most {NODES_MAX} nodes")));
     }
-    let (mut nodes, mut taken) = (Vec::<Node>::new(), BTreeSet::new());
+    let mut nodes = Vec::<Node>::new();
+    let mut taken = BTreeSet::new();
     for entry in entries {
         let (name, port) = split_port(entry);
         let host = host(name)?;
@@ -116,7 +117,8 @@ pub fn admin_ip(host: &str) -> IpAddr {
 
 /// The `kvd.toml` of `nodes[index]`.
 pub fn configuration(cluster_id: &str, nodes: &[Node], index: usize) -> String {
-    let (node, id) = (&nodes[index], index + 1);
+    let node = &nodes[index];
+    let id = index + 1;
     let ip = listen_ip(&node.host);
     let http = match node.http_port {
         Some(port) => format!("listen_http = \"{}\"", SocketAddr::new(ip, port)),
@@ -125,7 +127,8 @@ pub fn configuration(cluster_id: &str, nodes: &[Node], index: usize) -> String {
     let [client, peer, admin] = [(ip, 0), (ip, PEER_OFFSET), (admin_ip(&node.host), ADMIN_OFFSET)]
         .map(|(ip, offset)| SocketAddr::new(ip, node.port + offset));
     let member = |(id, node): (usize, &Node)| {
-        let (client, peer) = (node.client_address(), node.address(PEER_OFFSET));
+        let client = node.client_address();
+        let peer = node.address(PEER_OFFSET);
         format!("\n[[cluster.nodes]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\n")
     };
     let members: String = (1..).zip(nodes).map(member).collect();

@@ -69,7 +69,8 @@ fn show(output: &Output, reply: &UpgradeReply, outdated: &BTreeMap<u64, usize>) 
     for why in &reply.in_the_way {
         print_stderr(&format!("blocked: {why}"));
     }
-    let (current, newest) = (reply.behaviour, reply.newest);
+    let current = reply.behaviour;
+    let newest = reply.newest;
     if can_be_raised(reply) {
         output.line(&format!("every node supports feature version {newest}: kvctl cluster upgrade finalize"))
     } else if newest <= current {

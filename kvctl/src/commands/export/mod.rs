@@ -160,7 +160,8 @@ fn load_checkpoint(keyspace: &KeyspaceDescription, export: &Export) -> anyhow::R
         end: bound(&export.to),
     };
     let sidecar = sidecar_of(export);
-    let (shown, sidecar_path) = (export.file.display(), sidecar.path().display());
+    let shown = export.file.display();
+    let sidecar_path = sidecar.path().display();
     let existing: Option<ExportCheckpoint> = if export.overwrite { None } else { sidecar.read()? };
     let checkpoint = match existing {
         Some(_) if !export.resume => {

@@ -89,7 +89,9 @@ impl PartWriter {
         }
         let is_gzip = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("gz"));
         sidecar.write(&checkpoint)?;
-        let (rows, bytes, last_key) = (checkpoint.rows, checkpoint.bytes, checkpoint.last_key.clone());
+        let rows = checkpoint.rows;
+        let bytes = checkpoint.bytes;
+        let last_key = checkpoint.last_key.clone();
         Ok(PartWriter {
             file,
             name,
@@ -219,7 +221,8 @@ mod tests {
     fn resumed_file_equals_uninterrupted_file() {
         for name in ["a.jsonl", "a.jsonl.gz"] {
             let folder = TempDir::new().unwrap();
-            let (once, twice) = (folder.path().join(format!("once-{name}")), folder.path().join(name));
+            let once = folder.path().join(format!("once-{name}"));
+            let twice = folder.path().join(name);
             write(&once, empty_checkpoint(), 3 * PART_ROWS + 5, true);
             // Interrupted in the middle of a part, and in the middle of a row.
             write(&twice, empty_checkpoint(), 2 * PART_ROWS + 100, false);

@@ -54,7 +54,8 @@ impl Duplicates {
         for (index, run) in runs.iter_mut().enumerate() {
             heads.extend(run.next().transpose()?.map(|hash| Reverse((hash, index))));
         }
-        let (mut last, mut count) = (None, 0);
+        let mut last = None;
+        let mut count = 0;
         while let Some(Reverse((hash, index))) = heads.pop() {
             count += u64::from(last.replace(hash) == Some(hash));
             heads.extend(runs[index].next().transpose()?.map(|hash| Reverse((hash, index))));

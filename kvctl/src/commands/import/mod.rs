@@ -72,7 +72,8 @@ pub async fn run(globals: &Globals, output: &Output, import: Import) -> anyhow::
 
     let (chunks, parsed) = mpsc::channel::<Chunk>(CHUNKS_WAITING_MAX);
     let reader = {
-        let (checkpointer, name) = (checkpointer.clone(), name_of(&import.file));
+        let checkpointer = checkpointer.clone();
+        let name = name_of(&import.file);
         tokio::task::spawn_blocking(move || read(rows, from, &checkpointer, &chunks, &name))
     };
     let mut lanes = Lanes::start(&context, import.concurrency);

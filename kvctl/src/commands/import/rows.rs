@@ -112,7 +112,8 @@ impl Rows {
     /// Reads the header, and for CSV the types of the columns.
     pub fn open(import: &Import) -> anyhow::Result<Rows> {
         let template = import.key.as_deref().map(Template::parse).transpose().map_err(Usage)?;
-        let (mut options, path) = (import.reading.options()?, import.file.clone());
+        let mut options = import.reading.options()?;
+        let path = import.file.clone();
         options.row_bytes_max = template.is_none().then_some(LINE_BYTES_MAX);
         let mut reader = Reader::open(&path, &options).map_err(|error| read_error(error, &path, false))?;
         let conversions = [
@@ -135,7 +136,8 @@ impl Rows {
         let mut places = BTreeMap::new();
         for column in template.iter().flat_map(Template::columns).filter(|_| is_delimited) {
             let Some(place) = find(names.iter().map(String::as_str).zip(0..), column) else {
-                let (name, there) = (super::name_of(&path), listed(names.iter().map(String::as_str)));
+                let name = super::name_of(&path);
+                let there = listed(names.iter().map(String::as_str));
                 return Err(Usage(format!("--key: unknown column {column:?}: {name} has {there}")).into());
             };
             places.insert(column.to_owned(), place);
@@ -154,7 +156,8 @@ impl Rows {
 
     /// The next rows; `None` at the end.
     pub fn next_chunk(&mut self) -> anyhow::Result<Option<Chunk>> {
-        let (mut chunk, mut bytes) = (Chunk::default(), 0);
+        let mut chunk = Chunk::default();
+        let mut bytes = 0;
         while chunk.len() < CHUNK_ROWS_MAX && bytes < CHUNK_BYTES_MAX && self.error.is_none() {
             match self.reader.next_record().map(|found| found.map(|(line, record)| self.encoder.row(line, record))) {
                 Ok(Some(Ok(row))) => {
@@ -291,7 +294,8 @@ mod tests {
         let path = directory.path().join(name);
         std::fs::write(&path, bytes).unwrap();
         let line = Line::parse_from([&["import", path.to_str().unwrap()], flags].concat());
-        let (mut rows, mut found) = (Rows::open(&line.import)?, Vec::new());
+        let mut rows = Rows::open(&line.import)?;
+        let mut found = Vec::new();
         while let Some(chunk) = rows.next_chunk()? {
             let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
             found.extend(chunk.rows.iter().map(|row| format!("{} = {}", text(&row.key), text(&row.value))));

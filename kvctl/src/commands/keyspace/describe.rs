@@ -23,7 +23,8 @@ pub async fn run(globals: &Globals, output: &Output, name: &str) -> anyhow::Resu
     let admin = client(globals, TIMEOUT_DEFAULT)?.admin();
     let keyspace = find(&admin, name).await?;
     let reports = admin.node_status().await;
-    let (statuses, options) = (ShardStatuses::of(&reports), super::options::of(&admin, name).await?);
+    let statuses = ShardStatuses::of(&reports);
+    let options = super::options::of(&admin, name).await?;
     let mirrors = super::mirrors::of(&admin, name, &options).await;
     let is_protected = admin.drops().await?.protected.contains(&keyspace.name);
     if output.format == OutputFormat::Json {

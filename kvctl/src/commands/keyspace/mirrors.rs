@@ -17,7 +17,8 @@ pub fn text(mirrors: &[MirrorStatus]) -> String {
     let millis = |lag: std::time::Duration| format!("{} ms", lag.as_millis());
     let row = |mirror: &MirrorStatus| {
         let MirrorStatus { shard, node, state, rows, bytes, lag, detail, .. } = mirror;
-        let (rows, bytes) = (rows.to_string(), parse::bytes(*bytes));
+        let rows = rows.to_string();
+        let bytes = parse::bytes(*bytes);
         [shard.to_string(), node.to_string(), state.clone(), rows, bytes, millis(*lag), detail.clone()]
     };
     format!(

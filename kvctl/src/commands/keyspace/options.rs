@@ -21,7 +21,9 @@ pub struct OptionFlags {
 impl OptionFlags {
     pub fn to_options(&self) -> KeyspaceOptions {
         let mut options = KeyspaceOptions::default();
-        (options.columnar, options.schema, options.row_cache) = (self.columnar, self.schema.clone(), self.row_cache);
+        options.columnar = self.columnar;
+        options.schema = self.schema.clone();
+        options.row_cache = self.row_cache;
         options
     }
 }

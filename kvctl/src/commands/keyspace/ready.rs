@@ -34,7 +34,8 @@ pub async fn wait(
         }
         if Instant::now() >= deadline {
             progress.bar.finish_and_clear();
-            let (name, shards) = (&keyspace.name, keyspace.shards.len());
+            let name = &keyspace.name;
+            let shards = keyspace.shards.len();
             return Err(Incomplete(format!(
                 "{name} is created, and after {timeout:?} {ready} of {shards} shards are ready: `kvctl keyspace \
                  describe {name}` shows its progress"

@@ -77,7 +77,8 @@ pub async fn lock(globals: &Globals, output: &Output, args: LockArgs) -> anyhow:
 
 pub async fn elect(globals: &Globals, output: &Output, args: Elect) -> anyhow::Result<ExitCode> {
     let keyspace = client(globals, args.holding.timeout())?.keyspace(&globals.keyspace);
-    let (name, Holding { ttl, wait, command }) = (parse::key(args.name), &args.holding);
+    let name = parse::key(args.name);
+    let Holding { ttl, wait, command } = &args.holding;
     match args.value {
         Some(value) => hold(output, keyspace.elect(name, parse::key(value)), args.holding).await,
         None if ttl.is_some() || wait.is_some() || !command.is_empty() => {
@@ -118,7 +119,8 @@ fn print_leader(output: &Output, leader: Option<&Leader>) -> anyhow::Result<()> 
 }
 
 async fn hold(output: &Output, request: LockRequest, holding: Holding) -> anyhow::Result<ExitCode> {
-    let (mut signals, ttl) = (Signals::listen()?, holding.ttl.unwrap_or(TTL_DEFAULT));
+    let mut signals = Signals::listen()?;
+    let ttl = holding.ttl.unwrap_or(TTL_DEFAULT);
     let request = request.ttl(ttl).wait(holding.wait.unwrap_or(Duration::MAX));
     let mut code = exit::INTERRUPTED;
     let interrupted = async { code = signals::exit_code(signals.next().await.as_raw()) };

@@ -34,7 +34,8 @@ pub async fn run(globals: &Globals, output: &Output, command: Node) -> anyhow::R
 }
 
 async fn list(admin: &Admin, output: &Output) -> anyhow::Result<ExitCode> {
-    let (nodes, reports) = (admin.nodes().await?, admin.node_status().await);
+    let nodes = admin.nodes().await?;
+    let reports = admin.node_status().await;
     let statuses: Vec<&NodeStatusReply> = reports.iter().filter_map(|report| report.status.as_ref().ok()).collect();
     let leaders =
         |node: &NodeDescription| statuses.iter().find(|status| status.node == node.id).map(|it| leader_count(it));

@@ -115,7 +115,8 @@ async fn show(admin: &Admin, output: &Output, recoveries: &[RecoveryDescription]
 }
 
 fn outcome_text(shard: &ShardForecast) -> String {
-    let (lost, voters) = (shard.lost, shard.voters);
+    let lost = shard.lost;
+    let voters = shard.voters;
     match shard.fate.as_str() {
         "kept" => "has its majority, left alone".to_owned(),
         "inherited" => "already recovered, starting".to_owned(),

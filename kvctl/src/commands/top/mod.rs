@@ -75,7 +75,9 @@ async fn follow(
         sleep(interval).await;
         admin.sample(false).await
     };
-    let (mut screen, mut sampling, mut is_stale) = (Screen::new(Snapshot::new(first, None)), Box::pin(next()), true);
+    let mut screen = Screen::new(Snapshot::new(first, None));
+    let mut sampling = Box::pin(next());
+    let mut is_stale = true;
     loop {
         if std::mem::take(&mut is_stale) {
             terminal.draw(|frame| screen.draw(frame))?;
@@ -84,7 +86,8 @@ async fn follow(
             signal = signals.next() => return Ok(exit_code(signal.as_raw()).into()),
             sample = &mut sampling => {
                 screen.update(sample);
-                (sampling, is_stale) = (Box::pin(next()), true);
+                sampling = Box::pin(next());
+                is_stale = true;
             }
             () = sleep(KEYBOARD_INTERVAL) => {}
         }

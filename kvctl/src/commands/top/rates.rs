@@ -40,7 +40,8 @@ impl Snapshot {
 
     /// A quantile of the latency in milliseconds, interpolated within its bucket as Prometheus does.
     pub fn latency_ms(&self, rates: Option<&Rates>, share: f64) -> Option<f64> {
-        let (counts, bounds) = (&rates?.latency, &self.sample.latency_bounds);
+        let counts = &rates?.latency;
+        let bounds = &self.sample.latency_bounds;
         let rank = share * counts.last().filter(|all| **all > 0.0)?;
         let index = counts.iter().position(|count| *count >= rank)?;
         let Some(high) = bounds.get(index) else { return Some(1_000.0 * bounds.last()?) };
@@ -56,13 +57,15 @@ fn add(sums: &mut Vec<f64>, values: impl ExactSizeIterator<Item = f64>) {
 
 impl Rates {
     fn between(old: &NodeSample, new: &NodeSample) -> Option<Rates> {
-        let (before, now) = (old.status.as_ref()?, new.status.as_ref()?);
+        let before = old.status.as_ref()?;
+        let now = new.status.as_ref()?;
         if (before.node, before.start_count) != (now.node, now.start_count) || before.uptime_ms >= now.uptime_ms {
             return None;
         }
         let seconds = (now.uptime_ms - before.uptime_ms) as f64 / 1_000.0;
         let rate = |now: u64, before: Option<&u64>| now.saturating_sub(before.copied().unwrap_or(0)) as f64 / seconds;
-        let (before, now) = (old.resources.as_ref()?, new.resources.as_ref()?);
+        let before = old.resources.as_ref()?;
+        let now = new.resources.as_ref()?;
         let keyspace =
             |(name, count): (&String, &u64)| (name.clone(), rate(*count, before.keyspace_requests.get(name)));
         let mut rates = Rates {

@@ -79,8 +79,11 @@ impl Screen {
     }
 
     pub fn draw(&mut self, frame: &mut Frame<'_>) {
-        let (snapshot, height) = (&self.snapshot, frame.area().height);
-        let (nodes, keyspaces, moves) = (tables::nodes(snapshot), tables::keyspaces(snapshot), tables::moves(snapshot));
+        let snapshot = &self.snapshot;
+        let height = frame.area().height;
+        let nodes = tables::nodes(snapshot);
+        let keyspaces = tables::keyspaces(snapshot);
+        let moves = tables::moves(snapshot);
         let lines =
             |rows: usize, max: u16| Constraint::Length(rows.clamp(1, usize::from(max.max(1))) as u16 + FRAME_LINES);
         let [head, plots, nodes_area, keyspaces_area, moves_area, foot] = Layout::vertical([

@@ -79,7 +79,8 @@ pub fn verdict(Snapshot { sample, .. }: &Snapshot) -> (Level, &'static str) {
 pub fn summary(Snapshot { sample, .. }: &Snapshot) -> String {
     let up = sample.nodes.iter().filter(|node| node.status.is_some()).count();
     let shards = || sample.keyspaces.iter().flat_map(|keyspace| &keyspace.shards);
-    let (healthy, all) = (shards().filter(|shard| shard.health == "healthy").count(), shards().count());
+    let healthy = shards().filter(|shard| shard.health == "healthy").count();
+    let all = shards().count();
     format!(
         "{up} of {} nodes up, {healthy} of {all} shards healthy, seen from node {}",
         sample.nodes.len(),
@@ -101,7 +102,8 @@ pub fn latency(snapshot: &Snapshot) -> String {
 pub fn nodes(snapshot: &Snapshot) -> Section<13> {
     let row = |(node, rates): (&NodeSample, &Option<Rates>)| {
         let (level, state) = node_state(node);
-        let (rates, resources) = (rates.as_ref(), node.resources.as_ref());
+        let rates = rates.as_ref();
+        let resources = node.resources.as_ref();
         let description = node.description.clone().unwrap_or_default();
         let cells = [
             description.id.to_string(),
@@ -153,7 +155,8 @@ fn full_repairs(keyspace: &KeyspaceSample) -> u32 {
 /// The busiest first.
 pub fn keyspaces(snapshot: &Snapshot) -> Section<9> {
     let row = |keyspace: &KeyspaceSample| {
-        let ((level, state), is_ap) = (keyspace_state(keyspace), keyspace.mode == "ap");
+        let (level, state) = keyspace_state(keyspace);
+        let is_ap = keyspace.mode == "ap";
         let cells = [
             keyspace.name.clone(),
             state.to_owned(),

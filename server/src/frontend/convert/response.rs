@@ -73,7 +73,8 @@ fn expiry_reason(why: RequestExpiry) -> &'static str {
 /// Converts a stored entry. The caller filters out tombstones, which have no value.
 #[must_use]
 pub fn entry(entry: Entry) -> frame::Entry {
-    let (version, expires_ms) = (entry.version, entry.expires_ms);
+    let version = entry.version;
+    let expires_ms = entry.expires_ms;
     let Some(state) = entry.crdt() else {
         return frame::Entry { value: entry.value.unwrap_or_default(), values: Vec::new(), version, expires_ms };
     };

@@ -30,7 +30,8 @@ pub fn check_count(count: usize) -> Result<(), Refused> {
     if count <= TXN_OPERATIONS_MAX {
         return Ok(());
     }
-    let (actual, max) = (count as u64, TXN_OPERATIONS_MAX as u64);
+    let actual = count as u64;
+    let max = TXN_OPERATIONS_MAX as u64;
     Err(Refused::OverLimit {
         field: "operations",
         actual,
@@ -105,7 +106,8 @@ pub fn action(requested: Requested, keyspace: &KeyspaceRow, bytes: &mut usize) -
         Action::Scan(..) | Action::CheckRange(_) => 0,
     };
     if *bytes > TXN_BYTES_MAX {
-        let (actual, max) = (*bytes as u64, TXN_BYTES_MAX as u64);
+        let actual = *bytes as u64;
+        let max = TXN_BYTES_MAX as u64;
         return Err(Refused::OverLimit {
             field: "operations",
             actual,

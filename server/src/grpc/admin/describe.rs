@@ -243,11 +243,14 @@ pub fn under_replicated(table: &RoutingTable, local_node: &Node) -> Vec<String> 
         live_replicas(&route.row, local_node) < keyspace.row.replicas as usize
     };
     let message = |(keyspace, route): (&Arc<Keyspace>, &Arc<ShardRoute>)| {
-        let (row, desired) = (&route.row, keyspace.row.replicas);
+        let row = &route.row;
+        let desired = keyspace.row.replicas;
         let lost = row.replicas.iter().filter(|replica| local_node.liveness().is_lost(replica.node));
         let lost: Vec<String> = lost.map(|replica| replica.node.to_string()).collect();
         let why = if lost.is_empty() { String::new() } else { format!(" (lost: node {})", lost.join(", ")) };
-        let (shard, name, live_replicas) = (row.shard, &keyspace.row.name, live_replicas(row, local_node));
+        let shard = row.shard;
+        let name = &keyspace.row.name;
+        let live_replicas = live_replicas(row, local_node);
         format!("shard {shard} of {name} has {live_replicas} of {desired} replicas{why}")
     };
     // Use a single pass, because liveness may change between two.

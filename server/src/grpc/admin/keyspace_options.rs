@@ -41,7 +41,8 @@ pub fn parsed(
     options: Option<proto::KeyspaceOptions>,
     existing: Option<MergeRule>,
 ) -> Result<KeyspaceSpec, AdminError> {
-    let (mut spec, options) = (keyspace_spec::parsed(spec.unwrap_or_default())?, options.unwrap_or_default());
+    let mut spec = keyspace_spec::parsed(spec.unwrap_or_default())?;
+    let options = options.unwrap_or_default();
     if let Some(schema) = &options.schema {
         parse_schema(schema).map_err(|error| AdminError::Invalid { field: "schema", problem: error.to_string() })?;
     }
@@ -109,7 +110,8 @@ impl proto::keyspaces_server::Keyspaces for KeyspacesService {
         &self,
         _: Request<proto::RowCacheStatsRequest>,
     ) -> Result<Response<proto::RowCacheStatsReply>, Status> {
-        let (engine, table) = (self.facts.engine.clone(), self.facts.frontend.router.table());
+        let engine = self.facts.engine.clone();
+        let table = self.facts.frontend.router.table();
         let stats = self.facts.blocking.run(move || row_cache::stats(&*engine, &table)).await;
         Ok(Response::new(proto::RowCacheStatsReply { node: self.facts.frontend.id.0, ..stats }))
     }

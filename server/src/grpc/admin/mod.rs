@@ -125,7 +125,8 @@ impl AdminService {
                 let mode = map.keyspace(name).map(|row| row.mode).or(spec.mode).unwrap_or(Mode::Cp);
                 check_feature_version(map, spec, mode)
             };
-            let (node, limits) = (&self.frontend().node, &self.frontend().limits);
+            let node = &self.frontend().node;
+            let limits = &self.frontend().limits;
             if check(&node.map()).is_err() {
                 // The upgrade may have been finalized a moment ago.
                 let _ = node.catch_up_with_map(limits.request_timeout_default / 2).await;
@@ -159,7 +160,8 @@ impl proto::admin_server::Admin for AdminService {
     ) -> Result<Response<proto::ListKeyspacesReply>, Status> {
         let mut table = self.frontend().router.table();
         let caller = caller(&self.frontend().access, request.extensions());
-        let (session, names) = (caller.session()?, request.into_inner().names);
+        let session = caller.session()?;
+        let names = request.into_inner().names;
         names.iter().filter(|name| !session.lists(name)).try_for_each(|name| session.check_sees(name))?;
         if let Some(unknown) = names.iter().find(|name| table.keyspace(name).is_err()) {
             let timeout = self.frontend().limits.request_timeout_default;

@@ -216,7 +216,8 @@ pub fn keyspace_of(table: &RoutingTable, shard: ShardId) -> String {
 fn task_fields(task: Task) -> (&'static str, Option<NodeId>, Option<NodeId>) {
     match task {
         Task::Change { add, remove } => {
-            let (from, to) = (remove.map(|(_, node)| node), add.map(|(_, node)| node));
+            let from = remove.map(|(_, node)| node);
+            let to = add.map(|(_, node)| node);
             let name = match (from, to) {
                 (Some(_), None) => "remove",
                 (None, _) => "add",

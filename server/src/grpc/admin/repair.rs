@@ -15,7 +15,8 @@ pub async fn start(
     frontend: &Frontend,
     request: &proto::StartRepairRequest,
 ) -> Result<proto::StartRepairReply, AdminError> {
-    let (table, name) = (frontend.router.table(), &request.keyspace);
+    let table = frontend.router.table();
+    let name = &request.keyspace;
     let unknown = |_| AdminError::NotFound { what: format!("keyspace {name:?}") };
     let keyspace = table.keyspace(name).map_err(unknown)?;
     if keyspace.row.mode == Mode::Cp {

@@ -52,7 +52,8 @@ fn encode_cursor(position: &Position, Origin { incarnation, created_ms, .. }: Or
         Covered { stamp: coverage.stamp.0, vector }
     };
     let (scan_after, scan_covers) = position.scan.as_ref().map(|(after, it)| (after.clone(), covered(it))).unzip();
-    let (scan_after, next_seq) = (scan_after.unwrap_or_default(), position.next_seq);
+    let scan_after = scan_after.unwrap_or_default();
+    let next_seq = position.next_seq;
     let covered = covered(&position.covered);
     Cursor { incarnation, covered, scan_after, scan_covers, next_seq, created_ms }.encode_to_vec().into()
 }

@@ -136,12 +136,15 @@ impl proto::backup_server::Backup for BackupService {
     }
 
     async fn read(&self, request: Request<proto::BackupReadRequest>) -> Reply<Self::ReadStream> {
-        let (frontend, caller) = (self.0.frontend.clone(), caller(&self.frontend().access, request.extensions()));
+        let frontend = self.0.frontend.clone();
+        let caller = caller(&self.frontend().access, request.extensions());
         caller.session()?.open_stream(ADMIN, (Resource::Watches, 0))?;
-        let (shard, cursor) = (ShardId(request.get_ref().shard), request.into_inner().cursor);
+        let shard = ShardId(request.get_ref().shard);
+        let cursor = request.into_inner().cursor;
         let (keyspace, route) = self.find(shard).await?;
         caller.session()?.record_change(format!("back up shard {shard} of {}", keyspace.row.name), false).await;
-        let (sharding, created_ms) = (keyspace.row.sharding, keyspace.row.created_ms);
+        let sharding = keyspace.row.sharding;
+        let created_ms = keyspace.row.created_ms;
         let origin = convert::Origin { sharding, incarnation: route.row.incarnation, created_ms };
         let position = convert::position(cursor, origin).map_err(|refused| error::refused(&refused))?;
         let reader = ShardReader::open(frontend.node.clone(), (shard, keyspace.row.mode), position).await;
@@ -179,9 +182,11 @@ impl proto::backup_server::Backup for BackupService {
 
     async fn begin_restore(&self, request: Request<proto::BeginRestoreRequest>) -> Reply<proto::BackupKeyspace> {
         self.admin().authorize(&request, "").await?;
-        let (table, (metadata, _, request)) = (self.newest_table().await?, request.into_parts());
+        let table = self.newest_table().await?;
+        let (metadata, _, request) = request.into_parts();
         let begin = async {
-            let (name, settings) = (temporary_name(&request.name), request.settings.unwrap_or_default());
+            let name = temporary_name(&request.name);
+            let settings = request.settings.unwrap_or_default();
             check_name(&request.name)?;
             let mut spec = keyspace_options::parsed(settings.spec, settings.options, None)?;
             spec.options.is_restoring = true;
@@ -196,8 +201,10 @@ impl proto::backup_server::Backup for BackupService {
     }
 
     async fn load(&self, request: Request<proto::LoadRequest>) -> Reply<proto::RestoreReply> {
-        let (frontend, (metadata, _, request)) = (self.frontend(), request.into_parts());
-        let (shard, bytes) = (ShardId(request.shard), request.encoded_len());
+        let frontend = self.frontend();
+        let (metadata, _, request) = request.into_parts();
+        let shard = ShardId(request.shard);
+        let bytes = request.encoded_len();
         let (keyspace, route) = self.find(shard).await?;
         let now_ms = self.now_ms().await?;
         let admit = || {

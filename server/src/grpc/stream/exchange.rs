@@ -175,7 +175,9 @@ impl Exchange {
     /// the rest are returned.
     fn start_calls(&mut self, request: Request) -> Vec<Work> {
         metrics::stream_frame("in");
-        let (frontend, caller, mut waiting) = (self.frontend.clone(), self.caller.clone(), Vec::new());
+        let frontend = self.frontend.clone();
+        let caller = self.caller.clone();
+        let mut waiting = Vec::new();
         super::inflight::start_calls(&frontend, &caller, request, |start| match start {
             StartResult::Refused { op, started, response } => {
                 self.request_metrics.record_stream_call(op, started.elapsed(), &response.outcome);
@@ -195,7 +197,9 @@ impl Exchange {
 
     /// Buffers the responses of completed calls and returns the work that is still pending.
     fn complete(&mut self, done: Completion) -> Option<Work> {
-        let (now, frontend, caller) = (Instant::now(), self.frontend.clone(), self.caller.clone());
+        let now = Instant::now();
+        let frontend = self.frontend.clone();
+        let caller = self.caller.clone();
         done.respond((&frontend.telemetry, &caller), now, |call, response| {
             self.calls_in_flight -= 1;
             self.bytes_in_flight -= call.bytes;
@@ -205,7 +209,8 @@ impl Exchange {
     }
 
     fn push(&mut self, response: &Response) {
-        let (format, capacity) = (self.reply_format, self.last_bytes.min(FRAME_BYTES) + TYPICAL_RESPONSE_BYTES);
+        let format = self.reply_format;
+        let capacity = self.last_bytes.min(FRAME_BYTES) + TYPICAL_RESPONSE_BYTES;
         let open = self.open.get_or_insert_with(|| ReplyWriter::new(format, capacity));
         open.push(response);
         if open.count() == CALLS_MAX || open.bytes() >= FRAME_BYTES {

@@ -177,12 +177,15 @@ pub fn start_calls(frontend: &Frontend, caller: &Caller, request: Request, mut e
     };
     let mut batches = ShardBatches::default();
     for call in request.calls {
-        let (id, op) = (call.id, op_of(&call.body));
+        let id = call.id;
+        let op = op_of(&call.body);
         match frame.prepare(call, &mut batches) {
             Ok(Some(get)) => emit(StartResult::Work(get)),
             Ok(None) => {}
             Err(failure) => {
-                let (keyspace, trace, elapsed) = (&*frame.resolved.keyspace, &*frame.resolved.trace, started.elapsed());
+                let keyspace = &*frame.resolved.keyspace;
+                let trace = &*frame.resolved.trace;
+                let elapsed = started.elapsed();
                 let served = Served { caller, op, keyspace, shard: None, trace, elapsed, count: 1 };
                 frontend.telemetry.record(served, &mut Span::default(), Some(&failure));
                 emit(refused(id, op, failure));
@@ -346,8 +349,7 @@ impl Frame<'_> {
 impl<T> ShardBatch<T> {
     /// `calls` is the capacity to reserve.
     fn new(replicator: Arc<dyn Replicator>, route: Arc<ShardRoute>, calls: usize) -> Self {
-        let (calls, requests) = (Vec::with_capacity(calls), Vec::with_capacity(calls));
-        ShardBatch { replicator, route, calls, requests }
+        ShardBatch { replicator, route, calls: Vec::with_capacity(calls), requests: Vec::with_capacity(calls) }
     }
 
     fn add(&mut self, call: AdmittedCall, request: T) {
@@ -433,13 +435,15 @@ impl PendingBatch {
     /// Fails the calls whose deadline has passed; the effect of such a write is unknown.
     fn expire_overdue(mut self) -> Completion {
         let now = Instant::now();
-        let (mut calls, mut outcomes) = (Vec::new(), Vec::new());
+        let mut calls = Vec::new();
+        let mut outcomes = Vec::new();
         // The span ends with the first timeout.
         let span = std::mem::take(&mut self.origin.span);
         let origin = Origin { resolved: self.origin.resolved.clone(), shard: self.origin.shard, span };
         for slot in &mut self.calls {
             if let Some(call) = slot.take_if(|call| call.deadline.expires_at <= now) {
-                let (shard, deadline) = (origin.shard, call.deadline.shard_timeout);
+                let shard = origin.shard;
+                let deadline = call.deadline.shard_timeout;
                 let outcome = if call.op == Op::Get {
                     read_failed(&ReadError::DeadlineExceeded { shard, deadline }, &origin.resolved)
                 } else {
@@ -464,7 +468,9 @@ impl Completion {
         mut respond: impl FnMut(&AdmittedCall, &Response),
     ) -> Option<Work> {
         let Origin { resolved, shard, mut span } = self.origin;
-        let (keyspace, shard, trace) = (&*resolved.keyspace, Some(shard), &*resolved.trace);
+        let keyspace = &*resolved.keyspace;
+        let shard = Some(shard);
+        let trace = &*resolved.trace;
         let served = |call: &AdmittedCall, count| Served {
             caller,
             op: call.op,

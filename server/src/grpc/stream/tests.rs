@@ -56,7 +56,8 @@ impl Client {
 
     /// Receives `count` responses. Returns them by id, with the number of frames they came in.
     pub(crate) async fn responses(&mut self, count: usize) -> (std::collections::BTreeMap<u64, Outcome>, usize) {
-        let (mut responses, mut frames) = (std::collections::BTreeMap::new(), 0);
+        let mut responses = std::collections::BTreeMap::new();
+        let mut frames = 0;
         while responses.len() < count {
             frames += 1;
             for response in self.reply().await.answers {

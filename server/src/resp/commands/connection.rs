@@ -80,7 +80,9 @@ pub async fn hello(client: &mut Client, args: &[Bytes]) -> Result {
         Some(Some(_)) => return Err(Error::fixed("NOPROTO", "unsupported protocol version")),
         Some(None) => return Err(Error::fixed("ERR", "Protocol version is not an integer or out of range")),
     };
-    let (mut options, mut credentials, mut name) = (args.get(2..).unwrap_or_default(), None, None);
+    let mut options = args.get(2..).unwrap_or_default();
+    let mut credentials = None;
+    let mut name = None;
     while let [option, rest @ ..] = options {
         match (keyword(option).as_str(), rest) {
             ("auth", [user, secret, rest @ ..]) => (credentials, options) = (Some((user, secret)), rest),
@@ -159,8 +161,10 @@ pub fn whoami(client: &mut Client, _: &[Bytes]) -> Result {
 
 pub fn info(client: &mut Client, _: &[Bytes]) -> Result {
     let Client { store, name, db, library: (library, version), .. } = &*client;
-    let (id, address) = (store.link.id, store.link.remote.map(|remote| remote.to_string()).unwrap_or_default());
-    let (session, protocol) = (store.caller.session()?, 2 + u8::from(client.output.is_resp3));
+    let id = store.link.id;
+    let address = store.link.remote.map(|remote| remote.to_string()).unwrap_or_default();
+    let session = store.caller.session()?;
+    let protocol = 2 + u8::from(client.output.is_resp3);
     Ok(Reply::Verbatim(format!(
         "id={id} addr={address} name={name} db={db} sub={} multi=-1 watch={} user={} resp={protocol} \
          lib-name={library} lib-ver={version}\n",

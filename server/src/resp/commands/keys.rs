@@ -45,7 +45,9 @@ pub fn rename(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn copy(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (mut db, mut replaces, mut options) = (view.db, false, args[3..].iter());
+    let mut db = view.db;
+    let mut replaces = false;
+    let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         match keyword(option).as_str() {
             "replace" => replaces = true,

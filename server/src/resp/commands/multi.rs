@@ -42,7 +42,8 @@ pub async fn exec(client: &mut Client, _: &[Bytes]) -> Result {
 }
 
 pub async fn watch(client: &mut Client, args: &[Bytes]) -> Result {
-    let (db, keyspace) = (client.db, client.store.keyspace(client.db).await?);
+    let db = client.db;
+    let keyspace = client.store.keyspace(client.db).await?;
     if keyspace.row.mode == Mode::Ap {
         return Err(needs_cp("WATCH", &keyspace.row.name));
     }

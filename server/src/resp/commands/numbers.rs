@@ -21,7 +21,8 @@ pub fn delta(args: &[Bytes]) -> Result<i64> {
 }
 
 pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (delta, value) = (delta(args)?, view.get(&args[1]));
+    let delta = delta(args)?;
+    let value = view.get(&args[1]);
     let sum = value.as_ref().map_or(Ok(0), |value| integer(&value.bytes))?.checked_add(delta).ok_or(OVERFLOW)?;
     view.put(&args[1], Value { bytes: sum.to_string().into(), ..value.unwrap_or_default() });
     Ok(Reply::Integer(sum))
@@ -31,7 +32,8 @@ pub fn increment(view: &mut View<'_>, args: &[Bytes]) -> Result {
 /// processor; binary floating point is used only beyond its range.
 pub fn incrbyfloat(view: &mut View<'_>, args: &[Bytes]) -> Result {
     let value = view.get(&args[1]).unwrap_or(Value { bytes: "0".into(), expires_ms: None });
-    let (left, right) = (float(&value.bytes)?, float(&args[2])?);
+    let left = float(&value.bytes)?;
+    let right = float(&args[2])?;
     if !(left.0 + right.0).is_finite() {
         return Err(Error::fixed("ERR", "increment would produce NaN or Infinity"));
     }
@@ -55,7 +57,8 @@ fn float(text: &[u8]) -> Result<(f64, Option<i128>)> {
 }
 
 fn fixed_point_text(units: i128) -> String {
-    let (sign, one) = (if units < 0 { "-" } else { "" }, 10_u128.pow(PLACES as u32));
+    let sign = if units < 0 { "-" } else { "" };
+    let one = 10_u128.pow(PLACES as u32);
     let text = format!("{sign}{}.{:0PLACES$}", units.unsigned_abs() / one, units.unsigned_abs() % one);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

@@ -54,7 +54,8 @@ impl Cursors {
     fn insert(&mut self, key: &[u8]) -> u64 {
         self.recent_bytes += ELEMENT_BYTES + key.len();
         if self.recent_bytes > GENERATION_BYTES_MAX {
-            (self.previous, self.recent_bytes) = (std::mem::take(&mut self.recent), 0);
+            self.previous = std::mem::take(&mut self.recent);
+            self.recent_bytes = 0;
         }
         let cursor = cursor_of(key);
         self.recent.insert(cursor, Bytes::copy_from_slice(key));
@@ -97,7 +98,8 @@ impl Keys {
     async fn request(store: &Store, db: usize, request: proto::ScanRequest) -> Result<Self> {
         let header = store.header(db, &*store.keyspace(db).await?);
         let request = proto::ScanRequest { header, keys_only: true, full_scan: true, ..request };
-        let (started, server) = (Instant::now(), &store.server);
+        let started = Instant::now();
+        let server = &store.server;
         let pages = server.frontend.scan(store.stream_caller(), request, None).await.map_err(failure_of);
         server.record(Op::Scan, 1, started, &pages);
         let page = Vec::new().into_iter();
@@ -117,7 +119,8 @@ impl Keys {
                 self.page = page.map_err(failure_of)?.entries.into_iter();
                 continue;
             };
-            (self.rows, self.last) = (self.rows + 1, entry.key);
+            self.rows = self.rows + 1;
+            self.last = entry.key;
             if entry.expires_ms.is_none_or(|expires_ms| expires_ms > self.now_ms) {
                 return Ok(Some(self.last.clone()));
             }
@@ -125,7 +128,8 @@ impl Keys {
     }
 
     async fn matching(&mut self, pattern: &[u8]) -> Result<Vec<Reply>> {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         while let Some(key) = self.next().await? {
             if glob::matches(pattern, &key) {
                 bytes += ELEMENT_BYTES + key.len();
@@ -147,7 +151,9 @@ fn failure_of(status: Status) -> Failure {
 
 pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
     let cursor: u64 = shown(&args[1]).parse().map_err(|_| Error::fixed("ERR", "invalid cursor"))?;
-    let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+    let mut pattern = &b"*"[..];
+    let mut count = COUNT_DEFAULT;
+    let mut wants_strings = true;
     for option in args[2..].chunks(2) {
         let [name, value] = option else { return Err(SYNTAX) };
         match (keyword(name).as_str(), keyword(value).as_str()) {
@@ -160,8 +166,10 @@ pub async fn scan(client: &mut Client, args: &[Bytes]) -> Result {
             _ => return Err(SYNTAX),
         }
     }
-    let (store, count) = (&client.store, count.min(COUNT_MAX));
-    let (mut next, mut found) = (0, Vec::new());
+    let store = &client.store;
+    let count = count.min(COUNT_MAX);
+    let mut next = 0;
+    let mut found = Vec::new();
     if wants_strings {
         let after = key_of_cursor(store, client.db, pattern, cursor).await?;
         let mut keys = Keys::open(store, client.db, pattern, (after, count)).await?;
@@ -194,7 +202,8 @@ pub async fn keys(client: &mut Client, args: &[Bytes]) -> Result {
 }
 
 pub async fn dbsize(client: &mut Client, _: &[Bytes]) -> Result {
-    let (mut keys, mut count) = (Keys::all(&client.store, client.db).await?, 0);
+    let mut keys = Keys::all(&client.store, client.db).await?;
+    let mut count = 0;
     while keys.next().await?.is_some() {
         count += 1;
     }
@@ -213,7 +222,8 @@ pub async fn flush(client: &mut Client, args: &[Bytes]) -> Result {
     if args.len() > 2 || args.get(1).is_some_and(|mode| !matches!(keyword(mode).as_str(), "sync" | "async")) {
         return Err(SYNTAX);
     }
-    let (store, is_all) = (&mut client.store, args[0].eq_ignore_ascii_case(b"flushall"));
+    let store = &mut client.store;
+    let is_all = args[0].eq_ignore_ascii_case(b"flushall");
     let databases: BTreeSet<usize> =
         if is_all { (0..store.server.databases.len()).collect() } else { [client.db].into() };
     for db in &databases {

@@ -24,8 +24,10 @@ pub fn role(_: &mut View<'_>, _: &[Bytes]) -> Result {
 }
 
 pub fn info(client: &mut Client, args: &[Bytes]) -> Result {
-    let (server, session) = (&client.store.server, client.store.caller.session()?);
-    let (table, uptime) = (server.frontend.router.table(), server.started.elapsed().as_secs());
+    let server = &client.store.server;
+    let session = client.store.caller.session()?;
+    let table = server.frontend.router.table();
+    let uptime = server.started.elapsed().as_secs();
     let databases = server.databases.iter().enumerate().filter(|(_, name)| session.sees(name)).map(|(db, name)| {
         let mode = table.keyspace(name).map_or("missing".to_owned(), |keyspace| keyspace.row.mode.to_string());
         format!("database{db}:keyspace={name},mode={mode}\n")
@@ -72,7 +74,8 @@ pub async fn wait(client: &mut Client, args: &[Bytes]) -> Result {
 }
 
 pub fn config_get(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (databases, bulk_bytes) = (view.databases.to_string(), VALUE_BYTES_CEILING.to_string());
+    let databases = view.databases.to_string();
+    let bulk_bytes = VALUE_BYTES_CEILING.to_string();
     let settings = [
         ("appendfsync", "always"),
         ("appendonly", "yes"),

@@ -43,7 +43,8 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     /// `allowed` lists the options that `command` takes besides the four that give a time.
     fn parse(command: &str, allowed: &[&str], arguments: &'a [Bytes], now_ms: i64) -> Result<Self> {
-        let (mut options, mut arguments) = (Options::default(), arguments.iter());
+        let mut options = Options::default();
+        let mut arguments = arguments.iter();
         let mut time: Option<(String, Option<&Bytes>)> = None;
         while let Some(option) = arguments.next().map(keyword) {
             let is_only_time = time.as_ref().is_none_or(|(earlier, _)| *earlier == option);
@@ -163,7 +164,8 @@ pub fn strlen(view: &mut View<'_>, args: &[Bytes]) -> Result {
 }
 
 pub fn getrange(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (first, last) = (integer(&args[2])?, integer(&args[3])?);
+    let first = integer(&args[2])?;
+    let last = integer(&args[3])?;
     let bytes = view.bytes(&args[1]).unwrap_or_default();
     let index = |offset: i64| (if offset < 0 { offset + bytes.len() as i64 } else { offset }).max(0) as usize;
     let range = index(first)..bytes.len().min(index(last) + 1);
@@ -196,7 +198,10 @@ fn overwrite(view: &mut View<'_>, key: &Bytes, (offset, part): (usize, &Bytes), 
 }
 
 pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
-    let (mut wants_length, mut wants_ranges, mut with_lengths, mut length_min) = (false, false, false, 0);
+    let mut wants_length = false;
+    let mut wants_ranges = false;
+    let mut with_lengths = false;
+    let mut length_min = 0;
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         match keyword(option).as_str() {
@@ -210,7 +215,8 @@ pub fn lcs(view: &mut View<'_>, args: &[Bytes]) -> Result {
     if wants_length && wants_ranges {
         return Err(Error::fixed("ERR", "If you want both the length and indexes, please just use IDX."));
     }
-    let (left, right) = (view.bytes(&args[1]).unwrap_or_default(), view.bytes(&args[2]).unwrap_or_default());
+    let left = view.bytes(&args[1]).unwrap_or_default();
+    let right = view.bytes(&args[2]).unwrap_or_default();
     view.charge((left.len() + 1) * (right.len() + 1) * size_of::<u32>())?;
     let pairs = common_subsequence(&left, &right);
     if wants_length {
@@ -240,10 +246,13 @@ fn common_subsequence(left: &[u8], right: &[u8]) -> Vec<(usize, usize)> {
             };
         }
     }
-    let (mut row, mut column, mut pairs) = (left.len(), right.len(), Vec::new());
+    let mut row = left.len();
+    let mut column = right.len();
+    let mut pairs = Vec::new();
     while row > 0 && column > 0 {
         if left[row - 1] == right[column - 1] {
-            (row, column) = (row - 1, column - 1);
+            row = row - 1;
+            column = column - 1;
             pairs.push((row, column));
         } else if lengths[cell(row - 1, column)] > lengths[cell(row, column - 1)] {
             row -= 1;

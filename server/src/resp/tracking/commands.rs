@@ -21,7 +21,9 @@ pub async fn tracking(client: &mut Client, args: &[Bytes]) -> Result {
     match keyword(&args[2]).as_str() {
         "on" => {}
         "off" => {
-            (client.tracking, client.store.is_tracking, client.store.own_versions) = (None, false, None);
+            client.tracking = None;
+            client.store.is_tracking = false;
+            client.store.own_versions = None;
             return Ok(OK);
         }
         _ => return Err(SYNTAX),
@@ -51,13 +53,17 @@ pub async fn tracking(client: &mut Client, args: &[Bytes]) -> Result {
         tracking.follow(&client.store, client.db).await?;
         client.tracking = Some(tracking);
     }
-    (client.store.is_tracking, client.store.own_versions) = (true, skips_own.then(BTreeSet::new));
+    client.store.is_tracking = true;
+    client.store.own_versions = skips_own.then(BTreeSet::new);
     Ok(OK)
 }
 
 fn parse_options(arguments: &[Bytes]) -> Result<Options> {
-    let (mut options, mut arguments) = (Options::default(), arguments.iter());
-    let (mut is_broadcast, mut opts_in, mut opts_out) = (false, false, false);
+    let mut options = Options::default();
+    let mut arguments = arguments.iter();
+    let mut is_broadcast = false;
+    let mut opts_in = false;
+    let mut opts_out = false;
     while let Some(option) = arguments.next() {
         match keyword(option).as_str() {
             "bcast" => is_broadcast = true,

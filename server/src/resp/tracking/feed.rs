@@ -80,7 +80,8 @@ async fn run(
     mut watch: WatchStream,
     notices: broadcast::Sender<Notice>,
 ) {
-    let (mut changes, mut bytes) = (Vec::new(), 0);
+    let mut changes = Vec::new();
+    let mut bytes = 0;
     loop {
         match watch.next().await {
             Some(Ok(Event::Change(change))) => {

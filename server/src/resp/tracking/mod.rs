@@ -88,7 +88,9 @@ pub enum Event {
 
 impl Tracking {
     pub fn new(store: &Store, options: Options) -> Self {
-        let (keys, feeds, notices) = (BTreeSet::new(), BTreeMap::new(), store.server.feeds.notices.subscribe());
+        let keys = BTreeSet::new();
+        let feeds = BTreeMap::new();
+        let notices = store.server.feeds.notices.subscribe();
         Tracking { options, caching_commands: 0, keys, bytes: 0, feeds, notices, rights: None }
     }
 
@@ -101,7 +103,8 @@ impl Tracking {
         if self.feeds.contains_key(&db) {
             return Ok(());
         }
-        let (server, keyspace) = (store.server.clone(), store.keyspace(db).await?);
+        let server = store.server.clone();
+        let keyspace = store.keyspace(db).await?;
         if keyspace.row.mode == Mode::Ap {
             return Err(needs_cp("CLIENT TRACKING", &keyspace.row.name));
         }
@@ -118,7 +121,8 @@ impl Tracking {
     }
 
     fn rights_in<'a>(&self, store: &Store, databases: impl Iterator<Item = &'a usize>) -> Result<Rights> {
-        let (caller, mut shares) = (store.stream_caller(), Vec::new());
+        let caller = store.stream_caller();
+        let mut shares = Vec::new();
         let session = caller.session()?;
         for name in databases.map(|db| &store.server.databases[*db]) {
             let granted = session.grants().iter().map(|grant| Need::read(name, &grant.prefix));
@@ -196,7 +200,8 @@ pub fn deliver(client: &mut Client, event: Event) {
         }
         (Event::Notice(Notice::Changed(db, _) | Notice::Gap(db)), Some(it)) if !it.feeds.contains_key(&db) => {}
         (Event::Notice(Notice::Changed(db, changes)), Some(tracking)) => {
-            let (own, mut keys) = (client.store.own_versions.as_ref(), Vec::new());
+            let own = client.store.own_versions.as_ref();
+            let mut keys = Vec::new();
             for (key, version) in changes.iter() {
                 if !own.is_some_and(|own| own.contains(version)) && tracking.take(db, key) {
                     keys.push(key.clone());

@@ -99,7 +99,8 @@ async fn discover(
     (number, own): (u128, &ProbeReply),
     tls: &PeerTls,
 ) -> Result<(Config, Options), Fatal> {
-    let (mut backoff, mut logged) = (BACKOFF, String::new());
+    let mut backoff = BACKOFF;
+    let mut logged = String::new();
     loop {
         let probes = join_all(own.peers.iter().map(|peer| probe::send(peer, tls))).await;
         let name = own_entry(own, &probes).map(|probe| probe.peer.clone());
@@ -110,13 +111,15 @@ async fn discover(
                 directory.record_initial_member(cluster, node, ids).map_err(Fatal::of)?;
                 tracing::info!(%cluster, %node, "no listed node has a cluster: forming a new one");
                 advertise(&mut config, name);
-                (config.node.id, config.initial_members) = (Some(node), members);
+                config.node.id = Some(node);
+                config.initial_members = members;
                 return Ok((config, options));
             }
             Decision::Join(members) => {
                 let mut joining = config.clone();
                 advertise(&mut joining, name);
-                let ((client, peer), zone) = (super::addresses(&joining), joining.node.zone.clone());
+                let (client, peer) = super::addresses(&joining);
+                let zone = joining.node.zone.clone();
                 let request = join::JoinRequest { directory: number, client, peer, zone };
                 // A refusal is retried too: the address of a wiped node is free once the cluster considers it down.
                 match join::request_join(&members, &request, tls, JOIN_TIMEOUT).await {

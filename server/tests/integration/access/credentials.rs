@@ -13,7 +13,8 @@ async fn token_cannot_buy_more_than_it_has() {
     let secured = Secured::start(1, "").await;
     secured.user("app", read_write(SHOP, "")).await;
     let narrow = secured.admin.auth().create_token(Some("app"), HOUR, read_write(SHOP, "pub/")).await.unwrap();
-    let (auth, parent) = (secured.client(&narrow.secret).auth(), narrow.description);
+    let auth = secured.client(&narrow.secret).auth();
+    let parent = narrow.description;
     assert!(auth.create_token(None, HOUR, read_write(SHOP, "")).await.is_err());
     assert!(auth.set_password(&parent.user, Some("long enough")).await.is_err());
 

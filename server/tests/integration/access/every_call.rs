@@ -150,7 +150,9 @@ fn field(tag: u32, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
 
 /// A request that reads or changes `KEY`, its keyspace or the cluster. A new method gets the empty message.
 fn request(method: &str) -> Vec<u8> {
-    let (header, key, keyspace) = (header_of(SHOP), Bytes::from(KEY), SHOP.to_owned());
+    let header = header_of(SHOP);
+    let key = Bytes::from(KEY);
+    let keyspace = SHOP.to_owned();
     let delete = proto::Delete { key: key.clone(), ..Default::default() };
     // A descriptor of the kind `PATH`.
     let descriptor = [vec![8, 1], field(3, SHOP)].concat();
@@ -265,7 +267,8 @@ async fn no_method_lets_a_user_past_its_grants() {
     ];
     for method in &secured.methods().await {
         for (name, token) in &callers {
-            let (who, is_read) = (Who::token(token), READS.contains(&method.as_str()));
+            let who = Who::token(token);
+            let is_read = READS.contains(&method.as_str());
             if FOR_ANY_USER.contains(&method.as_str()) {
                 let reply = secured.try_method(&who, method, request(method)).await.expect(method);
                 assert!(*name != "wrong keyspace" || !contains(&reply, SHOP), "{method} names the keyspace");

@@ -49,7 +49,8 @@ struct Secured {
 
 impl Secured {
     async fn start(nodes: u64, extra: &str) -> Secured {
-        let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+        let ca = TestCa::new();
+        let files = tempfile::tempdir().unwrap();
         let tls = ca.tls_config(files.path());
         let cluster = Cluster::start_with(nodes, |_| format!("{tls}\n{extra}")).await;
         let (certificate, key) = ca.issue("root", &[]);

@@ -35,8 +35,8 @@ async fn revocation_and_expiry_end_open_streams() {
         stream.message().await.unwrap().unwrap();
         stream
     };
-    let (lost, mut kept) =
-        (open(&who, "Watch/Watch", watch("app/")).await, open(&who, "Watch/Watch", watch("kept/")).await);
+    let lost = open(&who, "Watch/Watch", watch("app/")).await;
+    let mut kept = open(&who, "Watch/Watch", watch("kept/")).await;
     let follow = open(&who, "ShardWatch/Follow", follow.encode_to_vec().into()).await;
     let frames =
         open(&who, "KvStream/Exchange", exchange(frame::Body::Get { key: KEY.into(), level: None }).into()).await;

@@ -13,7 +13,8 @@ const BANKS: [&str; 2] = ["north", "south"];
 async fn transfer(client: &Client, worker: u64, acknowledged: &Mutex<Vec<String>>, is_done: &AtomicBool) {
     let mut rng = SmallRng::seed_from_u64(worker);
     for number in (0..).take_while(|_| !is_done.load(Relaxed)) {
-        let (note, amount) = (format!("transfer/{worker}/{number}"), rng.random_range(1..100));
+        let note = format!("transfer/{worker}/{number}");
+        let amount = rng.random_range(1..100);
         let [from, to] = [(); 2].map(|()| format!("account/{}", rng.random_range(0..ACCOUNTS)));
         let moved = client.transaction().increment(BANKS[0], from, -amount).increment(BANKS[1], to, amount);
         if moved.put(BANKS[0], &*note, "").put(BANKS[1], &*note, "").await.is_ok() {
@@ -29,7 +30,8 @@ async fn check(target: &Cluster, place: &str, choice: &[&str], required: &[Strin
         client.admin().drop_keyspace(&name).await.unwrap();
     }
     kvctl(target, &[&["backup", "restore", place], choice].concat()).await.ok();
-    let (mut total, mut notes) = (0, Vec::new());
+    let mut total = 0;
+    let mut notes = Vec::new();
     for bank in BANKS {
         let (accounts, transfers): (Vec<_>, _) =
             entries(&client, bank).await.into_iter().partition(|entry| entry.key.starts_with(b"account/"));
@@ -55,8 +57,10 @@ async fn backups_under_load_and_kills_hold_whole_transactions_and_every_acknowle
         client.admin().create_keyspace(bank, calls::hash(3).unwrap()).await.unwrap();
     }
     fill(&client, "default", 0..1_500, 1_000).await;
-    let (single, continuous) = (destination(&cluster), format!("{}-continuous", destination(&cluster)));
-    let (acknowledged, is_done) = (Mutex::new(Vec::new()), AtomicBool::new(false));
+    let single = destination(&cluster);
+    let continuous = format!("{}-continuous", destination(&cluster));
+    let acknowledged = Mutex::new(Vec::new());
+    let is_done = AtomicBool::new(false);
     let progress = async || {
         let wanted = acknowledged.lock().len() + 20;
         wait_until("more transfers", || async { (acknowledged.lock().len() >= wanted).then_some(()) }).await;

@@ -15,7 +15,8 @@ async fn damaged_or_missing_file_is_named_and_leaves_no_keyspace() {
     let files = [files_of(&place, &full), files_of(&place, &incremental)].concat();
     assert_eq!(files.len(), 5, "{files:?}");
     for (file, is_flipped) in files.iter().flat_map(|file| [(file, true), (file, false)]) {
-        let (name, stored) = (file.display().to_string(), fs::read(file).unwrap());
+        let name = file.display().to_string();
+        let stored = fs::read(file).unwrap();
         let mut flipped = stored.clone();
         flipped[stored.len() / 2] ^= 1;
         if is_flipped { fs::write(file, flipped) } else { fs::remove_file(file) }.unwrap();

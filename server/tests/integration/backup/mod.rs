@@ -52,9 +52,12 @@ fn destination(cluster: &Cluster) -> String {
 /// Puts values that do not compress.
 async fn fill(client: &Client, keyspace: &str, numbers: impl Iterator<Item = u64>, value_bytes: usize) {
     let is_ap = client.admin().keyspaces(&[keyspace]).await.unwrap()[0].wish.as_ref().unwrap().mode == "ap";
-    let (keyspace, mut rng) = (client.keyspace(keyspace), SmallRng::from_os_rng());
+    let keyspace = client.keyspace(keyspace);
+    let mut rng = SmallRng::from_os_rng();
     let put = |number| {
-        let (key, mut value, keyspace) = (format!("key/{number:06}"), vec![0; value_bytes], &keyspace);
+        let key = format!("key/{number:06}");
+        let mut value = vec![0; value_bytes];
+        let keyspace = &keyspace;
         rng.fill_bytes(&mut value);
         async move { if is_ap { keyspace.leaderless().put(key, value).await } else { keyspace.put(key, value).await } }
     };

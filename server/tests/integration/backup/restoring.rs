@@ -13,7 +13,9 @@ const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backu
 
 /// Creates `KEYSPACES` with a little of everything, and a user.
 async fn populate(client: &Client) {
-    let (admin, auth, century) = (client.admin(), client.auth(), 99 * 365 * 24 * HOUR);
+    let admin = client.admin();
+    let auth = client.auth();
+    let century = 99 * 365 * 24 * HOUR;
     let ranges = KeyspaceSpec { split_at: vec!["m".into()], changes: "new".into(), ..KeyspaceSpec::default() };
     admin.create_keyspace("orders", calls::hash(4).unwrap()).await.unwrap();
     admin.create_keyspace_with("ranges", ranges, KeyspaceOptions::default().columnar(true)).await.unwrap();
@@ -112,7 +114,8 @@ async fn everything_is_restored_into_a_smaller_cluster() {
 #[tokio::test]
 async fn backup_of_format_1_is_restored() {
     let ((source, client), (target, restored)) = tokio::join!(start(1), start(1));
-    let (key, place) = (format!("{FIXTURE}/key"), format!("{FIXTURE}/backups"));
+    let key = format!("{FIXTURE}/key");
+    let place = format!("{FIXTURE}/backups");
     let is_new = std::env::var_os("KVORUM_WRITE_FIXTURE").is_some() && !Path::new(&place).exists();
     let create = ["backup", "create", &place, "--incremental", "--backup-key-file", &key];
     populate(&client).await;
@@ -186,7 +189,9 @@ async fn dropped_keyspace_comes_back_as_of_any_moment() {
         wait_until("the clock", || async { (client.stamp().await.ok()?.ms() > time_ms).then_some(()) }).await;
         time_ms
     };
-    let (orders, carts, mut moments) = (client.keyspace("orders"), client.keyspace("carts").leaderless(), Vec::new());
+    let orders = client.keyspace("orders");
+    let carts = client.keyspace("carts").leaderless();
+    let mut moments = Vec::new();
     for value in ["new", "paid", "shipped"] {
         after(carts.put("1", value).await.unwrap()).await;
         moments.push((after(orders.put("1", value).await.unwrap()).await, value));

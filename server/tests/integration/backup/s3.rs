@@ -128,7 +128,8 @@ async fn more_shards_than_streams_are_backed_up_and_an_unchanged_chain_is_only_s
 #[ignore = "needs MinIO: ./dev s3"]
 async fn backups_work_with_a_real_server() {
     let minio = crate::cluster::prerequisite("KVORUM_TEST_MINIO");
-    let ((cluster, client), ports) = (start(1).await, Ports::free());
+    let (cluster, client) = start(1).await;
+    let ports = Ports::free();
     let data = cluster.root().join("minio");
     fs::create_dir_all(data.join("bucket")).unwrap();
     let mut command = Command::new(minio);
@@ -138,8 +139,10 @@ async fn backups_work_with_a_real_server() {
     let _server = Background(command.spawn().unwrap());
     wait_until("MinIO", || async { http(ports.http, "/minio/health/cluster").filter(|(code, _)| *code == 200) }).await;
 
-    let (endpoints, endpoint) = (cluster.endpoints().join(","), format!("http://127.0.0.1:{}", ports.http));
-    let (place, good) = ("s3://bucket/some/prefix", environment(&endpoints, &endpoint, SECRET));
+    let endpoints = cluster.endpoints().join(",");
+    let endpoint = format!("http://127.0.0.1:{}", ports.http);
+    let place = "s3://bucket/some/prefix";
+    let good = environment(&endpoints, &endpoint, SECRET);
     let run = async |arguments: &[&str]| kvctl_with(&good, &[&["backup"], arguments].concat()).await;
     fill(&client, "default", 0..10_000, 1_000).await;
     run(&["create", place]).await.ok();

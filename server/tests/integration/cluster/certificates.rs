@@ -29,7 +29,8 @@ impl TestCa {
     }
 
     pub fn with(change: impl FnOnce(&mut CertificateParams)) -> TestCa {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         params.distinguished_name.push(DnType::CommonName, format!("test CA {:02x?}", &key.public_key_raw()[1..5]));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
@@ -59,7 +60,8 @@ impl TestCa {
     pub fn issue_with(&self, name: &str, hosts: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Identity {
         let (uris, hosts): (Vec<_>, Vec<_>) =
             hosts.iter().map(|it| (*it).to_owned()).partition(|it| it.contains("://"));
-        let (mut params, key) = (CertificateParams::new(hosts).unwrap(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::new(hosts).unwrap();
+        let key = KeyPair::generate().unwrap();
         params.subject_alt_names.extend(uris.into_iter().map(|uri| SanType::URI(uri.try_into().unwrap())));
         params.distinguished_name.push(DnType::CommonName, name);
         change(&mut params);

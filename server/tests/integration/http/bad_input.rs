@@ -39,7 +39,8 @@ fn file(directory: &Path, content: impl AsRef<[u8]>) -> String {
 async fn bad_requests_get_clear_errors_and_disturb_no_other_client() {
     let extra = "[limits]\nrequest_bytes_in_flight_max = \"40MiB\"\n[http]\nhosts = [\"kv.test\"]";
     let cluster = Cluster::start_with(1, |_| extra.to_owned()).await;
-    let (node, curl) = (&cluster.nodes[0], Curl::of(&cluster.nodes[0]));
+    let node = &cluster.nodes[0];
+    let curl = Curl::of(&cluster.nodes[0]);
     let unfinished = connect(node, &[&put_head("Content-Length: 10")[..], b"half"].concat());
     malformed_http(node);
     malformed_parameters(&curl);
@@ -148,7 +149,9 @@ fn other_origins(curl: &Curl) {
 }
 
 async fn bodies_are_bounded(node: &Kvd, curl: &Curl, directory: &Path) {
-    let (large, small, value) = (format!("{KEYS}/large"), format!("{KEYS}/small"), file(directory, vec![7; 15 * MIB]));
+    let large = format!("{KEYS}/large");
+    let small = format!("{KEYS}/small");
+    let value = file(directory, vec![7; 15 * MIB]);
     assert_eq!(curl.put(&large, &value).fails(413, "OVER_LIMIT")["limit"], "value_bytes_max");
     curl.json("PATCH", "/v1/keyspaces/default", format!(r#"{{"spec":{{"value_bytes_max":{}}}}}"#, 16 * MIB)).is(200);
     let has_status = async |status: u16, send: &dyn Fn() -> Reply| {

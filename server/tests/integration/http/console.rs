@@ -103,7 +103,8 @@ async fn routes_show_what_doctor_knows_and_the_size_of_one_row() {
 #[ignore = "needs Chromium: ./dev console"]
 async fn pages_work_in_a_browser() {
     crate::cluster::prerequisite("KVORUM_TEST_CHROMIUM");
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let tls = ca.tls_config(files.path());
     write_identity(files.path(), "root", &ca.issue("root", &[]));
     let cluster = Cluster::start_with(3, |_| tls.clone()).await;

@@ -27,7 +27,8 @@ async fn every_node_serves_every_route() {
     watches(&nodes);
 
     // An idempotency key outlives the node that took it, and the leader that applied it.
-    let (leader, path) = (cluster.leader().await as usize - 1, format!("{KEYS}/once?increment=5&timeout=30s"));
+    let leader = cluster.leader().await as usize - 1;
+    let path = format!("{KEYS}/once?increment=5&timeout=30s");
     let [first, second, third] = [0, 1, 2].map(|step| nodes[(leader + step) % 3].header("Idempotency-Key", "k1"));
     assert_eq!(first.send("POST", &path).json()["number"], 5);
     let mut events = first.watch("/v1/keyspaces/default/watch?key=none");
@@ -45,7 +46,8 @@ async fn every_node_serves_every_route() {
 }
 
 fn values_and_preconditions([one, two, three]: &[Curl; 3]) {
-    let (path, page) = (format!("{KEYS}/page"), "<script>alert(1)</script>");
+    let path = format!("{KEYS}/page");
+    let page = "<script>alert(1)</script>";
     one.get(&path).fails(404, "KEY_NOT_FOUND");
     let create = one.header("If-None-Match", "*").header("Content-Type", "text/html");
     let written = create.put(&format!("{path}?ttl=1h"), page).is(204);
@@ -115,7 +117,8 @@ fn scans(nodes: &[Curl; 3]) {
     let put =
         |n: u32| json!({ "op": "put", "key": format!("k{n}"), "value": json!({ "n": n, "odd": n % 2 }).to_string() });
     let all = |path: String| {
-        let (mut keys, mut continuation) = (Vec::new(), String::new());
+        let mut keys = Vec::new();
+        let mut continuation = String::new();
         for node in nodes.iter().cycle() {
             let page = node.get(&format!("{path}&limit=2{continuation}")).json();
             assert_eq!(keys_of(&page).len(), 2, "{page}");
@@ -158,7 +161,8 @@ fn transactions([one, two, three]: &[Curl; 3]) {
 }
 
 fn leases([one, two, three]: &[Curl; 3]) {
-    let (leases, key) = ("/v1/keyspaces/default/leases", format!("{KEYS}/owned"));
+    let leases = "/v1/keyspaces/default/leases";
+    let key = format!("{KEYS}/owned");
     let lease = one.json("POST", leases, json!({ "ttl": "1h" })).json();
     let id = lease["id"].as_str().unwrap();
     let written = two.put(&format!("{key}?lease={id}"), "up").is(204);

@@ -9,8 +9,10 @@ use serde_json::json;
 
 #[tokio::test]
 async fn credentials_and_grants_apply_as_on_the_client_port() {
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
-    let (tls, file) = (ca.tls_config(files.path()), |name: &str| files.path().join(name).display().to_string());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
+    let tls = ca.tls_config(files.path());
+    let file = |name: &str| files.path().join(name).display().to_string();
     write_identity(files.path(), "root", &ca.issue("root", &[]));
     let cluster = Cluster::start_with(1, |_| tls.clone()).await;
     let plain = Curl::of(&cluster.nodes[0]);

@@ -101,10 +101,13 @@ impl OneShard {
             barrier.ok().filter(|receipt| receipt.epoch > 0).map(|_| (id, replicator))
         })
         .await;
-        let (mode, sharding, budget) = (Mode::Cp, Sharding::Range, Budget::new(1 << 30));
+        let mode = Mode::Cp;
+        let sharding = Sharding::Range;
+        let budget = Budget::new(1 << 30);
         let env = MirrorEnv::new(Blocking::inline(), clock, budget.clone(), 1);
         let mirror = Mirror::new(replicator.clone(), MirrorSpec { mode, sharding, schema: None }, env);
-        let (range, keys) = (ScanRange::default(), None);
+        let range = ScanRange::default();
+        let keys = None;
         let shard = LocalShard { id, replicator, mirror: Some(mirror.clone()), mode, sharding, range, keys, context };
         let config = QueryConfig {
             threads: 1,

@@ -11,14 +11,16 @@ use std::time::Duration;
 
 #[tokio::test]
 async fn grants_apply_and_a_revocation_ends_tracking() {
-    let (ca, files) = (TestCa::new(), tempfile::tempdir().unwrap());
+    let ca = TestCa::new();
+    let files = tempfile::tempdir().unwrap();
     let tls = ca.tls_config(files.path());
     let cluster = Cluster::start_with(1, |_| tls.clone()).await;
     let root = ca.issue("root", &[]);
     let security = Security::default().ca_pem(ca.pem()).identity_pem(root.0.clone(), root.1.clone());
     let options = Options { timeout: Duration::from_secs(30), ..Options::default() };
     let admin = Client::new_secure(cluster.endpoints(), options, security).unwrap();
-    let (auth, reads) = (admin.auth(), vec![grant(Action::Read, "default", "app/")]);
+    let auth = admin.auth();
+    let reads = vec![grant(Action::Read, "default", "app/")];
     auth.enable().await.unwrap();
     auth.add_role("app").await.unwrap();
     auth.grant("app", [reads.clone(), vec![grant(Action::Write, "default", "app/")]].concat()).await.unwrap();

@@ -20,7 +20,8 @@ async fn bad_clients_get_an_error_and_disturb_no_other() {
 }
 
 fn malformed_input_ends_the_connection(node: &Kvd) {
-    let (endless, nested) = ("a".repeat(100_000), "*1\r\n".repeat(10_000));
+    let endless = "a".repeat(100_000);
+    let nested = "*1\r\n".repeat(10_000);
     let cases = [
         ("*x\r\n", "invalid multibulk length"),
         ("*99999999999999999999999999\r\n", "invalid multibulk length"),

@@ -102,7 +102,8 @@ impl Generator {
 
     /// Commands that are sent as one pipeline.
     fn round(&mut self) -> Vec<String> {
-        let (kind, count) = (self.rng.random_range(0..100), self.rng.random_range(1..8));
+        let kind = self.rng.random_range(0..100);
+        let count = self.rng.random_range(1..8);
         let templates = match kind {
             0 => "FLUSHDB | FLUSHDB ASYNC",
             1..10 => OUTSIDE_MULTI,
@@ -149,7 +150,8 @@ async fn random_commands_get_the_replies_of_valkey() {
     let mut command = Command::new(programs.join("valkey-server"));
     command.args(["--port", "0", "--save", "", "--databases", "6", "--unixsocket"]).arg(&socket);
     let _valkey = Valkey(command.current_dir(cluster.root()).stdout(Stdio::null()).spawn().unwrap());
-    let (seed, rounds) = (setting("KVORUM_TEST_SEED", 1), setting("KVORUM_TEST_ROUNDS", 150));
+    let seed = setting("KVORUM_TEST_SEED", 1);
+    let rounds = setting("KVORUM_TEST_ROUNDS", 150);
     for (node, protocol) in [(0, 2), (1, 3)] {
         let mut theirs = Redis::over(wait_until("Valkey", async || UnixStream::connect(&socket).ok()).await);
         let mut ours = Redis::connect(&cluster.nodes[node], 0);

@@ -89,7 +89,8 @@ fn number(reply: &str) -> u64 {
 
 /// The writer raises keys in one order and the reader reads them in the other, so no value may be below the one before.
 fn pipelines_are_seen_in_order(cluster: &Cluster) {
-    let (mut writer, mut reader) = (Redis::connect(&cluster.nodes[0], 1), Redis::connect(&cluster.nodes[1], 1));
+    let mut writer = Redis::connect(&cluster.nodes[0], 1);
+    let mut reader = Redis::connect(&cluster.nodes[1], 1);
     thread::scope(|scope| {
         let writing = scope.spawn(move || {
             for round in 1..=30 {
@@ -124,7 +125,8 @@ fn hot_keys_lose_no_update(cluster: &Cluster) {
 }
 
 fn watch_sees_another_connection(cluster: &Cluster) {
-    let (mut watcher, mut other) = (Redis::connect(&cluster.nodes[0], 1), Redis::connect(&cluster.nodes[2], 1));
+    let mut watcher = Redis::connect(&cluster.nodes[0], 1);
+    let mut other = Redis::connect(&cluster.nodes[2], 1);
     for (write, outcome) in [("SET seat taken", "*-1"), ("SET seat taken", "*-1"), ("GET seat", "*1 +OK")] {
         watcher.expect("WATCH seat", "+OK");
         other.call(write);
@@ -145,7 +147,8 @@ fn cursors_work_on_any_node(cluster: &Cluster) {
         nodes[0].pipeline(&keys.iter().map(|key| format!("SET {key} x")).collect::<Vec<_>>());
         nodes.iter_mut().for_each(|redis| redis.wait_for("KEYS a-long*", "*60"));
         for deletes in [false, true] {
-            let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
+            let mut cursor = "0".to_owned();
+            let mut seen = Vec::new();
             for turn in 0.. {
                 let redis = &mut nodes[turn % 3];
                 let reply = redis.call(&format!("SCAN {cursor} MATCH a-long* COUNT 7"));
@@ -167,7 +170,8 @@ fn cursors_work_on_any_node(cluster: &Cluster) {
 
 fn limits_are_named(cluster: &Cluster) {
     let mut redis = Redis::connect(&cluster.nodes[1], 1);
-    let (long_key, large) = (format!("SET {} x", "k".repeat(5_000)), format!("SET large {}", "v".repeat(1_100_000)));
+    let long_key = format!("SET {} x", "k".repeat(5_000));
+    let large = format!("SET large {}", "v".repeat(1_100_000));
     let replies = redis.pipeline(&["SET one 1", "SET \"\" x", "INCR one", &long_key, "DEL one", &large, "GET \"\""]);
     assert_eq!([&replies[0], &replies[2], &replies[4]], ["+OK", ":2", ":1"]);
     for (index, cause) in [(1, "empty"), (3, "key_bytes_max"), (5, "value_bytes_max"), (6, "empty")] {
@@ -211,7 +215,9 @@ fn ap_keyspaces_refuse_what_needs_consensus(cluster: &Cluster) {
 fn increments_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64) {
     let survivors: Vec<_> = cluster.nodes.iter().filter(|node| node.id != leader).collect();
     let mut clients: Vec<Redis> = survivors.iter().cycle().take(5).map(|node| Redis::connect(node, 0)).collect();
-    let (mut observer, is_over, unknown) = (clients.remove(0), &AtomicBool::new(false), &AtomicU64::new(0));
+    let mut observer = clients.remove(0);
+    let is_over = &AtomicBool::new(false);
+    let unknown = &AtomicU64::new(0);
     let count = move |mut redis: Redis| {
         let mut sums = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
@@ -235,7 +241,8 @@ fn increments_count_once_across_a_leader_kill(cluster: &mut Cluster, leader: u64
         is_over.store(true, Ordering::Relaxed);
         counting.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    let (acknowledged, total) = (sums.len() as u64, hits().unwrap());
+    let acknowledged = sums.len() as u64;
+    let total = hits().unwrap();
     assert_eq!(BTreeSet::from_iter(&sums).len(), sums.len(), "two increments returned the same sum");
     assert!((acknowledged..=acknowledged + unknown.load(Ordering::Relaxed)).contains(&total), "{acknowledged} {total}");
 }

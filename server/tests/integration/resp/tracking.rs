@@ -21,7 +21,8 @@ fn invalidation(key: &str) -> String {
 #[tokio::test]
 async fn changes_invalidate_what_was_read() {
     let cluster = start(3).await;
-    let (node, mut writer) = (&cluster.nodes[0], Redis::connect(&cluster.nodes[1], 0));
+    let node = &cluster.nodes[0];
+    let mut writer = Redis::connect(&cluster.nodes[1], 0);
     let mut write = |keys: &[&str]| keys.iter().for_each(|key| writer.expect(&format!("SET {key} 1"), "+OK"));
 
     let mut plain = tracker(node, "ON NOLOOP");
@@ -44,7 +45,8 @@ async fn changes_invalidate_what_was_read() {
     write(&["other", "user:1"]);
     assert_eq!(broadcast.read(), invalidation("user:1"));
 
-    let (mut listener, mut reader) = (Redis::connect(node, 0), Redis::connect(node, 0));
+    let mut listener = Redis::connect(node, 0);
+    let mut reader = Redis::connect(node, 0);
     let id = listener.call("CLIENT ID");
     listener.expect("SUBSCRIBE __redis__:invalidate", "*3 $9 subscribe");
     listener.expect("GET a", "-ERR Can't execute 'get'");

@@ -46,7 +46,8 @@ async fn keyspaces_have_few_series_which_go_with_them() {
     const COUNT: usize = 500;
     let keyspaces: String = (0..COUNT).map(|number| format!("[[keyspaces]]\nname = \"k{number}\"\n\n")).collect();
     let cluster = Cluster::start_with(1, |_| keyspaces.clone()).await;
-    let (client, node) = (connect(&cluster).await, &cluster.nodes[0]);
+    let client = connect(&cluster).await;
+    let node = &cluster.nodes[0];
     let uses = (0..COUNT).map(|number| client.keyspace(&format!("k{number}"))).map(|keyspace| async move {
         keyspace.put("key", vec![7; 1_000]).await.unwrap();
         keyspace.get("key").await.unwrap();

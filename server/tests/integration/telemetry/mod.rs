@@ -31,7 +31,8 @@ async fn connect(cluster: &Cluster) -> Client {
 
 /// Writes and reads a key in both keyspaces.
 async fn load(client: &Client, key: &str) {
-    let (cp, ap) = (client.keyspace("default"), client.keyspace("ap").leaderless());
+    let cp = client.keyspace("default");
+    let ap = client.keyspace("ap").leaderless();
     cp.put(key, "value").await.unwrap();
     ap.put(key, "value").await.unwrap();
     cp.get(key).await.unwrap();

@@ -20,7 +20,8 @@ struct Prometheus {
 impl Prometheus {
     /// Starts it with the shipped configuration, but for the cluster's ports and shorter intervals.
     fn start(programs: &Path, cluster: &Cluster) -> Prometheus {
-        let (root, port) = (cluster.root(), Ports::free().admin);
+        let root = cluster.root();
+        let port = Ports::free().admin;
         let mut config = include_str!("../../../../deploy/monitoring/prometheus.yml").replace("15s", "1s");
         for node in &cluster.nodes {
             config = config.replace(&format!(":730{}\"", node.id), &format!(":{}\"", node.ports.admin));
@@ -60,7 +61,8 @@ impl Drop for Prometheus {
 async fn dashboard_has_data_and_a_killed_node_fires_its_alert() {
     let programs = crate::cluster::prerequisite("KVORUM_TEST_PROMETHEUS");
     let mut cluster = start("").await;
-    let (prometheus, client) = (Prometheus::start(&programs, &cluster), connect(&cluster).await);
+    let prometheus = Prometheus::start(&programs, &cluster);
+    let client = connect(&cluster).await;
     load(&client, "first").await;
     kvctl(&cluster, &["backup", "create", cluster.root().join("backup").to_str().unwrap()]).await.ok();
     let loading = async {
@@ -89,7 +91,8 @@ async fn dashboard_has_data_and_a_killed_node_fires_its_alert() {
     }
     // In two steps, since the rule waits as long as one wait may take.
     prometheus.expect("time() - ALERTS_FOR_STATE{alertname=\"KvorumNodeDown\"} > 30").await;
-    let (down, port) = ("alertname=\"KvorumNodeDown\",alertstate=\"firing\"", cluster.node(3).ports.admin);
+    let down = "alertname=\"KvorumNodeDown\",alertstate=\"firing\"";
+    let port = cluster.node(3).ports.admin;
     prometheus.expect(&format!("ALERTS{{{down},instance=\"127.0.0.1:{port}\"}}")).await;
     assert_eq!(prometheus.query(&format!("ALERTS{{{down}}}")).len(), 1);
 }

@@ -40,7 +40,8 @@ impl TraceService for Collector {
 impl Collector {
     /// Serves until the set is dropped.
     fn serve(&self, listener: TcpListener) -> JoinSet<Result<(), tonic::transport::Error>> {
-        let (mut task, service) = (JoinSet::new(), TraceServiceServer::new(self.clone()));
+        let mut task = JoinSet::new();
+        let service = TraceServiceServer::new(self.clone());
         task.spawn(tonic::transport::Server::builder().serve_with_incoming(service, TcpIncoming::from(listener)));
         task
     }
@@ -86,7 +87,8 @@ async fn traced_kvctl_put(cluster: &Cluster, endpoint: &str) -> Output {
 
 #[tokio::test]
 async fn one_trace_reaches_from_the_client_to_every_journal() {
-    let ((listener, endpoint), collector) = (bind().await, Collector::default());
+    let (listener, endpoint) = bind().await;
+    let collector = Collector::default();
     let _serving = collector.serve(listener);
     let config = format!("[tracing]\nendpoint = \"{endpoint}\"\nsample_one_in = 0\n");
     let cluster = start(&config).await;
@@ -130,10 +132,12 @@ async fn one_trace_reaches_from_the_client_to_every_journal() {
 #[tokio::test]
 async fn stalled_collector_costs_spans_but_no_requests() {
     // The kernel accepts connections, and nothing answers.
-    let ((listener, endpoint), collector) = (bind().await, Collector::default());
+    let (listener, endpoint) = bind().await;
+    let collector = Collector::default();
     let config = format!("[tracing]\nendpoint = \"{endpoint}\"\nsample_one_in = 1\ntraces_per_second_max = 1000000\n");
     let cluster = Cluster::start_with(1, |_| config.clone()).await;
-    let (client, node) = (connect(&cluster).await, &cluster.nodes[0]);
+    let client = connect(&cluster).await;
+    let node = &cluster.nodes[0];
     let keyspace = client.keyspace("default");
     let overflow = async {
         while sum(&page(node), "kv_server_spans_total{result=\"dropped\"}") == 0.0 {
@@ -154,7 +158,8 @@ async fn stalled_collector_costs_spans_but_no_requests() {
 
 #[tokio::test]
 async fn clients_cannot_have_more_traced_than_the_limit() {
-    let ((listener, endpoint), collector) = (bind().await, Collector::default());
+    let (listener, endpoint) = bind().await;
+    let collector = Collector::default();
     let _serving = collector.serve(listener);
     let config = format!("[tracing]\nendpoint = \"{endpoint}\"\nsample_one_in = 0\ntraces_per_second_max = 1\n");
     let cluster = Cluster::start_with(1, |_| config.clone()).await;

@@ -42,7 +42,8 @@ fn only_merges_that_change_a_row_are_logged(fixture: &mut dyn Fixture) {
     shard.set_changelog(Some(ChangeImages::New)).unwrap();
     merge(&shard, [numbered(4, put("b", 6, "kept")), numbered(5, delete("a", 7)), numbered(6, delete("c", 8))]);
 
-    let (modify, insert) = (ChangeKind::Modify, ChangeKind::Insert);
+    let modify = ChangeKind::Modify;
+    let insert = ChangeKind::Insert;
     let rest = [(insert, Some("kept".into())), (ChangeKind::Remove, None), (ChangeKind::RemoveAbsent, None)];
     assert_eq!(stored(&open(&engine), 1), [&[(modify, None)], &rest[..]].concat());
     let live = live.read(usize::MAX, u64::MAX).unwrap();

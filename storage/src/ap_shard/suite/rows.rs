@@ -152,18 +152,22 @@ fn retired_actors_are_compacted_in_both_vectors(fixture: &mut dyn Fixture) {
 fn two_replicas_find_where_they_differ(fixture: &mut dyn Fixture) {
     let engine = fixture.restart();
     let other = ApShardSpec { shard: ShardId(4), keyspace: KeyspaceId(8), ..SHARD.clone() };
-    let (one, two) = (open(&engine), ApShard::open(engine, other).unwrap());
+    let one = open(&engine);
+    let two = ApShard::open(engine, other).unwrap();
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
     merge(&one, [record(1, keys.map(|key| put(key, 1, "")).to_vec())]);
     merge(&two, [record(1, keys.iter().filter(|key| **key != "f").map(|key| put(key, 1, "")).collect())]);
     merge(&two, [record(10, vec![delete("i", 2)])]);
-    let (mut start, mut ranges, mut differing) = (Bytes::new(), 0, Vec::new());
+    let mut start = Bytes::new();
+    let mut ranges = 0;
+    let mut differing = Vec::new();
     loop {
         let digest = one.next_range_digest(&start, 4).unwrap();
         let range = PlacementRange { start: digest.start.clone(), end: digest.end.clone() };
         assert_eq!(one.digest(&range, u32::MAX).unwrap(), (digest.rows, digest.digest));
         if two.digest(&range, u32::MAX).unwrap() != (digest.rows, digest.digest) {
-            let (ours, theirs) = (one.versions(&range, 9).unwrap(), two.versions(&range, 9).unwrap());
+            let ours = one.versions(&range, 9).unwrap();
+            let theirs = two.versions(&range, 9).unwrap();
             differing.extend(ours.into_iter().filter(|row| !theirs.contains(row)).map(|(key, _)| key));
         }
         ranges += 1;

@@ -34,10 +34,13 @@ fn raise_watermark(shard: &ApShard, gc_watermark: u64) {
 /// Runs a complete sweep in small steps.
 fn sweep(shard: &ApShard) -> u64 {
     shard.begin_sweep();
-    let (mut start, mut removed, mut gc_due) = (SHARD.range.start.clone(), 0, NEVER);
+    let mut start = SHARD.range.start.clone();
+    let mut removed = 0;
+    let mut gc_due = NEVER;
     loop {
         let progress = shard.sweep(&start, 2).unwrap();
-        (removed, gc_due) = (removed + progress.removed, gc_due.min(progress.gc_due));
+        removed = removed + progress.removed;
+        gc_due = gc_due.min(progress.gc_due);
         let Some(next) = progress.next else { break };
         start = next;
     }
@@ -51,8 +54,10 @@ fn keys(shard: &ApShard) -> Vec<&'static str> {
 
 /// Writes an early tombstone, a live value, an early expiry, a late tombstone and a late expiry.
 fn some_rows(shard: &ApShard) {
-    let (mut expired, mut expiring) = (put("c", 4, ""), put("e", 5, ""));
-    (expired.entry.expires_ms, expiring.entry.expires_ms) = (Some(2), Some(9));
+    let mut expired = put("c", 4, "");
+    let mut expiring = put("e", 5, "");
+    expired.entry.expires_ms = Some(2);
+    expiring.entry.expires_ms = Some(9);
     let late = Stamp::from_ms(7).0;
     merge(shard, [record(1, vec![delete("a", 3), put("b", 1, ""), expired, delete("d", late), expiring])]);
 }
@@ -111,7 +116,8 @@ fn sweep_keeps_a_row_that_was_overwritten(fixture: &mut dyn Fixture) {
 fn digests_match_at_the_same_watermark(fixture: &mut dyn Fixture) {
     let engine = fixture.restart();
     let other = ApShardSpec { shard: ShardId(4), keyspace: KeyspaceId(8), ..SHARD.clone() };
-    let (one, two) = (open(&engine), ApShard::open(engine, other).unwrap());
+    let one = open(&engine);
+    let two = ApShard::open(engine, other).unwrap();
     some_rows(&one);
     some_rows(&two);
     let digest = |shard: &Arc<ApShard>| shard.digest(&PlacementRange::all(), 100).unwrap();

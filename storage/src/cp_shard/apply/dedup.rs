@@ -245,7 +245,9 @@ fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<Clie
         return Ok(ClientState::default());
     };
     let mut reader = Reader::open("client", bytes, FORMAT)?;
-    let (ack_watermark, seen_ms, indexed_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let ack_watermark = reader.u64()?;
+    let seen_ms = reader.u64()?;
+    let indexed_ms = reader.u64()?;
     reader.end()?;
     let mut sequences = BTreeSet::new();
     let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));

@@ -71,10 +71,14 @@ pub(super) struct ApplyContext<'a> {
 
 impl<'a> ApplyContext<'a> {
     pub(super) fn new(shard: &'a CpShard, state: ShardState, dedup: &'a mut DedupTable) -> Self {
-        let (engine, spec, txns) = (&*shard.engine, shard.spec, &shard.txns);
+        let engine = &*shard.engine;
+        let spec = shard.spec;
+        let txns = &shard.txns;
         let expiry_min_ms = state.next_expiry_ms;
         let before = planted!("bug-position-outside-batch").then(|| state.clone());
-        let (overlay, data_key, page) = (BatchOverlay::new(engine), Vec::new(), Page::default());
+        let overlay = BatchOverlay::new(engine);
+        let data_key = Vec::new();
+        let page = Page::default();
         ApplyContext {
             spec,
             overlay,
@@ -222,7 +226,9 @@ impl<'a> ApplyContext<'a> {
             hint: proposal.stamp,
             actor: proposal.actor,
         };
-        let (overlay, keyspace, data_key) = (&self.overlay, self.spec.keyspace, &mut self.data_key);
+        let overlay = &self.overlay;
+        let keyspace = self.spec.keyspace;
+        let data_key = &mut self.data_key;
         let evaluated = evaluate(write, context, |key| {
             keys::write_data_key(data_key, keyspace, key);
             overlay.get(ColumnFamily::Data, data_key)?.map(Entry::decode).transpose()
@@ -272,7 +278,8 @@ impl<'a> ApplyContext<'a> {
         self.state.raise_time(up_to_ms);
         // Locked entries stay until their transactions are resolved.
         let up_to_ms = self.txns.read().first_locked_expiry().map_or(up_to_ms, |locked| up_to_ms.min(locked - 1));
-        let (mut scanned, mut removed) = (0, 0);
+        let mut scanned = 0;
+        let mut removed = 0;
         let Some(from_ms) = self.expiry_min_ms.filter(|from_ms| *from_ms <= up_to_ms) else {
             return Ok(Outcome::Expired { removed, more: false });
         };

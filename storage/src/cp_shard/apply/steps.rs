@@ -193,7 +193,8 @@ impl Evaluator<'_, '_> {
 
     fn scan(&mut self, span: &Span, limit: usize) -> Result<Vec<Row>, Stop> {
         let limit = if limit == 0 { usize::MAX } else { limit };
-        let (mut rows, mut bytes) = (BTreeMap::new(), 0);
+        let mut rows = BTreeMap::new();
+        let mut bytes = 0;
         self.visit(span, |row| {
             bytes += row.bytes();
             rows.insert(span.sharding.key(&row.key), row);

@@ -75,7 +75,8 @@ impl TxnApply<'_, '_> {
             footprint.spans.clear();
         }
         if verdict.is_ok() {
-            let (primary, principal) = (Some(primary), part.principal.clone());
+            let primary = Some(primary);
+            let principal = part.principal.clone();
             let time_ms = self.context.state.logged_time_ms;
             self.hold(id, Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
         }
@@ -93,7 +94,8 @@ impl TxnApply<'_, '_> {
             return TxnOutcome::Locked;
         }
         drop(records);
-        let (footprint, intents) = (footprint.clone(), Vec::new());
+        let footprint = footprint.clone();
+        let intents = Vec::new();
         self.hold(id, Prepared { primary: None, principal: None, time_ms, expires_ms: None, footprint, intents });
         TxnOutcome::Done
     }
@@ -111,7 +113,8 @@ impl TxnApply<'_, '_> {
         let Some(prepared) = records.get(id).filter(|prepared| prepared.footprint.hold == hold) else {
             return Ok(if records.aborts.contains(&id) { TxnOutcome::Aborted } else { TxnOutcome::Done });
         };
-        let (principal, waited_ms) = (prepared.principal.clone(), self.context.state.logged_time_ms - prepared.time_ms);
+        let principal = prepared.principal.clone();
+        let waited_ms = self.context.state.logged_time_ms - prepared.time_ms;
         let mut intents = records.release(id);
         drop(records);
         self.context.overlay.delete(ColumnFamily::Meta, keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id));
@@ -225,7 +228,9 @@ impl TxnApply<'_, '_> {
         for Row { key, entry } in rows {
             keys::write_data_key(&mut context.data_key, context.spec.keyspace, key);
             if context.overlay.get(ColumnFamily::Data, &context.data_key)?.is_none() {
-                let (key, after, version) = (key.clone(), Some(entry.clone()), entry.version);
+                let key = key.clone();
+                let after = Some(entry.clone());
+                let version = entry.version;
                 context.state.last_version = context.state.last_version.max(version);
                 let row = RowChange { key, stored: None, was_expired: false, after, version };
                 context.change_row(row, Author::default(), self.images, true);
@@ -277,7 +282,8 @@ impl TxnApply<'_, '_> {
         context.state.last_version = context.state.last_version.max(version);
         let mut rows = Vec::with_capacity(intents.len());
         for intent in intents {
-            let ((column, row), after) = (engine_key(context.spec, &intent.key), entry_of(intent, version));
+            let (column, row) = engine_key(context.spec, &intent.key);
+            let after = entry_of(intent, version);
             let key = intent.key.1.clone();
             if intent.key.0 == Table::Leases {
                 match &after {

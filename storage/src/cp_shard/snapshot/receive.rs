@@ -138,7 +138,8 @@ impl SnapshotReceiver {
     }
 
     fn refused(&self, why: impl Into<String>) -> StorageError {
-        let (shard, sequence) = (self.spec.shard, self.next_sequence);
+        let shard = self.spec.shard;
+        let sequence = self.next_sequence;
         StorageError::Refused(format!("chunk {sequence} of a snapshot of shard {shard}: {}", why.into()))
     }
 }
@@ -266,15 +267,15 @@ mod tests {
     #[test]
     fn format_2_golden_bytes() {
         #[rustfmt::skip]
-        let (head, range_of, tail): (&[u8], &[u8], &[u8]) = (
-            &[2,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 2],
-            &[3,  0, 0, 0, 1, b'b',  0, 0, 0, 1, b'd'],
-            &[
-                0, 0, 0, 27,  1, 1,  0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 0,  b'm',
-                0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 1,
-                3,  0, 0, 0, 1, b'f',  0, 0, 0, 0, 0, 0, 0, 6,  0, 0, 0, 7,
-            ],
-        );
+        let head: &[u8] = &[2,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 2];
+        #[rustfmt::skip]
+        let range_of: &[u8] = &[3,  0, 0, 0, 1, b'b',  0, 0, 0, 1, b'd'];
+        #[rustfmt::skip]
+        let tail: &[u8] = &[
+            0, 0, 0, 27,  1, 1,  0, 0, 0, 0, 0, 0, 0, 3,  0, 0, 0, 0, 0, 0, 0, 4,  0, 0, 0, 0, 0, 0, 0, 0,  b'm',
+            0, 0, 0, 0, 0, 0, 0, 5,  0, 0, 0, 1,
+            3,  0, 0, 0, 1, b'f',  0, 0, 0, 0, 0, 0, 0, 6,  0, 0, 0, 7,
+        ];
         for (range, range_of) in [(Some(range()), range_of), (None, &[0])] {
             let fixture = [head, range_of, tail].concat();
             assert_eq!(staged(range.clone()).encode(), fixture);

@@ -40,7 +40,9 @@ fn crash_restores_all_state_to_the_last_flush(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     (0..50).for_each(|number| apply_mixed_entry(&mut replica, number));
     replica.engine.flush().unwrap();
-    let (kept, state, changes) = (replica.contents(), replica.state(), replica.changes(1));
+    let kept = replica.contents();
+    let state = replica.state();
+    let changes = replica.changes(1);
     assert_eq!(replica.shard.flushed().unwrap(), state.applied);
     (50..80).for_each(|number| apply_mixed_entry(&mut replica, number));
     assert_eq!(replica.shard.flushed().unwrap(), state.applied, "what comes later is only in memory");
@@ -65,7 +67,8 @@ fn replay_reaches_the_same_state(fixture: &mut dyn Fixture) {
 fn failed_engine_write_applies_nothing(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     (0..5).for_each(|number| apply_mixed_entry(&mut replica, number));
-    let (before, healthy) = (replica.contents(), replica.shard.clone());
+    let before = replica.contents();
+    let healthy = replica.shard.clone();
     replica.shard = CpShard::open(FaultyEngine::new(replica.engine.clone(), 0), SPEC).unwrap();
     let id = replica.id(1, 100, 0);
     let write = crate::WriteCommand { request: Some(id), principal: None, operations: vec![increment("n", 1)] };
@@ -99,7 +102,8 @@ fn read_racing_with_apply_sees_a_committed_state(fixture: &mut dyn Fixture) {
     for reading in 0..3 {
         replica.time_ms += 10;
         let write = crate::WriteCommand { request: None, principal: None, operations: vec![put_ttl("a", "2", 10)] };
-        let (writer, entry) = (replica.shard.clone(), replica.log(vec![Command::Write(write)]));
+        let writer = replica.shard.clone();
+        let entry = replica.log(vec![Command::Write(write)]);
         faulty.after_read(move || drop(writer.apply(&[entry]).unwrap()));
         let is_there = match reading {
             0 => replica.shard.get(b"a").unwrap().entry.is_some(),
@@ -126,7 +130,8 @@ fn read_result_matches_its_position(fixture: &mut dyn Fixture) {
 
     // A read between the engine write and publishing gets the new row with the new position.
     let entry = rewrite(&mut replica, "1");
-    let (shard, position) = (replica.shard.clone(), entry.position);
+    let shard = replica.shard.clone();
+    let position = entry.position;
     faulty.after_write(move || {
         let result = shard.get(b"a").unwrap();
         assert_eq!((value_of(&result).as_ref(), result.position), (&b"1"[..], Some(position)));
@@ -136,7 +141,8 @@ fn read_result_matches_its_position(fixture: &mut dyn Fixture) {
 
     // A write in the middle of a read: row and position are both old or both new.
     let entry = rewrite(&mut replica, "2");
-    let (writer, after) = (replica.shard.clone(), entry.position);
+    let writer = replica.shard.clone();
+    let after = entry.position;
     faulty.after_read(move || drop(writer.apply(&[entry]).unwrap()));
     let result = replica.shard.get(b"a").unwrap();
     let expected = if value_of(&result) == "2" { after } else { position };
@@ -158,7 +164,8 @@ fn read_racing_with_an_install_is_rejected(fixture: &mut dyn Fixture) {
     for reading in 0..5 {
         // An install empties the changelog: add a change so that there is something to trim.
         replica.write_ok(vec![put("a", "1")]);
-        let (installer, staged) = (replica.shard.clone(), staged.clone());
+        let installer = replica.shard.clone();
+        let staged = staged.clone();
         faulty.after_read(move || installer.install(&staged).unwrap());
         let refused = match reading {
             0 => replica.shard.get(b"a").err(),

@@ -66,7 +66,8 @@ fn overwriting_an_expired_entry_records_both_changes(fixture: &mut dyn Fixture) 
 fn expire_removes_what_is_due_and_nothing_else(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl("late", "", 300), put_ttl("b", "", 200), put_ttl("a", "", 200), put("never", "")]);
-    let (begin_ms, seq) = (replica.time_ms, replica.state().change_next_seq);
+    let begin_ms = replica.time_ms;
+    let seq = replica.state().change_next_seq;
     assert_eq!(expire(&mut replica, begin_ms + 199), (0, false));
     assert_eq!(expire(&mut replica, begin_ms + 200), (2, false));
     assert_eq!(replica.state().logged_time_ms, begin_ms + 200);

@@ -49,7 +49,8 @@ pub fn put_if(key: &str, value: &str, condition: Condition) -> Operation {
 /// A put with a TTL.
 #[must_use]
 pub fn put_ttl(key: &str, value: &str, ttl_ms: u64) -> Operation {
-    let (key, value) = (bytes(key), bytes(value));
+    let key = bytes(key);
+    let value = bytes(value);
     Operation::Put { key, value, ttl_ms: Some(ttl_ms), condition: Condition::Always, return_previous: false }
 }
 
@@ -72,7 +73,8 @@ pub fn bytes(text: &str) -> Bytes {
 /// Applies commands as the shard's next log entry.
 pub fn apply_next(shard: &CpShard, time_ms: u64, commands: Vec<Command>) -> Vec<Outcome> {
     let index = shard.state().applied.position.map_or(0, |position| position.index) + 1;
-    let (stamp, actor) = (Stamp::from_ms(time_ms), Actor { node: NodeId(1), start: StartCount(1) });
+    let stamp = Stamp::from_ms(time_ms);
+    let actor = Actor { node: NodeId(1), start: StartCount(1) };
     let payload = LogPayload::Commands(Proposal { time_ms, stamp, actor, commands });
     let entry = LoggedEntry { position: LogPosition { term: 1, index }, batch: BatchNumber(10 + index), payload };
     shard.apply(&[entry]).unwrap().remove(0)

@@ -151,7 +151,9 @@ fn reads_keep_to_the_range(fixture: &mut dyn Fixture) {
 /// The duplicate lookup and the watermark check come before the range check.
 fn deduplication_precedes_the_range_check(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (done, below, late) = (replica.id(1, 5, 5), replica.id(1, 4, 4), replica.id(1, 6, 5));
+    let done = replica.id(1, 5, 5);
+    let below = replica.id(1, 4, 4);
+    let late = replica.id(1, 6, 5);
     let first = replica.request(done, vec![put("z", "1")]);
     let Outcome::Written { applied: true, repeated: false, results } = first else { panic!("{first:?}") };
     assert_eq!(replica.apply(vec![Command::Configure(low())]), [Outcome::Configured]);
@@ -286,8 +288,10 @@ fn a_pristine_snapshot_takes_no_neighbours_rows(fixture: &mut dyn Fixture) {
 
 fn rows_outside_the_range_of_a_snapshot_are_refused(fixture: &mut dyn Fixture) {
     let replica = TestReplica::with_settings(fixture, low());
-    let (narrow, wide) = (replica_elsewhere(low()), replica_elsewhere(settings()));
-    let (narrow, wide) = (chunks_of(narrow.snapshot().unwrap()), chunks_of(wide.snapshot().unwrap()));
+    let narrow = replica_elsewhere(low());
+    let wide = replica_elsewhere(settings());
+    let narrow = chunks_of(narrow.snapshot().unwrap());
+    let wide = chunks_of(wide.snapshot().unwrap());
     receive(&replica.shard, &narrow, 1).unwrap();
     for (head, rows) in [(&narrow, &wide), (&wide, &narrow)] {
         let mismatched = [&head[..1], &rows[1..]].concat();
@@ -305,7 +309,8 @@ fn a_removed_shard_leaves_nothing_but_its_neighbours(fixture: &mut dyn Fixture) 
     let mut replica = TestReplica::empty(fixture);
     let high = create_high(&replica);
     replica.engine.flush().unwrap();
-    let (before, neighbour) = (everything(&replica), contents_of(&high));
+    let before = everything(&replica);
+    let neighbour = contents_of(&high);
     let expiring = replica.time_ms + 5;
     let id = replica.id(1, 1, 0);
     let write = Command::Write(WriteCommand {
@@ -363,7 +368,8 @@ fn removal_deletes_rows_of_an_interrupted_install(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::empty(fixture);
     let high = create_high(&replica);
     replica.engine.flush().unwrap();
-    let (before, neighbour) = (everything(&replica), contents_of(&high));
+    let before = everything(&replica);
+    let neighbour = contents_of(&high);
     let staged = receive(&replica.shard, &chunks_of(replica_elsewhere(low()).snapshot().unwrap()), 1).unwrap();
     let mut batch = crate::engine::Batch::new();
     batch.put(ColumnFamily::Data, keys::data_key(SPEC.keyspace, b"from"), "elsewhere");

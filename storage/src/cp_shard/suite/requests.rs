@@ -42,7 +42,8 @@ fn rows_of(replica: &TestReplica<'_>, kind: MetaKind) -> usize {
 
 fn a_repeated_request_gets_its_first_outcome(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (applied, failed) = (replica.id(1, 5, 1), replica.id(1, 6, 1));
+    let applied = replica.id(1, 5, 1);
+    let failed = replica.id(1, 6, 1);
     let operation = Operation::Increment { key: bytes("n"), delta: 1, return_previous: true };
     let first = replica.request(applied, vec![operation.clone()]);
     let absent = put_if("n", "", Condition::Absent);
@@ -87,7 +88,9 @@ fn large_previous_value_is_not_stored(fixture: &mut dyn Fixture) {
 /// The next request raises the watermark above an abandoned one, so that a late copy is rejected.
 fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (first, second, dropped) = (replica.id(1, 1, 1), replica.id(1, 2, 1), replica.id(1, 3, 1));
+    let first = replica.id(1, 1, 1);
+    let second = replica.id(1, 2, 1);
+    let dropped = replica.id(1, 3, 1);
     replica.request(first, vec![increment("n", 1)]);
     replica.request(second, vec![increment("n", 1)]);
     assert_eq!(rows_of(&replica, MetaKind::Outcome), 2);
@@ -107,7 +110,8 @@ fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
 fn an_old_id_is_refused_executed_or_not(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let window_ms = settings().request_window_ms;
-    let (executed, never) = (replica.id(1, 1, 1), replica.id(1, 2, 1));
+    let executed = replica.id(1, 1, 1);
+    let never = replica.id(1, 2, 1);
     replica.request(executed, vec![increment("n", 1)]);
     replica.time_ms += window_ms;
     assert!(matches!(replica.request(executed, vec![increment("n", 1)]), Outcome::Written { repeated: true, .. }));

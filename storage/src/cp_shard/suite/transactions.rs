@@ -56,7 +56,9 @@ fn prepare(replica: &mut TestReplica<'_>, id: TxnId, steps: Vec<Step>) -> TxnOut
 }
 
 fn commit(replica: &mut TestReplica<'_>, id: TxnId, request: RequestId, part: Part) -> TxnOutcome {
-    let (participants, after, others) = (vec![ShardId(1)], Stamp::from_ms(replica.time_ms + 5), Ok(Vec::new()));
+    let participants = vec![ShardId(1)];
+    let after = Stamp::from_ms(replica.time_ms + 5);
+    let others = Ok(Vec::new());
     run(replica, TxnCommand::Commit(Commit { id, request: Some(request), part, participants, after, others }))
 }
 
@@ -72,7 +74,8 @@ fn is_locked(replica: &mut TestReplica<'_>, key: &str) -> bool {
 fn locks_block_writers_until_resolved_across_a_restart(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("a", "1"), put("b", "1")]);
-    let (first, second) = (id(&replica, 1), id(&replica, 2));
+    let first = id(&replica, 1);
+    let second = id(&replica, 2);
     let steps = vec![get("b"), write(delete("a")), write(put("a", "5")), write(increment("a", 1))];
     let TxnOutcome::Prepared { stamp, verdict: Ok(_) } = prepare(&mut replica, first, steps) else { panic!() };
     replica.engine.flush().unwrap();
@@ -84,7 +87,8 @@ fn locks_block_writers_until_resolved_across_a_restart(fixture: &mut dyn Fixture
     assert!(replica.shard.scan_unless_locked(ScanRange::default(), &all).unwrap().is_none());
     assert_eq!(replica.value("a").unwrap(), "1");
 
-    let (version, seq) = (Version { stamp: Stamp(stamp.0 + 99), ..first.0 }, replica.state().change_next_seq);
+    let version = Version { stamp: Stamp(stamp.0 + 99), ..first.0 };
+    let seq = replica.state().change_next_seq;
     for _ in 0..2 {
         run(&mut replica, TxnCommand::Resolve { id: first, commit: Some(version) });
     }
@@ -113,7 +117,9 @@ fn range_lock_blocks_phantoms(fixture: &mut dyn Fixture) {
 
 fn commit_and_abort_exclude_each_other(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (aborted, committed, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let aborted = id(&replica, 1);
+    let committed = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
     let part = part(vec![write(increment("n", 1))]);
     assert_eq!(run(&mut replica, TxnCommand::Abort { id: aborted }), TxnOutcome::Decided(None));
     assert_eq!(commit(&mut replica, aborted, request, part.clone()), TxnOutcome::Aborted);
@@ -158,7 +164,9 @@ fn repeated_commit_returns_the_first_outcome(fixture: &mut dyn Fixture) {
     replica.write_ok(vec![put("large", &"x".repeat(5_000))]);
     let steps =
         vec![Step::Check(Key(Table::Data, bytes("n")), Condition::Absent), write(increment("n", 1)), get("large")];
-    let (first, second, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let first = id(&replica, 1);
+    let second = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
     let original = finished(commit(&mut replica, first, request, part(steps.clone())));
     let repeat = finished(commit(&mut replica, second, request, part(steps)));
     assert_eq!((repeat.id, repeat.version, repeat.repeated), (first, original.version, true));
@@ -170,7 +178,8 @@ fn repeated_commit_returns_the_first_outcome(fixture: &mut dyn Fixture) {
 fn locked_entry_does_not_expire(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put_ttl("a", "1", 100)]);
-    let (first, second) = (id(&replica, 1), id(&replica, 2));
+    let first = id(&replica, 1);
+    let second = id(&replica, 2);
     prepare(&mut replica, first, vec![get("a"), write(put_ttl("b", "1", 100))]);
     replica.time_ms += 200;
     let expire = || vec![Command::Expire { up_to_ms: super::BEGIN_MS + 200 }];
@@ -184,7 +193,9 @@ fn locked_entry_does_not_expire(fixture: &mut dyn Fixture) {
 
 fn reservation_admits_only_its_holder(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (reservation, txn, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let reservation = id(&replica, 1);
+    let txn = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
     let footprint = Footprint::of_steps(&[(0, get("a"))], Hold::Reservation);
     run(&mut replica, TxnCommand::Reserve { id: reservation, footprint });
     assert!(is_locked(&mut replica, "a") && replica.shard.blockers(&Footprint::of_get(bytes("a")), None).is_empty());
@@ -196,17 +207,21 @@ fn reservation_admits_only_its_holder(fixture: &mut dyn Fixture) {
     // A token that names a prepared transaction neither passes nor releases it.
     prepare(&mut replica, reservation, vec![write(put("a", "2"))]);
     run(&mut replica, TxnCommand::Release { id: reservation });
-    let (txn, request) = (id(&replica, 3), replica.id(1, 2, 2));
+    let txn = id(&replica, 3);
+    let request = replica.id(1, 2, 2);
     assert_eq!(commit(&mut replica, txn, request, own), TxnOutcome::Locked);
 }
 
 fn snapshot_carries_locks_and_decisions(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (prepared, committed, request) = (id(&replica, 1), id(&replica, 2), replica.id(1, 1, 1));
+    let prepared = id(&replica, 1);
+    let committed = id(&replica, 2);
+    let request = replica.id(1, 1, 1);
     prepare(&mut replica, prepared, vec![write(put("a", "1"))]);
     commit(&mut replica, committed, request, part(vec![write(put("b", "1"))]));
     let follower = crate::CpShard::open(crate::engine::mem::MemEngine::fresh(), SPEC).unwrap();
-    let (mut snapshot, mut receiver) = (replica.shard.snapshot().unwrap(), follower.receive_snapshot(1).unwrap());
+    let mut snapshot = replica.shard.snapshot().unwrap();
+    let mut receiver = follower.receive_snapshot(1).unwrap();
     while let Some(chunk) = snapshot.next_chunk(1 << 10).unwrap() {
         receiver.put_chunk(&chunk).unwrap();
     }
@@ -231,7 +246,8 @@ fn barrier_is_below_every_later_version(fixture: &mut dyn Fixture) {
 
 fn load_keeps_versions_and_replaces_nothing(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
-    let (version, now_ms) = (id(&replica, 1 << 30).0, replica.time_ms);
+    let version = id(&replica, 1 << 30).0;
+    let now_ms = replica.time_ms;
     let load = |value, expires_ms| {
         let entry = Entry { version, value: Some(bytes(value)), expires_ms, number: 0, rule: MergeRule::Lww };
         TxnCommand::Load { rows: vec![Row { key: bytes("a"), entry }] }

@@ -23,7 +23,8 @@ struct BufferFixture {
 
 impl BufferFixture {
     fn new(memtable_bytes: usize, row_bytes: usize, has_thread: bool) -> Self {
-        let (disk, options) = (MemDisk::new(), BufferOptions { memtable_bytes, row_bytes });
+        let disk = MemDisk::new();
+        let options = BufferOptions { memtable_bytes, row_bytes };
         BufferFixture { buffer: Self::over(disk.open(), options, has_thread), disk, options, has_thread }
     }
 
@@ -160,7 +161,8 @@ fn reads_of_other_rows_are_not_stale_during_ingest() {
     let mut stage = buffer.stage(1).unwrap();
     stage.put(ColumnFamily::Data, b"c", b"1").unwrap();
     let manifest = stage.finish().unwrap();
-    let (reader, seen) = (Arc::clone(&buffer), Arc::new(Mutex::new(None)));
+    let reader = Arc::clone(&buffer);
+    let seen = Arc::new(Mutex::new(None));
     let slot = Arc::clone(&seen);
     fuse.while_ingesting(move || *slot.lock() = Some(reader.get(ColumnFamily::Data, b"a")));
     buffer.ingest(&manifest).unwrap();
@@ -280,11 +282,14 @@ proptest! {
 fn row_cache_follows_the_policy_of_each_keyspace() {
     use kvorum_api::{KeyspaceId, RowCachePolicy::*};
     // Where a written row, the same row again, an absent key and that key again are found.
-    let (hit, negative, miss) = (ReadSource::Cache, ReadSource::NegativeEntry, ReadSource::Engine);
+    let hit = ReadSource::Cache;
+    let negative = ReadSource::NegativeEntry;
+    let miss = ReadSource::Engine;
     let cases =
         [(WriteThrough, [hit, hit, miss, negative]), (WriteAround, [miss, hit, miss, negative]), (Off, [miss; 4])];
     for (policy, expected) in cases {
-        let ((_, buffer), id) = (engine_and_buffer(), KeyspaceId(1));
+        let (_, buffer) = engine_and_buffer();
+        let id = KeyspaceId(1);
         buffer.row_cache().unwrap().set_policies(&[(id, policy)].into());
         let keyspace = buffer.row_cache().unwrap().keyspace(id);
         let write_out = |key, value| {
@@ -294,7 +299,8 @@ fn row_cache_follows_the_policy_of_each_keyspace() {
                 buffer.flush().unwrap();
             }
         };
-        let (there, absent) = ("\0\0\0\x01there", "\0\0\0\x01absent");
+        let there = "\0\0\0\x01there";
+        let absent = "\0\0\0\x01absent";
         write_out(there, "1");
         for (key, source) in [there, there, absent, absent].into_iter().zip(expected) {
             let before = keyspace.reads(source);

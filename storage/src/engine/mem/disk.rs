@@ -105,7 +105,8 @@ impl MemDisk {
     /// Simulates a power loss: drops unflushed data and stops the running engine.
     pub fn lose_power(&self) {
         let mut state = self.shared.state.lock();
-        (state.next_write_error, state.next_flush_error) = (None, None);
+        state.next_write_error = None;
+        state.next_flush_error = None;
         self.shared.boot.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -151,7 +152,8 @@ impl MemDisk {
     /// Cancels any scheduled power loss.
     pub fn cancel_power_loss(&self) {
         let mut state = self.shared.state.lock();
-        (state.operations_left, state.operations_left_in_install) = (None, None);
+        state.operations_left = None;
+        state.operations_left_in_install = None;
     }
 
     /// Injects a background error: every write and flush fails with `error` until the disk is reopened.

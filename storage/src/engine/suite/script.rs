@@ -93,7 +93,8 @@ pub fn run_script(bytes: &[u8], fixture: &mut dyn Fixture) {
 fn write(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
     let mut batch = Batch::new();
     for _ in 0..=script.byte() % 4 {
-        let (column, key) = (script.column(), script.key());
+        let column = script.column();
+        let key = script.key();
         match script.byte() % 4 {
             0 | 1 => {
                 let value = script.value();
@@ -123,7 +124,8 @@ fn write(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
 fn ingest(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
     let mut rows = Rows::new();
     for _ in 0..script.byte() % 6 {
-        let (column, key) = (script.column(), script.key());
+        let column = script.column();
+        let key = script.key();
         rows.insert((column, key), script.value());
     }
     let mut stage = engine.stage(1).unwrap();
@@ -139,8 +141,10 @@ fn ingest(script: &mut Script<'_>, engine: &dyn Engine, live: &mut Rows) {
 fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
     for _ in 0..4 {
         let row_key = (script.column(), script.key());
-        let (live, flushed) = (model.live.get(&row_key), model.flushed.get(&row_key));
-        let (column, key) = (row_key.0, row_key.1.as_slice());
+        let live = model.live.get(&row_key);
+        let flushed = model.flushed.get(&row_key);
+        let column = row_key.0;
+        let key = row_key.1.as_slice();
         let several = [key, &key[..key.len().div_ceil(2)], key];
         let found = engine.read_rows_cached(&several, &Default::default()).unwrap();
         assert_eq!(found.len(), several.len());
@@ -163,7 +167,9 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
 }
 
 fn compare_view(view: &Arc<dyn View>, rows: &Rows, script: &mut Script<'_>) {
-    let (column, start, end) = (script.column(), script.key(), script.key());
+    let column = script.column();
+    let start = script.key();
+    let end = script.key();
     let ranges = [KeyRange::all(), KeyRange::new(start.clone(), Some(end)), KeyRange::new(start, None::<Vec<u8>>)];
     for range in ranges {
         for direction in [Direction::Forward, Direction::Reverse] {

@@ -291,7 +291,8 @@ mod tests {
 
     #[test]
     fn any_bit_flip_is_detected() {
-        let (segment, batch) = (segment_header().encode(), batch_header().encode(Epoch(5)));
+        let segment = segment_header().encode();
+        let batch = batch_header().encode(Epoch(5));
         for bit in 0..segment.len() * 8 {
             let mut damaged = segment;
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -353,7 +354,8 @@ mod tests {
     /// Also tries headers with a valid checksum.
     #[test]
     fn fuzz_header_decode_rejects_or_round_trips() {
-        let (segment, batch) = (segment_header().encode(), batch_header().encode(Epoch(5)));
+        let segment = segment_header().encode();
+        let batch = batch_header().encode(Epoch(5));
         bolero::check!().with_iterations(4_000).with_max_len(100).for_each(|input: &[u8]| {
             assert_eq!(SegmentHeader::decode(input, Epoch(5), "s"), Ok(None));
             assert_eq!(BatchHeader::decode(input, Epoch(5), 64), None);

@@ -172,7 +172,8 @@ impl<'a> Recovery<'a> {
     fn check_encryption(&self, is_encrypted: bool) -> Result<(), StorageError> {
         for segment in &self.segments {
             if self.header(segment)?.is_some_and(|header| header.is_encrypted != is_encrypted) {
-                let (path, found) = (self.path(segment), if is_encrypted { "not encrypted" } else { "encrypted" });
+                let path = self.path(segment);
+                let found = if is_encrypted { "not encrypted" } else { "encrypted" };
                 return Err(StorageError::Encryption(format!(
                     "{path} is {found}, unlike its data directory: restore all files of the directory together"
                 )));
@@ -263,7 +264,8 @@ impl<'a> Recovery<'a> {
             Some(next) if !here.is_found && self.header(next)?.is_none() => (next, 0, "the segment header is damaged"),
             _ => (segment, scanned.end, scanned.why),
         };
-        let (expected, synced) = (scanned.expected.0, found.synced.0);
+        let expected = scanned.expected.0;
+        let synced = found.synced.0;
         let why = format!("{why} in batch {expected}, and batch {synced} is known to be synced; {CORRUPTION_ADVICE}");
         Err(StorageError::Corrupt { file: self.path(corrupt), offset, why })
     }

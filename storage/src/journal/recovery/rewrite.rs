@@ -79,7 +79,8 @@ impl Rewrite<'_> {
             buffer: BatchBuffer::default(),
             on_record: &mut |record, location| replay.apply(record.group, &record.content, location),
         };
-        let (replaces, previous) = (old.map(|old| old.epoch), copier.previous);
+        let replaces = old.map(|old| old.epoch);
+        let previous = copier.previous;
         let header = SegmentHeader { epoch, replaces, length, previous, is_encrypted: self.is_encrypted };
         copier.out.put(&header.encode()).map_err(|why| io("write", why))?;
         if let Some(old) = old {
@@ -218,7 +219,8 @@ impl SegmentCopier<'_> {
     fn put_batch(&mut self, number: BatchNumber, records: u32) -> std::io::Result<()> {
         // This holds by the time anything reads it: the file joins the log only after its sync.
         let synced = self.previous;
-        let (offset, bytes) = (self.out.offset, self.buffer.len() as u32);
+        let offset = self.out.offset;
+        let bytes = self.buffer.len() as u32;
         let header = BatchHeader { number, previous: self.previous, synced, offset, records, bytes };
         self.out.put(&header.encode(self.epoch))?;
         for slice in self.buffer.slices() {

@@ -178,7 +178,8 @@ impl SyncEvidence {
                 }
                 if let Some(header) = BatchHeader::decode(&read(at, BATCH_HEADER_BYTES)?, segment.epoch, at) {
                     let SyncEvidence { synced, number_max, .. } = found;
-                    let (synced, number_max) = (synced.max(header.synced), number_max.max(header.number));
+                    let synced = synced.max(header.synced);
+                    let number_max = number_max.max(header.number);
                     found = SyncEvidence { is_found: true, synced, number_max };
                 }
             }

@@ -136,7 +136,8 @@ impl Writer {
 
     /// Encodes as much of the backlog as fits into one batch and the active segment.
     fn build(&mut self, number: BatchNumber) -> Vec<WrittenRecord> {
-        let (epoch, start) = (self.active.segment.epoch, self.active.offset);
+        let epoch = self.active.segment.epoch;
+        let start = self.active.offset;
         let bytes_max = self.active.free().min(self.options.batch_bytes_max as u64);
         self.buffer.clear();
         if start == 0 {
@@ -213,7 +214,9 @@ impl Writer {
             return Ok(());
         }
         let number = BatchNumber(self.last_batch.0 + 1);
-        let (previous, synced, offset) = (self.last_batch, self.last_synced, self.active.offset);
+        let previous = self.last_batch;
+        let synced = self.last_synced;
+        let offset = self.active.offset;
         let header = BatchHeader { number, previous, synced, offset, records: 0, bytes: 0 };
         self.buffer.clear();
         self.buffer.put(&header.encode(self.active.segment.epoch));

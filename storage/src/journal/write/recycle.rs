@@ -61,7 +61,8 @@ impl Writer {
         if epoch == self.active.segment.epoch {
             return Plan::Nothing;
         }
-        let (length, has_readers) = (segment.length, Arc::strong_count(&segment.file) > 1);
+        let length = segment.length;
+        let has_readers = Arc::strong_count(&segment.file) > 1;
         let live = state.index.live(epoch);
         if live.entries == 0 && live.meta_records > 0 && !planted!("bug-vote-recycled") {
             for (group, meta) in state.index.meta_records_in(epoch) {

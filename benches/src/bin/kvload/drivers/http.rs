@@ -37,13 +37,16 @@ impl Http {
 
     /// Returns the status code.
     async fn send(&mut self, method: &str, number: u64, body: &[u8]) -> Result<String> {
-        let (key, Http { address, keyspace, .. }) = (key(number), &*self);
-        let (key, length) = (str::from_utf8(&key)?, body.len());
+        let key = key(number);
+        let Http { address, keyspace, .. } = &*self;
+        let key = str::from_utf8(&key)?;
+        let length = body.len();
         let head = format!(
             "{method} /v1/keyspaces/{keyspace}/keys/{key} HTTP/1.1\r\nhost: {address}\r\ncontent-length: {length}\r\n\r\n"
         );
         self.connection.get_mut().write_all(&[head.as_bytes(), body].concat()).await?;
-        let (mut head, mut length) = (String::new(), 0);
+        let mut head = String::new();
+        let mut length = 0;
         while !head.ends_with("\r\n\r\n") {
             ensure!(self.connection.read_line(&mut head).await? > 0, "the connection was closed");
         }

@@ -316,9 +316,11 @@ impl Caller {
 /// The 16-byte key with this number.
 pub fn key(number: u64) -> Bytes {
     // Cheaper than formatting, which would show in the client CPU of every driver.
-    let (mut key, mut rest) = (*b"key-000000000000", number);
+    let mut key = *b"key-000000000000";
+    let mut rest = number;
     for digit in key[4..].iter_mut().rev() {
-        (*digit, rest) = (b'0' + (rest % 10) as u8, rest / 10);
+        *digit = b'0' + (rest % 10) as u8;
+        rest = rest / 10;
     }
     Bytes::copy_from_slice(&key)
 }

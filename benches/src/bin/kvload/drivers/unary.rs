@@ -54,7 +54,8 @@ pub async fn callers(target: &Target, workload: &Workload, clients: usize) -> Re
     for _ in 0..clients.min(CONNECTIONS_MAX) {
         maps.push(Arc::new(map(target).await?));
     }
-    let (values, pid) = (Values::of(workload.value_bytes), std::process::id() as u128);
+    let values = Values::of(workload.value_bytes);
+    let pid = std::process::id() as u128;
     let caller = |number: usize| {
         let client = (pid << 96) | (u128::from(next_id()) << 32) | number as u128;
         Unary {
@@ -179,7 +180,8 @@ impl Unary {
 
     /// Writes both keys if both exist, in one transaction at the leader of the shard that decides it.
     pub async fn transfer(&mut self, keys: [u64; 2]) -> Result<(), String> {
-        let (request_id, keys) = (self.next_request_id(), keys.map(key));
+        let request_id = self.next_request_id();
+        let keys = keys.map(key);
         let [from, to] = keys.each_ref().map(|key| self.route(key));
         let mut primary = TxnClient::new(if from.id > to.id { from } else { to }.leader.clone());
         let operations = keys.map(|key| {
@@ -189,7 +191,8 @@ impl Unary {
             let kind = Some(proto::txn_operation::Kind::Put(put));
             proto::TxnOperation { keyspace: self.map.keyspace.clone(), kind, lease: 0 }
         });
-        let (stamp, request_id) = (request_id.first_sent, Some(request_id));
+        let stamp = request_id.first_sent;
+        let request_id = Some(request_id);
         let request = proto::TransactRequest { operations: operations.into(), request_id, stamp, reservation: None };
         let reply = primary.transact(request).await.map_err(|status| reason(&status))?.into_inner();
         self.map.stamp.fetch_max(reply.stamp, Ordering::Relaxed);
@@ -234,9 +237,11 @@ impl Unary {
 
     /// Reads up to `limit` entries starting at key `from`, from that key's shard only.
     pub async fn scan(&self, from: u64, limit: u64) -> Result<(), String> {
-        let (start, end) = (key(from), key(from + limit));
+        let start = key(from);
+        let end = key(from + limit);
         let mut leader = self.leader_of(&start);
-        let (header, level) = (Some(self.header(false)), self.read_level());
+        let header = Some(self.header(false));
+        let level = self.read_level();
         let request = proto::ScanRequest { header, start, end, limit, level, ..proto::ScanRequest::default() };
         let mut messages = leader.scan(request).await.map_err(|status| reason(&status))?.into_inner();
         let mut entries = 0;

@@ -143,7 +143,9 @@ mod tests {
     use super::*;
 
     fn evaluated(figure: Metric, (floor, aim): (f64, f64), mine: [f64; 3], theirs: [f64; 3]) -> BudgetResult {
-        let (what, cell, driver) = (String::new(), String::new(), String::new());
+        let what = String::new();
+        let cell = String::new();
+        let driver = String::new();
         let budget = Budget { what, cell, driver, against: None, figure, floor, aim };
         budget.evaluate(&Spread::of(mine.to_vec()), Some(&Spread::of(theirs.to_vec())))
     }

@@ -192,7 +192,8 @@ impl Suite {
         if !(1..=1_000).contains(&self.repetitions) {
             bail!("repetitions = {}: 1 to 1,000", self.repetitions);
         }
-        let (mut plans, mut names) = (Vec::new(), BTreeSet::new());
+        let mut plans = Vec::new();
+        let mut names = BTreeSet::new();
         for cell in &self.cells {
             if !names.insert(&cell.name) {
                 bail!("two cells are called {:?}", cell.name);
@@ -287,7 +288,8 @@ impl CaseConfig {
         };
         load.check()?;
         let sweep_point = point.map_or_else(String::new, |(parameter, point)| format!("{parameter} {point}"));
-        let (nodes, shards) = (number(&self.nodes, 3) as usize, number(&self.shards, 1) as u32);
+        let nodes = number(&self.nodes, 3) as usize;
+        let shards = number(&self.shards, 1) as u32;
         let idle = (0..self.idle_keyspaces)
             .map(|number| format!("\n[[keyspaces]]\nname = \"idle-{number}\"\nmode = \"cp\"\n"));
         let config = self.config.clone() + &idle.collect::<String>();
@@ -303,7 +305,9 @@ impl CaseConfig {
         if let Some(missing) = against.as_ref().filter(|against| !self.drivers.contains(against)) {
             bail!("it is compared to {missing:?}, which is not one of its drivers");
         }
-        let (cell, driver_label, driver) = (self.name.clone(), text.to_owned(), driver_label.driver);
+        let cell = self.name.clone();
+        let driver = driver_label.driver;
+        let driver_label = text.to_owned();
         Ok(Plan { cell, driver_label, driver, workload, load, share, point, stage, against })
     }
 }

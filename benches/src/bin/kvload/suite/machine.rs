@@ -10,7 +10,8 @@ pub fn describe(data: &Path) -> String {
         let line = text.lines().find(|line| line.starts_with(name)).and_then(|line| line.split_once(':'));
         line.map_or_else(|| "?".to_owned(), |(_, value)| value.trim().to_owned())
     };
-    let (cpuinfo, memory) = (read("/proc/cpuinfo"), field(&read("/proc/meminfo"), "MemTotal"));
+    let cpuinfo = read("/proc/cpuinfo");
+    let memory = field(&read("/proc/meminfo"), "MemTotal");
     let processor = field(&cpuinfo, "model name");
     // Count all cores, since this process may be pinned to one.
     let cores = cpuinfo.lines().filter(|line| line.starts_with("processor")).count();

@@ -123,7 +123,8 @@ pub async fn run(arguments: SuiteArguments) -> Result<()> {
     fs::create_dir_all(&arguments.output).with_context(|| arguments.output.display().to_string())?;
     // A `kvd` given by path may have been built from any commit.
     let build = arguments.kvd.map_or_else(machine::commit, |kvd| format!("`{}`", kvd.display()));
-    let (versions, machine) = (found.into_values().collect::<Vec<_>>().join(", "), machine::describe(&data));
+    let versions = found.into_values().collect::<Vec<_>>().join(", ");
+    let machine = machine::describe(&data);
     let only = if arguments.only.is_empty() { String::new() } else { format!(" --only {}", arguments.only.join(",")) };
     let command = format!("kvload suite {}{only}", arguments.file.display());
     // Writes the plots to `folder` and returns the report, which links to them under `link`.
@@ -294,7 +295,9 @@ async fn start(
     let mut clusters = BTreeMap::new();
     for system in plans.iter().map(|(_, plan)| plan.driver.system()).collect::<BTreeSet<_>>() {
         let LaunchSpec { program, first_port } = suite.peers.get(&system).cloned().unwrap_or_default();
-        let (core, nodes, has_tls) = (suite.servers_core, stage.nodes, stage.has_tls);
+        let core = suite.servers_core;
+        let nodes = stage.nodes;
+        let has_tls = stage.has_tls;
         let options = ClusterOptions { program, core, root: data.to_owned(), nodes, first_port, has_tls };
         let cluster = if system == System::Kvorum {
             let does = |is_it: fn(&Plan) -> bool| plans.iter().any(|(_, plan)| is_it(plan));

@@ -67,8 +67,8 @@ pub fn budgets(suite: &Suite, plans: &[Plan], records: &[Record]) -> String {
             let row = rows.iter().find(|row| (&row.plan.cell, &row.plan.driver_label) == (cell, driver_label))?;
             row.spread(|cell| metric.of(cell))
         };
-        let (mine, theirs) =
-            (spread(driver), against.as_ref().map(|driver_label| (driver_label, spread(driver_label))));
+        let mine = spread(driver);
+        let theirs = against.as_ref().map(|driver_label| (driver_label, spread(driver_label)));
         let (times, outcome) = match (&mine, &theirs) {
             (Some(mine), None) => (String::new(), budget.evaluate(mine, None).name()),
             (Some(mine), Some((_, Some(theirs)))) => {

@@ -42,7 +42,8 @@ impl Cluster {
         extra_config: &str,
         proxies: OptionalProxies<'_>,
     ) -> Result<Self> {
-        let (nodes, mut cluster) = (setting.nodes, Cluster::new(System::Kvorum, setting)?);
+        let nodes = setting.nodes;
+        let mut cluster = Cluster::new(System::Kvorum, setting)?;
         let ports = setting.ports(3 * nodes)?;
         let address = |kind: usize, member: usize| local(ports[kind * nodes + member]);
         let key_file = cluster.directory.path().join("cluster.key");
@@ -55,9 +56,11 @@ impl Cluster {
         }
         let mut proxy_address = None;
         for member in 0..nodes {
-            let (mut client, mut peer) = (address(0, member), address(1, member));
+            let mut client = address(0, member);
+            let mut peer = address(1, member);
             if let Some(proxies) = proxies.filter(|_| member == nodes - 1) {
-                (client, peer) = (proxies.proxy(client).await?, proxies.proxy(peer).await?);
+                client = proxies.proxy(client).await?;
+                peer = proxies.proxy(peer).await?;
                 proxy_address = Some(client.clone());
             }
             writeln!(all, "[[cluster.nodes]]\nid = {}\nclient = \"{client}\"\npeer = \"{peer}\"\n", member + 1)?;
@@ -98,7 +101,8 @@ impl Cluster {
         let mut adapters = String::new();
         if rest.contains(ADAPTERS_CONFIG) {
             let ports = free_ports(2)?;
-            let (http, redis) = (local(ports[0]), local(ports[1]));
+            let http = local(ports[0]);
+            let redis = local(ports[1]);
             adapters = format!("listen_http = \"{http}\"\nlisten_redis = \"{redis}\"\n");
             self.adapters.insert(client.clone(), (http, redis));
         }

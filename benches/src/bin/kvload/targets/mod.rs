@@ -232,7 +232,9 @@ impl Cluster {
 
     /// Waits until the cluster accepts writes.
     async fn wait_until_ready(&mut self, driver: Driver) -> Result<()> {
-        let (until, target, name) = (Instant::now() + READY_MAX, self.target(driver), self.system.name());
+        let until = Instant::now() + READY_MAX;
+        let target = self.target(driver);
+        let name = self.system.name();
         loop {
             let error = match target.is_ready().await {
                 Ok(()) => return Ok(()),
@@ -250,7 +252,8 @@ impl Cluster {
     pub fn check(&mut self) -> Result<()> {
         for (number, member) in self.members.iter_mut().enumerate() {
             if let Some(status) = member.try_wait()? {
-                let (name, log_tail) = (self.system.name(), last_log_lines(self.directory.path()));
+                let name = self.system.name();
+                let log_tail = last_log_lines(self.directory.path());
                 bail!("member {} of {name} exited ({status}); last log lines: {log_tail}", number + 1);
             }
         }

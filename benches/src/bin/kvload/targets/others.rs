@@ -21,9 +21,11 @@ impl Cluster {
     }
 
     async fn etcd(options: &ClusterOptions) -> Result<Self> {
-        let (nodes, mut cluster) = (options.nodes, Cluster::new(System::Etcd, options)?);
+        let nodes = options.nodes;
+        let mut cluster = Cluster::new(System::Etcd, options)?;
         let ports = options.ports(3 * nodes)?;
-        let (tls, scheme) = (cluster.tls.clone(), if options.has_tls { "https" } else { "http" });
+        let tls = cluster.tls.clone();
+        let scheme = if options.has_tls { "https" } else { "http" };
         let client = |member: usize| format!("{scheme}://{}", local(ports[member]));
         let peer = |member: usize| format!("{scheme}://{}", local(ports[nodes + member]));
         let all: Vec<String> = (0..nodes).map(|member| format!("m{member}={}", peer(member))).collect();
@@ -60,11 +62,13 @@ impl Cluster {
 
     async fn redis(options: &ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::new(System::Redis, options)?;
-        let (ports, tls) = (options.ports(options.nodes)?, cluster.tls.clone());
+        let ports = options.ports(options.nodes)?;
+        let tls = cluster.tls.clone();
         for (member, port) in ports.iter().enumerate() {
             let folder = cluster.directory.path().join(format!("m{member}"));
             fs::create_dir(&folder)?;
-            let (data, port) = (folder.to_string_lossy().into_owned(), port.to_string());
+            let data = folder.to_string_lossy().into_owned();
+            let port = port.to_string();
             let mut arguments = vec!["--dir", &data, "--bind", "127.0.0.1", "--save", ""];
             match &tls {
                 None => arguments.extend(["--port", &port]),
@@ -87,11 +91,13 @@ impl Cluster {
     }
 
     async fn zookeeper(options: &ClusterOptions) -> Result<Self> {
-        let (nodes, mut cluster) = (options.nodes, Cluster::new(System::Zookeeper, options)?);
+        let nodes = options.nodes;
+        let mut cluster = Cluster::new(System::Zookeeper, options)?;
         let ports = options.ports(3 * nodes)?;
         let mut servers = String::new();
         for member in 0..nodes {
-            let (follow, elect) = (ports[nodes + member], ports[2 * nodes + member]);
+            let follow = ports[nodes + member];
+            let elect = ports[2 * nodes + member];
             writeln!(servers, "server.{}=127.0.0.1:{follow}:{elect}", member + 1)?;
         }
         for (member, port) in ports.iter().take(nodes).enumerate() {

@@ -29,9 +29,11 @@ const OPEN_SECTIONS: [&str; 14] = [
 ];
 
 pub async fn sample(context: &AdminContext, details: bool) -> proto::NodeSample {
-    let (sources, node) = (&context.sample_sources, &context.frontend.node);
+    let sources = &context.sample_sources;
+    let node = &context.frontend.node;
     let page = if details { metrics_page(context, &sources.recorder) } else { sources.recorder.render() };
-    let (directory, engine) = (sources.config.node.data.clone(), context.engine.clone());
+    let directory = sources.config.node.data.clone();
+    let engine = context.engine.clone();
     let measure =
         move || proto::NodeResources { data_bytes: engine.stats().disk_bytes, ..of_host(&directory, details) };
     let mut resources = context.blocking.run(measure).await;

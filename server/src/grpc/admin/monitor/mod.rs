@@ -32,18 +32,21 @@ pub struct MonitorService(pub Arc<AdminContext>);
 #[tonic::async_trait]
 impl proto::monitor_server::Monitor for MonitorService {
     async fn sample(&self, request: Request<proto::SampleRequest>) -> Result<Response<proto::ClusterSample>, Status> {
-        let (context, proto::SampleRequest { local, details }) = (&self.0, request.into_inner());
+        let context = &self.0;
+        let proto::SampleRequest { local, details } = request.into_inner();
         let mut sample = match local {
             true => proto::ClusterSample { nodes: vec![local::sample(context, details).await], ..Default::default() },
             false => Box::pin(cluster_sample(context, details)).await,
         };
-        (sample.node, sample.latency_bounds) = (context.frontend.id.0, LATENCY_BUCKETS.to_vec());
+        sample.node = context.frontend.id.0;
+        sample.latency_bounds = LATENCY_BUCKETS.to_vec();
         Ok(Response::new(sample))
     }
 }
 
 pub(super) async fn cluster_sample(context: &AdminContext, details: bool) -> proto::ClusterSample {
-    let (frontend, table) = (&context.frontend, context.frontend.router.table());
+    let frontend = &context.frontend;
+    let table = context.frontend.router.table();
     let descriptions = describe::node_descriptions(&table, &frontend.node, (frontend.id, context.start.count()));
     let mut nodes = join_all(descriptions.into_iter().map(|node| node_sample(context, &table, node, details))).await;
     let reports = shards::Reports::of(&nodes);
@@ -64,7 +67,8 @@ pub(super) async fn cluster_sample(context: &AdminContext, details: bool) -> pro
         let shards = keyspaces.iter().flat_map(|keyspace| &keyspace.shards);
         node.leaders = shards.filter(|shard| shard.leader == id).count() as u64;
         if let Some(status) = node.status.as_mut().filter(|_| !details) {
-            (status.replicas, status.workers) = (Vec::new(), Vec::new());
+            status.replicas = Vec::new();
+            status.workers = Vec::new();
         }
     }
     proto::ClusterSample { nodes, keyspaces, operators, metadata_available, ..Default::default() }

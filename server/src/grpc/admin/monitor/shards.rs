@@ -57,7 +57,8 @@ impl<'a> Reports<'a> {
     }
 
     fn shard(&self, id: u64, nodes: Vec<u64>, mode: Mode, desired: u32) -> proto::ShardSample {
-        let (reports, live) = (self.of_shard(id), self.live(id, &nodes));
+        let reports = self.of_shard(id);
+        let live = self.live(id, &nodes);
         let newest = |role: &str| reports.iter().filter(|(_, it)| it.role == role).max_by_key(|(_, it)| it.term);
         // A hibernated group remembers its leader, and elects another with the next request if that one is down.
         let remembered = newest("closed").and_then(|(_, replica)| replica.leader_node);
