@@ -67,6 +67,7 @@ pub const CRATE_RULES: &[CrateRule] = &[
     },
     CrateRule { name: "plot", may_import: &[], forbidden: &[] },
     CrateRule { name: "python", may_import: &["api", "client"], forbidden: &["openraft", "rocksdb", "librocksdb-sys"] },
+    CrateRule { name: "tools/tidy", may_import: &[], forbidden: &[] },
 ];
 
 /// One dependency in a manifest.

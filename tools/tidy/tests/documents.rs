@@ -2,7 +2,6 @@
 //! configuration keys and metric names exist.
 
 use crate::Source;
-use kvorum_server::config::fields;
 use std::collections::BTreeSet;
 
 /// Describes a list of rules in a document.
@@ -137,13 +136,30 @@ fn is_metric_name(text: &str) -> bool {
     text.starts_with("kv_") && !text.ends_with('_') && text.chars().all(|c| c.is_ascii_lowercase() || c == '_')
 }
 
+/// Every `section.key` of the configuration reference, which a test of the server compares with the code.
+pub fn configuration_keys(reference: &Source) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    let mut section = "";
+    for line in reference.text.lines() {
+        if let Some(heading) = line.strip_prefix("## ") {
+            section = heading.trim_matches(['`', '[', ']']);
+            keys.insert(section.to_owned());
+        } else if !section.is_empty()
+            && let Some(row) = line.strip_prefix("| `")
+            && let Some((name, _)) = row.split_once('`')
+        {
+            keys.insert(format!("{section}.{name}"));
+        }
+    }
+    keys
+}
+
 /// Finds configuration keys and metric names in backticks that do not exist.
-pub fn check_names(page: &Source, metrics: &BTreeSet<&str>) -> Vec<String> {
+pub fn check_names(page: &Source, keys: &BTreeSet<String>, metrics: &BTreeSet<&str>) -> Vec<String> {
     let is_unknown_key = |quote: &str| {
         let Some((section, name)) = quote.rsplit_once('.') else { return false };
         let is_file = ["rs", "md", "toml", "key", "proto", "pem", "jsonl"].contains(&name);
-        let is_key = fields::sections().contains(&section) && !is_file;
-        is_key && fields::find(section, name).is_none() && !fields::LISTS.contains(&quote)
+        keys.contains(section) && !is_file && !keys.contains(quote)
     };
     let mut violations = Vec::new();
     for (index, line) in page.text.lines().enumerate() {
@@ -223,6 +239,7 @@ fn missing_file_is_found() {
 #[test]
 fn unknown_keys_and_metrics_are_found() {
     let page = file("A.md", "`raft.heartbeat = 1s` `raft.pulse` `node.toml` `kv_up{shard}` `kv_down`\n");
-    let found = check_names(&page, &BTreeSet::from(["kv_up"]));
+    let keys = configuration_keys(&file("B.md", "## `[node]`\n## `[raft]`\n| `heartbeat` | 1s |\n"));
+    let found = check_names(&page, &keys, &BTreeSet::from(["kv_up"]));
     assert_eq!(found, ["A.md:1: there is no raft.pulse", "A.md:1: there is no kv_down"]);
 }

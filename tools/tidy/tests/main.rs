@@ -4,6 +4,7 @@
 //!   dependencies  which crate may import which, and restricted identifiers
 //!   layers        imports inside `consensus` point one way
 //!   files         headers, lengths, widths, leftovers, names
+//!   statements    one binding per `let`
 //!   documents     documented rules name existing tests; links, keys and metrics exist
 //!   words         retired words
 //! ```
@@ -17,6 +18,7 @@ mod dependencies;
 mod documents;
 mod files;
 mod layers;
+mod statements;
 mod words;
 
 use std::{
@@ -30,8 +32,9 @@ pub struct Source {
     pub text: String,
 }
 
+/// Cargo runs a test in its crate's directory.
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is inside the workspace").to_path_buf()
+    Path::new("../..").canonicalize().expect("the crate is inside the workspace")
 }
 
 /// Every text file of the project, in path order, except built, generated and hidden ones.
@@ -67,7 +70,7 @@ fn is_walked(directory: &str) -> bool {
 
 fn is_read(path: &str) -> bool {
     let extension = path.rsplit_once('.').map_or("", |(_, extension)| extension);
-    ["rs", "proto", "md", "toml", "yaml"].contains(&extension) || ["dev", ".ci/run"].contains(&path)
+    ["rs", "proto", "md", "toml", "yaml", "sh"].contains(&extension) || ["dev", ".ci/run"].contains(&path)
 }
 
 fn assert_tidy(violations: &[String]) {
@@ -115,6 +118,11 @@ fn files_have_headers_and_respect_size_limits() {
 }
 
 #[test]
+fn each_let_has_one_binding() {
+    assert_tidy(&sources().iter().flat_map(statements::check).collect::<Vec<_>>());
+}
+
+#[test]
 fn no_unfinished_work_markers() {
     assert_tidy(&sources().iter().flat_map(files::check_leftovers).collect::<Vec<_>>());
 }
@@ -146,8 +154,9 @@ fn retired_words_are_not_used() {
 fn documents_name_only_existing_keys_and_metrics() {
     let sources = sources();
     let metrics = documents::exported_metrics(&sources);
+    let keys = documents::configuration_keys(documents::page(&sources, "docs/reference/configuration.md"));
     let pages = sources.iter().filter(|source| source.path.ends_with(".md") && source.path != "docs/glossary.md");
-    assert_tidy(&pages.flat_map(|page| documents::check_names(page, &metrics)).collect::<Vec<_>>());
+    assert_tidy(&pages.flat_map(|page| documents::check_names(page, &keys, &metrics)).collect::<Vec<_>>());
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn has_mark(line: &str, mark: &str) -> bool {
 /// The lines of a file before its test module; 0 for documents and for files that hold only tests.
 fn source_lines(source: &Source) -> usize {
     let path = source.path.as_str();
-    let is_code = path.ends_with(".rs") || path.ends_with(".proto") || ["dev", ".ci/run"].contains(&path);
+    let is_code = [".rs", ".proto", ".sh"].iter().any(|it| path.ends_with(it)) || ["dev", ".ci/run"].contains(&path);
     let name = path.rsplit('/').next().unwrap_or(path);
     let is_test_directory = path.contains("/tests/") || path.contains("/suite/") && !path.starts_with("benches/");
     let is_test_name = ["tests.rs", "suite.rs"].contains(&name) || name.ends_with("_tests.rs");
