@@ -38,7 +38,7 @@ pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;
 pub use merge::MergeRule;
 pub use permission::Permission;
-pub use placement::{PlacementRange, Sharding};
+pub use placement::{PlacementRange, Sharding, prefix_end};
 pub use receipt::Receipt;
 pub use row_cache::RowCachePolicy;
 pub use token::{Seen, SessionToken, ShardPosition};

@@ -138,6 +138,22 @@ impl PlacementRange {
     }
 }
 
+/// The smallest key above every key that begins with `prefix`: the exclusive end of a prefix scan. `None` if there is
+/// no such key, because the prefix is empty or all `0xff`.
+///
+/// ```
+/// assert_eq!(kvorum_api::prefix_end(b"user/"), Some(b"user0".to_vec()));
+/// assert_eq!(kvorum_api::prefix_end(b"a\xff"), Some(b"b".to_vec()));
+/// assert_eq!(kvorum_api::prefix_end(b""), None);
+/// ```
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

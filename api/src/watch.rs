@@ -1,6 +1,6 @@
 //! What a watch selects, and how far it has come in one shard.
 
-use crate::{PlacementRange, Sharding, VersionVector, proto};
+use crate::{PlacementRange, Sharding, VersionVector, prefix_end, proto};
 use bytes::Bytes;
 
 /// The keys that a watch reports.
@@ -36,12 +36,7 @@ impl KeyFilter {
         if sharding == Sharding::Hash {
             return PlacementRange::all();
         }
-        let end = self.key.iter().rposition(|byte| *byte != u8::MAX).map(|last| {
-            let mut end = self.key[..=last].to_vec();
-            end[last] += 1;
-            Bytes::from(end)
-        });
-        PlacementRange { start: self.key.clone(), end }
+        PlacementRange { start: self.key.clone(), end: prefix_end(&self.key).map(Bytes::from) }
     }
 }
 

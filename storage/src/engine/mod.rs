@@ -96,12 +96,7 @@ impl KeyRange {
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let start = prefix.into();
-        // The end is the prefix without its trailing 0xff bytes, with the last byte incremented.
-        let end = start.iter().rposition(|byte| *byte != 0xff).map(|last| {
-            let mut end = start[..=last].to_vec();
-            end[last] += 1;
-            end
-        });
+        let end = kvorum_api::prefix_end(&start);
         KeyRange { start, end }
     }
 
