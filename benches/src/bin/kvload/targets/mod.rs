@@ -21,9 +21,10 @@ use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
     fs,
-    net::{Ipv4Addr, TcpListener},
+    net::{Ipv4Addr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 use tempfile::TempDir;
@@ -308,10 +309,26 @@ pub fn check_port_free(port: u16) -> Result<()> {
     })
 }
 
-/// Finds loopback ports that are currently free.
+/// Finds free loopback ports below the ephemeral range. A port within it could go to an outgoing connection while its
+/// member is down.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let held = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
-    held.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+    const FIRST: u32 = 10_000;
+    const COUNT: u32 = 22_000;
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    // Concurrent processes start at different ports.
+    let begin = std::process::id().wrapping_mul(7_919) % COUNT;
+    let mut ports = Vec::new();
+    for _ in 0..COUNT {
+        if ports.len() == count {
+            return Ok(ports);
+        }
+        let port = (FIRST + (begin + TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT) as u16;
+        let address = (Ipv4Addr::LOCALHOST, port);
+        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
+            ports.push(port);
+        }
+    }
+    bail!("fewer than {count} ports between {FIRST} and {} are free on loopback", FIRST + COUNT)
 }
 
 /// The address of a port on this machine.
@@ -330,7 +347,9 @@ mod tests {
         let options = ClusterOptions { first_port: Some(port), ..ClusterOptions::three(None, None, Path::new("/")) };
         let error = format!("{:#}", options.ports(1).unwrap_err());
         assert!(error.contains(&format!("port {port} on loopback is in use")), "{error}");
-        assert_eq!(free_ports(4).unwrap().len(), 4);
+        let ports = free_ports(4).unwrap();
+        assert_eq!(ports.len(), 4);
+        assert!(ports.iter().all(|port| *port < 32_768), "{ports:?}");
     }
 
     #[test]
