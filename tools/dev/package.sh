@@ -87,12 +87,12 @@ debian_package() {
 # [deb] [compose] [chart]: checks what `package` has built, in namespaces that have no route out.
 package_check() {
   target_directory
-  local parts=("$@") part tool packages="$CARGO_TARGET_DIR/package" work="$CARGO_TARGET_DIR/package-check"
+  local parts=("$@") part tool built="$CARGO_TARGET_DIR/package" work="$CARGO_TARGET_DIR/package-check"
   [[ $# -gt 0 ]] || parts=(deb compose chart)
   for part in "${parts[@]}"; do
     [[ "$part" =~ ^(deb|compose|chart)$ ]] || die "package-check has no part $part: write deb, compose or chart"
   done
-  compgen -G "$packages/*.deb" >/dev/null || die "there is no package in $packages: run ./dev package"
+  compgen -G "$built/*.deb" >/dev/null || die "there is no package in $built: run ./dev package"
   [[ $EUID -eq 0 ]] || die "package-check needs root, for its namespaces"
   for tool in mmdebstrap systemd-nspawn buildah ip openssl curl python3; do
     have "$tool" ||
@@ -105,7 +105,7 @@ package_check() {
     say "checking: $part"
     rm -rf "$work/run" && mkdir "$work/run"
     cp -a "$work/debian" "$work/run/root"
-    tar -xzf "$packages"/*.tar.gz -C "$work/run" --strip-components=2 --wildcards '*/bin/kvd'
+    tar -xzf "$built"/*.tar.gz -C "$work/run" --strip-components=2 --wildcards '*/bin/kvd'
     foreign_libraries "$work/run/kvd" | xargs -r cp -L --parents -t "$work/run/root"
     # Those libraries may lie in root's home, and the programs run as another user.
     chmod a+x "$work/run/root/root"
@@ -115,7 +115,7 @@ package_check() {
     fi
     # Every process of a check ends with its PID namespace.
     unshare --mount --net --pid --fork --kill-child --mount-proc \
-      python3 -B "deploy/tests/check_$part.py" "$packages" "$work/run" || die "$part failed: its logs are in $work/run"
+      python3 -B "deploy/tests/check_$part.py" "$built" "$work/run" || die "$part failed: its logs are in $work/run"
   done
   rm -rf "$work/run"
   say "checked: ${parts[*]}"

@@ -1,6 +1,6 @@
 # Tests, linters and fault campaigns. Sourced by ./dev.
 
-readonly RUFF_VERSION=0.12.0 MYPY_VERSION=1.16.1 CARGO_DENY_VERSION=0.19.0 VALKEY_VERSION=9.1.0
+readonly RUFF_VERSION=0.12.0 MYPY_VERSION=1.16.1 CARGO_DENY_VERSION=0.19.0 SHELLCHECK_VERSION=0.11.0 VALKEY_VERSION=9.1.0
 
 # Every test of the workspace is built with these, so that the commands share their work.
 readonly TEST_BUILD=(--workspace --features kvorum-server/rego)
@@ -107,6 +107,7 @@ lint() {
   say "format" && cargo fmt --all -- --check
   say "clippy" && cargo clippy --locked --workspace --all-targets --features kvorum-benches/rocks -- -D warnings
   say "ruff and mypy" && lint_python
+  say "shellcheck" && lint_shell
   deny
 }
 
@@ -127,6 +128,18 @@ deny() {
   else
     say "advisories are skipped, because their database is on github.com: ./dev deny advisories"
   fi
+}
+
+lint_shell() {
+  local prefix="$CARGO_TARGET_DIR/shellcheck-$SHELLCHECK_VERSION" program=shellcheck
+  if install_from_conda_forge "$prefix" "shellcheck=$SHELLCHECK_VERSION"; then program="$prefix/bin/shellcheck"; fi
+  if ! have "$program"; then
+    [[ "${KVORUM_TEST_TOOLS:-}" != required ]] || die "shellcheck is required, and could not be installed"
+    warn "shellcheck is skipped: install it, or micromamba"
+    return
+  fi
+  # The parts of ./dev share their variables, so they are checked through it.
+  "$program" --external-sources --check-sourced dev .ci/run jepsen/planted.sh deploy/debian/{postinst,postrm,prerm}
 }
 
 lint_python() {
