@@ -1,7 +1,7 @@
 //! An exhaustive model checker for the commit protocol of transactions; `protocol` has the model.
 //!
 //! **Invariant.** With all rules, no order of steps violates an invariant; without any one rule, some order does.
-//! `docs/adr/012-transactions.md` explains the rules.
+//! `docs/internals/transactions.md` explains the rules.
 
 mod protocol;
 

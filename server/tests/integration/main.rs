@@ -30,6 +30,7 @@ mod in_doubt;
 mod joining;
 mod kvctl;
 mod leaderless;
+mod manual;
 mod metadata;
 mod one_full_disk;
 mod operations;

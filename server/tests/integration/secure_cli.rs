@@ -56,7 +56,7 @@ impl Home {
         Home { root: TempDir::new().unwrap(), endpoints: Vec::new(), nodes: Vec::new() }
     }
 
-    /// The commands of the README. Each node has a loopback address of its own, so the ports above its own are free.
+    /// What `cert init` prints. Each node has a loopback address of its own, so the ports above its own are free.
     fn with_cluster(count: usize) -> Home {
         Home::with_prepared_cluster(count, |_| {})
     }

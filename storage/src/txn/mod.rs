@@ -6,7 +6,7 @@
 //!                                    Abort ──▶ the commit record if there is one, else an abort record
 //! ```
 //!
-//! A transaction within one shard is a `Commit` without participants. `docs/adr/012-transactions.md` has the argument.
+//! A transaction within one shard is a `Commit` without participants. `docs/internals/transactions.md` has the rules.
 //!
 //! **Invariant.** A key that a transaction has read or written does not change until the transaction is resolved. For
 //! one id, a primary applies a `Commit` or an `Abort` that finds no commit, never both.
