@@ -166,8 +166,8 @@ fn shard_apply() -> Round {
         let commands =
             (sequence..sequence + BATCH).map(|sequence| put_with_request_id(sequence % ROWS, sequence)).collect();
         shard.apply(&[log_entry(index, commands)]).expect("ordinary writes apply");
-        index = index + 1;
-        sequence = sequence + BATCH;
+        index += 1;
+        sequence += BATCH;
     })
 }
 
@@ -208,8 +208,8 @@ fn ap_merge() -> Round {
     let (shard, mut index, mut number) = ap_shard();
     Box::new(move || {
         shard.merge(&[(index, record(number, BATCH))]).expect("ordinary writes merge");
-        index = index + 1;
-        number = number + BATCH;
+        index += 1;
+        number += BATCH;
     })
 }
 

@@ -162,7 +162,7 @@ fn split_quoted(
                 (None, _) if delimiter == b'\t' => {}
                 (Some(_), _) if delimiter == b'\t' && swallows => {}
                 (Some(close), _) => {
-                    row.lines = row.lines + lines;
+                    row.lines += lines;
                     row.swallows_rows = row.swallows_rows || swallows;
                     enclosed = Some(&data[open + 1..close]);
                     text_end = close;

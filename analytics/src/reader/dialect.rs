@@ -68,7 +68,7 @@ impl Sample {
                 ends_empty,
             }));
             data = &data[row.length..];
-            line = line + row.lines;
+            line += row.lines;
         }
         Sample { delimiter, rows }
     }

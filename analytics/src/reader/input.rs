@@ -71,8 +71,8 @@ impl Buffer {
 
     /// Consumes `length` bytes with `lines` line ends, and returns them.
     pub fn consume(&mut self, length: usize, lines: u64) -> &[u8] {
-        self.start = self.start + length;
-        self.line = self.line + lines;
+        self.start += length;
+        self.line += lines;
         &self.bytes[self.start - length..self.start]
     }
 

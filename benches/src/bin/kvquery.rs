@@ -67,9 +67,9 @@ async fn client_sum(keyspace: &Keyspace<Cp>) -> anyhow::Result<(Groups, String)>
             totals.insert(carrier.to_owned(), [0; 3]);
         }
         let [flights, delays, sum] = totals.get_mut(carrier).context("it was inserted")?;
-        *flights = *flights + 1;
-        *delays = *delays + i64::from(dep_delay.is_some());
-        *sum = *sum + dep_delay.unwrap_or(0);
+        *flights += 1;
+        *delays += i64::from(dep_delay.is_some());
+        *sum += dep_delay.unwrap_or(0);
     }
     let finish = |[flights, delays, sum]: [i64; 3]| (flights, (delays > 0).then(|| sum as f64 / delays as f64));
     Ok((totals.into_iter().map(|(carrier, totals)| (carrier, finish(totals))).collect(), "client".to_owned()))

@@ -120,7 +120,7 @@ impl Chain {
             _ => {}
         }
         self.wanted.take_if(|head| *head == record.hash || *head == record.prev);
-        self.records = self.records + 1;
+        self.records += 1;
         self.last = Some(record);
         Ok(())
     }

@@ -65,8 +65,8 @@ async fn acknowledged_increments_survive_a_node_kill() {
     let mut unknown = 0;
     while let Some(result) = callers.join_next().await {
         let (more, more_unknown) = result.unwrap();
-        acknowledged = acknowledged + more;
-        unknown = unknown + more_unknown;
+        acknowledged += more;
+        unknown += more_unknown;
     }
     cluster.node(2).ready().await;
     assert!(acknowledged >= 400, "{acknowledged} certain, {unknown} unknown");

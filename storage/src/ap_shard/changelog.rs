@@ -295,8 +295,8 @@ impl ApShard {
                 trimmed.more = true;
                 break;
             }
-            trimmed.changes = trimmed.changes + page.changes.len() as u64;
-            trimmed.bytes = trimmed.bytes + bytes;
+            trimmed.changes += page.changes.len() as u64;
+            trimmed.bytes += bytes;
             oldest = page.end;
             batch.delete(ColumnFamily::Changes, key);
         }
@@ -363,7 +363,7 @@ impl ChangeSource for ApShard {
                 let found = format!("no page with seq {}", read.end.next_seq);
                 return Err(StorageError::UnknownFormat { what: "changelog", found }.into());
             };
-            bytes = bytes + page.bytes;
+            bytes += page.bytes;
             read.end = page.end.clone();
             read.batches.push(Arc::new(page.decode()?));
         }

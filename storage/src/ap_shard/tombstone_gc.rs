@@ -105,7 +105,7 @@ impl ApShard {
                 progress.next = Some(keys::placement_key(&key));
                 break;
             }
-            read = read + 1;
+            read += 1;
             bytes = bytes + key.len() + row.len();
             let entry = Entry::decode(row)?;
             match entry.gc_due() {

@@ -307,8 +307,8 @@ impl Bench {
                 has_missed |= black_box(cache.get(key).await?).source != Source::Cache;
             }
             if !has_missed {
-                hits = hits + keys.len();
-                took = took + pass_began.elapsed();
+                hits += keys.len();
+                took += pass_began.elapsed();
             }
             tokio::task::yield_now().await;
         }

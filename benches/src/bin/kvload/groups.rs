@@ -221,7 +221,7 @@ async fn create(client: &Client, name: &str, shards: u32) -> Result<Vec<Bytes>> 
         let index = ranges.iter().position(|range| range.contains(&placement)).context("the shards leave a gap")?;
         if keys[index].is_none() {
             keys[index] = Some(key);
-            missing = missing - 1;
+            missing -= 1;
         }
     }
     Ok(keys.into_iter().flatten().collect())

@@ -114,8 +114,8 @@ impl WriteQueue {
                 waiting.bytes -= weight;
                 continue;
             }
-            commands = commands + next.request.commands.len();
-            bytes = bytes + weight;
+            commands += next.request.commands.len();
+            bytes += weight;
             if !taken.is_empty() && (commands > commands_max || bytes > bytes_max) {
                 waiting.queued.push_front(next);
                 break;

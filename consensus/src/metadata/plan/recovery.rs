@@ -178,7 +178,7 @@ fn drop_lost_ap_replicas(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
         let (gone, left): (Vec<_>, Vec<_>) = row.replicas.iter().partition(|replica| lost.contains(&replica.node));
         if !gone.is_empty() && !left.is_empty() {
             row.replicas = left;
-            row.epoch = row.epoch + 1;
+            row.epoch += 1;
         }
     }
 }

@@ -78,7 +78,7 @@ impl MetadataService {
                 Ok::<_, StorageError>((bytes, None))
             };
             let (bytes, next) = self.env.blocking.run(page).await?;
-            total = total + bytes;
+            total += bytes;
             rest = next;
             sleep((started.elapsed() * PAUSE_FACTOR).min(Duration::from_secs(1))).await;
         }

@@ -38,7 +38,7 @@ impl ApRegisters {
         let (key, writes) = writers.entry(caller.number).or_default();
         *writes += 1;
         if *writes > WRITES_MAX {
-            *key = *key + 1;
+            *key += 1;
             *writes = 1;
         }
         format!("cart/{}/{key}", caller.number)
@@ -46,7 +46,7 @@ impl ApRegisters {
 
     fn retire_key(&self, caller: &Caller) {
         if let Some((key, writes)) = self.writers.lock().get_mut(&caller.number) {
-            *key = *key + 1;
+            *key += 1;
             *writes = 0;
         }
     }

@@ -43,8 +43,8 @@ impl Progress {
         let (now, until);
         {
             let mut counts = self.counts.lock();
-            counts.rows = counts.rows + rows;
-            counts.bytes = counts.bytes + bytes as u64;
+            counts.rows += rows;
+            counts.bytes += bytes as u64;
             let text = format!("{} {} rows, {}", self.verb, HumanCount(counts.rows), parse::bytes(counts.bytes));
             now = Instant::now();
             if let Some(next_line) = counts.next_line.as_mut().filter(|next_line| now >= **next_line) {

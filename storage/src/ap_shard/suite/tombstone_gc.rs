@@ -39,7 +39,7 @@ fn sweep(shard: &ApShard) -> u64 {
     let mut gc_due = NEVER;
     loop {
         let progress = shard.sweep(&start, 2).unwrap();
-        removed = removed + progress.removed;
+        removed += progress.removed;
         gc_due = gc_due.min(progress.gc_due);
         let Some(next) = progress.next else { break };
         start = next;

@@ -320,7 +320,7 @@ pub fn key(number: u64) -> Bytes {
     let mut rest = number;
     for digit in key[4..].iter_mut().rev() {
         *digit = b'0' + (rest % 10) as u8;
-        rest = rest / 10;
+        rest /= 10;
     }
     Bytes::copy_from_slice(&key)
 }
