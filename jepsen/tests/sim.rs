@@ -12,7 +12,7 @@ use kvorum_jepsen::{
 use std::{collections::BTreeMap, time::Duration};
 
 /// Whether this build has a planted bug. If so, the simulation only has to find it.
-const HAS_BUG: bool = !kvorum_storage::planted::COMPILED_IN.is_empty();
+const HAS_BUG: bool = kvorum_storage::planted::HAS_BUGS;
 
 /// A planted bug must be found within this many seeds.
 const SEEDS_MAX: u64 = 200;
@@ -56,7 +56,6 @@ fn different_seeds_leave_different_traces() {
     assert_ne!(replay::run(1, options).trace, replay::run(2, options).trace);
 }
 
-/// Guards against crashes being disabled by accident.
 #[test]
 fn high_load_seeds_use_cross_shard_batches() {
     let options = Options { length: Duration::from_secs(8), prints: false };
@@ -64,7 +63,6 @@ fn high_load_seeds_use_cross_shard_batches() {
     assert!(batches > 100 || HAS_BUG, "{batches} cross-shard batches in two seeds");
 }
 
-/// Changelog readers receive changes, and sometimes fall behind the trimmed log and resync.
 #[test]
 fn a_planted_bug_is_found() {
     let found = (1..=if HAS_BUG { SEEDS_MAX } else { 2 }).find_map(|seed| {

@@ -1,15 +1,12 @@
 //! Planted bugs: deliberate faults that prove the test harness can detect them.
 //!
-//! ```text
-//!   features bug-* ─▶ which are compiled in ─▶ KVORUM_PLANTED=a,b: which are active ─▶ planted!("bug-a") at its site
-//! ```
+//! The cargo feature `bugs` compiles all of them in, and `KVORUM_PLANTED=a,b` selects the active ones: all if it is
+//! unset, none if it is empty. To find a bug's code, search for its name. To add one, list it here and test
+//! `planted!("name")` at its site. The client library cannot import this crate, so each of its bugs is a feature of
+//! its own, which the feature `bugs` of `jepsen` turns on.
 //!
-//! A build with many bugs (feature `bugs` of `jepsen` and `server`) selects them with the environment variable, so one
-//! build can test them all. If it is unset, all compiled-in bugs are active; if it is empty, none. The `jepsen` crate
-//! describes each bug.
-//!
-//! **Invariant.** Without these features the condition at each site is the constant `false`. A name that is not
-//! compiled in is rejected.
+//! **Invariant.** Without the feature, the condition at each site is the constant `false`. A name that is not compiled
+//! in is refused.
 
 use std::sync::LazyLock;
 use thiserror::Error;
@@ -17,157 +14,135 @@ use thiserror::Error;
 /// The environment variable that chooses among the bugs that are compiled in.
 pub const VARIABLE: &str = "KVORUM_PLANTED";
 
-/// The bugs of this build, by name, without the prefix of their features.
-pub const COMPILED_IN: &[&str] = &[
-    #[cfg(feature = "bug-ack-before-durable")]
-    "ack-before-durable",
-    #[cfg(feature = "bug-vote-not-kept")]
-    "vote-not-kept",
-    #[cfg(feature = "bug-vote-recycled")]
-    "vote-recycled",
-    #[cfg(feature = "bug-open-restores-always")]
-    "open-restores-always",
-    #[cfg(feature = "bug-former-instance")]
-    "former-instance",
-    #[cfg(feature = "bug-engine-ahead")]
-    "engine-ahead",
-    #[cfg(feature = "bug-purge-past-flushed")]
-    "purge-past-flushed",
-    #[cfg(feature = "bug-position-outside-batch")]
-    "position-outside-batch",
-    #[cfg(feature = "bug-install-not-atomic")]
-    "install-not-atomic",
-    #[cfg(feature = "bug-snapshot-one-off")]
-    "snapshot-one-off",
-    #[cfg(feature = "bug-rot-is-cut")]
-    "rot-is-cut",
-    #[cfg(feature = "bug-reads-unconfirmed")]
-    "reads-unconfirmed",
-    #[cfg(feature = "bug-lease-too-long")]
-    "lease-too-long",
-    #[cfg(feature = "bug-session-not-awaited")]
-    "session-not-awaited",
-    #[cfg(feature = "bug-request-ids-ignored")]
-    "request-ids-ignored",
-    #[cfg(feature = "bug-retry-applied-twice")]
-    "retry-applied-twice",
-    #[cfg(feature = "bug-stale-swap")]
-    "stale-swap",
-    #[cfg(feature = "bug-replica-id-reused")]
-    "replica-id-reused",
-    #[cfg(feature = "bug-learner-counted")]
-    "learner-counted",
-    #[cfg(feature = "bug-joint-left-open")]
-    "joint-left-open",
-    #[cfg(feature = "bug-dropped-too-early")]
-    "dropped-too-early",
-    #[cfg(feature = "bug-tie-left-open")]
-    "tie-left-open",
-    #[cfg(feature = "bug-dot-issued-twice")]
-    "dot-issued-twice",
-    #[cfg(feature = "bug-debt-forgotten")]
-    "debt-forgotten",
-    #[cfg(feature = "bug-owed-log-purged")]
-    "owed-log-purged",
-    #[cfg(feature = "bug-dirty-key-cleared")]
-    "dirty-key-cleared",
-    #[cfg(feature = "bug-last-come-wins")]
-    "last-come-wins",
-    #[cfg(feature = "bug-all-handed-over")]
-    "all-handed-over",
-    #[cfg(feature = "bug-own-copy-not-awaited")]
-    "own-copy-not-awaited",
-    #[cfg(feature = "bug-token-ignored")]
-    "token-ignored",
-    #[cfg(feature = "bug-read-leaves-behind")]
-    "read-leaves-behind",
-    #[cfg(feature = "bug-epochs-mixed")]
-    "epochs-mixed",
-    #[cfg(feature = "bug-newcomer-too-early")]
-    "newcomer-too-early",
-    #[cfg(feature = "bug-floor-not-agreed")]
-    "floor-not-agreed",
-    #[cfg(feature = "bug-digest-ignores-deletes")]
-    "digest-ignores-deletes",
-    #[cfg(feature = "bug-joined-by-sum")]
-    "joined-by-sum",
-    #[cfg(feature = "bug-watch-skips-replay")]
-    "watch-skips-replay",
-    #[cfg(feature = "bug-watch-position-behind")]
-    "watch-position-behind",
-    #[cfg(feature = "bug-watch-resumes-anywhere")]
-    "watch-resumes-anywhere",
-    #[cfg(feature = "bug-barrier-not-awaited")]
-    "barrier-not-awaited",
-    #[cfg(feature = "bug-cache-ignores-bound")]
-    "cache-ignores-bound",
-    #[cfg(feature = "bug-stale-fill-kept")]
-    "stale-fill-kept",
-    #[cfg(feature = "bug-flush-returns-early")]
-    "flush-returns-early",
-    #[cfg(feature = "bug-mirror-keeps-deleted")]
-    "mirror-keeps-deleted",
-    #[cfg(feature = "bug-mirror-not-caught-up")]
-    "mirror-not-caught-up",
-    #[cfg(feature = "bug-read-ignores-intent")]
-    "read-ignores-intent",
-    #[cfg(feature = "bug-write-ignores-lock")]
-    "write-ignores-lock",
-    #[cfg(feature = "bug-range-check-skipped")]
-    "range-check-skipped",
-    #[cfg(feature = "bug-commit-after-abort")]
-    "commit-after-abort",
-    #[cfg(feature = "bug-decision-not-durable")]
-    "decision-not-durable",
-    #[cfg(feature = "bug-read-locks-skipped")]
-    "read-locks-skipped",
-    #[cfg(feature = "bug-intent-not-durable")]
-    "intent-not-durable",
-    #[cfg(feature = "bug-decision-forgotten-early")]
-    "decision-forgotten-early",
-    #[cfg(feature = "bug-abort-after-unknown-commit")]
-    "abort-after-unknown-commit",
-    #[cfg(feature = "bug-repeat-skips-primary")]
-    "repeat-skips-primary",
-    #[cfg(feature = "bug-lease-ends-early")]
-    "lease-ends-early",
-    #[cfg(feature = "bug-read-vote-ignored")]
-    "read-vote-ignored",
-    #[cfg(feature = "bug-read-before-first-commit")]
-    "read-before-first-commit",
-    #[cfg(feature = "bug-read-ignores-old-voters")]
-    "read-ignores-old-voters",
-    #[cfg(feature = "bug-failover-ignores-lease")]
-    "failover-ignores-lease",
-    #[cfg(feature = "bug-fast-clock-collects")]
-    "fast-clock-collects",
-    #[cfg(feature = "bug-slow-clock-wins")]
-    "slow-clock-wins",
+/// Whether this build contains the bugs.
+pub const HAS_BUGS: bool = cfg!(feature = "bugs");
+
+/// The bugs of this build.
+pub const COMPILED_IN: &[Bug] = if HAS_BUGS { CATALOGUE } else { &[] };
+
+/// One planted bug.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bug {
+    pub name: &'static str,
+    /// Description of the defect.
+    pub what: &'static str,
+}
+
+const CATALOGUE: &[Bug] = &[
+    Bug { name: "ack-before-durable", what: "a write is acknowledged before its sync" },
+    Bug { name: "vote-not-kept", what: "a vote is lost in a power failure" },
+    Bug { name: "vote-recycled", what: "meta records are lost when their segment is recycled" },
+    Bug { name: "open-restores-always", what: "a leader resumes without an election" },
+    Bug { name: "former-instance", what: "an old Raft instance still applies entries" },
+    Bug { name: "engine-ahead", what: "an entry is applied before it is synced locally" },
+    Bug { name: "purge-past-flushed", what: "the log is purged beyond the flushed state" },
+    Bug { name: "position-outside-batch", what: "the applied state is written one batch late" },
+    Bug { name: "install-not-atomic", what: "a snapshot install does not record its start" },
+    Bug { name: "snapshot-one-off", what: "a snapshot reports an index one too low" },
+    Bug { name: "corruption-truncated", what: "corruption in mid-log is treated as a torn tail" },
+    Bug { name: "reads-unconfirmed", what: "a deposed leader serves reads" },
+    Bug { name: "lease-too-long", what: "a lease lasts six election timeouts" },
+    Bug { name: "session-not-awaited", what: "a session read does not wait for its token" },
+    Bug { name: "request-ids-ignored", what: "request ids are not deduplicated" },
+    Bug { name: "retry-applied-twice", what: "deduplication results are lost on restart" },
+    Bug { name: "stale-swap", what: "a compare-and-set accepts a stale version" },
+    Bug { name: "replica-id-reused", what: "a new replica reuses an earlier replica's id" },
+    Bug { name: "learner-counted", what: "a learner counts towards a lease" },
+    Bug { name: "joint-left-open", what: "a membership change finishes in joint consensus" },
+    Bug { name: "dropped-too-early", what: "a replica is erased before its removal is committed" },
+    Bug { name: "tie-left-open", what: "of two entries with equal stamps, the first to arrive wins" },
+    Bug { name: "dot-issued-twice", what: "dots are reused after a restart" },
+    Bug { name: "hints-forgotten", what: "pending hints are lost on restart" },
+    Bug { name: "hinted-log-purged", what: "log records with pending hints are purged" },
+    Bug { name: "dirty-key-cleared", what: "an acknowledgement clears the hint of a rewritten key" },
+    Bug { name: "last-come-wins", what: "the last write to arrive wins, not the newest" },
+    Bug { name: "all-handed-over", what: "a replica hands over dots that other nodes coordinated" },
+    Bug { name: "own-copy-not-awaited", what: "a write is acknowledged before the coordinator has it" },
+    Bug { name: "token-ignored", what: "an AP session read ignores its token" },
+    Bug { name: "read-leaves-behind", what: "a quorum read does no read repair" },
+    Bug { name: "epochs-mixed", what: "a quorum counts responses from another epoch" },
+    Bug { name: "newcomer-too-early", what: "a new AP replica is reported ready before it has all data" },
+    Bug { name: "gc-watermark-not-agreed", what: "the GC watermark passes writes that a replica lacks" },
+    Bug { name: "digest-ignores-deletes", what: "a full repair skips tombstones" },
+    Bug { name: "joined-by-sum", what: "a CRDT merge keeps items that one side has removed" },
+    Bug { name: "watch-skips-replay", what: "a resumed watch continues at the newest change" },
+    Bug { name: "watch-position-behind", what: "a CP position points at the last change that was delivered" },
+    Bug { name: "watch-resumes-anywhere", what: "an AP watch resumes on a replica that is behind it" },
+    Bug { name: "barrier-not-awaited", what: "an AP read barrier does not wait for the writes it found" },
+    Bug { name: "cache-ignores-bound", what: "a cache serves hits without a recent progress mark" },
+    Bug { name: "stale-fill-kept", what: "a fill is kept although its key was invalidated meanwhile" },
+    Bug { name: "flush-returns-early", what: "a flush does not wait for the batch in flight" },
+    Bug { name: "mirror-keeps-deleted", what: "the mirror ignores deletes" },
+    Bug { name: "mirror-not-caught-up", what: "the mirror answers before it applies pending changes" },
+    Bug { name: "read-ignores-intent", what: "a read does not wait for a write intent" },
+    Bug { name: "write-ignores-lock", what: "a write does not wait for a transaction's lock" },
+    Bug { name: "range-check-skipped", what: "a range check always holds" },
+    Bug { name: "commit-after-abort", what: "the primary commits a transaction that it has reported as aborted" },
+    Bug { name: "decision-not-durable", what: "the commit record is kept in memory only" },
+    Bug { name: "read-locks-skipped", what: "a prepare does not lock what it only read" },
+    Bug { name: "intent-not-durable", what: "write intents are kept in memory only" },
+    Bug { name: "decision-forgotten-early", what: "the commit record is dropped before all shards are resolved" },
+    Bug { name: "abort-after-unknown-commit", what: "the coordinator aborts after a commit of unknown outcome" },
+    Bug { name: "repeat-skips-primary", what: "a repeated request fails on the writes of its first attempt" },
+    Bug { name: "lease-ends-early", what: "a client's lease ends before its time to live" },
+    Bug { name: "read-vote-ignored", what: "a follower confirms a term although it has voted in a later one" },
+    Bug {
+        name: "read-before-first-commit",
+        what: "a new leader serves reads before it has applied an entry of its term",
+    },
+    Bug { name: "read-ignores-old-voters", what: "a read in joint consensus counts only the new voters" },
+    Bug { name: "failover-ignores-lease", what: "a refused connection ends a promise that a lease relies on" },
+    Bug { name: "fast-clock-collects", what: "a node that boots hours ahead sets the GC watermark by its own clock" },
+    Bug { name: "slow-clock-wins", what: "of two clocks that disagree, the slower counts as right" },
 ];
 
-/// The active bugs, read once from the environment.
+/// Released names, each with the name in the catalogue.
+const ALIASES: &[(&str, &str)] = &[
+    ("debt-forgotten", "hints-forgotten"),
+    ("owed-log-purged", "hinted-log-purged"),
+    ("floor-not-agreed", "gc-watermark-not-agreed"),
+    ("rot-is-cut", "corruption-truncated"),
+];
+
+/// The names of the active bugs, read once from the environment.
 static ACTIVE: LazyLock<Result<Vec<&'static str>, UnknownBug>> = LazyLock::new(|| {
-    let named = std::env::var_os(VARIABLE);
-    choose(named.map(|named| named.to_string_lossy().into_owned()).as_deref(), COMPILED_IN)
+    let names = std::env::var_os(VARIABLE);
+    choose(names.map(|names| names.to_string_lossy().into_owned()).as_deref(), COMPILED_IN)
 });
 
 /// The environment variable names a bug that is not compiled in.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("{VARIABLE} names {name:?}, which is not compiled in; {}", there(.compiled_in))]
+#[error("{VARIABLE} names {name:?}, which is not compiled in; {}", describe_available(.compiled_in))]
 pub struct UnknownBug {
     pub name: String,
     pub compiled_in: Vec<&'static str>,
 }
 
-/// Whether a planted bug is active: the constant `false` unless the calling crate has its feature.
+/// Whether a planted bug is active: the constant `false` without the feature `bugs`. A name that is not in the
+/// catalogue does not compile.
 #[macro_export]
 macro_rules! planted {
-    ($bug:literal) => {
-        cfg!(feature = $bug) && $crate::planted::is_chosen($bug)
-    };
+    ($name:literal) => {{
+        const _: () = assert!($crate::planted::is_listed($name), "this bug is not in the catalogue");
+        $crate::planted::HAS_BUGS && $crate::planted::is_active($name)
+    }};
 }
 
-/// The bugs that are active in this process. Programs call this at startup to reject a wrong name.
+/// Whether the catalogue has a bug of this name.
+#[must_use]
+pub const fn is_listed(name: &str) -> bool {
+    let mut rest = CATALOGUE;
+    while let [bug, others @ ..] = rest {
+        // `==` on strings is not available in constants.
+        if bug.name.eq_ignore_ascii_case(name) {
+            return true;
+        }
+        rest = others;
+    }
+    false
+}
+
+/// The bugs that are active in this process. Programs call this at startup to refuse a wrong name.
 ///
 /// # Errors
 /// A named bug is not compiled in.
@@ -175,38 +150,41 @@ pub fn active() -> Result<&'static [&'static str], UnknownBug> {
     ACTIVE.as_ref().map(Vec::as_slice).map_err(UnknownBug::clone)
 }
 
-/// Whether the bug of this feature is active.
+/// Whether the bug of this name is active.
 ///
 /// # Panics
 /// If the variable names a bug that is not compiled in. Ignoring it would look like a bug that the harness cannot find.
 #[must_use]
-pub fn is_chosen(feature: &str) -> bool {
+pub fn is_active(name: &str) -> bool {
     match active() {
-        Ok(active) => active.contains(&without_prefix(feature)),
+        Ok(active) => active.contains(&name),
         Err(unknown) => panic!("{unknown}"),
     }
 }
 
-/// Selects the active bugs from `compiled_in`. `named` is the variable's comma-separated value.
-///
-/// # Errors
-/// A named bug is not compiled in.
-pub fn choose(named: Option<&str>, compiled_in: &[&'static str]) -> Result<Vec<&'static str>, UnknownBug> {
-    let Some(named) = named else { return Ok(compiled_in.to_vec()) };
-    let names = named.split(',').map(str::trim).filter(|name| !name.is_empty());
-    let find = |name: &str| {
-        let found = compiled_in.iter().copied().find(|there| *there == without_prefix(name));
-        found.ok_or_else(|| UnknownBug { name: name.to_owned(), compiled_in: compiled_in.to_vec() })
-    };
-    names.map(find).collect()
+/// Finds a bug by its name or an alias, with or without the prefix `bug-`.
+#[must_use]
+pub fn find(name: &str, bugs: &[Bug]) -> Option<Bug> {
+    let name = name.strip_prefix("bug-").unwrap_or(name);
+    let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, listed)| listed);
+    bugs.iter().copied().find(|bug| bug.name == name)
 }
 
-/// Strips the `bug-` prefix of a feature name, if present.
-fn without_prefix(name: &str) -> &str {
-    name.strip_prefix("bug-").unwrap_or(name)
+/// Selects the active bugs from `compiled_in`. `names` is the variable's comma-separated value.
+fn choose(names: Option<&str>, compiled_in: &[Bug]) -> Result<Vec<&'static str>, UnknownBug> {
+    let all = compiled_in.iter().map(|bug| bug.name).collect();
+    let Some(names) = names else { return Ok(all) };
+    let mut chosen = Vec::new();
+    for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+        match find(name, compiled_in) {
+            Some(bug) => chosen.push(bug.name),
+            None => return Err(UnknownBug { name: name.to_owned(), compiled_in: all }),
+        }
+    }
+    Ok(chosen)
 }
 
-fn there(compiled_in: &[&str]) -> String {
+fn describe_available(compiled_in: &[&str]) -> String {
     match compiled_in {
         [] => "no bug is: build with the feature `bugs`".to_owned(),
         bugs => format!("there are: {}", bugs.join(", ")),
@@ -216,25 +194,34 @@ fn there(compiled_in: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
-    const AVAILABLE: &[&str] = &["stale-swap", "rot-is-cut"];
+    const AVAILABLE: &[Bug] = &[Bug { name: "stale-swap", what: "" }, Bug { name: "tie-left-open", what: "" }];
 
     #[test]
     fn unset_means_all_and_empty_means_none() {
-        assert_eq!(choose(None, AVAILABLE).unwrap(), AVAILABLE);
+        assert_eq!(choose(None, AVAILABLE).unwrap(), ["stale-swap", "tie-left-open"]);
         assert_eq!(choose(Some(""), AVAILABLE).unwrap(), [""; 0]);
     }
 
     #[test]
-    fn bugs_are_named_with_or_without_the_prefix_of_their_feature() {
-        assert_eq!(choose(Some("rot-is-cut"), AVAILABLE).unwrap(), ["rot-is-cut"]);
-        assert_eq!(choose(Some("bug-rot-is-cut, stale-swap"), AVAILABLE).unwrap(), ["rot-is-cut", "stale-swap"]);
+    fn released_names_still_select_their_bugs() {
+        assert_eq!(choose(Some("bug-tie-left-open, stale-swap"), AVAILABLE).unwrap(), ["tie-left-open", "stale-swap"]);
+        let released = "debt-forgotten,bug-owed-log-purged,floor-not-agreed,rot-is-cut";
+        let listed = ["hints-forgotten", "hinted-log-purged", "gc-watermark-not-agreed", "corruption-truncated"];
+        assert_eq!(choose(Some(released), CATALOGUE).unwrap(), listed);
     }
 
     #[test]
-    fn unknown_bug_is_rejected_with_the_available_ones() {
+    fn names_are_unique() {
+        let names: BTreeSet<&str> = CATALOGUE.iter().map(|bug| bug.name).collect();
+        assert_eq!(names.len(), CATALOGUE.len());
+    }
+
+    #[test]
+    fn unknown_bug_is_refused_with_the_available_ones() {
         let refused = choose(Some("stale-swap,worse"), AVAILABLE).unwrap_err().to_string();
-        assert!(refused.contains("\"worse\"") && refused.contains("there are: stale-swap, rot-is-cut"), "{refused}");
+        assert!(refused.contains("\"worse\"") && refused.contains("there are: stale-swap, tie-left-open"), "{refused}");
         let refused = choose(Some("stale-swap"), &[]).unwrap_err().to_string();
         assert!(refused.contains("build with the feature `bugs`"), "{refused}");
     }

@@ -81,7 +81,7 @@ fn replay_log(journal: &dyn Journal, shard: &ApShard, others: &[ReplicaId], me: 
         shard.merge(&ap_records[first_unapplied..])?;
         // The ack watermark moves together with the hints, so after a crash they are recorded again.
         for replica in others {
-            let missed_writes = match planted!("bug-debt-forgotten") {
+            let missed_writes = match planted!("hints-forgotten") {
                 true => Vec::new(),
                 false => missed_writes(&ap_records, acked(replica), me),
             };

@@ -260,7 +260,7 @@ impl Group {
     /// Answers a term check: whether this replica is in `term`, and so has voted in no later one.
     #[must_use]
     pub fn confirms_term(&self, term: u64) -> bool {
-        self.core.saved_term() == Some(term) || planted!("bug-read-vote-ignored")
+        self.core.saved_term() == Some(term) || planted!("read-vote-ignored")
     }
 
     /// Whether a shared round would serve a read if these replicas confirmed the term. For invariant checks.

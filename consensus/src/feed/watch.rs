@@ -106,7 +106,7 @@ impl ShardWatch {
             // The rows still to come must be no older than the changes that will not be sent again.
             position.required.join(&position.delivered);
         }
-        if planted!("bug-watch-resumes-anywhere") {
+        if planted!("watch-resumes-anywhere") {
             position.required = VersionVector::new();
         }
         let is_ahead = position.snapshot_after.is_some() && position.next_seq > head.next_seq;
@@ -116,7 +116,7 @@ impl ShardWatch {
         }
         let needs_no_replay = position.snapshot_after.as_ref().is_some_and(Bytes::is_empty)
             || !matches!(start, WatchStart::At(_))
-            || planted!("bug-watch-skips-replay")
+            || planted!("watch-skips-replay")
             || subscription.mode == Mode::Ap && position.delivered.covers(&head.upper_bound());
         let from = match needs_no_replay {
             true => head,
@@ -318,7 +318,7 @@ impl ShardWatch {
 
     fn advance(&mut self, point: &Point) {
         match self.subscription.mode {
-            Mode::Cp if planted!("bug-watch-position-behind") => self.position.next_seq = point.next_seq.max(2) - 1,
+            Mode::Cp if planted!("watch-position-behind") => self.position.next_seq = point.next_seq.max(2) - 1,
             Mode::Cp => self.position.next_seq = self.position.next_seq.max(point.next_seq),
             // A skipped change counts as delivered only once its successor is.
             Mode::Ap if point.next_seq >= self.superseded_until => self.position.delivered.join(&point.vector),

@@ -97,8 +97,8 @@ impl ClockMonitor {
         }
         if !state.was_confirmed
             && matches!(check, SkewCheck::Suspect(_))
-            && !planted!("bug-fast-clock-collects")
-            && !planted!("bug-slow-clock-wins")
+            && !planted!("fast-clock-collects")
+            && !planted!("slow-clock-wins")
             && let Some(now_ms) = self.majority_time_ms(nodes)
         {
             self.guarded_clock.set(now_ms);
@@ -116,7 +116,7 @@ impl ClockMonitor {
             state.is_time_known = false;
         }
         let is_confirmed = state.verdict == ClockVerdict::Confirmed && matches!(check, SkewCheck::Trusted(_));
-        let is_planted = planted!("bug-fast-clock-collects") && matches!(check, SkewCheck::Suspect(_));
+        let is_planted = planted!("fast-clock-collects") && matches!(check, SkewCheck::Suspect(_));
         let basis = self.basis(&state, suspicion.is_some());
         self.context.health.set_clock_confirmed(is_confirmed || is_planted);
         self.context.health.set_clock_suspect(suspicion);
@@ -143,7 +143,7 @@ impl ClockMonitor {
         let samples = self.context.peers.peer_states().into_values().filter_map(|peer| peer.clock);
         let offsets_ms: Vec<i64> = samples.filter(|(_, at)| is_usable(*at)).map(|(offset_ms, _)| offset_ms).collect();
         match skew::check_skew(nodes, &offsets_ms, self.offset_max_ms()) {
-            SkewCheck::Disputed(ahead_ms) if ahead_ms < 0 && planted!("bug-slow-clock-wins") => SkewCheck::Trusted(0),
+            SkewCheck::Disputed(ahead_ms) if ahead_ms < 0 && planted!("slow-clock-wins") => SkewCheck::Trusted(0),
             check => check,
         }
     }

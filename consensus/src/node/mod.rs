@@ -143,7 +143,7 @@ impl Node {
             BootClock::of(env.clock.now_ms(), hard_state.at_start().bound, offset_max_ms)
         };
         if let BootClock::Ahead { last_ms } = boot_clock
-            && !planted!("bug-fast-clock-collects")
+            && !planted!("fast-clock-collects")
         {
             guarded_clock.set(last_ms);
         }

@@ -509,7 +509,7 @@ impl CpReplica {
             written?;
         }
         let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
-        let may_restore = mode == WakeMode::ResumeLeading || planted!("bug-open-restores-always");
+        let may_restore = mode == WakeMode::ResumeLeading || planted!("open-restores-always");
         let promised_before = *self.promised_before.lock();
         let options = OpenOptions {
             token: self.fence.new_token(),

@@ -244,7 +244,7 @@ impl Coordinator {
         let work = async {
             let (after, verdict) = self.prepare(attempt, &others, is_parallel).await?;
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
-            if verdict.is_err() && (attempt.request.is_none() || planted!("bug-repeat-skips-primary")) {
+            if verdict.is_err() && (attempt.request.is_none() || planted!("repeat-skips-primary")) {
                 return Ok(Finished { id, version: None, repeated: false, verdict });
             }
             self.commit(attempt, after, verdict).await
@@ -370,7 +370,7 @@ impl Coordinator {
 
     /// Frees the locks of an attempt that has no final outcome.
     fn abandon(self: &Arc<Self>, Attempt { id, primary, locked, is_in_doubt, request, .. }: Attempt<'_>) {
-        if !is_in_doubt || request.is_none() || planted!("bug-abort-after-unknown-commit") {
+        if !is_in_doubt || request.is_none() || planted!("abort-after-unknown-commit") {
             self.spawn_broadcast(locked, TxnCommand::Resolve { id, commit: None });
         } else if !locked.is_empty() {
             let me = self.clone();
@@ -414,7 +414,7 @@ impl Coordinator {
         deadline: Instant,
     ) -> Result<Vec<(ShardId, LogPosition)>, TxnError> {
         let forget = || primary.into_iter().for_each(|it| self.forgettable.lock().entry(it).or_default().push(id));
-        if planted!("bug-decision-forgotten-early") {
+        if planted!("decision-forgotten-early") {
             forget();
         }
         let deliveries =

@@ -122,7 +122,7 @@ impl Timers {
             let version = row.version;
             let mut timer = match previous.remove(&id) {
                 Some(timer) if timer.version == version => timer,
-                Some(timer) if is_live && planted!("bug-lease-ends-early") => Timer { version, ..timer },
+                Some(timer) if is_live && planted!("lease-ends-early") => Timer { version, ..timer },
                 _ if is_live => {
                     let ttl = Duration::from_millis(Lease::decode(row.value.unwrap_or_default())?.ttl_ms);
                     Timer { version, ttl: Some(ttl), due_at: now + ttl, busy_until: now }

@@ -3,12 +3,12 @@
 //! A build without planted bugs is an error, so that it cannot be mistaken for a harness that finds none.
 
 use super::{
-    catalogue::{self, Bug},
     hunt,
     table::{HEAD, HuntResult, Row, shortened},
 };
 use crate::sim::command::Request as Simulation;
 use anyhow::{Context, Result, bail};
+use kvorum_storage::planted::{self, Bug};
 use parking_lot::Mutex;
 use std::{
     ops::RangeInclusive,
@@ -36,7 +36,7 @@ pub struct Request {
 ///
 /// # Errors
 /// The build has no bug of that name, or a seed could not be run.
-pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync)) -> Result<bool> {
+pub fn run(request: &Request, compiled_in: &[Bug], print: &(dyn Fn(&str) + Sync)) -> Result<bool> {
     let bugs = select_bugs(&request.bugs, compiled_in)?;
     let program = std::env::current_exe().context("cannot determine the path of this executable")?;
     let ranges = request.ranges.len();
@@ -84,16 +84,15 @@ pub fn run(request: &Request, compiled_in: &[&str], print: &(dyn Fn(&str) + Sync
 }
 
 /// Resolves bug names; no names means all.
-fn select_bugs(names: &[String], compiled_in: &[&str]) -> Result<Vec<Bug>> {
-    let available = catalogue::of_build(compiled_in);
+fn select_bugs(names: &[String], available: &[Bug]) -> Result<Vec<Bug>> {
     if available.is_empty() {
         bail!("this build has no planted bugs: run `jepsen/planted.sh`, which builds and runs one that has");
     }
     if names.is_empty() {
-        return Ok(available);
+        return Ok(available.to_vec());
     }
-    let find = |name: &String| match available.iter().find(|bug| bug.name == name.trim_start_matches("bug-")) {
-        Some(bug) => Ok(*bug),
+    let find = |name: &String| match planted::find(name, available) {
+        Some(bug) => Ok(bug),
         None => {
             let available: Vec<&str> = available.iter().map(|bug| bug.name).collect();
             bail!("there is no planted bug {name:?}; there are: {}", available.join(", "))
@@ -127,9 +126,9 @@ mod tests {
 
     #[test]
     fn unknown_bug_is_rejected_with_the_list() {
-        let available = &["stale-swap", "rot-is-cut"];
+        let available = &[Bug { name: "tie-left-open", what: "" }, Bug { name: "stale-swap", what: "" }];
         let refused = select_bugs(&["worse".to_owned()], available).unwrap_err().to_string();
-        assert!(refused.contains("\"worse\"") && refused.contains("rot-is-cut, stale-swap"), "{refused}");
+        assert!(refused.contains("\"worse\"") && refused.contains("tie-left-open, stale-swap"), "{refused}");
         let found = select_bugs(&["bug-stale-swap".to_owned()], available).unwrap();
         assert_eq!(found.iter().map(|bug| bug.name).collect::<Vec<_>>(), ["stale-swap"]);
         assert_eq!(select_bugs(&[], available).unwrap().len(), 2);

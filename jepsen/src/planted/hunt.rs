@@ -4,10 +4,10 @@
 //!
 //! **Invariant.** A process that exits without a verdict and without crashing is a harness error, never a detection.
 
-use super::{catalogue::Bug, table::HuntResult};
+use super::table::HuntResult;
 use crate::sim::command::{self as simulation, Limits, Request};
 use anyhow::{Context, Result, bail};
-use kvorum_storage::planted::VARIABLE;
+use kvorum_storage::planted::{Bug, VARIABLE};
 use std::{
     ops::RangeInclusive,
     os::unix::process::ExitStatusExt as _,

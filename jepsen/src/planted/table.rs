@@ -2,7 +2,7 @@
 //!
 //! For the median, a range that did not find the bug counts as more runs than any that did.
 
-use super::catalogue::Bug;
+use kvorum_storage::planted::Bug;
 use std::{fmt, ops::RangeInclusive, time::Duration};
 
 /// Characters of a verdict shown in a row.

@@ -318,7 +318,7 @@ impl Follower<'_> {
                     for change in changes.iter() {
                         match &change.new {
                             Some(entry) => put(table, user_key(sharding, &change.key), entry),
-                            None if planted!("bug-mirror-keeps-deleted") => {}
+                            None if planted!("mirror-keeps-deleted") => {}
                             None => table.delete(user_key(sharding, &change.key)),
                         }
                     }
@@ -370,7 +370,7 @@ impl Follower<'_> {
         // Taken before catching up: a later request may need later changes.
         let waiting = std::iter::from_fn(|| more.try_recv().ok()).take(WAITING_QUERIES_MAX);
         let requests: Vec<ViewRequest> = std::iter::once(first).chain(waiting).collect();
-        let has_changed = !planted!("bug-mirror-not-caught-up") && self.catch_up().await?;
+        let has_changed = !planted!("mirror-not-caught-up") && self.catch_up().await?;
         self.settle().await?;
         for ViewRequest { plan, reply } in requests {
             let view = self.table().view(&plan).map_err(|name| NoView::MissingColumn(name.to_string()));

@@ -158,7 +158,7 @@ impl DigestCursor {
         while let Some((key, row)) = self.rows.next()? {
             self.bytes += key.len() + row.len();
             let entry = Entry::decode(row)?;
-            if planted!("bug-digest-ignores-deletes") && entry.value.is_none() {
+            if planted!("digest-ignores-deletes") && entry.value.is_none() {
                 continue;
             }
             if !entry.is_collectable(&self.marks) {

@@ -171,7 +171,7 @@ impl ApShard {
         for (key, version) in replayed {
             let hint_key = keys::hint_key(self.spec.shard, replica, key);
             let hinted = self.hinted(&batch, &hint_key)?;
-            if hinted == Some(*version) || (planted!("bug-dirty-key-cleared") && hinted.is_some()) {
+            if hinted == Some(*version) || (planted!("dirty-key-cleared") && hinted.is_some()) {
                 pending.peer_hints.keys -= 1;
                 batch.delete(ColumnFamily::Meta, hint_key);
             }

@@ -280,11 +280,11 @@ impl ApShard {
         let stored = stored.map(Entry::decode).transpose()?;
         let old = pending.as_ref().and_then(|_| stored.clone());
         let entry = match stored {
-            Some(_) if planted!("bug-last-come-wins") => write.entry.clone(),
+            Some(_) if planted!("last-come-wins") => write.entry.clone(),
             Some(stored) => {
                 let version = stored.version;
                 let digest = stored.digest();
-                if planted!("bug-tie-left-open") && version.stamp == write.entry.version.stamp {
+                if planted!("tie-left-open") && version.stamp == write.entry.version.stamp {
                     return Ok(None);
                 }
                 self.record_overwritten(&stored, &write.entry);
@@ -404,7 +404,7 @@ impl ApShard {
         let row = self.engine.get_persisted(ColumnFamily::Meta, &keys::meta_key(MetaKind::ApState, self.spec.shard))?;
         let Some(row) = row else { return Ok(0) };
         let (_, state) = state::decode(self.spec.shard, row)?;
-        if planted!("bug-owed-log-purged") {
+        if planted!("hinted-log-purged") {
             return Ok(state.merged);
         }
         let hints = self.hints.lock();

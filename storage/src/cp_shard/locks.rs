@@ -29,7 +29,7 @@ impl CpShard {
     #[must_use]
     pub fn blockers(&self, footprint: &Footprint, own: Option<TxnId>) -> Vec<Release> {
         let is_read = || footprint.hold == Hold::Nothing && footprint.keys.iter().all(|(_, is_write)| !is_write);
-        if !self.has_locks() || planted!("bug-read-ignores-intent") && is_read() {
+        if !self.has_locks() || planted!("read-ignores-intent") && is_read() {
             return Vec::new();
         }
         let time_ms = self.state.read().logged_time_ms;

@@ -156,7 +156,7 @@ impl CrdtState {
     /// Merges two states. Commutative, associative and idempotent.
     #[must_use]
     pub fn merge(mut self, other: CrdtState) -> CrdtState {
-        let keeps_all = planted!("bug-joined-by-sum");
+        let keeps_all = planted!("joined-by-sum");
         self.items.retain(|item| keeps_all || other.items.contains(item) || !other.context.has(item.0));
         self.items.extend(other.items.into_iter().filter(|item| keeps_all || !self.context.has(item.0)));
         self.context.join(&other.context);

@@ -227,7 +227,7 @@ impl Reconfiguration {
     /// Waits until repair has brought the local version vector up to `wanted`.
     async fn wait_until_covered(&self, wanted: &VersionVector) -> Result<(), ApError> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while !self.core.shard.vector().covers(wanted) && !planted!("bug-newcomer-too-early") {
+        while !self.core.shard.vector().covers(wanted) && !planted!("newcomer-too-early") {
             if Instant::now() >= deadline {
                 return Err(ApError::CatchingUp { has: self.core.shard.vector(), needs: wanted.clone() });
             }

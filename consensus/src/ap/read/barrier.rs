@@ -35,7 +35,7 @@ pub(crate) async fn read_barrier(
         ReadLevel::Linearizable | ReadLevel::Local => return Err(unsupported_level(level)),
     };
     let deadline = deadline.min(Instant::now() + CATCH_UP_MAX);
-    while !reads.core.shard.vector().covers(&wanted) && !planted!("bug-barrier-not-awaited") {
+    while !reads.core.shard.vector().covers(&wanted) && !planted!("barrier-not-awaited") {
         if Instant::now() >= deadline {
             return Err(reads.level_error(level, "this replica lacks writes that others have".to_owned()));
         }

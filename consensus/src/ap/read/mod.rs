@@ -102,7 +102,7 @@ impl ResponseState {
         let header = response.header;
         let counts = header.epoch == self.quorum.epoch
             || matches!(requirement, ReadRequirement::Coverage)
-            || planted!("bug-epochs-mixed");
+            || planted!("epochs-mixed");
         self.newest_epoch = self.newest_epoch.max(header.epoch);
         if counts {
             self.is_joint |= header.is_joint;
@@ -137,7 +137,7 @@ impl ReadCoordinator {
             ReadLevel::One => return self.read_local(key, level).await,
             ReadLevel::Session => {
                 let seen = self.session_writes(context.session.as_ref())?;
-                if self.core.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
+                if self.core.shard.vector().covers(&seen) || planted!("token-ignored") {
                     return self.read_local(key, level).await;
                 }
                 return self.read_from_replicas(key, level, ReadRequirement::Coverage, &seen, deadline).await;
@@ -301,7 +301,7 @@ impl ReadCoordinator {
             }
         }
         while let ReadRequirement::Replicas(needed) = requirement
-            && !planted!("bug-read-leaves-behind")
+            && !planted!("read-leaves-behind")
         {
             let are_enough = |held: &BTreeSet<ReplicaId>| state.quorum.is_quorum(held, needed, state.is_joint);
             let Err(error) = self.read_repair(key, level, &mut resolver, are_enough, deadline).await else { break };

@@ -44,7 +44,7 @@ pub(crate) async fn read_many(
             ReadLevel::One => return read_all_local(reads, keys, level).await,
             ReadLevel::Session => {
                 let seen = reads.session_writes(context.session.as_ref())?;
-                if reads.core.shard.vector().covers(&seen) || planted!("bug-token-ignored") {
+                if reads.core.shard.vector().covers(&seen) || planted!("token-ignored") {
                     return read_all_local(reads, keys, level).await;
                 }
                 return Ok(MultiGetResult::PerKey(read_each(reads, keys, level, &context).await));

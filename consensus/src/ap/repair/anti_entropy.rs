@@ -283,7 +283,7 @@ impl Repairer {
         }
         let mut theirs = self.core.fetch_vector(peer, &local.vector).await?;
         // Hand over only dots from the local log. Dots received through a full repair have no hints here.
-        let own = if planted!("bug-all-handed-over") { &local.vector } else { &local.logged };
+        let own = if planted!("all-handed-over") { &local.vector } else { &local.logged };
         if !theirs.covers(own) && self.core.hints.has_delivered_up_to(replica, local.merged) {
             self.send_record(peer, ApRecord { covered: VersionVector::clone(own), boot, ..ApRecord::default() })
                 .await?;

@@ -218,7 +218,7 @@ impl TombstoneGc {
         let peers = self.core.others();
         for peer in peers.iter().copied() {
             let GcFenceResponse { covers, .. } = self.request_gc_fence(peer, epoch, round.stamp).await?;
-            if !covers.covers(&round.required) && !planted!("bug-floor-not-agreed") {
+            if !covers.covers(&round.required) && !planted!("gc-watermark-not-agreed") {
                 return Err(ApError::PeerBehindFence(peer.0, peer.1));
             }
         }
@@ -305,8 +305,7 @@ impl TombstoneGc {
             return Err(ApError::EpochMismatch { replica: self.core.id, known, requested: epoch });
         }
         let ahead_ms = stamp.ms().saturating_sub(self.core.node.hlc.physical_ms());
-        if ahead_ms > self.core.node.timing.clock_offset_max.as_millis() as u64 && !planted!("bug-fast-clock-collects")
-        {
+        if ahead_ms > self.core.node.timing.clock_offset_max.as_millis() as u64 && !planted!("fast-clock-collects") {
             return Err(ApError::FenceAhead { ahead_ms });
         }
         Ok(self.set_gc_fence(stamp).await?.encode())

@@ -395,7 +395,7 @@ impl WriteCoordinator {
         let mut events: FuturesUnordered<BoxFuture<'_, RoundEvent>> = FuturesUnordered::new();
         let (appended, mut permit) = own.unzip();
         match appended {
-            Some(appended) if !planted!("bug-own-copy-not-awaited") => {
+            Some(appended) if !planted!("own-copy-not-awaited") => {
                 events.push(appended.applied().map(RoundEvent::Local).boxed());
             }
             Some(_) | None => acks.ack_local(self.core.is_joint()),
@@ -518,7 +518,7 @@ impl WriteCoordinator {
 
 /// Counts an acknowledgement only if it is from the round's epoch.
 fn count_ack(acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
-    if header.epoch == acks.epoch() || planted!("bug-epochs-mixed") {
+    if header.epoch == acks.epoch() || planted!("epochs-mixed") {
         acks.ack_from(replica, header.is_joint);
     } else {
         let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
@@ -547,7 +547,7 @@ pub(super) fn append_error(core: &ReplicaCore, error: StorageError) -> WriteErro
 /// The dot of the next write coordinated here.
 pub(super) fn next_dot(core: &ReplicaCore) -> Dot {
     let own = core.node.actor;
-    let start = if planted!("bug-dot-issued-twice") { StartCount(1) } else { own.start };
+    let start = if planted!("dot-issued-twice") { StartCount(1) } else { own.start };
     Dot { actor: Actor { start, ..own }, number: core.allocator.next_dot() }
 }
 

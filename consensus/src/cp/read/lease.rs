@@ -112,11 +112,7 @@ impl Lease {
     /// was none.
     pub(crate) fn new(timing: &Timing, promised_before: Option<Instant>) -> Self {
         Lease {
-            lease_duration: if planted!("bug-lease-too-long") {
-                6 * timing.election_max
-            } else {
-                timing.election_min / 2
-            },
+            lease_duration: if planted!("lease-too-long") { 6 * timing.election_max } else { timing.election_min / 2 },
             promise_duration: timing.election_max,
             guarded_until: promised_before.map(|before| before + timing.election_max),
             promise: Mutex::default(),
@@ -156,7 +152,7 @@ impl Lease {
     pub(crate) fn release_promise(&self, core: &GroupState) -> bool {
         let mut promise = self.promise.lock();
         let may_end =
-            promise.open_appends == 0 && (!may_support_lease(&core.store) || planted!("bug-failover-ignores-lease"));
+            promise.open_appends == 0 && (!may_support_lease(&core.store) || planted!("failover-ignores-lease"));
         if may_end {
             promise.made_at = None;
         }
@@ -277,7 +273,7 @@ fn quorum_send_time(
         last_ack.filter(|_| knows_lease_setting).min(ack_times.in_term(term, voter))
     };
     let membership = metrics.membership_config.membership();
-    let learner_time = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("bug-learner-counted"));
+    let learner_time = || membership.learner_ids().filter_map(sent).max().filter(|_| planted!("learner-counted"));
     joint_majority_time(membership.get_joint_config(), own, |voter| sent(voter).max(learner_time()))
 }
 

@@ -215,7 +215,7 @@ impl ReadPath {
                 seen.incarnation, config.shard, config.incarnation
             ));
         }
-        if planted!("bug-session-not-awaited") {
+        if planted!("session-not-awaited") {
             return Ok(());
         }
         let wait_limit = deadline.min(Instant::now() + SESSION_WAIT_MAX);
@@ -293,7 +293,7 @@ impl ReadPath {
             RaftRole::Stopped { why } => return Err(ReadError::Stopped { shard, why }),
         };
         let now = Instant::now();
-        let proof = if planted!("bug-reads-unconfirmed") {
+        let proof = if planted!("reads-unconfirmed") {
             Proof { since: Some(now), recheck: Recheck::NotNeeded }
         } else if attempt == 0 && self.core.lease.is_valid(&self.core, term) {
             // A leader has applied everything it acknowledged. Also wait for the rest of what is committed.

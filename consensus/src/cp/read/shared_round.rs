@@ -179,11 +179,11 @@ impl Leadership {
             (metrics.state == ServerState::Leader).then_some((metrics.current_term, voter_sets))
         });
         let (term, mut voter_sets) = leading.flatten()?;
-        if planted!("bug-read-ignores-old-voters") {
+        if planted!("read-ignores-old-voters") {
             voter_sets.drain(..voter_sets.len() - 1);
         }
         let state = core.store.shard.state();
-        let is_current = state.applied.position?.term == term || planted!("bug-read-before-first-commit");
+        let is_current = state.applied.position?.term == term || planted!("read-before-first-commit");
         // The metrics may lag behind this replica's own vote.
         let is_usable = state.settings?.feature_version >= FEATURE_VERSION_MIN && core.saved_term() == Some(term);
         (is_current && is_usable).then(|| Leadership {

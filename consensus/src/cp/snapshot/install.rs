@@ -30,7 +30,7 @@ impl ReplicaStore {
     /// Journal or engine errors, after which the shard rejects reads and applies until a restart redoes the install.
     /// `Stopped` if `token` is stale.
     pub(crate) async fn install(&self, staged: StagedSnapshot, token: &FenceToken) -> Result<(), StorageError> {
-        if !planted!("bug-install-not-atomic") {
+        if !planted!("install-not-atomic") {
             self.mark_durably(MetaRecord::InstallBegin(staged.encode()), Some(token)).await?;
         }
         tracing::info!(group = %self.group, position = ?staged.applied.position, "installing a snapshot");

@@ -36,7 +36,7 @@ impl FenceToken {
     /// Returns the guard to hold while modifying the shard, or `None` if a newer token exists.
     #[must_use]
     pub fn enter(&self) -> Option<MutexGuard<'_, u64>> {
-        Some(self.fence.newest.lock()).filter(|newest| **newest == self.number || planted!("bug-former-instance"))
+        Some(self.fence.newest.lock()).filter(|newest| **newest == self.number || planted!("former-instance"))
     }
 
     /// The instance's sequence number within this process, from 1.

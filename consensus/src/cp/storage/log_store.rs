@@ -129,7 +129,7 @@ impl LogStore {
                     self.store.wait_for_disk_space(&why).await?;
                 }
                 result => {
-                    if planted!("bug-ack-before-durable")
+                    if planted!("ack-before-durable")
                         && let Some((flushed, _)) = flushed.lock().take()
                     {
                         flushed.io_completed(Ok(()));
@@ -190,7 +190,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        if !planted!("bug-vote-not-kept") {
+        if !planted!("vote-not-kept") {
             self.store.mark_durably(MetaRecord::Vote(encode_vote(vote)), None).await.map_err(to_io)?;
         }
         // Term checks rely on this being set before openraft grants the vote.

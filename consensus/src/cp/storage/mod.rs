@@ -319,7 +319,7 @@ impl ReplicaStore {
     /// Engine errors.
     pub(crate) async fn flushed(&self) -> Result<Option<LogPosition>, StorageError> {
         let shard = self.shard.clone();
-        let flushed = self.blocking.run(move || match planted!("bug-purge-past-flushed") {
+        let flushed = self.blocking.run(move || match planted!("purge-past-flushed") {
             true => Ok(shard.state().applied),
             false => shard.flushed(),
         });

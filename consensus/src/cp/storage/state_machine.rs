@@ -110,7 +110,7 @@ impl StateMachine {
         // openraft read these entries from the log, so they are never beyond its end.
         let index = self.store.with_bounds(|bounds| bounds.last.map(|end| end.index.min(last.log_id.index)));
         let batch = match index {
-            Some(_) if planted!("bug-engine-ahead") => self.store.journal.last_synced(),
+            Some(_) if planted!("engine-ahead") => self.store.journal.last_synced(),
             Some(index) => self.store.wait_durable(index).await.map_err(to_io)?,
             None => BatchNumber::default(),
         };

@@ -40,7 +40,7 @@ impl PlanBuilder<'_> {
         checker.check(spec, origin)?;
         let mut add = |node| {
             let replica = self.counters.next_replica;
-            if !planted!("bug-replica-id-reused") {
+            if !planted!("replica-id-reused") {
                 self.counters.next_replica = ReplicaId(replica.0 + 1);
             }
             (replica, node)
@@ -57,7 +57,7 @@ impl PlanBuilder<'_> {
         }
         let joining = |(replica, node)| ReplicaRow { replica, node, state: ReplicaState::Joining };
         replicas.extend(task.added().map(joining));
-        if planted!("bug-dropped-too-early") {
+        if planted!("dropped-too-early") {
             replicas.retain(|row| row.state != ReplicaState::Leaving);
         }
         let id = self.counters.next_operator;

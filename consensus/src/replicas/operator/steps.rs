@@ -44,7 +44,7 @@ pub enum OperatorStep {
 #[must_use]
 pub fn next_step(operator: &OperatorRow, leader_node: NodeId, view: &MembershipView) -> OperatorStep {
     let [voters] = view.voters.as_slice() else {
-        if planted!("bug-joint-left-open") {
+        if planted!("joint-left-open") {
             return OperatorStep::End(OperatorResult::Done);
         }
         // Complete an unfinished joint configuration.
@@ -76,7 +76,7 @@ pub fn cleanup_step(view: &MembershipView, in_map: &BTreeSet<ReplicaId>) -> Opti
             view.learners.difference(in_map).next().map(|stray| OperatorStep::RemoveLearner(*stray))
         }
         [_] => None,
-        _ if planted!("bug-joint-left-open") => None,
+        _ if planted!("joint-left-open") => None,
         _ => view.voters.last().cloned().map(OperatorStep::ChangeVoters),
     }
 }

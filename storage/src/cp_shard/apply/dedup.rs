@@ -251,7 +251,7 @@ fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<Clie
     reader.end()?;
     let mut sequences = BTreeSet::new();
     let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));
-    while let Some((key, _)) = cursor.next(overlay)?.filter(|_| !planted!("bug-retry-applied-twice")) {
+    while let Some((key, _)) = cursor.next(overlay)?.filter(|_| !planted!("retry-applied-twice")) {
         sequences.insert(keys::outcome_sequence(&key));
     }
     Ok(ClientState { ack_watermark, seen_ms, indexed_ms: Some(indexed_ms), sequences })

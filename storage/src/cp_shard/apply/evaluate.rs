@@ -157,8 +157,9 @@ pub(super) fn require(condition: &Condition, found: Option<&Entry>) -> Result<()
         Condition::Always => true,
         Condition::Absent => found.is_none(),
         Condition::Present => found.is_some(),
-        Condition::Version(version) => found
-            .is_some_and(|entry| entry.version == *version || (planted!("bug-stale-swap") && entry.version > *version)),
+        Condition::Version(version) => {
+            found.is_some_and(|entry| entry.version == *version || (planted!("stale-swap") && entry.version > *version))
+        }
         Condition::Value(value) => found.is_some_and(|entry| entry.value.as_ref() == Some(value)),
         // CP shards have no siblings; the frontend rejects this condition.
         Condition::Seen(_) => false,

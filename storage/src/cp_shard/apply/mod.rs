@@ -75,7 +75,7 @@ impl<'a> ApplyContext<'a> {
         let spec = shard.spec;
         let txns = &shard.txns;
         let expiry_min_ms = state.next_expiry_ms;
-        let before = planted!("bug-position-outside-batch").then(|| state.clone());
+        let before = planted!("position-outside-batch").then(|| state.clone());
         let overlay = BatchOverlay::new(engine);
         let data_key = Vec::new();
         let page = Page::default();
@@ -189,7 +189,7 @@ impl<'a> ApplyContext<'a> {
             return self.refusal(write).map_or_else(|| self.write(proposal, write, images), Ok);
         };
         if let Some(known_outcome) = self.dedup.admit(&mut self.overlay, &self.state, request)?
-            && !planted!("bug-request-ids-ignored")
+            && !planted!("request-ids-ignored")
         {
             return Ok(known_outcome);
         }
@@ -209,7 +209,7 @@ impl<'a> ApplyContext<'a> {
             return Some(Outcome::OutOfRange { epoch: *epoch });
         }
         let is_locked = self.txns.has_locks()
-            && !planted!("bug-write-ignores-lock")
+            && !planted!("write-ignores-lock")
             && self.txns.read().blocks(&Footprint::of_write(write), None, self.state.logged_time_ms);
         is_locked.then(|| Outcome::Locked(Box::new(write.clone())))
     }

@@ -148,7 +148,7 @@ impl Evaluator<'_, '_> {
                     sum = sum.wrapping_add(fingerprint([&row]));
                     true
                 })?;
-                if sum != *expected && !planted!("bug-range-check-skipped") {
+                if sum != *expected && !planted!("range-check-skipped") {
                     return Err(Stop::Failed(Cause::Condition, Previous::NotRequested));
                 }
             }

@@ -70,7 +70,7 @@ impl TxnApply<'_, '_> {
             return Ok(refused);
         }
         let Evaluation { verdict, intents, expires_ms } = self.evaluate(part)?;
-        if planted!("bug-read-locks-skipped") {
+        if planted!("read-locks-skipped") {
             footprint.keys.retain(|(_, is_write)| *is_write);
             footprint.spans.clear();
         }
@@ -101,7 +101,7 @@ impl TxnApply<'_, '_> {
     }
 
     fn hold(&mut self, id: TxnId, prepared: Prepared) {
-        if !planted!("bug-intent-not-durable") {
+        if !planted!("intent-not-durable") {
             let row = keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id);
             self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&prepared));
         }
@@ -137,7 +137,7 @@ impl TxnApply<'_, '_> {
             return Ok(known);
         }
         let is_aborted = self.context.txns.read().aborts.contains(&commit.id) || self.is_too_old(commit.id);
-        if is_aborted && !planted!("bug-commit-after-abort") {
+        if is_aborted && !planted!("commit-after-abort") {
             return Ok(outcome(TxnOutcome::Aborted));
         }
         // Without participants there is no commit record, and so nothing that a drop could tear.
@@ -181,7 +181,7 @@ impl TxnApply<'_, '_> {
         )?;
         if !participants.is_empty() {
             let record = CommitRecord { version, participants: participants.clone() };
-            if !planted!("bug-decision-not-durable") {
+            if !planted!("decision-not-durable") {
                 self.put_decision(*id, Some(record.clone()));
             }
             self.context.txns.write().commits.insert(*id, record);

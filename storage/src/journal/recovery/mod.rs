@@ -255,7 +255,7 @@ impl<'a> Recovery<'a> {
         for later in &self.segments[position + 1..] {
             found = found.merge(SyncEvidence::search(later, &self.path(later), 0)?);
         }
-        if found.synced < scanned.expected || planted!("bug-rot-is-cut") {
+        if found.synced < scanned.expected || planted!("corruption-truncated") {
             return Ok(found);
         }
         let next = self.segments.get(position + 1);

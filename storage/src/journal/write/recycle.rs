@@ -64,7 +64,7 @@ impl Writer {
         let length = segment.length;
         let has_readers = Arc::strong_count(&segment.file) > 1;
         let live = state.index.live(epoch);
-        if live.entries == 0 && live.meta_records > 0 && !planted!("bug-vote-recycled") {
+        if live.entries == 0 && live.meta_records > 0 && !planted!("vote-recycled") {
             for (group, meta) in state.index.meta_records_in(epoch) {
                 if !state.requeue_meta(group, meta) {
                     break;
