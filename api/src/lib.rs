@@ -15,6 +15,7 @@ pub mod backoff;
 pub mod byte_reader;
 pub mod capabilities;
 pub mod error;
+mod expiry;
 pub mod frame;
 pub mod ids;
 pub mod level;
@@ -33,6 +34,8 @@ pub mod version;
 mod watch;
 
 pub use error::{AdminError, Effect, ReadError, Refused, Retry, WriteError};
+#[doc(hidden)]
+pub use expiry::Expiry;
 pub use ids::{Actor, ClusterId, GroupId, KeyspaceId, NodeId, OperatorId, ReplicaId, ShardId, StartCount};
 pub use level::{Mode, ReadLevel, WriteAck};
 pub use limits::Limits;

@@ -55,8 +55,11 @@ pub const LEASES_MAX: usize = 50_000;
 /// Maximum bytes of entries per scan message. A larger entry is sent alone.
 pub const SCAN_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Time to live of an entry, milliseconds: a hundred years.
-pub const TTL_MS_MAX: u64 = 100 * 365 * 24 * 3_600 * 1_000;
+/// Time to live of an entry, milliseconds: 10,000 years, which reaches every date that stands for "never".
+pub const TTL_MS_MAX: u64 = 10_000 * 365 * 24 * 3_600 * 1_000;
+
+/// The latest time of expiry that a write can name, in Unix milliseconds: the end of the year 9999.
+pub const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Bytes of the client part of a request id, exactly.
 pub const REQUEST_CLIENT_BYTES: usize = 16;

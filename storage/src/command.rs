@@ -49,7 +49,7 @@ pub enum Operation {
     Put {
         key: Bytes,
         value: Bytes,
-        /// Minimum lifetime, measured in the shard's logged time.
+        /// An encoded [`kvorum_api::Expiry`], measured in the shard's logged time.
         ttl_ms: Option<u64>,
         condition: Condition,
         /// Whether the outcome includes the previous entry.

@@ -36,7 +36,9 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use kvorum_api::{Actor, Dot, Effect, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError};
+use kvorum_api::{
+    Actor, Dot, Effect, Expiry, MergeRule, Refused, ReplicaId, StartCount, Version, WriteAck, WriteError,
+};
 use kvorum_storage::{
     Condition, Entry, Operation, StorageError, WriteCommand,
     ap_shard::{ApRecord, ApWrite},
@@ -328,7 +330,7 @@ impl WriteCoordinator {
             .map_err(|_| refuse("an ap keyspace takes one operation at a time: send several writes"))?;
         let (key, value, expires_ms) = match operation {
             Operation::Put { key, value, ttl_ms, condition: Condition::Always, return_previous: false } => {
-                (key, Some(value), ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms)))
+                (key, Some(value), ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(now_ms)))
             }
             Operation::Delete { key, condition: Condition::Always, return_previous: false } => (key, None, None),
             Operation::Put { .. } | Operation::Delete { .. } | Operation::Increment { .. } => {

@@ -15,7 +15,7 @@ use crate::{
     planted,
 };
 use bytes::Bytes;
-use kvorum_api::{Actor, MergeRule, Stamp, Version};
+use kvorum_api::{Actor, Expiry, MergeRule, Stamp, Version};
 use std::collections::BTreeMap;
 
 /// The inputs of an evaluation besides the rows.
@@ -133,7 +133,7 @@ pub(super) fn evaluate_operation(
     match operation {
         Operation::Put { value, ttl_ms, condition, .. } => {
             require(condition, found)?;
-            let expires_ms = ttl_ms.map(|ttl_ms| time_ms.saturating_add(ttl_ms));
+            let expires_ms = ttl_ms.map(|ttl_ms| Expiry::from_ttl_ms(ttl_ms).unix_ms(time_ms));
             Ok(RowAction::Put { value: value.clone(), expires_ms, number: None })
         }
         Operation::Delete { condition, .. } => {

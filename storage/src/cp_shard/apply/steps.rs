@@ -7,7 +7,7 @@ use super::{
     overlay::BatchOverlay,
 };
 use crate::{
-    command::Previous,
+    command::{Operation, Previous},
     cp_shard::{Row, ShardSpec, ShardState},
     engine::{ColumnFamily, KeyRange},
     entry::Entry,
@@ -20,7 +20,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{
-    MergeRule, PlacementRange, Sharding, Version,
+    Expiry, MergeRule, PlacementRange, Sharding, Version,
     limits::{LEASES_MAX, TXN_BYTES_MAX, TXN_RANGE_ROWS_MAX},
 };
 use std::collections::BTreeMap;
@@ -117,7 +117,12 @@ impl Evaluator<'_, '_> {
                     RowAction::Remove => self.stage(key, None, None, false),
                     RowAction::Put { value, expires_ms, number } => {
                         self.check_lease_count(&key, found.is_none())?;
-                        let has_ttl = number.is_none() || self.staged.get(&key).is_some_and(|it| it.has_ttl);
+                        let has_ttl = match operation {
+                            Operation::Put { ttl_ms, .. } => {
+                                !matches!(ttl_ms.map(Expiry::from_ttl_ms), Some(Expiry::At(_)))
+                            }
+                            _ => self.staged.get(&key).is_some_and(|it| it.has_ttl),
+                        };
                         self.stage(key, Some(value), expires_ms, has_ttl);
                         result.number = number;
                     }

@@ -13,7 +13,7 @@ use crate::{
         fingerprint,
     },
 };
-use kvorum_api::{Actor, MergeRule, PlacementRange, ShardId, Stamp, Version};
+use kvorum_api::{Actor, Expiry, MergeRule, PlacementRange, ShardId, Stamp, Version};
 
 pub(super) const CASES: &[Case] = &[
     ("locks_block_writers_until_resolved_across_a_restart", locks_block_writers_until_resolved_across_a_restart),
@@ -22,6 +22,7 @@ pub(super) const CASES: &[Case] = &[
     ("repeated_commit_returns_the_first_outcome", repeated_commit_returns_the_first_outcome),
     ("frozen_shard_only_finishes_transactions", frozen_shard_only_finishes_transactions),
     ("locked_entry_does_not_expire", locked_entry_does_not_expire),
+    ("only_a_time_to_live_starts_again_at_the_commit", only_a_time_to_live_starts_again_at_the_commit),
     ("reservation_admits_only_its_holder", reservation_admits_only_its_holder),
     ("snapshot_carries_locks_and_decisions", snapshot_carries_locks_and_decisions),
     ("barrier_is_below_every_later_version", barrier_is_below_every_later_version),
@@ -189,6 +190,22 @@ fn locked_entry_does_not_expire(fixture: &mut dyn Fixture) {
     run(&mut replica, TxnCommand::Resolve { id: first, commit: Some(second.0) });
     assert_eq!(replica.apply(expire()), [Outcome::Expired { removed: 1, more: false }]);
     assert_eq!((replica.value("a"), replica.value("b")), (None, Some("1".to_owned())), "its ttl starts at the commit");
+}
+
+fn only_a_time_to_live_starts_again_at_the_commit(fixture: &mut dyn Fixture) {
+    let mut replica = TestReplica::new(fixture);
+    let txn = id(&replica, 1);
+    let due_ms = replica.time_ms + 100;
+    let steps = vec![write(put_ttl("after", "1", 100)), write(put_ttl("at", "1", Expiry::At(due_ms).ttl_ms()))];
+    prepare(&mut replica, txn, steps);
+    replica.time_ms += 50;
+    run(&mut replica, TxnCommand::Resolve { id: txn, commit: Some(txn.0) });
+    replica.time_ms = due_ms - 1;
+    replica.write_ok(vec![put("other", "")]);
+    assert!(replica.value("at").is_some());
+    replica.time_ms = due_ms;
+    replica.write_ok(vec![put("other", "")]);
+    assert!(replica.value("at").is_none() && replica.value("after").is_some());
 }
 
 fn reservation_admits_only_its_holder(fixture: &mut dyn Fixture) {

@@ -1,0 +1,42 @@
+//! When a put's entry expires, and how that is carried in the field `ttl_ms`.
+
+/// Marks a Unix time in `ttl_ms`. No time to live is this long, so older builds refuse it.
+const UNIX_TIME: u64 = 1 << 63;
+
+/// When an entry expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    /// So many milliseconds after the write is applied.
+    After(u64),
+    /// At this time, in Unix milliseconds. Needs [`Expiry::AT_FEATURE_VERSION`].
+    At(u64),
+}
+
+impl Expiry {
+    /// The first feature version whose shards understand [`Expiry::At`].
+    pub const AT_FEATURE_VERSION: u32 = 5;
+
+    /// Reads the `ttl_ms` of a put.
+    #[must_use]
+    pub const fn from_ttl_ms(ttl_ms: u64) -> Self {
+        if ttl_ms & UNIX_TIME == 0 { Expiry::After(ttl_ms) } else { Expiry::At(ttl_ms & !UNIX_TIME) }
+    }
+
+    /// The `ttl_ms` of a put.
+    #[must_use]
+    pub const fn ttl_ms(self) -> u64 {
+        match self {
+            Expiry::After(ms) => ms,
+            Expiry::At(ms) => ms | UNIX_TIME,
+        }
+    }
+
+    /// The time of expiry of a write that is applied at `now_ms`. Both are Unix milliseconds.
+    #[must_use]
+    pub const fn unix_ms(self, now_ms: u64) -> u64 {
+        match self {
+            Expiry::After(ms) => now_ms.saturating_add(ms),
+            Expiry::At(ms) => ms,
+        }
+    }
+}
