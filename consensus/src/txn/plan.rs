@@ -80,6 +80,17 @@ impl<'a> Shards<'a> {
         Ok(match action {
             Action::Get(key) => single(key, &Step::Get),
             Action::Check(key, condition) => single(key, &|key| Step::Check(key, condition.clone())),
+            Action::Watch(key, watch) => {
+                let (shard, key) = self.place(key);
+                let marker = put(watch.row(&key.1), Bytes::new());
+                vec![(shard, Step::Check(key, Condition::Absent)), (shard, marker)]
+            }
+            Action::CheckWatch(key, watch) => {
+                let (shard, key) = self.place(key);
+                let marker = Step::Check(watch.row(&key.1), Condition::Present);
+                // The check of the key locks it until the transaction is decided.
+                vec![(shard, Step::Check(key, Condition::Absent)), (shard, marker)]
+            }
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
                 let is_attached = lease.is_some() && is_final(operation.key());
@@ -198,7 +209,7 @@ impl<'a> Plan<'a> {
 
 fn check_shape(request: &Request) -> Result<(), Refused> {
     let has = |wanted: fn(&Action) -> bool| request.actions.iter().any(|(_, action)| wanted(action));
-    let writes = has(|action| matches!(action, Action::Write(..)));
+    let writes = has(|action| matches!(action, Action::Write(..) | Action::Watch(..)));
     let (field, problem) = match request.id {
         _ if request.actions.is_empty() => ("operations", "is empty: a transaction has at least one"),
         Some(_) if !writes => ("request_id", "a read-only transaction is safe to repeat without one: leave it out"),

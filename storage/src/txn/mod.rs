@@ -14,6 +14,7 @@
 mod footprint;
 pub mod lease;
 pub(crate) mod table;
+pub mod watch;
 
 pub use footprint::{Footprint, Hold};
 pub use table::{Pending, PendingState, Release};
@@ -46,7 +47,7 @@ impl fmt::Display for TxnId {
 pub enum Table {
     /// The user's rows, by placement key.
     Data = 0,
-    /// Leases and their attached keys; see [`lease`]. Has no changelog and no expiry.
+    /// Leases and their attached keys; see [`lease`]. Also [`watch`] markers. Has no changelog and no expiry.
     Leases = 1,
 }
 

@@ -7,6 +7,7 @@
 use super::{
     Footprint, Hold, Key, TxnId,
     lease::{self, LeaseId},
+    watch::{Markers, is_marker},
 };
 use crate::{
     codec::txn::{decode_decision, decode_prepared},
@@ -134,6 +135,7 @@ pub(crate) struct Records {
     pub(crate) leases: BTreeMap<Bytes, Entry>,
     /// The value of its checkpoint row.
     pub(crate) lease_checkpoint: Option<Bytes>,
+    pub(crate) markers: Markers,
 }
 
 impl Records {
@@ -191,6 +193,7 @@ impl Records {
     pub(crate) fn set_lease_row(&mut self, key: Bytes, entry: Option<Entry>) {
         match entry {
             _ if key == lease::CHECKPOINT_KEY => self.lease_checkpoint = entry.and_then(|entry| entry.value),
+            _ if is_marker(&key) => self.markers.set(key, entry.map(|entry| entry.version)),
             Some(entry) if LeaseId::of_row(&key).is_some() => drop(self.leases.insert(key, entry)),
             _ => drop(self.leases.remove(&key)),
         }

@@ -102,7 +102,7 @@ pub fn action(requested: Requested, keyspace: &KeyspaceRow, bytes: &mut usize) -
     *bytes += match &action {
         Action::Write(operation, _) => validate::operation_bytes(operation),
         Action::Check(key, kvorum_storage::Condition::Value(value)) => key.len() + value.len(),
-        Action::Get(key) | Action::Check(key, _) => key.len(),
+        Action::Get(key) | Action::Check(key, _) | Action::Watch(key, _) | Action::CheckWatch(key, _) => key.len(),
         Action::Scan(..) | Action::CheckRange(_) => 0,
     };
     if *bytes > TXN_BYTES_MAX {
@@ -138,7 +138,7 @@ fn range(proto::KeyRange { start, end }: proto::KeyRange) -> Result<PlacementRan
 pub fn key_of(action: &Action) -> Bytes {
     match action {
         Action::Write(operation, _) => operation.key().clone(),
-        Action::Get(key) | Action::Check(key, _) => key.clone(),
+        Action::Get(key) | Action::Check(key, _) | Action::Watch(key, _) | Action::CheckWatch(key, _) => key.clone(),
         Action::Scan(..) | Action::CheckRange(_) => Bytes::new(),
     }
 }

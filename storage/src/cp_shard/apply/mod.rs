@@ -61,6 +61,8 @@ pub(super) struct ApplyContext<'a> {
     expiry_min_ms: Option<u64>,
     /// Whether the first entry of the expiry index may have been removed.
     is_expiry_head_moved: bool,
+    /// Whether the shard may have watch markers.
+    has_markers: bool,
     /// A reusable buffer for key lookups.
     data_key: Vec<u8>,
     /// The current entry's changelog page.
@@ -74,6 +76,7 @@ impl<'a> ApplyContext<'a> {
         let engine = &*shard.engine;
         let spec = shard.spec;
         let txns = &shard.txns;
+        let has_markers = !txns.read().markers.is_empty();
         let expiry_min_ms = state.next_expiry_ms;
         let before = planted!("position-outside-batch").then(|| state.clone());
         let overlay = BatchOverlay::new(engine);
@@ -88,6 +91,7 @@ impl<'a> ApplyContext<'a> {
             before,
             expiry_min_ms,
             is_expiry_head_moved: false,
+            has_markers,
             data_key,
             page,
             collected: None,
@@ -250,6 +254,9 @@ impl<'a> ApplyContext<'a> {
     /// Writes one row change and records it in the changelog.
     fn change_row(&mut self, row: RowChange, author: Author<'_>, images: ChangeImages, is_last_of_batch: bool) {
         let RowChange { key, stored, was_expired, after, version } = row;
+        if self.has_markers {
+            self.remove_markers_of(&key);
+        }
         let data_key = keys::data_key(self.spec.keyspace, &key);
         match &after {
             Some(entry) => self.overlay.put(ColumnFamily::Data, data_key, entry.encode()),
@@ -272,6 +279,18 @@ impl<'a> ApplyContext<'a> {
         };
         let pending = PendingChange { kind, key, version, author, new: after, old };
         self.record_change(pending, images, is_last_of_batch);
+    }
+
+    fn remove_markers_of(&mut self, key: &[u8]) {
+        let rows = self.txns.read().markers.of_key(key);
+        self.remove_markers(rows);
+    }
+
+    fn remove_markers(&mut self, rows: Vec<Bytes>) {
+        for row in rows {
+            self.overlay.delete(ColumnFamily::Meta, keys::lease_key(self.spec.shard, &row));
+            self.txns.write().markers.set(row, None);
+        }
     }
 
     fn expire(&mut self, up_to_ms: u64, images: ChangeImages) -> Result<Outcome, StorageError> {

@@ -15,7 +15,8 @@ use crate::{
     keys::{self, MetaKind},
     planted,
     txn::{
-        Cause, Failure, Key, Span, Step, StepResult, Table, Target, Verdict, fingerprint, lease::LeaseId, table::Intent,
+        Cause, Failure, Key, Span, Step, StepResult, Table, Target, Verdict, fingerprint, lease::LeaseId,
+        table::Intent, watch::is_marker,
     },
 };
 use bytes::Bytes;
@@ -252,6 +253,7 @@ impl Evaluator<'_, '_> {
 fn failure(key: &Key, cause: Cause, found: Option<&Entry>) -> Stop {
     match key.0 {
         Table::Data => Stop::Failed(cause, previous(found)),
+        Table::Leases if is_marker(&key.1) => Stop::Failed(cause, Previous::NotRequested),
         Table::Leases => Stop::Failed(Cause::NoLease, Previous::NotRequested),
     }
 }

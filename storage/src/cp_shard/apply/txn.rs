@@ -20,6 +20,7 @@ use crate::{
     txn::{
         Commit, Finished, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
         table::{CommitRecord, Intent, Prepared},
+        watch::is_marker,
     },
 };
 use kvorum_api::{ShardId, Stamp, Version};
@@ -290,6 +291,7 @@ impl TxnApply<'_, '_> {
                     Some(entry) => context.overlay.put(column, row, entry.encode()),
                     None => context.overlay.delete(column, row),
                 }
+                context.has_markers |= is_marker(&key);
                 context.txns.write().set_lease_row(key, after);
                 continue;
             }
@@ -298,7 +300,13 @@ impl TxnApply<'_, '_> {
             // A put followed by a delete changes nothing if the key was absent.
             if after.is_some() || stored.is_some() && !was_expired {
                 rows.push(RowChange { key, stored, was_expired, after, version });
+            } else if context.has_markers {
+                context.remove_markers_of(&key);
             }
+        }
+        if context.has_markers {
+            let excess = context.txns.read().markers.excess();
+            context.remove_markers(excess);
         }
         context.change_rows(rows, author, self.images);
         Ok(())
