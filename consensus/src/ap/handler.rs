@@ -76,6 +76,7 @@ pub(super) async fn handle(replica: &ApReplica, message: Incoming) -> Result<Byt
         | MessageKind::HashCheck
         | MessageKind::Transaction
         | MessageKind::TermCheck
+        | MessageKind::Server
         | MessageKind::Recover
         | MessageKind::Heartbeats => Err(ApError::WrongKind(message.kind)),
     }

@@ -46,6 +46,8 @@ pub enum MessageKind {
     Transaction = 17,
     /// Node to node: asks whether replicas are still in their leaders' terms. From feature version 4 on.
     TermCheck = 18,
+    /// Node to node: a request that the server around the node answers. From feature version 5 on.
+    Server = 19,
     /// AP: stores writes and adds dots to the version vector.
     Replicate = 20,
     /// AP: reads one key.
@@ -91,6 +93,7 @@ impl MessageKind {
             16 => MessageKind::HashCheck,
             17 => MessageKind::Transaction,
             18 => MessageKind::TermCheck,
+            19 => MessageKind::Server,
             20 => MessageKind::Replicate,
             21 => MessageKind::Read,
             22 => MessageKind::GetVector,

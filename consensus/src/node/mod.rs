@@ -24,6 +24,7 @@ mod eligibility;
 mod handshakes;
 #[cfg(test)]
 mod hibernate_tests;
+mod server_calls;
 mod tasks;
 
 use crate::{
@@ -71,6 +72,7 @@ pub use crate::{
     error::StartError,
     status::{NodeStatus, PeerStatus, WorkerFailure, WorkerStatus},
 };
+pub use server_calls::{ServerCalls, Topic};
 
 /// Timeout of each final write at shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,6 +114,7 @@ pub struct Node {
     metadata: Arc<MetadataService>,
     reconciler: Reconciler,
     transactions: Transactions,
+    server_calls: ServerCalls,
     handshakes: HandshakeTracker,
     workers: Workers,
 }
@@ -165,6 +168,7 @@ impl Node {
             eligibility: EligibilityMonitor::new(Arc::clone(&context)),
             reconciler: Reconciler::new(Arc::clone(&replicas), Arc::clone(&metadata), Arc::clone(&hard_state)),
             transactions: Transactions::new(&context, &replicas, &metadata),
+            server_calls: ServerCalls::new(&context, &metadata),
             context,
             hard_state,
             replicas,
@@ -248,6 +252,11 @@ impl Node {
     /// The transaction and lease service.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// Requests between this node's server and those of other nodes.
+    pub fn server_calls(&self) -> &ServerCalls {
+        &self.server_calls
     }
 
     /// The metadata service.

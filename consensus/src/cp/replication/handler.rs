@@ -85,6 +85,7 @@ pub(crate) async fn handle(group: &Group, message: Incoming) -> Result<Bytes, Rp
         | MessageKind::Heartbeats
         | MessageKind::Transaction
         | MessageKind::TermCheck
+        | MessageKind::Server
         | MessageKind::Recover => return Err(RpcError::WrongKind(message.kind)),
     };
     // If the node was poisoned meanwhile, the vote or acknowledgement may not be durable.

@@ -159,6 +159,7 @@ impl CpReplica {
             | MessageKind::GcFence
             | MessageKind::Transaction
             | MessageKind::TermCheck
+            | MessageKind::Server
             | MessageKind::Recover => {
                 return Err(HandleError::Refused(format!("{:?} is not for a replica", message.kind)));
             }

@@ -1,0 +1,79 @@
+//! Requests between the servers of two nodes, about state that they keep in memory. The node only carries them.
+//!
+//! A request is its topic u8, then its body.
+
+use crate::{
+    context::NodeContext,
+    metadata::MetadataService,
+    net::{
+        peers::{CallError, MessageKind, Outgoing},
+        transport::Lane,
+    },
+};
+use bytes::Bytes;
+use kvorum_api::{NodeId, ReplicaId};
+use kvorum_storage::journal::NODE_GROUP;
+use parking_lot::RwLock;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+const FEATURE_VERSION_MIN: u32 = 5;
+
+/// What a request is about. The numbers are on the wire: append only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Topic {
+    /// The body is a Redis `SCAN` cursor u64. The answer is its key, or empty if the node does not know it.
+    RedisCursor = 1,
+}
+
+type Handler = Box<dyn Fn(Bytes) -> Bytes + Send + Sync>;
+
+/// Sends and answers the requests of one node.
+pub struct ServerCalls {
+    context: Arc<NodeContext>,
+    metadata: Arc<MetadataService>,
+    handlers: RwLock<BTreeMap<u8, Handler>>,
+}
+
+impl ServerCalls {
+    pub(super) fn new(context: &Arc<NodeContext>, metadata: &Arc<MetadataService>) -> Self {
+        ServerCalls { context: context.clone(), metadata: metadata.clone(), handlers: RwLock::default() }
+    }
+
+    /// Answers the requests of a topic from now on. `handler` must not block.
+    pub fn serve(&self, topic: Topic, handler: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) {
+        self.handlers.write().insert(topic as u8, Box::new(handler));
+    }
+
+    /// Sends a request to another node, and returns its answer.
+    ///
+    /// # Errors
+    /// The node did not answer or does not serve the topic, or the cluster is below feature version 5.
+    pub async fn call(&self, to: NodeId, topic: Topic, body: &[u8], timeout: Duration) -> Result<Bytes, CallError> {
+        if self.metadata.map().feature_version.0 < FEATURE_VERSION_MIN {
+            return Err(CallError::Unreachable(format!("this needs feature version {FEATURE_VERSION_MIN}")));
+        }
+        if let Some(why) = self.context.peers.send_block_reason(MessageKind::Server) {
+            return Err(CallError::Unreachable(why));
+        }
+        let request = Outgoing {
+            to,
+            lane: Lane::Data,
+            group: NODE_GROUP,
+            from_replica: ReplicaId(0),
+            to_replica: ReplicaId(0),
+            kind: MessageKind::Server,
+            payload: [&[topic as u8][..], body].concat().into(),
+            timeout,
+        };
+        self.context.peers.call(request).await
+    }
+
+    pub(super) fn handle(&self, mut payload: Bytes) -> Result<Bytes, &'static str> {
+        let handlers = self.handlers.read();
+        match payload.first().and_then(|topic| handlers.get(topic)) {
+            Some(handler) => Ok(handler(payload.split_off(1))),
+            None => Err("this node does not serve the request's topic"),
+        }
+    }
+}
