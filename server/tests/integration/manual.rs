@@ -132,7 +132,7 @@ fn limits_page_has_the_constants_of_the_code() {
     let rows = [
         ("key", format!("1 byte to {}", size(limits::KEY_BYTES_MAX))),
         ("value", value_sizes),
-        ("time to live of a key", format!("{} years", limits::TTL_MS_MAX / (365 * 24 * HOUR_MS))),
+        ("time to live of a key", format!("{} years", count((limits::TTL_MS_MAX / (365 * 24 * HOUR_MS)) as usize))),
         ("siblings of a key", count(limits::SIBLINGS_MAX)),
         ("operations of a batch", count(limits::BATCH_OPERATIONS_MAX)),
         ("keys and values of a batch", size(limits::BATCH_BYTES_MAX)),
