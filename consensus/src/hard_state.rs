@@ -21,10 +21,7 @@
 
 use crate::{
     clock::hlc::Hlc,
-    metadata::{
-        RecoveredShard, RecoveryId,
-        codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
-    },
+    metadata::{RecoveredShard, RecoveryId},
     net::{
         fencing::{BootHistory, BootId, PastBoot, UNKNOWN_NONCE},
         peers::Peers,
@@ -34,8 +31,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kvorum_api::{NodeId, Stamp, StartCount};
 use kvorum_storage::{
     Journal, StorageError,
-    codec::{Reader, Writer},
     journal::{BatchNumber, Completion, MetaRecord, NODE_GROUP},
+    message, record,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -115,8 +112,7 @@ impl NodeHardState {
     /// # Errors
     /// An unknown format or malformed bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
-        let unknown =
-            |recovered_batch: String| StorageError::UnknownFormat { what: "node hard state", found: recovered_batch };
+        let unknown = |found: String| StorageError::UnknownFormat { what: "node hard state", found };
         if bytes.len() < 11 || !(FORMAT_WITHOUT_BOOTS..=FORMAT).contains(&bytes[0]) {
             return Err(unknown(format!("{} bytes, format {:?}", bytes.len(), bytes.first())));
         }
@@ -348,7 +344,6 @@ impl HardStateWriter {
 
 /// The format of [`FencedNodes`], and its flag for a forced metadata group.
 const FENCED_FORMAT: u8 = 1;
-const HAS_METADATA: u8 = 1;
 
 /// The nodes that this node has permanently fenced off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -361,40 +356,8 @@ pub struct FencedNodes {
     pub metadata: Option<RecoveredShard>,
 }
 
-impl FencedNodes {
-    /// Encodes the fenced nodes.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FENCED_FORMAT, 64);
-        put_fenced_nodes(&mut writer, self);
-        writer.finish()
-    }
-
-    /// Decodes the fenced nodes.
-    ///
-    /// # Errors
-    /// An unknown format or malformed bytes.
-    pub fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("fenced nodes", bytes, FENCED_FORMAT)?;
-        let fenced = fenced_nodes(&mut reader)?;
-        reader.end()?;
-        Ok(fenced)
-    }
-}
-
-pub(crate) fn put_fenced_nodes(writer: &mut Writer, fenced: &FencedNodes) {
-    put_recovery_id(writer, fenced.id);
-    put_nodes(writer, &fenced.lost);
-    writer.u8(if fenced.metadata.is_some() { HAS_METADATA } else { 0 });
-    fenced.metadata.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
-}
-
-pub(crate) fn fenced_nodes(reader: &mut Reader) -> Result<FencedNodes, StorageError> {
-    let id = recovery_id(reader)?;
-    let lost = nodes(reader)?;
-    let has_metadata = reader.flags(HAS_METADATA)? & HAS_METADATA != 0;
-    Ok(FencedNodes { id, lost, metadata: if has_metadata { Some(recovered_shard(reader)?) } else { None } })
-}
+record!(FencedNodes { id, lost, metadata });
+message!(FencedNodes, FENCED_FORMAT, "fenced nodes");
 
 #[cfg(test)]
 mod tests {

@@ -21,7 +21,6 @@ pub mod ap;
 pub mod backup;
 pub mod batching;
 pub mod clock;
-pub mod codec;
 pub mod config;
 pub mod context;
 pub mod cp;

@@ -38,7 +38,8 @@ const HAS_RANGE: u8 = 1;
 const HAS_END: u8 = 2;
 
 /// Returns `bit` if `is_set`, otherwise 0.
-pub(crate) fn flag(bit: u8, is_set: bool) -> u8 {
+#[must_use]
+pub fn flag(bit: u8, is_set: bool) -> u8 {
     if is_set { bit } else { 0 }
 }
 
@@ -56,7 +57,8 @@ impl Writer {
     }
 
     /// A writer that does not emit a format byte, with room for `capacity` bytes.
-    pub(crate) fn with_capacity(capacity: usize) -> Self {
+    #[must_use]
+    pub fn with_capacity(capacity: usize) -> Self {
         Writer(Vec::with_capacity(capacity))
     }
 
@@ -215,7 +217,8 @@ impl Reader {
     }
 
     /// A reader that does not consume a format byte.
-    pub(crate) fn without_format(what: &'static str, bytes: Bytes) -> Self {
+    #[must_use]
+    pub fn without_format(what: &'static str, bytes: Bytes) -> Self {
         Reader(ByteReader::new(what, bytes))
     }
 

@@ -28,6 +28,8 @@ pub mod crdt;
 pub mod engine;
 pub mod entry;
 pub mod error;
+#[cfg(any(test, feature = "suite"))]
+pub mod golden;
 pub mod journal;
 pub mod keys;
 #[cfg(any(test, feature = "suite"))]

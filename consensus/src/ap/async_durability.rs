@@ -141,7 +141,7 @@ impl RestartRecovery {
     }
 
     async fn notify_unclean_restart(&self, peer: Peer) {
-        let request = encode_boot(self.boot());
+        let request = encode_boot(&self.boot());
         if let Err(error) = self.core.send(MessageKind::UncleanRestart, Lane::Control, peer, request, RPC_TIMEOUT).await
         {
             let shard = self.core.shard_id();

@@ -1,9 +1,6 @@
 //! Errors of the work between AP replicas. Their texts reach peers as refusals, and operators in status reports.
 
-use crate::{
-    codec::DecodeError,
-    net::message::{CallError, MessageKind},
-};
+use crate::net::message::{CallError, MessageKind};
 use kvorum_api::{NodeId, ReplicaId, ShardId, Stamp, VersionVector};
 use kvorum_storage::StorageError;
 use std::sync::Arc;
@@ -15,8 +12,6 @@ use tokio::sync::AcquireError;
 pub(crate) enum ApError {
     #[error(transparent)]
     Storage(#[from] StorageError),
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]

@@ -14,10 +14,7 @@
 //! The check does not decide which replica is right. An administrator has to.
 
 use super::{
-    codec::consistency_check::{
-        AppliedHash, HashCheckResult, decode_hash_check_request, decode_hash_check_result, encode_hash_check_request,
-        encode_hash_check_result,
-    },
+    codec::consistency_check::{AppliedHash, HashCheckResult, decode_hash_check_request, encode_hash_check_request},
     metrics,
     state::{GroupState, RaftRole},
 };
@@ -162,7 +159,7 @@ async fn send_hash_check(core: &GroupState, other: u64, payload: Bytes) -> HashC
         payload,
         timeout: core.context.timing.election_min,
     });
-    call.await.ok().and_then(|response| decode_hash_check_result(response).ok()).unwrap_or(HashCheckResult::Unknown)
+    call.await.ok().and_then(|response| HashCheckResult::decode(response).ok()).unwrap_or(HashCheckResult::Unknown)
 }
 
 /// Handles a leader's hash check.
@@ -176,7 +173,7 @@ pub(crate) fn handle_hash_check(core: &GroupState, from: u64, payload: Bytes) ->
         HashCheckResult::Match => core.store.hash_history.clear_difference(|_| true),
         HashCheckResult::Unknown => {}
     }
-    Ok(encode_hash_check_result(result))
+    Ok(result.encode())
 }
 
 fn report_difference(core: &GroupState, other: u64, why: String) {

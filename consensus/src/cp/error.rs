@@ -1,6 +1,6 @@
 //! The errors of inbound Raft RPCs.
 
-use crate::{codec::DecodeError, net::message::MessageKind};
+use crate::net::message::MessageKind;
 use kvorum_api::ReadError;
 use kvorum_storage::StorageError;
 use thiserror::Error;
@@ -31,7 +31,7 @@ pub enum RpcError {
     #[error("{0}")]
     Raft(String),
     #[error(transparent)]
-    Decode(#[from] DecodeError),
+    Decode(#[from] StorageError),
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error(transparent)]
@@ -60,5 +60,5 @@ pub enum SnapshotError {
     #[error("{0}")]
     Raft(String),
     #[error(transparent)]
-    Decode(#[from] DecodeError),
+    Decode(#[from] StorageError),
 }

@@ -10,18 +10,24 @@
 //! entries are in the journal and outlive the Raft instance. The agreement only avoids an election when the group
 //! wakes.
 
-use super::{codec::raft::decode_vote, group::Group, state::RaftRole, types::LogId};
-use crate::{
-    codec::{DecodeError, Reader, begin, put_bytes},
-    net::{
-        peers::{MessageKind, Outgoing},
-        transport::Lane,
-    },
+use super::{
+    codec::{FORMAT, raft::decode_vote},
+    group::Group,
+    state::RaftRole,
+    types::LogId,
 };
-use bytes::{BufMut, Bytes};
+use crate::net::{
+    peers::{MessageKind, Outgoing},
+    transport::Lane,
+};
+use bytes::Bytes;
 use futures::future::join_all;
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
-use kvorum_storage::Journal;
+use kvorum_storage::{
+    Journal,
+    codec::field::{Decoded, decode, encode},
+    message, record,
+};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::time::sleep;
@@ -109,36 +115,17 @@ pub(crate) struct HibernateRequest {
     pub(crate) index: u64,
 }
 
-impl HibernateRequest {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = begin(16);
-        out.put_u64(self.term);
-        out.put_u64(self.index);
-        out.freeze()
-    }
-
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "hibernate request")?;
-        let request = HibernateRequest { term: reader.u64()?, index: reader.u64()? };
-        reader.end()?;
-        Ok(request)
-    }
-}
+record!(HibernateRequest { term, index });
+message!(HibernateRequest, FORMAT, "hibernate request");
 
 /// Encodes a follower's response: `Ok` if it agrees, otherwise the reason.
 pub(crate) fn encode_hibernate_response(response: &Result<(), HibernateRefusal>) -> Bytes {
     let why = response.as_ref().err().map_or_else(String::new, ToString::to_string);
-    let mut out = begin(5 + why.len());
-    out.put_u8(u8::from(response.is_ok()));
-    put_bytes(&mut out, why.as_bytes());
-    out.freeze()
+    encode(FORMAT, &(response.is_ok(), why))
 }
 
-pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Result<Result<(), HibernateRefusal>, DecodeError> {
-    let mut reader = Reader::open(bytes, "hibernate response")?;
-    let is_agreed = reader.bool()?;
-    let why = reader.bytes()?;
-    reader.end()?;
+pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Decoded<Result<(), HibernateRefusal>> {
+    let (is_agreed, why): (bool, Bytes) = decode("hibernate response", bytes, FORMAT)?;
     Ok(if is_agreed { Ok(()) } else { Err(HibernateRefusal::Remote(String::from_utf8_lossy(&why).into_owned())) })
 }
 

@@ -43,14 +43,19 @@ use super::{
 use bytes::Bytes;
 use kvorum_api::{
     KeyspaceId, Limits, MergeRule, Mode, NodeId, OperatorId, PlacementRange, ReadLevel, ReplicaId, ShardId, Sharding,
-    Stamp, WriteAck,
+    WriteAck,
 };
 use kvorum_storage::{
     StorageError,
-    codec::{Reader, Writer, field::Field},
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field},
+        flag,
+    },
     command::ChangeImages,
+    record, tagged,
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 /// The format of maps this build writes.
 const FORMAT: u8 = 1;
@@ -58,67 +63,100 @@ const FORMAT: u8 = 1;
 /// The newest format of a row that this build knows.
 const ROW_FORMAT_MAX: u8 = 5;
 
-const HAS_LEASES: u8 = 1;
+/// Flags of a membership change.
+const ADDS: u8 = 1;
+const REMOVES: u8 = 2;
+
+/// The layout of other crates' types in metadata.
+pub(crate) enum Meta {}
+
+/// The layout of a row in format 1. Its id is in its key, and later formats append the other skipped fields.
+enum Format1 {}
+
+tagged!(RowKey {
+    b'n' => Node { 0: id },
+    b'k' => Keyspace { 0: id },
+    b's' => Shard { 0: id },
+    b'o' => Operator { 0: id },
+    b'r' => Recovery { 0: id },
+    b'a' => Access { 0: id },
+    b'm' => Metadata {},
+    b'i' => Counters {},
+    b'b' => ClusterVersion {},
+});
+
+record!(NodeRow as Format1 { client, peer, zone, directory } skip {
+    node: NodeId::default(),
+    state: NodeState::Active,
+    feature_version: ClusterVersion(1),
+    build: String::new(),
+});
+record!(KeyspaceRow as Format1 {
+    name, mode, sharding as Meta, replicas, read_level, limits, images, has_leases, created_ms
+} skip {
+    id: KeyspaceId::default(),
+    write_ack: WriteAck::Quorum,
+    merge: MergeRule::Lww,
+    interval_ms: 0,
+    options: KeyspaceOptions::default(),
+});
+record!(ShardRow as Format1 {
+    keyspace, range as Meta, epoch, incarnation, initial_members, preferred_leader, stage
+} skip {
+    shard: ShardId::default(),
+    replicas: Vec::new(),
+});
+record!(OperatorRow as Format1 { shard, task, origin, cause, state, created_ms, ended_ms } skip {
+    id: OperatorId::default(),
+});
+record!(RecoveryRow as Format1 { lost, at_ms, revision, shards } skip { id: RecoveryId::default(), torn: None });
+record!(Counters as Format1 { serial, next_node, next_keyspace, next_shard, next_replica } skip {
+    next_operator: OperatorId(1),
+});
+
+record!(ClusterVersion { 0 });
+record!(ReplicaRow { replica, node, state });
+record!(RecoveryId { stamp, node });
+record!(RecoveredShard { shard, source, successor, last, committed, written_ms, voters, lost });
+record!(Limits as Meta { key_bytes_max, value_bytes_max, batch_operations_max, batch_bytes_max });
+
+tagged!(Mode as Meta { 1 => Cp {}, 2 => Ap {} });
+tagged!(Sharding as Meta { 1 => Range {}, 2 => Hash {} });
+tagged!(WriteAck as Meta { 1 => One {}, 2 => Quorum {}, 3 => All {}, 4 => LocalQuorum {} });
+tagged!(MergeRule as Meta { 0 => Lww {}, 1 => Siblings {}, 2 => Counter {}, 3 => Set {} });
+tagged!(ChangeImages as Meta { 1 => Keys {}, 2 => New {}, 3 => NewAndOld {} });
+tagged!(NodeState { 1 => Active {}, 2 => Draining {}, 3 => Forgetting {} });
+tagged!(ShardStage { 1 => Creating {}, 2 => Ready {} });
+tagged!(ReplicaState { 1 => Member {}, 2 => Joining {}, 3 => Leaving {} });
+tagged!(Origin { 1 => User {}, 2 => Drain {}, 3 => Repair {}, 4 => Balance {} });
+tagged!(OperatorState {
+    1 => Running {},
+    2 => Cancelling {},
+    3 => Done {},
+    4 => Cancelled {},
+    5 => Failed { 0: why },
+});
+tagged!(Task {
+    2 => Lead { 0: node },
+} put(writer) {
+    Task::Change { add, remove } => put_change(writer, *add, *remove),
+} get(reader) {
+    1 => change(reader)?,
+});
 
 impl RowKey {
     /// The key in group 0.
     #[must_use]
     pub fn encode(self) -> Bytes {
-        let mut key = Vec::with_capacity(9);
-        match self {
-            RowKey::Node(node) => {
-                key.push(b'n');
-                key.extend_from_slice(&node.0.to_be_bytes());
-            }
-            RowKey::Keyspace(keyspace) => {
-                key.push(b'k');
-                key.extend_from_slice(&keyspace.0.to_be_bytes());
-            }
-            RowKey::Shard(shard) => {
-                key.push(b's');
-                key.extend_from_slice(&shard.0.to_be_bytes());
-            }
-            RowKey::Operator(operator) => {
-                key.push(b'o');
-                key.extend_from_slice(&operator.0.to_be_bytes());
-            }
-            RowKey::Recovery(id) => {
-                key.push(b'r');
-                key.extend_from_slice(&id.stamp.0.to_be_bytes());
-                key.extend_from_slice(&id.node.0.to_be_bytes());
-            }
-            RowKey::Access(id) => {
-                key.push(b'a');
-                key.extend_from_slice(&id.to_be_bytes());
-            }
-            RowKey::Metadata => key.push(b'm'),
-            RowKey::Counters => key.push(b'i'),
-            RowKey::ClusterVersion => key.push(b'b'),
-        }
-        Bytes::from(key)
+        let mut writer = Writer::with_capacity(9);
+        self.put(&mut writer);
+        writer.finish()
     }
 
     /// Decodes a key; `None` for a kind of row that this build does not know.
     #[must_use]
     pub fn decode(key: &[u8]) -> Option<Self> {
-        let (kind, id) = key.split_first()?;
-        let word = || id.try_into().ok().map(u64::from_be_bytes);
-        match kind {
-            b'n' => word().map(|node| RowKey::Node(NodeId(node))),
-            b'k' => id.try_into().ok().map(|id| RowKey::Keyspace(KeyspaceId(u32::from_be_bytes(id)))),
-            b's' => word().map(|shard| RowKey::Shard(ShardId(shard))),
-            b'o' => word().map(|operator| RowKey::Operator(OperatorId(operator))),
-            b'r' => {
-                let (stamp, node) = id.split_first_chunk()?;
-                let node = NodeId(u64::from_be_bytes(node.try_into().ok()?));
-                Some(RowKey::Recovery(RecoveryId { stamp: Stamp(u64::from_be_bytes(*stamp)), node }))
-            }
-            b'a' => id.try_into().ok().map(|id| RowKey::Access(u128::from_be_bytes(id))),
-            b'b' if id.is_empty() => Some(RowKey::ClusterVersion),
-            b'm' if id.is_empty() => Some(RowKey::Metadata),
-            b'i' if id.is_empty() => Some(RowKey::Counters),
-            _ => None,
-        }
+        Reader::without_format("metadata key", Bytes::copy_from_slice(key)).last_field().ok()
     }
 }
 
@@ -126,26 +164,28 @@ impl Row {
     /// The value in group 0.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(self.format(), 96);
+        let format = self.format();
+        let mut writer = Writer::new(format, 96);
         match self {
-            Row::Node(row) => put_node(&mut writer, row),
-            Row::Keyspace(row) => put_keyspace(&mut writer, row),
-            Row::Shard(row) => put_shard(&mut writer, row),
-            Row::Metadata(replicas) => put_replicas(&mut writer, replicas),
-            Row::Operator(row) => put_operator(&mut writer, row),
-            Row::ClusterVersion(cluster_version) => writer.u32(cluster_version.0),
-            Row::Recovery(row) => {
-                put_recovery(&mut writer, row);
-                row.torn.iter().for_each(|torn| torn.put(&mut writer));
+            Row::Node(row) => {
+                row.put(&mut writer);
+                row.state.put(&mut writer);
+                row.feature_version.put(&mut writer);
+                row.build.put(&mut writer);
             }
-            Row::Access(_, value) => writer.bytes(value),
+            Row::Keyspace(row) => put_keyspace(&mut writer, format, row),
+            Row::Shard(row) => {
+                row.put(&mut writer);
+                row.replicas.put(&mut writer);
+            }
+            Row::Metadata(replicas) => replicas.put(&mut writer),
+            Row::Operator(row) => row.put(&mut writer),
+            Row::ClusterVersion(version) => version.put(&mut writer),
+            Row::Recovery(row) => put_recovery(&mut writer, row),
+            Row::Access(_, value) => value.put(&mut writer),
             Row::Counters(counters) => {
-                writer.u64(counters.serial);
-                writer.u64(counters.next_node.0);
-                writer.u32(counters.next_keyspace.0);
-                writer.u64(counters.next_shard.0);
-                writer.u64(counters.next_replica.0);
-                writer.u64(counters.next_operator.0);
+                counters.put(&mut writer);
+                counters.next_operator.put(&mut writer);
             }
         }
         writer.finish()
@@ -156,7 +196,7 @@ impl Row {
         match self {
             Row::Keyspace(row) if row.options.drop != DropState::default() => 5,
             Row::Keyspace(row) if row.options != KeyspaceOptions::default() => 4,
-            // Use the lowest format that fits, so that an older build rejects only the rows it cannot represent.
+            // Use the lowest format that fits, so that an older build refuses only the rows it cannot represent.
             Row::Keyspace(row) if row.merge != MergeRule::Lww || row.interval_ms > 0 => 3,
             Row::Keyspace(row) if row.mode == Mode::Ap => 2,
             Row::Recovery(row) if row.torn.is_some() => 2,
@@ -171,31 +211,41 @@ impl Row {
     /// An unknown format or malformed bytes.
     pub fn decode(key: RowKey, value: Bytes) -> Result<Self, StorageError> {
         let (mut reader, format) = Reader::open_up_to("metadata row", value, ROW_FORMAT_MAX)?;
+        let reader = &mut reader;
         let row = match key {
-            RowKey::Node(id) => Row::Node(node(&mut reader, format, id)?),
-            RowKey::Keyspace(id) => Row::Keyspace(keyspace(&mut reader, format, id)?),
-            RowKey::Shard(id) => Row::Shard(shard(&mut reader, format, id)?),
-            RowKey::Metadata => Row::Metadata(metadata(&mut reader, format)?),
-            RowKey::Operator(id) => Row::Operator(operator(&mut reader, id)?),
-            RowKey::ClusterVersion => Row::ClusterVersion(ClusterVersion(reader.u32()?)),
-            RowKey::Recovery(id) => {
-                let row = recovery(&mut reader, id)?;
-                let torn = if format == 1 { None } else { Some(Field::get(&mut reader)?) };
-                Row::Recovery(RecoveryRow { torn, ..row })
+            RowKey::Node(node) => {
+                let mut row = NodeRow { node, ..Field::get(reader)? };
+                if format >= 2 {
+                    row.state = Field::get(reader)?;
+                    row.feature_version = Field::get(reader)?;
+                    row.build = Field::get(reader)?;
+                }
+                Row::Node(row)
             }
-            RowKey::Access(id) => Row::Access(id, Bytes::copy_from_slice(&reader.bytes()?)),
-            RowKey::Counters => Row::Counters(Counters {
-                serial: reader.u64()?,
-                next_node: NodeId(reader.u64()?),
-                next_keyspace: KeyspaceId(reader.u32()?),
-                next_shard: ShardId(reader.u64()?),
-                next_replica: ReplicaId(reader.u64()?),
-                next_operator: OperatorId(if format == 1 { 1 } else { reader.u64()? }),
-            }),
+            RowKey::Keyspace(id) => Row::Keyspace(keyspace(reader, format, id)?),
+            RowKey::Shard(shard) => {
+                let mut row = ShardRow { shard, ..Field::get(reader)? };
+                row.replicas =
+                    if format == 1 { ReplicaRow::members(&row.initial_members) } else { Field::get(reader)? };
+                Row::Shard(row)
+            }
+            RowKey::Metadata if format == 1 => Row::Metadata(ReplicaRow::members(&Vec::<Address>::get(reader)?)),
+            RowKey::Metadata => Row::Metadata(Field::get(reader)?),
+            RowKey::Operator(id) => Row::Operator(OperatorRow { id, ..Field::get(reader)? }),
+            RowKey::ClusterVersion => Row::ClusterVersion(Field::get(reader)?),
+            RowKey::Recovery(id) => Row::Recovery(recovery(reader, id, format >= 2)?),
+            RowKey::Access(id) => Row::Access(id, unshared(&reader.bytes()?)),
+            RowKey::Counters => {
+                let mut counters = Counters::get(reader)?;
+                if format >= 2 {
+                    counters.next_operator = Field::get(reader)?;
+                }
+                Row::Counters(counters)
+            }
         };
         reader.end()?;
         if row.format() < format {
-            return Err(StorageError::UnknownFormat { what: "metadata row", found: format!("format {format}") });
+            return Err(reader.format_error(format!("format {format}")));
         }
         Ok(row)
     }
@@ -249,478 +299,150 @@ impl ClusterMap {
     }
 }
 
-fn put_node(writer: &mut Writer, row: &NodeRow) {
-    [&row.client, &row.peer, &row.zone].into_iter().for_each(|text| writer.bytes(text.as_bytes()));
-    writer.u128(row.directory);
-    writer.u8(node_state_number(row.state));
-    writer.u32(row.feature_version.0);
-    writer.bytes(row.build.as_bytes());
+/// A copy, so that a long-lived row does not pin the message or page that it was read from.
+pub(super) fn unshared(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(bytes)
 }
 
-fn node(reader: &mut Reader, format: u8, node: NodeId) -> Result<NodeRow, StorageError> {
-    let client = text(reader)?;
-    let peer = text(reader)?;
-    let zone = text(reader)?;
-    let directory = reader.u128()?;
-    let (state, cluster_version, build) = match format {
-        1 => (NodeState::Active, ClusterVersion(1), String::new()),
-        _ => (node_state(reader)?, ClusterVersion(reader.u32()?), text(reader)?),
-    };
-    Ok(NodeRow { node, client, peer, zone, directory, state, feature_version: cluster_version, build })
-}
-
-pub(super) fn node_state_number(state: NodeState) -> u8 {
-    match state {
-        NodeState::Active => 1,
-        NodeState::Draining => 2,
-        NodeState::Forgetting => 3,
+fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
+    row.put(writer);
+    if format >= 2 {
+        row.write_ack.put(writer);
     }
-}
-
-pub(super) fn node_state(reader: &mut Reader) -> Result<NodeState, StorageError> {
-    match reader.u8()? {
-        1 => Ok(NodeState::Active),
-        2 => Ok(NodeState::Draining),
-        3 => Ok(NodeState::Forgetting),
-        other => Err(reader.format_error(format!("state {other} of a node"))),
+    if format >= 3 {
+        row.merge.put(writer);
+        row.interval_ms.put(writer);
     }
-}
-
-fn put_keyspace(writer: &mut Writer, row: &KeyspaceRow) {
-    writer.bytes(row.name.as_bytes());
-    writer.u8(mode_number(row.mode));
-    writer.u8(sharding_number(row.sharding));
-    writer.u32(row.replicas);
-    put_level(writer, row.read_level);
-    let limits = row.limits;
-    let sizes = [limits.key_bytes_max, limits.value_bytes_max, limits.batch_operations_max, limits.batch_bytes_max];
-    sizes.into_iter().for_each(|size| writer.u64(size as u64));
-    writer.u8(row.images as u8);
-    writer.u8(if row.has_leases { HAS_LEASES } else { 0 });
-    writer.u64(row.created_ms);
-    let has_options = row.options != KeyspaceOptions::default();
-    if row.mode == Mode::Ap || has_options {
-        writer.u8(ack_number(row.write_ack));
+    if format >= 4 {
+        row.options.put(writer);
     }
-    if row.merge != MergeRule::Lww || row.interval_ms > 0 || has_options {
-        writer.u8(merge_number(row.merge));
-        writer.u32(row.interval_ms);
-    }
-    if has_options {
-        row.options.encode(writer);
-    }
-    if row.options.drop != DropState::default() {
+    if format >= 5 {
         row.options.drop.put(writer);
     }
 }
 
-fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Result<KeyspaceRow, StorageError> {
-    let row = KeyspaceRow {
-        id,
-        name: text(reader)?,
-        mode: mode(reader)?,
-        sharding: sharding(reader)?,
-        replicas: reader.u32()?,
-        read_level: level(reader)?,
-        write_ack: WriteAck::Quorum,
-        merge: MergeRule::Lww,
-        interval_ms: 0,
-        limits: Limits {
-            key_bytes_max: size(reader)?,
-            value_bytes_max: size(reader)?,
-            batch_operations_max: size(reader)?,
-            batch_bytes_max: size(reader)?,
-        },
-        images: images(reader)?,
-        has_leases: reader.flags(HAS_LEASES)? & HAS_LEASES != 0,
-        options: KeyspaceOptions::default(),
-        created_ms: reader.u64()?,
-    };
-    match (row.mode, format) {
-        (Mode::Cp, 1) => Ok(row),
-        (Mode::Ap, 2) => Ok(KeyspaceRow { write_ack: ack(reader)?, ..row }),
-        (Mode::Ap, 3) => {
-            Ok(KeyspaceRow { write_ack: ack(reader)?, merge: merge(reader)?, interval_ms: reader.u32()?, ..row })
-        }
-        (_, 4 | 5) => {
-            let mut row = KeyspaceRow {
-                write_ack: ack(reader)?,
-                merge: merge(reader)?,
-                interval_ms: reader.u32()?,
-                options: KeyspaceOptions::decode(reader)?,
-                ..row
-            };
-            if format == 5 {
-                row.options.drop = DropState::get(reader)?;
-            }
-            Ok(row)
-        }
-        (mode, format) => Err(reader.format_error(format!("a keyspace of mode {mode} in format {format}"))),
+fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Decoded<KeyspaceRow> {
+    let mut row = KeyspaceRow { id, ..Field::get(reader)? };
+    if !matches!((row.mode, format), (Mode::Cp, 1) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
+        return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
+    }
+    if format >= 2 {
+        row.write_ack = Field::get(reader)?;
+    }
+    if format >= 3 {
+        row.merge = Field::get(reader)?;
+        row.interval_ms = Field::get(reader)?;
+    }
+    if format >= 4 {
+        row.options = Field::get(reader)?;
+    }
+    if format >= 5 {
+        row.options.drop = Field::get(reader)?;
+    }
+    Ok(row)
+}
+
+/// Writes a recovery without its id. The row's format or the command's tag says whether torn transactions follow.
+pub(super) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
+    row.put(writer);
+    if let Some(torn) = &row.torn {
+        torn.put(writer);
     }
 }
 
-pub(super) fn text(reader: &mut Reader) -> Result<String, StorageError> {
-    let bytes = reader.bytes()?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| reader.format_error("a text that is not UTF-8"))
-}
-
-fn size(reader: &mut Reader) -> Result<usize, StorageError> {
-    let size = reader.u64()?;
-    usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
-}
-
-pub(super) fn mode_number(mode: Mode) -> u8 {
-    match mode {
-        Mode::Cp => 1,
-        Mode::Ap => 2,
-    }
-}
-
-pub(super) fn mode(reader: &mut Reader) -> Result<Mode, StorageError> {
-    match reader.u8()? {
-        1 => Ok(Mode::Cp),
-        2 => Ok(Mode::Ap),
-        other => Err(reader.format_error(format!("mode {other}"))),
-    }
-}
-
-/// A row without a merge rule is LWW.
-pub(super) fn merge_number(rule: MergeRule) -> u8 {
-    match rule {
-        MergeRule::Lww => 0,
-        MergeRule::Siblings => 1,
-        MergeRule::Counter => 2,
-        MergeRule::Set => 3,
-    }
-}
-
-pub(super) fn merge(reader: &mut Reader) -> Result<MergeRule, StorageError> {
-    let number = reader.u8()?;
-    let rule = MergeRule::ALL.into_iter().find(|rule| merge_number(*rule) == number);
-    rule.ok_or_else(|| reader.format_error(format!("merge rule {number}")))
-}
-
-pub(super) fn ack_number(ack: WriteAck) -> u8 {
-    match ack {
-        WriteAck::One => 1,
-        WriteAck::Quorum => 2,
-        WriteAck::All => 3,
-        WriteAck::LocalQuorum => 4,
-    }
-}
-
-pub(super) fn ack(reader: &mut Reader) -> Result<WriteAck, StorageError> {
-    match reader.u8()? {
-        1 => Ok(WriteAck::One),
-        2 => Ok(WriteAck::Quorum),
-        3 => Ok(WriteAck::All),
-        4 => Ok(WriteAck::LocalQuorum),
-        other => Err(reader.format_error(format!("acknowledgement {other}"))),
-    }
-}
-
-pub(super) fn sharding_number(sharding: Sharding) -> u8 {
-    match sharding {
-        Sharding::Range => 1,
-        Sharding::Hash => 2,
-    }
-}
-
-pub(super) fn sharding(reader: &mut Reader) -> Result<Sharding, StorageError> {
-    match reader.u8()? {
-        1 => Ok(Sharding::Range),
-        2 => Ok(Sharding::Hash),
-        other => Err(reader.format_error(format!("sharding {other}"))),
-    }
-}
-
-pub(super) fn images(reader: &mut Reader) -> Result<ChangeImages, StorageError> {
-    match reader.u8()? {
-        1 => Ok(ChangeImages::Keys),
-        2 => Ok(ChangeImages::New),
-        3 => Ok(ChangeImages::NewAndOld),
-        other => Err(reader.format_error(format!("images {other}"))),
-    }
-}
-
-pub(super) fn put_level(writer: &mut Writer, level: ReadLevel) {
-    let (number, ms) = match level {
-        ReadLevel::Linearizable => (1, 0),
-        ReadLevel::Session => (2, 0),
-        ReadLevel::Bounded(bound) => (3, bound.as_millis() as u64),
-        ReadLevel::Local => (4, 0),
-        ReadLevel::One => (5, 0),
-        ReadLevel::Quorum => (6, 0),
-        ReadLevel::All => (7, 0),
-    };
-    writer.u8(number);
-    writer.u64(ms);
-}
-
-pub(super) fn level(reader: &mut Reader) -> Result<ReadLevel, StorageError> {
-    let number = reader.u8()?;
-    let ms = reader.u64()?;
-    Ok(match number {
-        1 => ReadLevel::Linearizable,
-        2 => ReadLevel::Session,
-        3 => ReadLevel::Bounded(Duration::from_millis(ms)),
-        4 => ReadLevel::Local,
-        5 => ReadLevel::One,
-        6 => ReadLevel::Quorum,
-        7 => ReadLevel::All,
-        other => return Err(reader.format_error(format!("level {other}"))),
-    })
-}
-
-const HAS_END: u8 = 1;
-const ADDS: u8 = 1;
-const REMOVES: u8 = 2;
-
-pub(crate) fn put_shard(writer: &mut Writer, row: &ShardRow) {
-    writer.u32(row.keyspace.0);
-    writer.u8(if row.range.end.is_some() { HAS_END } else { 0 });
-    writer.bytes(&row.range.start);
-    row.range.end.iter().for_each(|end| writer.bytes(end));
-    writer.u64(row.epoch);
-    writer.u32(row.incarnation);
-    put_addresses(writer, &row.initial_members);
-    writer.u64(row.preferred_leader.0);
-    writer.u8(match row.stage {
-        ShardStage::Creating => 1,
-        ShardStage::Ready => 2,
-    });
-    put_replicas(writer, &row.replicas);
-}
-
-pub(crate) fn shard(reader: &mut Reader, format: u8, id: ShardId) -> Result<ShardRow, StorageError> {
-    let keyspace = KeyspaceId(reader.u32()?);
-    let has_end = reader.flags(HAS_END)? & HAS_END != 0;
-    // Copied, so that the row does not pin the page it was read from.
-    let start = Bytes::copy_from_slice(&reader.bytes()?);
-    let end = if has_end { Some(Bytes::copy_from_slice(&reader.bytes()?)) } else { None };
-    let epoch = reader.u64()?;
-    let incarnation = reader.u32()?;
-    let initial_members = addresses(reader)?;
-    let preferred_leader = NodeId(reader.u64()?);
-    let stage = match reader.u8()? {
-        1 => ShardStage::Creating,
-        2 => ShardStage::Ready,
-        other => return Err(reader.format_error(format!("stage {other}"))),
-    };
-    let replicas = if format == 1 { ReplicaRow::members(&initial_members) } else { replicas(reader)? };
-    let range = PlacementRange { start, end };
-    Ok(ShardRow { shard: id, keyspace, range, epoch, incarnation, initial_members, replicas, preferred_leader, stage })
-}
-
-/// Decodes the replicas of the metadata group.
-pub(crate) fn metadata(reader: &mut Reader, format: u8) -> Result<Vec<ReplicaRow>, StorageError> {
-    if format == 1 { Ok(ReplicaRow::members(&addresses(reader)?)) } else { replicas(reader) }
-}
-
-pub(crate) fn put_replicas(writer: &mut Writer, replicas: &[ReplicaRow]) {
-    writer.count(replicas.len());
-    for row in replicas {
-        put_address(writer, row.address());
-        writer.u8(match row.state {
-            ReplicaState::Member => 1,
-            ReplicaState::Joining => 2,
-            ReplicaState::Leaving => 3,
-        });
-    }
-}
-
-fn replicas(reader: &mut Reader) -> Result<Vec<ReplicaRow>, StorageError> {
-    let row = |reader: &mut Reader| {
-        let (replica, node) = address(reader)?;
-        let state = match reader.u8()? {
-            1 => ReplicaState::Member,
-            2 => ReplicaState::Joining,
-            3 => ReplicaState::Leaving,
-            other => return Err(reader.format_error(format!("replica state {other}"))),
-        };
-        Ok(ReplicaRow { replica, node, state })
-    };
-    (0..reader.count(17)?).map(|_| row(reader)).collect()
-}
-
-pub(crate) fn addresses(reader: &mut Reader) -> Result<Vec<(ReplicaId, NodeId)>, StorageError> {
-    (0..reader.count(16)?).map(|_| address(reader)).collect()
-}
-
-pub(crate) fn put_addresses(writer: &mut Writer, addresses: &[(ReplicaId, NodeId)]) {
-    writer.count(addresses.len());
-    addresses.iter().for_each(|address| put_address(writer, *address));
-}
-
-fn put_address(writer: &mut Writer, (replica, node): (ReplicaId, NodeId)) {
-    writer.u64(replica.0);
-    writer.u64(node.0);
-}
-
-fn address(reader: &mut Reader) -> Result<(ReplicaId, NodeId), StorageError> {
-    Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)))
-}
-
-pub(crate) fn put_operator(writer: &mut Writer, row: &OperatorRow) {
-    writer.u64(row.shard.0);
-    match row.task {
-        Task::Change { add, remove } => {
-            writer.u8(1);
-            writer.u8(if add.is_some() { ADDS } else { 0 } | if remove.is_some() { REMOVES } else { 0 });
-            [add, remove].into_iter().flatten().for_each(|changed| put_address(writer, changed));
-        }
-        Task::Lead(node) => {
-            writer.u8(2);
-            writer.u64(node.0);
-        }
-    }
-    put_origin(writer, row.origin);
-    writer.bytes(row.cause.as_bytes());
-    match &row.state {
-        OperatorState::Running => writer.u8(1),
-        OperatorState::Cancelling => writer.u8(2),
-        OperatorState::Done => writer.u8(3),
-        OperatorState::Cancelled => writer.u8(4),
-        OperatorState::Failed(why) => {
-            writer.u8(5);
-            writer.bytes(why.as_bytes());
-        }
-    }
-    writer.u64(row.created_ms);
-    writer.u64(row.ended_ms);
-}
-
-pub(crate) fn operator(reader: &mut Reader, id: OperatorId) -> Result<OperatorRow, StorageError> {
-    let shard = ShardId(reader.u64()?);
-    let task = match reader.u8()? {
-        1 => {
-            let flags = reader.flags(ADDS | REMOVES)?;
-            let add = if flags & ADDS != 0 { Some(address(reader)?) } else { None };
-            let remove = if flags & REMOVES != 0 { Some(address(reader)?) } else { None };
-            Task::Change { add, remove }
-        }
-        2 => Task::Lead(NodeId(reader.u64()?)),
-        other => return Err(reader.format_error(format!("task {other}"))),
-    };
-    let origin = origin(reader)?;
-    let cause = text(reader)?;
-    let state = match reader.u8()? {
-        1 => OperatorState::Running,
-        2 => OperatorState::Cancelling,
-        3 => OperatorState::Done,
-        4 => OperatorState::Cancelled,
-        5 => OperatorState::Failed(text(reader)?),
-        other => return Err(reader.format_error(format!("state {other} of an operator"))),
-    };
-    let created_ms = reader.u64()?;
-    let ended_ms = reader.u64()?;
-    Ok(OperatorRow { id, shard, task, origin, cause, state, created_ms, ended_ms })
-}
-
-pub(crate) fn put_origin(writer: &mut Writer, origin: Origin) {
-    writer.u8(match origin {
-        Origin::User => 1,
-        Origin::Drain => 2,
-        Origin::Repair => 3,
-        Origin::Balance => 4,
-    });
-}
-
-pub(crate) fn origin(reader: &mut Reader) -> Result<Origin, StorageError> {
-    match reader.u8()? {
-        1 => Ok(Origin::User),
-        2 => Ok(Origin::Drain),
-        3 => Ok(Origin::Repair),
-        4 => Ok(Origin::Balance),
-        other => Err(reader.format_error(format!("origin {other}"))),
-    }
-}
-
-const HAS_SOURCE: u8 = 1;
-
-/// Minimum encoded size of a recovered shard.
-const RECOVERED_SHARD_BYTES_MIN: usize = 57;
-
-pub(crate) fn put_recovery_id(writer: &mut Writer, id: RecoveryId) {
-    writer.u64(id.stamp.0);
-    writer.u64(id.node.0);
-}
-
-pub(crate) fn recovery_id(reader: &mut Reader) -> Result<RecoveryId, StorageError> {
-    Ok(RecoveryId { stamp: Stamp(reader.u64()?), node: NodeId(reader.u64()?) })
-}
-
-pub(crate) fn put_nodes(writer: &mut Writer, nodes: &BTreeSet<NodeId>) {
-    writer.count(nodes.len());
-    nodes.iter().for_each(|node| writer.u64(node.0));
-}
-
-pub(crate) fn nodes(reader: &mut Reader) -> Result<BTreeSet<NodeId>, StorageError> {
-    (0..reader.count(8)?).map(|_| reader.u64().map(NodeId)).collect()
-}
-
-pub(crate) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
-    put_nodes(writer, &row.lost);
-    writer.u64(row.at_ms);
-    writer.u64(row.revision);
-    writer.count(row.shards.len());
-    row.shards.iter().for_each(|recovered| put_recovered_shard(writer, recovered));
-}
-
-pub(crate) fn recovery(reader: &mut Reader, id: RecoveryId) -> Result<RecoveryRow, StorageError> {
-    let lost = nodes(reader)?;
-    let at_ms = reader.u64()?;
-    let revision = reader.u64()?;
-    let shards: Result<Vec<RecoveredShard>, StorageError> =
-        (0..reader.count(RECOVERED_SHARD_BYTES_MIN)?).map(|_| recovered_shard(reader)).collect();
-    let shards = shards?;
-    if !shards.is_sorted_by_key(|recovered| recovered.shard) {
+pub(super) fn recovery(reader: &mut Reader, id: RecoveryId, has_torn: bool) -> Decoded<RecoveryRow> {
+    let mut row = RecoveryRow { id, ..Field::get(reader)? };
+    if !row.shards.is_sorted_by_key(|recovered| recovered.shard) {
         return Err(reader.format_error("recovered shards out of order"));
     }
-    Ok(RecoveryRow { id, lost, at_ms, revision, shards, torn: None })
-}
-
-pub(crate) fn put_recovered_shard(writer: &mut Writer, recovered: &RecoveredShard) {
-    writer.u64(recovered.shard.0);
-    writer.u8(if recovered.source.is_some() { HAS_SOURCE } else { 0 });
-    if let Some((source, node)) = recovered.source {
-        writer.u64(source.0);
-        writer.u64(node.0);
+    if has_torn {
+        row.torn = Some(Field::get(reader)?);
     }
-    writer.u64(recovered.successor.0);
-    writer.position(recovered.last);
-    writer.u64(recovered.committed);
-    writer.u64(recovered.written_ms);
-    writer.u32(recovered.voters);
-    writer.u32(recovered.lost);
+    Ok(row)
 }
 
-pub(crate) fn recovered_shard(reader: &mut Reader) -> Result<RecoveredShard, StorageError> {
-    let shard = ShardId(reader.u64()?);
-    let has_source = reader.flags(HAS_SOURCE)? & HAS_SOURCE != 0;
-    let source = if has_source { Some((ReplicaId(reader.u64()?), NodeId(reader.u64()?))) } else { None };
-    Ok(RecoveredShard {
-        shard,
-        source,
-        successor: ReplicaId(reader.u64()?),
-        last: reader.position()?,
-        committed: reader.u64()?,
-        written_ms: reader.u64()?,
-        voters: reader.u32()?,
-        lost: reader.u32()?,
-    })
+type Address = (ReplicaId, NodeId);
+
+fn put_change(writer: &mut Writer, add: Option<Address>, remove: Option<Address>) {
+    writer.u8(1);
+    writer.u8(flag(ADDS, add.is_some()) | flag(REMOVES, remove.is_some()));
+    for address in [add, remove].into_iter().flatten() {
+        address.put(writer);
+    }
+}
+
+fn change(reader: &mut Reader) -> Decoded<Task> {
+    let flags = reader.flags(ADDS | REMOVES)?;
+    let add = if flags & ADDS != 0 { Some(Address::get(reader)?) } else { None };
+    let remove = if flags & REMOVES != 0 { Some(Address::get(reader)?) } else { None };
+    Ok(Task::Change { add, remove })
+}
+
+impl Field<Meta> for usize {
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(*self as u64);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let size = reader.u64()?;
+        usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
+    }
+}
+
+impl Field<Meta> for PlacementRange {
+    fn put(&self, writer: &mut Writer) {
+        self.end.is_some().put(writer);
+        self.start.put(writer);
+        if let Some(end) = &self.end {
+            end.put(writer);
+        }
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let has_end = bool::get(reader)?;
+        let start = unshared(&reader.bytes()?);
+        let end = if has_end { Some(unshared(&reader.bytes()?)) } else { None };
+        Ok(PlacementRange { start, end })
+    }
+}
+
+/// Every level is followed by a bound in milliseconds, which only `Bounded` uses.
+impl Field<Meta> for ReadLevel {
+    fn put(&self, writer: &mut Writer) {
+        let (number, ms) = match self {
+            ReadLevel::Linearizable => (1, 0),
+            ReadLevel::Session => (2, 0),
+            ReadLevel::Bounded(bound) => (3, bound.as_millis() as u64),
+            ReadLevel::Local => (4, 0),
+            ReadLevel::One => (5, 0),
+            ReadLevel::Quorum => (6, 0),
+            ReadLevel::All => (7, 0),
+        };
+        writer.u8(number);
+        writer.u64(ms);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let number = reader.u8()?;
+        let ms = reader.u64()?;
+        Ok(match number {
+            1 => ReadLevel::Linearizable,
+            2 => ReadLevel::Session,
+            3 => ReadLevel::Bounded(Duration::from_millis(ms)),
+            4 => ReadLevel::Local,
+            5 => ReadLevel::One,
+            6 => ReadLevel::Quorum,
+            7 => ReadLevel::All,
+            other => return Err(reader.format_error(format!("level {other}"))),
+        })
+    }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::metadata::model::{
-        ReplicaRow, ReplicaState, ShardRow, ShardStage,
-        operator::{OperatorRow, OperatorState, Origin, Task},
-        recovery::{RecoveredShard, RecoveryRow},
-    };
-    use kvorum_api::{LogPosition, MergeRule, PlacementRange};
-    use kvorum_storage::mutate::raw_and_mutated;
+    use kvorum_api::{LogPosition, Stamp};
+    use kvorum_storage::{golden::golden, mutate::raw_and_mutated};
     use proptest::{collection::vec, option, prelude::*};
 
     fn any_bytes() -> impl Strategy<Value = Bytes> {
@@ -1128,6 +850,36 @@ pub(super) mod tests {
         0, 0, 0, 3,  0, 0, 0, 2,
     ];
         assert_eq!(recovery.encode(), expected);
+    }
+
+    #[test]
+    fn counters_access_and_operator_golden_bytes() {
+        let counters = Counters {
+            serial: 1,
+            next_node: NodeId(2),
+            next_keyspace: KeyspaceId(3),
+            next_shard: ShardId(4),
+            next_replica: ReplicaId(5),
+            next_operator: OperatorId(6),
+        };
+        let operator = |task, state| Row::Operator(OperatorRow { task, state, ..operator_3() });
+        let address = Some((ReplicaId(8), NodeId(9)));
+        let lead = Task::Lead(NodeId(9));
+        let add = Task::Change { add: address, remove: None };
+        let remove = Task::Change { add: None, remove: address };
+        for (row, words) in [
+            (Row::Counters(counters), "2 u64:1 u64:2 u32:3 u64:4 u64:5 u64:6"),
+            (Row::Access(7, "v".into()), "1 text:v"),
+            (Row::Metadata(vec![ReplicaRow::member((ReplicaId(5), NodeId(6)))]), "2 u32:1 u64:5 u64:6 1"),
+            (operator(lead, OperatorState::Running), "1 u64:7 2 u64:9 2 text:why 1 u64:1 u64:2"),
+            (operator(lead, OperatorState::Cancelling), "1 u64:7 2 u64:9 2 text:why 2 u64:1 u64:2"),
+            (operator(add, OperatorState::Done), "1 u64:7 1 1 u64:8 u64:9 2 text:why 3 u64:1 u64:2"),
+            (operator(remove, OperatorState::Cancelled), "1 u64:7 1 2 u64:8 u64:9 2 text:why 4 u64:1 u64:2"),
+        ] {
+            assert_eq!(row.encode(), golden(words), "{row:?}");
+            assert_eq!(Row::decode(row.key(), golden(words)), Ok(row));
+        }
+        assert_eq!(RowKey::Access(7).encode(), golden("97 u128:7"));
     }
 
     #[test]

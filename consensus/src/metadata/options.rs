@@ -1,15 +1,11 @@
 //! Keyspace options that need feature version 4: the AP changelog, the columnar mirror, the row cache and backups.
 
-use super::{
-    ClusterMap, ClusterVersion, DropState, KeyspaceSpec,
-    codec::text,
-    plan::keyspace_spec::invalid,
-    wire::{option, put_option},
-};
+use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, plan::keyspace_spec::invalid};
 use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX};
-use kvorum_storage::{
-    StorageError,
-    codec::{Reader, Writer},
+use kvorum_storage::codec::{
+    Reader, Writer,
+    field::{Decoded, Field},
+    flag,
 };
 
 /// The first feature version in which every node knows these options.
@@ -79,64 +75,67 @@ impl KeyspaceOptions {
         let is_restoring = self.is_restoring || options.is_restoring;
         Ok(KeyspaceOptions { ap_changelog, columnar, schema, row_cache, is_restoring, ..*self })
     }
+}
 
-    pub(super) fn encode(&self, writer: &mut Writer) {
+impl Field for KeyspaceOptions {
+    fn put(&self, writer: &mut Writer) {
         let backup = flag(IS_RESTORING, self.is_restoring) | flag(HAS_BACKUP, self.backup_ms > 0);
         writer.u8(flag(HAS_CHANGELOG, self.ap_changelog) | flag(IS_COLUMNAR, self.columnar) | backup);
-        writer.u8(self.row_cache as u8);
-        writer.bytes(self.schema.as_bytes());
+        self.row_cache.put(writer);
+        self.schema.put(writer);
         if self.backup_ms > 0 {
             writer.u64(self.backup_ms);
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
+    fn get(reader: &mut Reader) -> Decoded<Self> {
         let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP)?;
         let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
             columnar: flags & IS_COLUMNAR != 0,
-            row_cache: row_cache(reader)?,
-            schema: text(reader)?,
+            row_cache: Field::get(reader)?,
+            schema: Field::get(reader)?,
             is_restoring: flags & IS_RESTORING != 0,
             backup_ms: if flags & HAS_BACKUP != 0 { reader.u64()? } else { 0 },
             drop: DropState::default(),
         };
-        match flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
-            true => Err(reader.format_error("a backup at time 0")),
-            false => Ok(options),
+        if flags & HAS_BACKUP != 0 && options.backup_ms == 0 {
+            return Err(reader.format_error("a backup at time 0"));
         }
+        Ok(options)
     }
 }
 
-impl OptionsSpec {
-    pub(super) fn encode(&self, writer: &mut Writer) {
+impl Field for OptionsSpec {
+    fn put(&self, writer: &mut Writer) {
         writer.u8(flag(HAS_CHANGELOG, self.drop_changelog) | flag(IS_RESTORING, self.is_restoring));
-        put_option(writer, self.columnar.as_ref(), |writer, columnar| writer.u8((*columnar).into()));
-        put_option(writer, self.row_cache.as_ref(), |writer, policy| writer.u8(*policy as u8));
-        put_option(writer, self.schema.as_ref(), |writer, schema| writer.bytes(schema.as_bytes()));
+        self.columnar.put(writer);
+        self.row_cache.put(writer);
+        self.schema.put(writer);
     }
 
-    pub(super) fn decode(reader: &mut Reader) -> Result<Self, StorageError> {
-        let flag = |reader: &mut Reader| Ok(reader.flags(1)? == 1);
+    fn get(reader: &mut Reader) -> Decoded<Self> {
         let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING)?;
         let spec = OptionsSpec {
             drop_changelog: flags & HAS_CHANGELOG != 0,
             is_restoring: flags & IS_RESTORING != 0,
-            columnar: option(reader, flag)?,
-            row_cache: option(reader, row_cache)?,
-            schema: option(reader, text)?,
+            columnar: Field::get(reader)?,
+            row_cache: Field::get(reader)?,
+            schema: Field::get(reader)?,
         };
         if spec == OptionsSpec::default() { Err(reader.format_error("empty keyspace options")) } else { Ok(spec) }
     }
 }
 
-fn flag(bit: u8, is_set: bool) -> u8 {
-    if is_set { bit } else { 0 }
-}
+impl Field<Meta> for RowCachePolicy {
+    fn put(&self, writer: &mut Writer) {
+        writer.u8(*self as u8);
+    }
 
-fn row_cache(reader: &mut Reader) -> Result<RowCachePolicy, StorageError> {
-    let number = reader.u8()?;
-    RowCachePolicy::from_number(number).ok_or_else(|| reader.format_error(format!("row cache policy {number}")))
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let number = reader.u8()?;
+        RowCachePolicy::from_number(number).ok_or_else(|| reader.format_error(format!("row cache policy {number}")))
+    }
 }
 
 /// Refuses options while the cluster may still have nodes that cannot read them.

@@ -18,20 +18,19 @@
 use super::{
     AccessChange, ClusterVersion, KeyspaceSpec, MetadataCommand, MetadataReply, OperatorResult, OperatorSpec,
     OptionsSpec,
-    codec::{
-        ack, ack_number, addresses, images, level, merge, merge_number, mode, mode_number, node_state,
-        node_state_number, origin, put_addresses, put_level, put_origin, put_recovery, put_recovery_id, recovery,
-        recovery_id, sharding, sharding_number, text,
-    },
+    codec::{Meta, put_recovery, recovery, unshared},
     model::RowEdit,
     plan::recovery::Recovery,
     scheduler::dry_run::{DryRun, PlannedMove},
 };
 use bytes::Bytes;
-use kvorum_api::{AdminError, Effect, KeyspaceId, NodeId, OperatorId, ShardId};
+use kvorum_api::{AdminError, Effect, NodeId, ShardId};
 use kvorum_storage::{
-    StorageError,
-    codec::{Reader, Writer, field::Field},
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field},
+    },
+    message, record, tagged,
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -148,601 +147,245 @@ pub(super) enum MapUpdate {
     },
 }
 
-impl MetadataRequest {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 64);
-        match self {
-            MetadataRequest::GetLeader => writer.u8(0),
-            MetadataRequest::Execute(command, timeout) => {
-                writer.u8(1);
-                writer.u32(u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX));
-                put_command(&mut writer, command);
-            }
-            MetadataRequest::DryRun(command) => {
-                writer.u8(2);
-                put_command(&mut writer, command);
-            }
-            MetadataRequest::ShardSizes => writer.u8(3),
-            MetadataRequest::CountedBytes => writer.u8(4),
-            MetadataRequest::WaitForRevision(revision) => {
-                writer.u8(5);
-                writer.u64(*revision);
-            }
-        }
-        writer.finish()
-    }
+message!(MetadataRequest, FORMAT, "metadata request");
+message!(MetadataResponse, FORMAT, "metadata response");
+message!(SyncRequest, FORMAT, "metadata sync request");
+message!(MapUpdate, FORMAT, "map update");
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata request", bytes, FORMAT)?;
-        let request = match reader.u8()? {
-            0 => MetadataRequest::GetLeader,
-            1 => {
-                let timeout = Duration::from_millis(reader.u32()?.into());
-                MetadataRequest::Execute(command(&mut reader)?, timeout)
-            }
-            2 => MetadataRequest::DryRun(command(&mut reader)?),
-            3 => MetadataRequest::ShardSizes,
-            4 => MetadataRequest::CountedBytes,
-            5 => MetadataRequest::WaitForRevision(reader.u64()?),
-            other => return Err(reader.format_error(format!("request {other}"))),
-        };
-        reader.end()?;
-        Ok(request)
-    }
-}
+tagged!(MetadataRequest {
+    0 => GetLeader {},
+    1 => Execute { 1: timeout as Millis32, 0: command },
+    2 => DryRun { 0: command },
+    3 => ShardSizes {},
+    4 => CountedBytes {},
+    5 => WaitForRevision { 0: revision },
+});
+tagged!(MetadataResponse {
+    0 => IsLeader {},
+    1 => NotLeader { 0: leader },
+    6 => DryRun { 0: result },
+    7 => ShardSizes { 0: sizes },
+    8 => HasRevision {},
+} put(writer) {
+    Self::CommandResult(CommandResult::Done(reply)) => put_tagged(writer, 2, reply),
+    Self::CommandResult(CommandResult::Refused(error)) => put_tagged(writer, 3, error),
+    Self::CommandResult(CommandResult::NotDone(why)) => put_tagged(writer, 4, why),
+    Self::CommandResult(CommandResult::Unknown(why)) => put_tagged(writer, 5, why),
+} get(reader) {
+    2 => Self::CommandResult(CommandResult::Done(Field::get(reader)?)),
+    3 => Self::CommandResult(CommandResult::Refused(Field::get(reader)?)),
+    4 => Self::CommandResult(CommandResult::NotDone(Field::get(reader)?)),
+    5 => Self::CommandResult(CommandResult::Unknown(Field::get(reader)?)),
+});
+record!(SyncRequest { revision, serial, page });
+tagged!(MapUpdate {
+    0 => Nothing {},
+    1 => Edits { 0: revision, 1: edits as Meta },
+    2 => Page { revision, total, bytes },
+});
 
-impl MetadataResponse {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 64);
-        match self {
-            MetadataResponse::IsLeader => writer.u8(0),
-            MetadataResponse::HasRevision => writer.u8(8),
-            MetadataResponse::NotLeader(leader) => {
-                writer.u8(1);
-                put_option(&mut writer, leader.as_ref(), |writer, node| writer.u64(node.0));
-            }
-            MetadataResponse::CommandResult(CommandResult::Done(reply)) => {
-                writer.u8(2);
-                writer.u64(reply.revision);
-                put_option(&mut writer, reply.keyspace.as_ref(), |writer, keyspace| writer.u32(keyspace.0));
-                put_option(&mut writer, reply.node.as_ref(), |writer, node| writer.u64(node.0));
-                put_option(&mut writer, reply.operator.as_ref(), |writer, operator| writer.u64(operator.0));
-            }
-            MetadataResponse::CommandResult(CommandResult::Refused(error)) => {
-                writer.u8(3);
-                put_error(&mut writer, error);
-            }
-            MetadataResponse::CommandResult(CommandResult::NotDone(why)) => {
-                writer.u8(4);
-                writer.bytes(why.as_bytes());
-            }
-            MetadataResponse::CommandResult(CommandResult::Unknown(why)) => {
-                writer.u8(5);
-                writer.bytes(why.as_bytes());
-            }
-            MetadataResponse::DryRun(result) => {
-                writer.u8(6);
-                put_dry_run(&mut writer, result);
-            }
-            MetadataResponse::ShardSizes(sizes) => {
-                writer.u8(7);
-                put_shard_sizes(&mut writer, sizes);
-            }
-        }
-        writer.finish()
-    }
+tagged!(MetadataCommand {
+    3 => DropKeyspace { name },
+    4 => Join { directory, client, peer, zone },
+    5 => Announce { node, client, peer, zone, feature_version, build },
+    6 => ShardsReady { shards },
+    7 => Operate { shard, spec, origin, cause },
+    8 => CancelOperator { operator },
+    9 => OperatorEnded { operator, result },
+    10 => SetNodeState { node, state },
+    11 => RaiseFeatureVersion { feature_version as ZeroIsNone },
+    18 => ChangeAccess { 0: change },
+    19 => RecordBackup { 0: times },
+    20 => FinishRestore { 0: keyspace, 1: name },
+    21 => Drop { 0: command },
+} put(writer) {
+    Self::CreateKeyspace { name, spec } => put_keyspace_command(writer, &CREATE, name, spec),
+    Self::AlterKeyspace { name, spec } => put_keyspace_command(writer, &ALTER, name, spec),
+    Self::Recover(request) => put_recover(writer, request),
+} get(reader) {
+    tag @ (1 | 2 | 12 | 13 | 15 | 16) => keyspace_command(reader, tag, OptionsSpec::default())?,
+    WITH_OPTIONS => keyspace_command_with_options(reader)?,
+    tag @ (RECOVER | RECOVER_WITH_TORN) => recover(reader, tag)?,
+});
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata response", bytes, FORMAT)?;
-        let response = match reader.u8()? {
-            0 => MetadataResponse::IsLeader,
-            1 => MetadataResponse::NotLeader(option(&mut reader, |reader| reader.u64().map(NodeId))?),
-            2 => MetadataResponse::CommandResult(CommandResult::Done(MetadataReply {
-                revision: reader.u64()?,
-                keyspace: option(&mut reader, |reader| reader.u32().map(KeyspaceId))?,
-                node: option(&mut reader, |reader| reader.u64().map(NodeId))?,
-                operator: option(&mut reader, |reader| reader.u64().map(OperatorId))?,
-            })),
-            3 => MetadataResponse::CommandResult(CommandResult::Refused(error(&mut reader)?)),
-            4 => MetadataResponse::CommandResult(CommandResult::NotDone(text(&mut reader)?)),
-            5 => MetadataResponse::CommandResult(CommandResult::Unknown(text(&mut reader)?)),
-            6 => MetadataResponse::DryRun(dry_run(&mut reader)?),
-            7 => MetadataResponse::ShardSizes(shard_sizes(&mut reader)?),
-            8 => MetadataResponse::HasRevision,
-            other => return Err(reader.format_error(format!("response {other}"))),
-        };
-        reader.end()?;
-        Ok(response)
-    }
-}
-
-impl SyncRequest {
-    pub(super) fn encode(self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 40);
-        writer.u64(self.revision);
-        writer.u64(self.serial);
-        put_option(&mut writer, self.page.as_ref(), |writer, (revision, from)| {
-            writer.u64(*revision);
-            writer.u64(*from);
-        });
-        writer.finish()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("metadata sync request", bytes, FORMAT)?;
-        let request = SyncRequest {
-            revision: reader.u64()?,
-            serial: reader.u64()?,
-            page: option(&mut reader, |reader| Ok((reader.u64()?, reader.u64()?)))?,
-        };
-        reader.end()?;
-        Ok(request)
-    }
-}
-
-impl MapUpdate {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 64);
-        match self {
-            MapUpdate::Nothing => writer.u8(0),
-            MapUpdate::Edits(revision, edits) => {
-                writer.u8(1);
-                writer.u64(*revision);
-                writer.count(edits.len());
-                for edit in edits {
-                    let (key, row) = match edit {
-                        RowEdit::Put(row) => (row.key(), Some(row.encode())),
-                        RowEdit::Remove(key) => (*key, None),
-                    };
-                    writer.bytes(&key.encode());
-                    put_option(&mut writer, row.as_ref(), |writer, row| writer.bytes(row));
-                }
-            }
-            MapUpdate::Page { revision, total, bytes } => {
-                writer.u8(2);
-                writer.u64(*revision);
-                writer.u64(*total);
-                writer.bytes(bytes);
-            }
-        }
-        writer.finish()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("map update", bytes, FORMAT)?;
-        let update = match reader.u8()? {
-            0 => MapUpdate::Nothing,
-            1 => {
-                let revision = reader.u64()?;
-                let mut edits = Vec::new();
-                for _ in 0..reader.count(5)? {
-                    let key = reader.bytes()?;
-                    let value = option(&mut reader, |reader| reader.bytes())?;
-                    edits.extend(RowEdit::of_change(&key, value)?);
-                }
-                MapUpdate::Edits(revision, edits)
-            }
-            2 => MapUpdate::Page { revision: reader.u64()?, total: reader.u64()?, bytes: reader.bytes()? },
-            other => return Err(reader.format_error(format!("map update {other}"))),
-        };
-        reader.end()?;
-        Ok(update)
-    }
-}
-
-pub(super) fn put_option<T>(writer: &mut Writer, value: Option<&T>, put: impl FnOnce(&mut Writer, &T)) {
-    writer.u8(value.is_some().into());
-    if let Some(value) = value {
-        put(writer, value);
-    }
-}
-
-pub(super) fn option<T>(
-    reader: &mut Reader,
-    read: impl FnOnce(&mut Reader) -> Result<T, StorageError>,
-) -> Result<Option<T>, StorageError> {
-    if reader.flags(1)? == 1 { read(reader).map(Some) } else { Ok(None) }
-}
-
-fn put_error(writer: &mut Writer, error: &AdminError) {
-    match error {
-        AdminError::Invalid { field, problem } => {
-            writer.u8(1);
-            writer.bytes(field.as_bytes());
-            writer.bytes(problem.as_bytes());
-        }
-        AdminError::Refused(refused) => {
-            writer.u8(1);
-            writer.bytes(b"request");
-            writer.bytes(refused.to_string().as_bytes());
-        }
-        AdminError::Exists { what } => {
-            writer.u8(2);
-            writer.bytes(what.as_bytes());
-        }
-        AdminError::NotFound { what } => {
-            writer.u8(3);
-            writer.bytes(what.as_bytes());
-        }
-        AdminError::WrongKey => writer.u8(4),
-        AdminError::Unavailable { why, effect } => {
-            writer.u8(5);
-            writer.u8(match effect {
-                Effect::None => 0,
-                Effect::Unknown => 1,
-            });
-            writer.bytes(why.as_bytes());
-        }
-    }
-}
-
-fn error(reader: &mut Reader) -> Result<AdminError, StorageError> {
-    Ok(match reader.u8()? {
-        1 => {
-            let field = text(reader)?;
-            let problem = text(reader)?;
-            let field = FIELDS.into_iter().find(|known| *known == field).unwrap_or("request");
-            AdminError::Invalid { field, problem }
-        }
-        2 => AdminError::Exists { what: text(reader)? },
-        3 => AdminError::NotFound { what: text(reader)? },
-        4 => AdminError::WrongKey,
-        5 => {
-            let effect = if reader.flags(1)? == 1 { Effect::Unknown } else { Effect::None };
-            AdminError::Unavailable { why: text(reader)?, effect }
-        }
-        other => return Err(reader.format_error(format!("error {other}"))),
-    })
-}
+const RECOVER: u8 = 14;
+const RECOVER_WITH_TORN: u8 = 22;
 
 /// Keyspace options, followed by the create or alter command that they belong to.
 const WITH_OPTIONS: u8 = 17;
 
-fn put_command(writer: &mut Writer, command: &MetadataCommand) {
-    let put_node = |writer: &mut Writer, texts: [&String; 3]| {
-        texts.into_iter().for_each(|text| writer.bytes(text.as_bytes()));
-    };
-    match command {
-        // Use the oldest tag that fits the spec, so that older builds can decode it.
-        MetadataCommand::CreateKeyspace { name, spec } => put_named_spec(writer, [1, 12, 15], name, spec),
-        MetadataCommand::AlterKeyspace { name, spec } => put_named_spec(writer, [2, 13, 16], name, spec),
-        MetadataCommand::DropKeyspace { name } => {
-            writer.u8(3);
-            writer.bytes(name.as_bytes());
-        }
-        MetadataCommand::Join { directory, client, peer, zone } => {
-            writer.u8(4);
-            writer.u128(*directory);
-            put_node(writer, [client, peer, zone]);
-        }
-        MetadataCommand::Announce { node, client, peer, zone, feature_version, build } => {
-            writer.u8(5);
-            writer.u64(node.0);
-            put_node(writer, [client, peer, zone]);
-            writer.u32(feature_version.0);
-            writer.bytes(build.as_bytes());
-        }
-        MetadataCommand::Operate { shard, spec, origin, cause } => {
-            writer.u8(7);
-            writer.u64(shard.0);
-            put_operator_spec(writer, *spec);
-            put_origin(writer, *origin);
-            writer.bytes(cause.as_bytes());
-        }
-        MetadataCommand::CancelOperator { operator } => {
-            writer.u8(8);
-            writer.u64(operator.0);
-        }
-        MetadataCommand::OperatorEnded { operator, result } => {
-            writer.u8(9);
-            writer.u64(operator.0);
-            put_operator_result(writer, result);
-        }
-        MetadataCommand::SetNodeState { node, state } => {
-            writer.u8(10);
-            writer.u64(node.0);
-            writer.u8(node_state_number(*state));
-        }
-        MetadataCommand::RaiseFeatureVersion { feature_version } => {
-            writer.u8(11);
-            // Feature versions start at 1, so 0 means `None`.
-            writer.u32(feature_version.map_or(0, |feature_version| feature_version.0));
-        }
-        MetadataCommand::Recover(request) => put_recover(writer, request),
-        MetadataCommand::ChangeAccess(change) => {
-            writer.u8(18);
-            put_access_change(writer, change);
-        }
-        MetadataCommand::Drop(command) => {
-            writer.u8(21);
-            command.put(writer);
-        }
-        MetadataCommand::RecordBackup(times) => put_backup_times(writer, times),
-        MetadataCommand::FinishRestore(keyspace, name) => put_finish_restore(writer, *keyspace, name),
-        MetadataCommand::ShardsReady { shards } => {
-            writer.u8(6);
-            writer.count(shards.len());
-            shards.iter().for_each(|shard| writer.u64(shard.0));
-        }
-    }
+/// The tags of a command that carries a [`KeyspaceSpec`]. The oldest that fits is used, so that older builds can
+/// decode it.
+struct SpecTags {
+    plain: u8,
+    /// The acknowledgement follows the spec.
+    with_ack: u8,
+    /// The merge rule, the interval, and whether an acknowledgement follows precede the spec.
+    with_ap_fields: u8,
+}
+
+const CREATE: SpecTags = SpecTags { plain: 1, with_ack: 12, with_ap_fields: 15 };
+const ALTER: SpecTags = SpecTags { plain: 2, with_ack: 13, with_ap_fields: 16 };
+
+/// The layout of the fields that a spec has under every tag.
+enum PlainSpec {}
+
+record!(KeyspaceSpec as PlainSpec {
+    mode, sharding as Meta, shards, split_at, replicas, read_level, value_bytes_max, images, has_leases
+} skip {
+    write_ack: None,
+    merge: None,
+    interval_ms: None,
+    options: OptionsSpec::default(),
+});
+record!(MetadataReply { revision, keyspace, node, operator });
+record!(AccessChange { serial, edits });
+record!(DryRun { moves, blocked });
+record!(PlannedMove { shard, spec, bytes, tolerance_before, tolerance_during });
+
+tagged!(OperatorSpec { 1 => Move { to, from }, 2 => Add { 0: to }, 3 => Remove { 0: from }, 4 => Lead { 0: node } });
+tagged!(OperatorResult { 1 => Done {}, 2 => Cancelled {}, 3 => Failed { 0: why } });
+tagged!(Effect as Meta { 0 => None {}, 1 => Unknown {} });
+tagged!(AdminError as Meta {
+    2 => Exists { what },
+    3 => NotFound { what },
+    4 => WrongKey {},
+    5 => Unavailable { effect, why },
+} put(writer) {
+    Self::Invalid { field, problem } => put_tagged(writer, 1, &(field.to_string(), problem.clone())),
+    Self::Refused(refused) => put_tagged(writer, 1, &("request".to_owned(), refused.to_string())),
+} get(reader) {
+    1 => invalid(reader)?,
+});
+
+fn put_tagged<Layout>(writer: &mut Writer, tag: u8, value: &impl Field<Layout>) {
+    writer.u8(tag);
+    value.put(writer);
+}
+
+fn invalid(reader: &mut Reader) -> Decoded<AdminError> {
+    let field = String::get(reader)?;
+    let field = FIELDS.into_iter().find(|known| *known == field).unwrap_or("request");
+    Ok(AdminError::Invalid { field, problem: Field::get(reader)? })
 }
 
 fn put_recover(writer: &mut Writer, request: &Recovery) {
-    writer.u8(if request.row.torn.is_some() { 22 } else { 14 });
-    put_recovery_id(writer, request.row.id);
+    writer.u8(if request.row.torn.is_some() { RECOVER_WITH_TORN } else { RECOVER });
+    request.row.id.put(writer);
     put_recovery(writer, &request.row);
-    request.row.torn.iter().for_each(|torn| torn.put(writer));
-    put_addresses(writer, &request.metadata);
-    put_option(writer, request.newest_known_map.as_ref(), |writer, known| writer.bytes(known));
+    request.metadata.put(writer);
+    request.newest_known_map.put(writer);
 }
 
-fn put_backup_times(writer: &mut Writer, times: &[(KeyspaceId, u64)]) {
-    writer.u8(19);
-    writer.count(times.len());
-    for (keyspace, time_ms) in times {
-        writer.u32(keyspace.0);
-        writer.u64(*time_ms);
-    }
+fn recover(reader: &mut Reader, tag: u8) -> Decoded<MetadataCommand> {
+    let id = Field::get(reader)?;
+    let row = recovery(reader, id, tag == RECOVER_WITH_TORN)?;
+    let request = Recovery { row, metadata: Field::get(reader)?, newest_known_map: Field::get(reader)? };
+    Ok(MetadataCommand::Recover(Box::new(request)))
 }
 
-fn backup_times(reader: &mut Reader) -> Result<Vec<(KeyspaceId, u64)>, StorageError> {
-    (0..reader.count(12)?).map(|_| Ok((KeyspaceId(reader.u32()?), reader.u64()?))).collect()
-}
-
-fn put_finish_restore(writer: &mut Writer, keyspace: KeyspaceId, name: &str) {
-    writer.u8(20);
-    writer.u32(keyspace.0);
-    writer.bytes(name.as_bytes());
-}
-
-fn put_access_change(writer: &mut Writer, change: &AccessChange) {
-    writer.u64(change.serial);
-    writer.count(change.edits.len());
-    for (id, value) in &change.edits {
-        writer.u128(*id);
-        put_option(writer, value.as_ref(), |writer, value| writer.bytes(value));
-    }
-}
-
-fn access_change(reader: &mut Reader) -> Result<AccessChange, StorageError> {
-    let serial = reader.u64()?;
-    let edits = (0..reader.count(17)?).map(|_| Ok((reader.u128()?, option(reader, |reader| reader.bytes())?)));
-    Ok(AccessChange { serial, edits: edits.collect::<Result<_, StorageError>>()? })
-}
-
-fn command(reader: &mut Reader) -> Result<MetadataCommand, StorageError> {
-    Ok(match reader.u8()? {
-        1 => MetadataCommand::CreateKeyspace { name: text(reader)?, spec: keyspace_spec(reader)? },
-        2 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: keyspace_spec(reader)? },
-        3 => MetadataCommand::DropKeyspace { name: text(reader)? },
-        4 => MetadataCommand::Join {
-            directory: reader.u128()?,
-            client: text(reader)?,
-            peer: text(reader)?,
-            zone: text(reader)?,
-        },
-        5 => MetadataCommand::Announce {
-            node: NodeId(reader.u64()?),
-            client: text(reader)?,
-            peer: text(reader)?,
-            zone: text(reader)?,
-            feature_version: ClusterVersion(reader.u32()?),
-            build: text(reader)?,
-        },
-        7 => MetadataCommand::Operate {
-            shard: ShardId(reader.u64()?),
-            spec: operator_spec(reader)?,
-            origin: origin(reader)?,
-            cause: text(reader)?,
-        },
-        8 => MetadataCommand::CancelOperator { operator: OperatorId(reader.u64()?) },
-        9 => MetadataCommand::OperatorEnded { operator: OperatorId(reader.u64()?), result: operator_result(reader)? },
-        10 => MetadataCommand::SetNodeState { node: NodeId(reader.u64()?), state: node_state(reader)? },
-        11 => {
-            let feature_version =
-                Some(reader.u32()?).filter(|feature_version| *feature_version > 0).map(ClusterVersion);
-            MetadataCommand::RaiseFeatureVersion { feature_version }
-        }
-        tag @ (14 | 22) => {
-            let id = recovery_id(reader)?;
-            let mut row = recovery(reader, id)?;
-            if tag == 22 {
-                row.torn = Some(Field::get(reader)?);
-            }
-            let metadata = addresses(reader)?;
-            let known = option(reader, |reader| reader.bytes())?;
-            MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: known }))
-        }
-        6 => {
-            let shards = (0..reader.count(8)?).map(|_| reader.u64().map(ShardId));
-            MetadataCommand::ShardsReady { shards: shards.collect::<Result<_, _>>()? }
-        }
-        12 => MetadataCommand::CreateKeyspace { name: text(reader)?, spec: spec_with_ack(reader)? },
-        13 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: spec_with_ack(reader)? },
-        15 => MetadataCommand::CreateKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
-        16 => MetadataCommand::AlterKeyspace { name: text(reader)?, spec: spec_with_ap_fields(reader)? },
-        18 => MetadataCommand::ChangeAccess(access_change(reader)?),
-        19 => MetadataCommand::RecordBackup(backup_times(reader)?),
-        20 => MetadataCommand::FinishRestore(KeyspaceId(reader.u32()?), text(reader)?),
-        21 => MetadataCommand::Drop(Field::get(reader)?),
-        WITH_OPTIONS => {
-            let options = OptionsSpec::decode(reader)?;
-            let (is_create, name, spec) = match reader.u8()? {
-                number @ (1 | 2) => (number == 1, text(reader)?, keyspace_spec(reader)?),
-                number @ (12 | 13) => (number == 12, text(reader)?, spec_with_ack(reader)?),
-                number @ (15 | 16) => (number == 15, text(reader)?, spec_with_ap_fields(reader)?),
-                other => return Err(reader.format_error(format!("options for command {other}"))),
-            };
-            let spec = KeyspaceSpec { options, ..spec };
-            match is_create {
-                true => MetadataCommand::CreateKeyspace { name, spec },
-                false => MetadataCommand::AlterKeyspace { name, spec },
-            }
-        }
-        other => return Err(reader.format_error(format!("command {other}"))),
-    })
-}
-
-fn put_operator_spec(writer: &mut Writer, spec: OperatorSpec) {
-    let (number, node) = match spec {
-        OperatorSpec::Move { to, .. } => (1, to),
-        OperatorSpec::Add(to) => (2, to),
-        OperatorSpec::Remove(from) => (3, from),
-        OperatorSpec::Lead(node) => (4, node),
-    };
-    writer.u8(number);
-    writer.u64(node.0);
-    if let OperatorSpec::Move { from, .. } = spec {
-        writer.u64(from.0);
-    }
-}
-
-fn operator_spec(reader: &mut Reader) -> Result<OperatorSpec, StorageError> {
-    let number = reader.u8()?;
-    let node = NodeId(reader.u64()?);
-    Ok(match number {
-        1 => OperatorSpec::Move { to: node, from: NodeId(reader.u64()?) },
-        2 => OperatorSpec::Add(node),
-        3 => OperatorSpec::Remove(node),
-        4 => OperatorSpec::Lead(node),
-        other => return Err(reader.format_error(format!("operator spec {other}"))),
-    })
-}
-
-fn put_operator_result(writer: &mut Writer, result: &OperatorResult) {
-    match result {
-        OperatorResult::Done => writer.u8(1),
-        OperatorResult::Cancelled => writer.u8(2),
-        OperatorResult::Failed(why) => {
-            writer.u8(3);
-            writer.bytes(why.as_bytes());
-        }
-    }
-}
-
-fn operator_result(reader: &mut Reader) -> Result<OperatorResult, StorageError> {
-    Ok(match reader.u8()? {
-        1 => OperatorResult::Done,
-        2 => OperatorResult::Cancelled,
-        3 => OperatorResult::Failed(text(reader)?),
-        other => return Err(reader.format_error(format!("operator result {other}"))),
-    })
-}
-
-/// The three tags are for a plain spec, one with an acknowledgement, and one with a merge rule or interval.
-fn put_named_spec(writer: &mut Writer, [plain, with_ack, with_ap_fields]: [u8; 3], name: &str, spec: &KeyspaceSpec) {
+fn put_keyspace_command(writer: &mut Writer, tags: &SpecTags, name: &str, spec: &KeyspaceSpec) {
     if spec.options != OptionsSpec::default() {
-        writer.u8(WITH_OPTIONS);
-        spec.options.encode(writer);
+        put_tagged(writer, WITH_OPTIONS, &spec.options);
     }
     let has_ap_fields = spec.merge.is_some() || spec.interval_ms.is_some();
     writer.u8(match spec.write_ack {
-        _ if has_ap_fields => with_ap_fields,
-        Some(_) => with_ack,
-        None => plain,
+        _ if has_ap_fields => tags.with_ap_fields,
+        Some(_) => tags.with_ack,
+        None => tags.plain,
     });
     writer.bytes(name.as_bytes());
     if has_ap_fields {
-        put_option(writer, spec.merge.as_ref(), |writer, rule| writer.u8(merge_number(*rule)));
-        put_option(writer, spec.interval_ms.as_ref(), |writer, interval_ms| writer.u32(*interval_ms));
-        writer.u8(spec.write_ack.is_some().into());
+        spec.merge.put(writer);
+        spec.interval_ms.put(writer);
+        spec.write_ack.is_some().put(writer);
     }
-    put_keyspace_spec(writer, spec);
-}
-
-fn put_keyspace_spec(writer: &mut Writer, spec: &KeyspaceSpec) {
-    put_option(writer, spec.mode.as_ref(), |writer, mode| writer.u8(mode_number(*mode)));
-    put_option(writer, spec.sharding.as_ref(), |writer, sharding| writer.u8(sharding_number(*sharding)));
-    put_option(writer, spec.shards.as_ref(), |writer, shards| writer.u32(*shards));
-    writer.count(spec.split_at.len());
-    spec.split_at.iter().for_each(|point| writer.bytes(point));
-    put_option(writer, spec.replicas.as_ref(), |writer, replicas| writer.u32(*replicas));
-    put_option(writer, spec.read_level.as_ref(), |writer, level| put_level(writer, *level));
-    put_option(writer, spec.value_bytes_max.as_ref(), |writer, bytes| writer.u64(*bytes));
-    put_option(writer, spec.images.as_ref(), |writer, images| writer.u8(*images as u8));
-    put_option(writer, spec.has_leases.as_ref(), |writer, leases| writer.u8((*leases).into()));
-    spec.write_ack.iter().for_each(|ack| writer.u8(ack_number(*ack)));
-}
-
-fn keyspace_spec(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    Ok(KeyspaceSpec {
-        mode: option(reader, mode)?,
-        sharding: option(reader, sharding)?,
-        shards: option(reader, |reader| reader.u32())?,
-        // Copied, so that a shard's range does not pin the message buffer.
-        split_at: (0..reader.count(4)?)
-            .map(|_| reader.bytes().map(|point| Bytes::copy_from_slice(&point)))
-            .collect::<Result<_, _>>()?,
-        replicas: option(reader, |reader| reader.u32())?,
-        read_level: option(reader, level)?,
-        value_bytes_max: option(reader, |reader| reader.u64())?,
-        images: option(reader, images)?,
-        has_leases: option(reader, |reader| Ok(reader.flags(1)? == 1))?,
-        write_ack: None,
-        merge: None,
-        interval_ms: None,
-        options: OptionsSpec::default(),
-    })
-}
-
-fn spec_with_ap_fields(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    let merge = option(reader, merge)?;
-    let interval_ms = option(reader, |reader| reader.u32())?;
-    if merge.is_none() && interval_ms.is_none() {
-        return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
-    }
-    let has_ack = reader.flags(1)? == 1;
-    let spec = if has_ack { spec_with_ack(reader)? } else { keyspace_spec(reader)? };
-    Ok(KeyspaceSpec { merge, interval_ms, ..spec })
-}
-
-fn spec_with_ack(reader: &mut Reader) -> Result<KeyspaceSpec, StorageError> {
-    let spec = keyspace_spec(reader)?;
-    Ok(KeyspaceSpec { write_ack: Some(ack(reader)?), ..spec })
-}
-
-fn put_dry_run(writer: &mut Writer, result: &DryRun) {
-    writer.count(result.moves.len());
-    for planned in &result.moves {
-        writer.u64(planned.shard.0);
-        put_operator_spec(writer, planned.spec);
-        put_option(writer, planned.bytes.as_ref(), |writer, bytes| writer.u64(*bytes));
-        writer.u32(planned.tolerance_before);
-        writer.u32(planned.tolerance_during);
-    }
-    writer.count(result.blocked.len());
-    result.blocked.iter().for_each(|why| writer.bytes(why.as_bytes()));
-}
-
-fn dry_run(reader: &mut Reader) -> Result<DryRun, StorageError> {
-    let mut moves = Vec::new();
-    for _ in 0..reader.count(26)? {
-        moves.push(PlannedMove {
-            shard: ShardId(reader.u64()?),
-            spec: operator_spec(reader)?,
-            bytes: option(reader, |reader| reader.u64())?,
-            tolerance_before: reader.u32()?,
-            tolerance_during: reader.u32()?,
-        });
-    }
-    let mut blocked = Vec::new();
-    for _ in 0..reader.count(4)? {
-        blocked.push(text(reader)?);
-    }
-    Ok(DryRun { moves, blocked })
-}
-
-fn put_shard_sizes(writer: &mut Writer, sizes: &BTreeMap<ShardId, u64>) {
-    writer.count(sizes.len());
-    for (shard, bytes) in sizes {
-        writer.u64(shard.0);
-        writer.u64(*bytes);
+    spec.put(writer);
+    if let Some(ack) = spec.write_ack {
+        ack.put(writer);
     }
 }
 
-fn shard_sizes(reader: &mut Reader) -> Result<BTreeMap<ShardId, u64>, StorageError> {
-    let count = reader.count(16)?;
-    (0..count).map(|_| Ok((ShardId(reader.u64()?), reader.u64()?))).collect()
+fn keyspace_command_with_options(reader: &mut Reader) -> Decoded<MetadataCommand> {
+    let options = Field::get(reader)?;
+    let tag = reader.u8()?;
+    keyspace_command(reader, tag, options)
+}
+
+fn keyspace_command(reader: &mut Reader, tag: u8, options: OptionsSpec) -> Decoded<MetadataCommand> {
+    let has_tag = |tags: &SpecTags| [tags.plain, tags.with_ack, tags.with_ap_fields].contains(&tag);
+    let Some(tags) = [CREATE, ALTER].into_iter().find(has_tag) else {
+        return Err(reader.format_error(format!("options for command {tag}")));
+    };
+    let name = Field::get(reader)?;
+    let mut merge = None;
+    let mut interval_ms = None;
+    let mut has_ack = tag == tags.with_ack;
+    if tag == tags.with_ap_fields {
+        merge = Field::get(reader)?;
+        interval_ms = Field::get(reader)?;
+        if merge.is_none() && interval_ms.is_none() {
+            return Err(reader.format_error("an extended keyspace spec without a merge rule or interval"));
+        }
+        has_ack = Field::get(reader)?;
+    }
+    let mut spec = KeyspaceSpec { merge, interval_ms, options, ..Field::get(reader)? };
+    spec.split_at = spec.split_at.iter().map(|point| unshared(point)).collect();
+    if has_ack {
+        spec.write_ack = Some(Field::get(reader)?);
+    }
+    if has_tag(&CREATE) {
+        Ok(MetadataCommand::CreateKeyspace { name, spec })
+    } else {
+        Ok(MetadataCommand::AlterKeyspace { name, spec })
+    }
+}
+
+/// Edits travel as keys with optional values. Those of an unknown kind of row are skipped.
+impl Field<Meta> for Vec<RowEdit> {
+    fn put(&self, writer: &mut Writer) {
+        writer.count(self.len());
+        for edit in self {
+            match edit {
+                RowEdit::Put(row) => (row.key().encode(), Some(row.encode())).put(writer),
+                RowEdit::Remove(key) => (key.encode(), None::<Bytes>).put(writer),
+            }
+        }
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let changes: Vec<(Bytes, Option<Bytes>)> = Field::get(reader)?;
+        changes.into_iter().filter_map(|(key, value)| RowEdit::of_change(&key, value).transpose()).collect()
+    }
+}
+
+/// The layout of a duration as milliseconds in 4 bytes, saturating.
+enum Millis32 {}
+
+impl Field<Millis32> for Duration {
+    fn put(&self, writer: &mut Writer) {
+        writer.u32(u32::try_from(self.as_millis()).unwrap_or(u32::MAX));
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(Duration::from_millis(reader.u32()?.into()))
+    }
+}
+
+/// The layout of an optional feature version without a flag: versions start at 1.
+enum ZeroIsNone {}
+
+impl Field<ZeroIsNone> for Option<ClusterVersion> {
+    fn put(&self, writer: &mut Writer) {
+        writer.u32(self.map_or(0, |version| version.0));
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(match reader.u32()? {
+            0 => None,
+            version => Some(ClusterVersion(version)),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -756,8 +399,8 @@ mod tests {
     use crate::metadata::{
         ClusterVersion, KeyspaceSpec, OperatorResult, OperatorSpec, PlannedMove, Recovery, Row, RowKey,
     };
-    use kvorum_api::{KeyspaceId, Mode, ReplicaId, ShardId, Sharding};
-    use kvorum_storage::mutate::raw_and_mutated;
+    use kvorum_api::{KeyspaceId, Mode, OperatorId, ReplicaId, ShardId, Sharding};
+    use kvorum_storage::{golden::golden, mutate::raw_and_mutated};
     use proptest::{collection::vec, option, prelude::*};
 
     fn any_keyspace_spec() -> impl Strategy<Value = KeyspaceSpec> {
@@ -1007,6 +650,166 @@ mod tests {
         let page = MapUpdate::Page { revision: 1, total: 2, bytes: Bytes::from_static(b"x") };
         let expected = [2, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, b'x'];
         assert_eq!(page.encode(), &expected[..]);
+    }
+
+    fn assert_command_bytes(command: MetadataCommand, words: &str) {
+        let request = MetadataRequest::DryRun(command);
+        let bytes = golden(&format!("2 2 {words}"));
+        assert_eq!(request.encode(), bytes, "{request:?}");
+        assert_eq!(MetadataRequest::decode(bytes), Ok(request));
+    }
+
+    #[test]
+    fn command_golden_bytes() {
+        use crate::metadata::{DropCommand, NodeState, Origin};
+        use MetadataCommand as Command;
+        let node = NodeId(1);
+        let operator = OperatorId(2);
+        let join = Command::Join { directory: 3, client: "c".into(), peer: "p".into(), zone: "z".into() };
+        assert_command_bytes(join, "4 u128:3 text:c text:p text:z");
+        let announce = Command::Announce {
+            node,
+            client: "c".into(),
+            peer: "p".into(),
+            zone: "z".into(),
+            feature_version: ClusterVersion(4),
+            build: "b".into(),
+        };
+        assert_command_bytes(announce, "5 u64:1 text:c text:p text:z u32:4 text:b");
+        assert_command_bytes(Command::ShardsReady { shards: vec![ShardId(7)] }, "6 u32:1 u64:7");
+        for (spec, origin, words) in [
+            (OperatorSpec::Move { from: node, to: NodeId(2) }, Origin::User, "1 u64:2 u64:1 1"),
+            (OperatorSpec::Add(node), Origin::Drain, "2 u64:1 2"),
+            (OperatorSpec::Remove(node), Origin::Repair, "3 u64:1 3"),
+            (OperatorSpec::Lead(node), Origin::Balance, "4 u64:1 4"),
+        ] {
+            let operate = Command::Operate { shard: ShardId(7), spec, origin, cause: "why".into() };
+            assert_command_bytes(operate, &format!("7 u64:7 {words} text:why"));
+        }
+        assert_command_bytes(Command::CancelOperator { operator }, "8 u64:2");
+        let ended = |result| Command::OperatorEnded { operator, result };
+        assert_command_bytes(ended(OperatorResult::Done), "9 u64:2 1");
+        assert_command_bytes(ended(OperatorResult::Cancelled), "9 u64:2 2");
+        assert_command_bytes(ended(OperatorResult::Failed("no".into())), "9 u64:2 3 text:no");
+        for (state, number) in [NodeState::Active, NodeState::Draining, NodeState::Forgetting].into_iter().zip(1..) {
+            assert_command_bytes(Command::SetNodeState { node, state }, &format!("10 u64:1 {number}"));
+        }
+        assert_command_bytes(Command::RaiseFeatureVersion { feature_version: None }, "11 u32:0");
+        assert_command_bytes(Command::RaiseFeatureVersion { feature_version: Some(ClusterVersion(4)) }, "11 u32:4");
+        let change = AccessChange { serial: 3, edits: vec![(4, Some("v".into())), (5, None)] };
+        assert_command_bytes(Command::ChangeAccess(change), "18 u64:3 u32:2 u128:4 1 text:v u128:5 0");
+        assert_command_bytes(Command::RecordBackup(vec![(KeyspaceId(2), 3)]), "19 u32:1 u32:2 u64:3");
+        assert_command_bytes(Command::FinishRestore(KeyspaceId(2), "k".into()), "20 u32:2 text:k");
+        assert_command_bytes(Command::Drop(DropCommand::Begin { name: "k".into() }), "21 2 text:k");
+    }
+
+    #[test]
+    fn recover_command_golden_bytes() {
+        use crate::metadata::{RecoveryId, RecoveryRow, TornTransactions};
+        let recover = |torn| {
+            let id = RecoveryId { stamp: kvorum_api::Stamp(3), node: NodeId(1) };
+            let row = RecoveryRow { id, lost: [NodeId(2)].into(), at_ms: 4, revision: 5, shards: Vec::new(), torn };
+            let metadata = vec![(ReplicaId(6), NodeId(7))];
+            MetadataCommand::Recover(Box::new(Recovery { row, metadata, newest_known_map: Some("m".into()) }))
+        };
+        let row = "u64:3 u64:1 u32:1 u64:2 u64:4 u64:5 u32:0";
+        let rest = "u32:1 u64:6 u64:7 1 text:m";
+        assert_command_bytes(recover(None), &format!("14 {row} {rest}"));
+        let torn = TornTransactions { omitted: 8, ..TornTransactions::default() };
+        assert_command_bytes(recover(Some(torn)), &format!("22 {row} u32:0 u64:8 u32:0 {rest}"));
+    }
+
+    #[test]
+    fn keyspace_command_golden_bytes() {
+        use kvorum_api::{MergeRule, ReadLevel, RowCachePolicy, WriteAck};
+        let plain = KeyspaceSpec {
+            mode: Some(Mode::Ap),
+            sharding: Some(Sharding::Range),
+            shards: Some(3),
+            split_at: vec!["m".into()],
+            replicas: Some(5),
+            read_level: Some(ReadLevel::Quorum),
+            value_bytes_max: Some(9),
+            images: Some(kvorum_storage::command::ChangeImages::New),
+            has_leases: Some(false),
+            ..KeyspaceSpec::default()
+        };
+        let fields = "1 2  1 1  1 u32:3  u32:1 text:m  1 u32:5  1 6 u64:0  1 u64:9  1 2  1 0";
+        let with_ack = KeyspaceSpec { write_ack: Some(WriteAck::LocalQuorum), ..plain.clone() };
+        let with_merge = KeyspaceSpec { merge: Some(MergeRule::Counter), ..plain.clone() };
+        let with_interval = KeyspaceSpec { interval_ms: Some(7), write_ack: Some(WriteAck::One), ..plain.clone() };
+        let options = OptionsSpec {
+            drop_changelog: true,
+            columnar: Some(true),
+            schema: Some("s".into()),
+            row_cache: Some(RowCachePolicy::WriteAround),
+            is_restoring: true,
+        };
+        for (spec, create, alter, words) in [
+            (plain, 1, 2, format!("text:k {fields}")),
+            (with_ack, 12, 13, format!("text:k {fields} 4")),
+            (with_merge, 15, 16, format!("text:k 1 2 0 0 {fields}")),
+            (with_interval, 15, 16, format!("text:k 0 1 u32:7 1 {fields} 1")),
+        ] {
+            let with_options = KeyspaceSpec { options: options.clone(), ..spec.clone() };
+            for (spec, prefix) in [(spec, ""), (with_options, "17 5 1 1 1 2 1 text:s")] {
+                let command = MetadataCommand::CreateKeyspace { name: "k".into(), spec: spec.clone() };
+                assert_command_bytes(command, &format!("{prefix} {create} {words}"));
+                let command = MetadataCommand::AlterKeyspace { name: "k".into(), spec };
+                assert_command_bytes(command, &format!("{prefix} {alter} {words}"));
+            }
+        }
+    }
+
+    #[test]
+    fn request_response_and_update_golden_bytes() {
+        for (request, words) in [
+            (MetadataRequest::GetLeader, "2 0"),
+            (MetadataRequest::ShardSizes, "2 3"),
+            (MetadataRequest::CountedBytes, "2 4"),
+            (MetadataRequest::WaitForRevision(7), "2 5 u64:7"),
+        ] {
+            assert_eq!(request.encode(), golden(words));
+            assert_eq!(MetadataRequest::decode(golden(words)), Ok(request));
+        }
+        let result = MetadataResponse::CommandResult;
+        let refused = |error| result(CommandResult::Refused(error));
+        let reply = MetadataReply {
+            revision: 1,
+            keyspace: Some(KeyspaceId(2)),
+            node: Some(NodeId(3)),
+            operator: Some(OperatorId(4)),
+        };
+        let spec = OperatorSpec::Add(NodeId(2));
+        let moves =
+            vec![PlannedMove { shard: ShardId(7), spec, bytes: Some(3), tolerance_before: 4, tolerance_during: 5 }];
+        let dry_run = MetadataResponse::DryRun(DryRun { moves, blocked: vec!["b".into()] });
+        for (response, words) in [
+            (MetadataResponse::IsLeader, "2 0"),
+            (result(CommandResult::Done(reply)), "2 2 u64:1 1 u32:2 1 u64:3 1 u64:4"),
+            (refused(AdminError::Invalid { field: "name", problem: "p".into() }), "2 3 1 text:name text:p"),
+            (refused(AdminError::Exists { what: "w".into() }), "2 3 2 text:w"),
+            (refused(AdminError::NotFound { what: "w".into() }), "2 3 3 text:w"),
+            (refused(AdminError::WrongKey), "2 3 4"),
+            (refused(AdminError::Unavailable { why: "w".into(), effect: Effect::None }), "2 3 5 0 text:w"),
+            (refused(AdminError::Unavailable { why: "w".into(), effect: Effect::Unknown }), "2 3 5 1 text:w"),
+            (result(CommandResult::NotDone("w".into())), "2 4 text:w"),
+            (result(CommandResult::Unknown("w".into())), "2 5 text:w"),
+            (dry_run, "2 6 u32:1 u64:7 2 u64:2 1 u64:3 u32:4 u32:5 u32:1 text:b"),
+            (MetadataResponse::ShardSizes([(ShardId(7), 8)].into()), "2 7 u32:1 u64:7 u64:8"),
+            (MetadataResponse::HasRevision, "2 8"),
+        ] {
+            assert_eq!(response.encode(), golden(words), "{response:?}");
+            assert_eq!(MetadataResponse::decode(golden(words)), Ok(response));
+        }
+        let sync = SyncRequest { revision: 2, serial: 3, page: Some((4, 5)) };
+        assert_eq!(sync.encode(), golden("2 u64:2 u64:3 1 u64:4 u64:5"));
+        assert_eq!(MapUpdate::Nothing.encode(), golden("2 0"));
+        let edits = vec![RowEdit::Put(Row::ClusterVersion(ClusterVersion(4))), RowEdit::Remove(RowKey::Counters)];
+        let update = MapUpdate::Edits(6, edits);
+        assert_eq!(update.encode(), golden("2 1 u64:6 u32:2 text:b 1 u32:5 1 u32:4 text:i 0"));
+        let with_unknown_row = golden("2 1 u64:6 u32:3 text:b 1 u32:5 1 u32:4 text:z 1 text:? text:i 0");
+        assert_eq!(MapUpdate::decode(with_unknown_row), Ok(update));
     }
 
     #[test]

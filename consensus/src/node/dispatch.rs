@@ -4,7 +4,6 @@
 
 use super::{Node, handshakes::handle_handshake};
 use crate::{
-    codec::DecodeError,
     cp::codec::term_check::{TermCheck, decode_term_checks, encode_confirmations},
     metadata::ShardStage,
     net::{
@@ -18,6 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use kvorum_api::{ReplicaId, ShardId};
+use kvorum_storage::StorageError;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -91,12 +91,13 @@ async fn handle_heartbeats(node: &Node, request: &VerifiedRequest) -> Bytes {
 }
 
 /// Answers from the replicas' saved votes, without waking their tasks. A wiped replica has no vote to confirm.
-fn check_terms(node: &Node, payload: Bytes) -> Result<Bytes, DecodeError> {
+fn check_terms(node: &Node, payload: Bytes) -> Result<Bytes, StorageError> {
     let confirms = |check: &TermCheck| {
         let group = node.replicas.get(check.group).and_then(|replica| replica.group());
         group.is_some_and(|group| group.replica() == check.replica && group.confirms_term(check.term))
     };
-    Ok(encode_confirmations(decode_term_checks(payload)?.iter().map(confirms)))
+    let confirmations: Vec<bool> = decode_term_checks(payload)?.iter().map(confirms).collect();
+    Ok(encode_confirmations(&confirmations))
 }
 
 /// A write may follow the creation of its keyspace so closely that this node has not opened its replica yet.

@@ -18,27 +18,19 @@ use super::{
     NodeReport, ReplicaReport,
     traces::{ReplicaTraces, Window},
 };
-use crate::{
-    hard_state::{fenced_nodes, put_fenced_nodes},
-    metadata::{
-        RecoveredShard, RecoveryId,
-        codec::{nodes, put_nodes, put_recovered_shard, put_recovery_id, recovered_shard, recovery_id},
-    },
-};
+use crate::metadata::{RecoveredShard, RecoveryId};
 use bytes::Bytes;
-use kvorum_api::{NodeId, ReplicaId, ShardId};
+use kvorum_api::{LogPosition, NodeId};
 use kvorum_storage::{
-    StorageError,
-    codec::{Reader, Writer, field::Field},
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field, decode, encode_list},
+    },
+    message, record, tagged,
 };
 use std::{collections::BTreeSet, time::Duration};
 
 const FORMAT: u8 = 1;
-
-const HAS_LOGGED: u8 = 1;
-
-/// Minimum encoded size of a replica report.
-const REPLICA_REPORT_BYTES_MIN: usize = 53;
 
 /// A request to a surviving node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,129 +45,65 @@ pub(super) enum RecoveryRequest {
     Traces(Window),
 }
 
-impl RecoveryRequest {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 64);
-        match self {
-            RecoveryRequest::Report(lost) => {
-                writer.u8(0);
-                put_nodes(&mut writer, lost);
-            }
-            RecoveryRequest::Fence(id, lost) => {
-                writer.u8(1);
-                put_recovery_id(&mut writer, *id);
-                put_nodes(&mut writer, lost);
-            }
-            RecoveryRequest::ForceNewGroup(id, recovered) => {
-                writer.u8(2);
-                put_recovery_id(&mut writer, *id);
-                put_recovered_shard(&mut writer, recovered);
-            }
-            RecoveryRequest::Traces(window) => {
-                writer.u8(3);
-                window.put(&mut writer);
-            }
-        }
-        writer.finish()
-    }
+message!(RecoveryRequest, FORMAT, "recovery request");
+message!(NodeReport, FORMAT, "node report");
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("recovery request", bytes, FORMAT)?;
-        let request = match reader.u8()? {
-            0 => RecoveryRequest::Report(nodes(&mut reader)?),
-            1 => RecoveryRequest::Fence(recovery_id(&mut reader)?, nodes(&mut reader)?),
-            2 => RecoveryRequest::ForceNewGroup(recovery_id(&mut reader)?, recovered_shard(&mut reader)?),
-            3 => RecoveryRequest::Traces(Window::get(&mut reader)?),
-            other => return Err(reader.format_error(format!("request {other}"))),
-        };
-        reader.end()?;
-        Ok(request)
-    }
-}
-
-impl NodeReport {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT, 128 + self.replicas.len() * 128);
-        put_fenced_nodes(&mut writer, &self.fenced);
-        put_nodes(&mut writer, &self.nodes);
-        writer.u64(self.revision);
-        writer.count(self.unreachable_for.len());
-        for (node, silence) in &self.unreachable_for {
-            writer.u64(node.0);
-            writer.u64(u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
-        }
-        writer.count(self.replicas.len());
-        self.replicas.iter().for_each(|report| put_replica_report(&mut writer, report));
-        writer.finish()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, StorageError> {
-        let mut reader = Reader::open("node report", bytes, FORMAT)?;
-        let fenced = fenced_nodes(&mut reader)?;
-        let nodes = nodes(&mut reader)?;
-        let revision = reader.u64()?;
-        let silence = (0..reader.count(16)?).map(|_| {
-            let node = NodeId(reader.u64()?);
-            Ok((node, Duration::from_millis(reader.u64()?)))
-        });
-        let silence = silence.collect::<Result<_, StorageError>>()?;
-        let replicas = (0..reader.count(REPLICA_REPORT_BYTES_MIN)?).map(|_| replica_report(&mut reader));
-        let replicas = replicas.collect::<Result<_, _>>()?;
-        reader.end()?;
-        Ok(NodeReport { fenced, nodes, revision, unreachable_for: silence, replicas })
-    }
-}
+tagged!(RecoveryRequest {
+    0 => Report { 0: lost },
+    1 => Fence { 0: id, 1: lost },
+    2 => ForceNewGroup { 0: id, 1: recovered },
+    3 => Traces { 0: window },
+});
+record!(NodeReport { fenced, nodes, revision, unreachable_for as Millis, replicas });
+record!(ReplicaReport { shard, replica, last as FixedSize, committed, written_ms, voters });
 
 pub(super) fn encode_traces(replicas: &[ReplicaTraces]) -> Bytes {
-    let mut writer = Writer::new(FORMAT, 1_024);
-    writer.count(replicas.len());
-    replicas.iter().for_each(|replica| replica.put(&mut writer));
-    writer.finish()
+    encode_list(FORMAT, replicas)
 }
 
-pub(super) fn decode_traces(bytes: Bytes) -> Result<Vec<ReplicaTraces>, StorageError> {
-    let mut reader = Reader::open("transaction traces", bytes, FORMAT)?;
-    let replicas = Field::get(&mut reader)?;
-    reader.end()?;
-    Ok(replicas)
+pub(super) fn decode_traces(bytes: Bytes) -> Decoded<Vec<ReplicaTraces>> {
+    decode("transaction traces", bytes, FORMAT)
 }
 
-fn put_replica_report(writer: &mut Writer, report: &ReplicaReport) {
-    writer.u64(report.shard.0);
-    writer.u64(report.replica.0);
-    writer.u8(if report.last.is_some() { HAS_LOGGED } else { 0 });
-    writer.position(report.last.unwrap_or_default());
-    writer.u64(report.committed);
-    writer.u64(report.written_ms);
-    writer.count(report.voters.len());
-    for set in &report.voters {
-        writer.count(set.len());
-        for (replica, node) in set {
-            writer.u64(replica.0);
-            writer.u64(node.0);
-        }
+/// The layout of a duration as milliseconds in 8 bytes, saturating.
+enum Millis {}
+
+impl Field<Millis> for Duration {
+    const BYTES_MIN: usize = 8;
+
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(u64::try_from(self.as_millis()).unwrap_or(u64::MAX));
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(Duration::from_millis(reader.u64()?))
     }
 }
 
-fn replica_report(reader: &mut Reader) -> Result<ReplicaReport, StorageError> {
-    let shard = ShardId(reader.u64()?);
-    let replica = ReplicaId(reader.u64()?);
-    let has_logged = reader.flags(HAS_LOGGED)? & HAS_LOGGED != 0;
-    let last = Some(reader.position()?).filter(|_| has_logged);
-    let committed = reader.u64()?;
-    let written_ms = reader.u64()?;
-    let voter = |reader: &mut Reader| Ok((ReplicaId(reader.u64()?), NodeId(reader.u64()?)));
-    let set = |reader: &mut Reader| (0..reader.count(16)?).map(|_| voter(reader)).collect::<Result<Vec<_>, _>>();
-    let voters = (0..reader.count(4)?).map(|_| set(reader)).collect::<Result<_, StorageError>>()?;
-    Ok(ReplicaReport { shard, replica, last, committed, written_ms, voters })
+/// The layout of an optional position whose bytes follow the flag even if there is none.
+enum FixedSize {}
+
+impl Field<FixedSize> for Option<LogPosition> {
+    const BYTES_MIN: usize = 17;
+
+    fn put(&self, writer: &mut Writer) {
+        self.is_some().put(writer);
+        self.unwrap_or_default().put(writer);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let is_some = bool::get(reader)?;
+        let position = reader.position()?;
+        Ok(is_some.then_some(position))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::hard_state::FencedNodes;
-    use kvorum_api::{LogPosition, Stamp};
-    use kvorum_storage::mutate::raw_and_mutated;
+    use kvorum_api::{ReplicaId, ShardId, Stamp};
+    use kvorum_storage::{golden::golden, mutate::raw_and_mutated};
     use proptest::{
         collection::{btree_set, vec},
         option,
@@ -271,6 +199,53 @@ mod tests {
         let expected =
             [&[1][..], &3_u64.to_be_bytes(), &4_u64.to_be_bytes(), &1_u32.to_be_bytes(), &5_u64.to_be_bytes(), &[0]];
         assert_eq!(fenced.encode(), expected.concat());
+    }
+
+    #[test]
+    fn request_and_report_golden_bytes() {
+        let id = RecoveryId { stamp: Stamp(3), node: NodeId(4) };
+        let lost = BTreeSet::from([NodeId(5)]);
+        let last = LogPosition { term: 6, index: 90 };
+        let recovered = RecoveredShard {
+            shard: ShardId(7),
+            source: None,
+            successor: ReplicaId(9),
+            last,
+            committed: 80,
+            written_ms: 70,
+            voters: 3,
+            lost: 2,
+        };
+        let shard = "u64:7 0 u64:9 u64:6 u64:90 u64:80 u64:70 u32:3 u32:2";
+        for (request, words) in [
+            (RecoveryRequest::Report(lost.clone()), "1 0 u32:1 u64:5".to_owned()),
+            (RecoveryRequest::Fence(id, lost.clone()), "1 1 u64:3 u64:4 u32:1 u64:5".to_owned()),
+            (RecoveryRequest::ForceNewGroup(id, recovered), format!("1 2 u64:3 u64:4 {shard}")),
+        ] {
+            assert_eq!(request.encode(), golden(&words), "{request:?}");
+        }
+        let logged = ReplicaReport {
+            shard: ShardId(7),
+            replica: ReplicaId(8),
+            last: Some(last),
+            committed: 80,
+            written_ms: 70,
+            voters: vec![vec![(ReplicaId(8), NodeId(1))]],
+        };
+        let report = NodeReport {
+            fenced: FencedNodes { id, lost, metadata: Some(recovered) },
+            nodes: [NodeId(1)].into(),
+            revision: 2,
+            unreachable_for: [(NodeId(5), Duration::from_secs(1))].into(),
+            replicas: vec![logged, ReplicaReport::default()],
+        };
+        let bytes = golden(&format!(
+            "1  u64:3 u64:4 u32:1 u64:5 1 {shard}  u32:1 u64:1  u64:2  u32:1 u64:5 u64:1000  u32:2
+             u64:7 u64:8 1 u64:6 u64:90 u64:80 u64:70 u32:1 u32:1 u64:8 u64:1
+             u64:0 u64:0 0 u64:0 u64:0 u64:0 u64:0 u32:0"
+        ));
+        assert_eq!(report.encode(), bytes);
+        assert_eq!(NodeReport::decode(bytes), Ok(report));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kvorum_api::{Effect, LogPosition, Refused, ShardId, Stamp, WriteError, limits::TXN_SHARDS_MAX};
 use kvorum_storage::{
     StorageError,
-    codec::{Reader, Writer, field::Field},
+    codec::field::{decode, encode},
     record, tagged,
     txn::{Part, Pending, TxnCommand, TxnId, TxnOutcome},
 };
@@ -118,42 +118,28 @@ impl ShardError {
     }
 }
 
-fn decode<T: Field>(what: &'static str, bytes: Bytes) -> Result<T, StorageError> {
-    let mut reader = Reader::open(what, bytes, FORMAT)?;
-    let value = T::get(&mut reader)?;
-    reader.end()?;
-    Ok(value)
-}
-
-fn encode(value: &impl Field) -> Bytes {
-    let mut writer = Writer::new(FORMAT, 256);
-    value.put(&mut writer);
-    writer.finish()
-}
-
 pub(super) fn encode_call(shard: ShardId, timeout: Duration, call: &Call) -> Bytes {
-    encode(&((shard, timeout.as_millis() as u32), call.clone()))
+    encode(FORMAT, &((shard, timeout.as_millis() as u32), call.clone()))
 }
 
 pub(super) fn decode_call(bytes: Bytes) -> Result<(ShardId, Duration, Call), StorageError> {
-    let ((shard, timeout_ms), call): ((_, u32), _) = decode("transaction call", bytes)?;
+    let ((shard, timeout_ms), call): ((ShardId, u32), Call) = decode("transaction call", bytes, FORMAT)?;
     Ok((shard, Duration::from_millis(timeout_ms.into()), call))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the answer is not needed afterwards")]
 pub(super) fn encode_answer(response: Response) -> Bytes {
-    encode(&response)
+    encode(FORMAT, &response)
 }
 
 pub(super) fn decode_answer(bytes: Bytes) -> Result<Response, StorageError> {
-    decode("transaction answer", bytes)
+    decode("transaction answer", bytes, FORMAT)
 }
 
 impl Reservation {
     /// The token that a client holds.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode(self)
+        encode(FORMAT, self)
     }
 
     /// The reverse of [`Reservation::encode`].
@@ -162,7 +148,7 @@ impl Reservation {
     /// It is not such a token.
     pub fn decode(token: Bytes) -> Result<Self, Refused> {
         let is_valid = |it: &Self| it.shards.len() <= TXN_SHARDS_MAX && it.shards.is_sorted_by(|a, b| a < b);
-        let reservation = decode::<Self>("reservation", token).ok().filter(is_valid);
+        let reservation = decode("reservation", token, FORMAT).ok().filter(is_valid);
         let problem = "is not a reservation: pass the token from the reply to Reserve unchanged".to_owned();
         reservation.ok_or(Refused::Malformed { field: "reservation", problem })
     }

@@ -20,7 +20,7 @@
 use super::{
     Reader, Writer,
     command::{condition, operation, put_condition, put_operation, put_request, request},
-    field::{Decoded, Field, with},
+    field::{self, Decoded, Field, with},
     outcome::{previous, put_previous},
 };
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use kvorum_api::{KeyspaceId, ShardId, Sharding};
+use kvorum_api::Sharding;
 
 /// The format of the rows this build writes.
 const FORMAT: u8 = 1;
@@ -47,18 +47,23 @@ with!(Option<crate::RequestId>, |writer, it| put_request(writer, it.as_ref()), r
 with!(kvorum_api::PlacementRange, |writer, it| writer.range(Some(it)), |reader| {
     reader.range()?.ok_or_else(|| reader.format_error("a span without a range"))
 });
-with!(Footprint, |writer, it| (it.hold.put(writer), it.keys.put(writer), it.spans.put(writer)).2, |reader| {
-    let hold = Field::get(reader)?;
-    let keys: Vec<(Key, bool)> = Field::get(reader)?;
-    let spans = Field::get(reader)?;
-    match keys.is_sorted_by(|left, right| left.0 < right.0) {
-        true => Ok(Footprint { hold, keys, spans }),
-        false => Err(reader.format_error("locks out of order")),
-    }
-});
 
-record!(KeyspaceId { 0 });
-record!(ShardId { 0 });
+impl Field for Footprint {
+    fn put(&self, writer: &mut Writer) {
+        self.hold.put(writer);
+        self.keys.put(writer);
+        self.spans.put(writer);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let footprint = Footprint { hold: Field::get(reader)?, keys: Field::get(reader)?, spans: Field::get(reader)? };
+        if !footprint.keys.is_sorted_by(|left, right| left.0 < right.0) {
+            return Err(reader.format_error("locks out of order"));
+        }
+        Ok(footprint)
+    }
+}
+
 record!(TxnId { 0 });
 record!(Key { 0, 1 });
 record!(Span { table, sharding, bounds });
@@ -96,19 +101,19 @@ tagged!(Step {
     8 => Attach { 0: key, 1: lease },
 });
 tagged!(TxnCommand {
-    1 => Prepare { id: txn, primary: shard, part: steps },
+    1 => Prepare { id, primary, part },
     2 => Commit { 0: commit },
-    3 => Resolve { id: txn, commit: version },
-    4 => Abort { id: txn },
-    5 => Forget { ids: txns },
-    6 => Reserve { id: txn, footprint: locks },
-    7 => Release { id: txn },
+    3 => Resolve { id, commit },
+    4 => Abort { id },
+    5 => Forget { ids },
+    6 => Reserve { id, footprint },
+    7 => Release { id },
     8 => Barrier {},
-    9 => Load { rows: restored },
-    10 => SetDropEpoch { epoch: number },
+    9 => Load { rows },
+    10 => SetDropEpoch { epoch },
 });
 tagged!(TxnOutcome {
-    1 => Prepared { stamp: highest, verdict: results },
+    1 => Prepared { stamp, verdict },
     2 => Finished { 0: finished },
     3 => Locked {},
     4 => Aborted {},
@@ -118,22 +123,17 @@ tagged!(TxnOutcome {
 });
 tagged!(PendingState {
     1 => Reserved {},
-    2 => Prepared { primary: shard },
-    3 => Committed { version: commit, participants: shards },
+    2 => Prepared { primary },
+    3 => Committed { version, participants },
 });
 
 /// Encodes a prepared row or a decision row.
 pub(crate) fn encode_row(row: &impl Field) -> Bytes {
-    let mut writer = Writer::new(FORMAT, 256);
-    row.put(&mut writer);
-    writer.finish()
+    field::encode(FORMAT, row)
 }
 
 fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> Decoded<T> {
-    let mut reader = Reader::open(what, bytes, FORMAT)?;
-    let row = T::get(&mut reader)?;
-    reader.end()?;
-    Ok(row)
+    field::decode(what, bytes, FORMAT)
 }
 
 pub(crate) fn decode_prepared(bytes: Bytes) -> Decoded<Prepared> {
@@ -159,7 +159,7 @@ pub(super) fn command_bytes(command: &TxnCommand) -> usize {
 mod tests {
     use super::*;
     use crate::{Condition, Operation, command::Previous, mutate::raw_and_mutated};
-    use kvorum_api::{PlacementRange, Stamp, Version};
+    use kvorum_api::{PlacementRange, ShardId, Stamp, Version};
 
     const ID: TxnId = TxnId(Version {
         stamp: Stamp(7),

@@ -9,11 +9,17 @@
 //!
 //! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
-use super::{ReplyHeader, decode_indexes, decode_versions, encode_indexes, encode_versions};
-use crate::codec::{DecodeError, Reader, begin};
-use bytes::{BufMut, Bytes};
+use super::{FORMAT, ReplyHeader, decode_indexes, decode_versions, encode_indexes, encode_versions};
+use bytes::Bytes;
 use kvorum_api::Version;
-use kvorum_storage::{Entry, EntryDigest};
+use kvorum_storage::{
+    Entry, EntryDigest,
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field},
+    },
+    message,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DigestReadRequest {
@@ -36,17 +42,15 @@ pub(crate) fn digest_of(entry: Option<&Entry>) -> EntryDigest {
     entry.map_or(EntryDigest { version: Version::default(), context_hash: 0 }, Entry::digest)
 }
 
-impl DigestReadRequest {
-    pub(crate) fn encode(&self) -> Bytes {
-        let versions = encode_versions(&self.digests);
-        let mut out = begin(8 + versions.len());
-        out.put_u64(self.epoch);
-        out.put_slice(&versions);
-        out.freeze()
+message!(DigestReadRequest, FORMAT, "digest read request");
+
+impl Field for DigestReadRequest {
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(self.epoch);
+        writer.rest(&encode_versions(&self.digests));
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a digest read request")?;
+    fn get(reader: &mut Reader) -> Decoded<Self> {
         Ok(DigestReadRequest { epoch: reader.u64()?, digests: decode_versions(reader.rest())? })
     }
 }
@@ -54,16 +58,16 @@ impl DigestReadRequest {
 impl DigestReadResponse {
     pub(crate) fn encode(&self) -> Bytes {
         let indexes = encode_indexes(&self.indexes);
-        let mut out = begin(ReplyHeader::BYTES + indexes.len());
-        self.header.put_into(&mut out);
-        out.put_slice(&indexes);
-        out.freeze()
+        let mut writer = Writer::new(FORMAT, ReplyHeader::BYTES_MIN + indexes.len());
+        self.header.put(&mut writer);
+        writer.rest(&indexes);
+        writer.finish()
     }
 
     /// Decodes the response to a request with `key_count` keys.
-    pub(crate) fn decode(bytes: Bytes, key_count: usize) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a digest read response")?;
-        let header = ReplyHeader::read(&mut reader)?;
+    pub(crate) fn decode(bytes: Bytes, key_count: usize) -> Decoded<Self> {
+        let mut reader = Reader::open("digest read response", bytes, FORMAT)?;
+        let header = Field::get(&mut reader)?;
         Ok(DigestReadResponse { header, indexes: decode_indexes(reader.rest(), key_count)? })
     }
 }

@@ -20,10 +20,17 @@
 pub(crate) mod digest_read;
 pub(crate) mod scan_digest;
 
-use crate::codec::{DecodeError, Reader, begin, begin_as, put_bytes, put_option};
-use bytes::{BufMut, Bytes, BytesMut};
-use kvorum_api::{Actor, NodeId, PlacementRange, Stamp, StartCount, Version, VersionVector};
-use kvorum_storage::{Entry, EntryDigest, ap_shard::Superseded};
+use bytes::Bytes;
+use kvorum_api::{PlacementRange, Stamp, StartCount, Version, VersionVector};
+use kvorum_storage::{
+    Entry, EntryDigest,
+    ap_shard::Superseded,
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field, decode, encode, encode_list},
+    },
+    message, record,
+};
 use std::sync::Arc;
 
 /// Decides which quorum a response counts towards.
@@ -76,201 +83,6 @@ pub(super) struct RangeDigest {
     pub(super) digest: u64,
 }
 
-/// Format version of the messages that carry an epoch or a reply header.
-const FORMAT_V2: u8 = 2;
-
-impl ReplyHeader {
-    pub(super) const BYTES: usize = 9;
-
-    pub(super) fn put_into(self, out: &mut BytesMut) {
-        out.put_u64(self.epoch);
-        out.put_u8(u8::from(self.is_joint));
-    }
-
-    pub(super) fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(ReplyHeader { epoch: reader.u64()?, is_joint: reader.bool()? })
-    }
-}
-
-fn put_version(out: &mut BytesMut, version: &Version) {
-    out.put_slice(&version.to_bytes());
-}
-
-fn version(reader: &mut Reader) -> Result<Version, DecodeError> {
-    let stamp = Stamp(reader.u64()?);
-    let node = NodeId(reader.u64()?);
-    let start = StartCount(reader.u64()?);
-    Ok(Version { stamp, actor: Actor { node, start } })
-}
-
-fn put_entry_digest(out: &mut BytesMut, entry_digest: Option<&EntryDigest>) {
-    let mark = entry_digest.map(|entry_digest| entry_digest.context_hash).filter(|mark| *mark != 0);
-    out.put_u8(u8::from(entry_digest.is_some()) + u8::from(mark.is_some()));
-    entry_digest.iter().for_each(|entry_digest| put_version(out, &entry_digest.version));
-    mark.iter().for_each(|mark| out.put_u64(*mark));
-}
-
-fn entry_digest(reader: &mut Reader) -> Result<Option<EntryDigest>, DecodeError> {
-    match reader.u8()? {
-        0 => Ok(None),
-        1 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: 0 })),
-        2 => Ok(Some(EntryDigest { version: version(reader)?, context_hash: reader.u64()? })),
-        other => Err(reader.invalid(format!("an entry digest of kind {other}"))),
-    }
-}
-
-fn vector(mut reader: Reader, what: &'static str) -> Result<VersionVector, DecodeError> {
-    let mut rest = reader.rest();
-    let vector = VersionVector::decode_from(&mut rest);
-    let invalid = || DecodeError::Invalid { what, why: "its vector is cut off or out of order".to_owned() };
-    let vector = vector.ok_or_else(invalid)?;
-    if rest.is_empty() { Ok(vector) } else { Err(DecodeError::Trailing { what, bytes: rest.len() }) }
-}
-
-impl ReadRequest {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = begin_as(FORMAT_V2, 8 + 1 + Version::BYTES + 8 + self.key.len());
-        out.put_u64(self.epoch);
-        put_entry_digest(&mut out, self.known_digest.as_ref());
-        out.put_slice(&self.key);
-        out.freeze()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a read request")?;
-        Ok(ReadRequest { epoch: reader.u64()?, known_digest: entry_digest(&mut reader)?, key: reader.rest() })
-    }
-}
-
-impl ReadResponse {
-    const WHAT: &'static str = "a read response";
-
-    pub(super) fn encode(&self) -> Bytes {
-        let entry = self.newer.as_ref().map(Entry::encode);
-        let more = Some(&self.shows).filter(|shows| **shows != self.covers);
-        let vectors = self.covers.encoded_bytes() + more.map_or(0, |more| 4 + more.encoded_bytes());
-        let mut out = begin_as(FORMAT_V2, ReplyHeader::BYTES + 3 + 4 + entry.as_ref().map_or(0, Bytes::len) + vectors);
-        self.header.put_into(&mut out);
-        out.put_u8(u8::from(self.is_same));
-        put_option(&mut out, entry.as_ref(), |out, entry| put_bytes(out, entry));
-        put_option(&mut out, more, |out, more| put_bytes(out, &encode_vector(more)));
-        self.covers.encode_into(&mut out);
-        out.freeze()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(FORMAT_V2, bytes, Self::WHAT)?;
-        let header = ReplyHeader::read(&mut reader)?;
-        let is_same = reader.bool()?;
-        let entry = reader.option(|reader| reader.bytes())?;
-        let newer = entry.map(Entry::decode).transpose().map_err(|error| reader.invalid(error))?;
-        let more = reader.option(|reader| reader.bytes())?.map(decode_vector).transpose()?;
-        let covers = Arc::new(vector(reader, Self::WHAT)?);
-        Ok(ReadResponse { header, newer, is_same, shows: more.map_or_else(|| covers.clone(), Arc::new), covers })
-    }
-}
-
-pub(super) fn encode_vector(vector: &VersionVector) -> Bytes {
-    let mut out = begin(vector.encoded_bytes());
-    vector.encode_into(&mut out);
-    out.freeze()
-}
-
-pub(super) fn decode_vector(bytes: Bytes) -> Result<VersionVector, DecodeError> {
-    const WHAT: &str = "a version vector";
-    vector(Reader::open(bytes, WHAT)?, WHAT)
-}
-
-pub(super) fn encode_boot(boot: u64) -> Bytes {
-    let mut out = begin(8);
-    out.put_u64(boot);
-    out.freeze()
-}
-
-pub(super) fn decode_boot(bytes: Bytes) -> Result<u64, DecodeError> {
-    let mut reader = Reader::open(bytes, "an unclean restart notice")?;
-    let boot = reader.u64()?;
-    reader.end()?;
-    Ok(boot)
-}
-
-pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
-    let mut out = begin(4 + ranges.len() * 64);
-    out.put_u32(count(ranges.len()));
-    for RangeDigest { range, rows, digest } in ranges {
-        put_bytes(&mut out, &range.start);
-        put_option(&mut out, range.end.as_ref(), |out, end| put_bytes(out, end));
-        out.put_u32(*rows);
-        out.put_u64(*digest);
-    }
-    out.freeze()
-}
-
-pub(super) fn decode_range_digests(bytes: Bytes) -> Result<Vec<RangeDigest>, DecodeError> {
-    let mut reader = Reader::open(bytes, "range digests")?;
-    let ranges = (0..reader.count(4 + 1 + 4 + 8)?).map(|_| {
-        let range = PlacementRange { start: reader.bytes()?, end: reader.option(|reader| reader.bytes())? };
-        Ok(RangeDigest { range, rows: reader.u32()?, digest: reader.u64()? })
-    });
-    let ranges = ranges.collect::<Result<_, _>>()?;
-    reader.end()?;
-    Ok(ranges)
-}
-
-pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
-    let mut out = begin(4 + versions.iter().map(|(key, _)| 4 + key.len() + Version::BYTES + 8).sum::<usize>());
-    out.put_u32(count(versions.len()));
-    for (key, entry_digest) in versions {
-        put_bytes(&mut out, key);
-        put_version(&mut out, &entry_digest.version);
-    }
-    if versions.iter().any(|(_, entry_digest)| entry_digest.context_hash != 0) {
-        versions.iter().for_each(|(_, entry_digest)| out.put_u64(entry_digest.context_hash));
-    }
-    out.freeze()
-}
-
-pub(super) fn decode_versions(bytes: Bytes) -> Result<Vec<(Bytes, EntryDigest)>, DecodeError> {
-    let mut reader = Reader::open(bytes, "versions of entries")?;
-    let versions = (0..reader.count(4 + Version::BYTES)?).map(|_| {
-        let key = reader.bytes()?;
-        Ok((key, EntryDigest { version: version(&mut reader)?, context_hash: 0 }))
-    });
-    let mut versions: Vec<(Bytes, EntryDigest)> = versions.collect::<Result<_, _>>()?;
-    if !reader.is_at_end() {
-        versions
-            .iter_mut()
-            .try_for_each(|(_, entry_digest)| reader.u64().map(|mark| entry_digest.context_hash = mark))?;
-    }
-    reader.end()?;
-    Ok(versions)
-}
-
-impl ReplicateResponse {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = begin_as(FORMAT_V2, ReplyHeader::BYTES + 4 + self.superseded.len() * 13);
-        self.header.put_into(&mut out);
-        out.put_u32(count(self.superseded.len()));
-        for Superseded { position: index, by, is_concurrent: is_unseen } in &self.superseded {
-            out.put_u32(*index);
-            out.put_u64(by.0);
-            out.put_u8(u8::from(*is_unseen));
-        }
-        out.freeze()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open_as(FORMAT_V2, bytes, "a replicate response")?;
-        let header = ReplyHeader::read(&mut reader)?;
-        let superseded = (0..reader.count(13)?).map(|_| {
-            Ok(Superseded { position: reader.u32()?, by: Stamp(reader.u64()?), is_concurrent: reader.bool()? })
-        });
-        let superseded = superseded.collect::<Result<_, _>>()?;
-        reader.end()?;
-        Ok(ReplicateResponse { header, superseded })
-    }
-}
-
 /// Requests that a replica enter the joint quorum in `epoch`. Without `commit` it only reports whether it could.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EnterJoint {
@@ -278,43 +90,11 @@ pub(super) struct EnterJoint {
     pub(super) commit: bool,
 }
 
-impl EnterJoint {
-    pub(super) fn encode(self) -> Bytes {
-        let mut out = begin(9);
-        out.put_u64(self.epoch);
-        out.put_u8(u8::from(self.commit));
-        out.freeze()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a request to enter the joint quorum")?;
-        let enter_joint = EnterJoint { epoch: reader.u64()?, commit: reader.bool()? };
-        reader.end()?;
-        Ok(enter_joint)
-    }
-}
-
-/// Requests that a replica reject newly coordinated writes at or below `stamp`. Valid only in `epoch`.
+/// Requests that a replica refuse newly coordinated writes at or below `stamp`. Valid only in `epoch`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GcFenceRequest {
     pub(super) epoch: u64,
     pub(super) stamp: Stamp,
-}
-
-impl GcFenceRequest {
-    pub(super) fn encode(self) -> Bytes {
-        let mut out = begin(16);
-        out.put_u64(self.epoch);
-        out.put_u64(self.stamp.0);
-        out.freeze()
-    }
-
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a GC fence request")?;
-        let fence = GcFenceRequest { epoch: reader.u64()?, stamp: Stamp(reader.u64()?) };
-        reader.end()?;
-        Ok(fence)
-    }
 }
 
 /// Confirms a GC fence.
@@ -326,48 +106,147 @@ pub(super) struct GcFenceResponse {
     pub(super) boot: StartCount,
 }
 
-impl GcFenceResponse {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = begin(8 + self.covers.encoded_bytes());
-        out.put_u64(self.boot.0);
-        self.covers.encode_into(&mut out);
-        out.freeze()
+/// The format of the messages that name no other.
+const FORMAT: u8 = 1;
+
+/// The format of the replicate response and of the read messages.
+const FORMAT_V2: u8 = 2;
+
+/// The layout of other crates' types in these messages.
+enum Ap {}
+
+message!(ReadRequest, FORMAT_V2, "read request");
+message!(ReadResponse, FORMAT_V2, "read response");
+message!(ReplicateResponse, FORMAT_V2, "replicate response");
+message!(EnterJoint, FORMAT, "request to enter the joint quorum");
+message!(GcFenceRequest, FORMAT, "GC fence request");
+message!(GcFenceResponse, FORMAT, "GC fence response");
+message!(VersionVector, FORMAT, "version vector", encode_vector, decode_vector);
+message!(u64, FORMAT, "notice of an unclean restart", encode_boot, decode_boot);
+
+record!(ReplyHeader { epoch, is_joint });
+record!(ReplicateResponse { header, superseded });
+record!(Superseded as Ap { position, by, is_concurrent });
+record!(RangeDigest { range as Ap, rows, digest });
+record!(PlacementRange as Ap { start, end });
+record!(EnterJoint { epoch, commit });
+record!(GcFenceRequest { epoch, stamp });
+record!(GcFenceResponse { boot, covers });
+
+impl Field for ReadRequest {
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(self.epoch);
+        match self.known_digest {
+            None => writer.u8(0),
+            Some(EntryDigest { version, context_hash: 0 }) => {
+                writer.u8(1);
+                writer.version(version);
+            }
+            Some(EntryDigest { version, context_hash }) => {
+                writer.u8(2);
+                writer.version(version);
+                writer.u64(context_hash);
+            }
+        }
+        writer.rest(&self.key);
     }
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a GC fence response")?;
-        let boot = StartCount(reader.u64()?);
-        Ok(GcFenceResponse { covers: Arc::new(vector(reader, "a version vector")?), boot })
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let epoch = reader.u64()?;
+        let known_digest = match reader.u8()? {
+            0 => None,
+            1 => Some(EntryDigest { version: reader.version()?, context_hash: 0 }),
+            2 => Some(EntryDigest { version: reader.version()?, context_hash: reader.u64()? }),
+            other => return Err(reader.format_error(format!("an entry digest of kind {other}"))),
+        };
+        Ok(ReadRequest { epoch, known_digest, key: reader.rest() })
     }
+}
+
+/// `shows` is sent only if it differs from `covers`.
+impl Field for ReadResponse {
+    fn put(&self, writer: &mut Writer) {
+        let shows = (self.shows != self.covers).then(|| encode_vector(&self.shows));
+        self.header.put(writer);
+        self.is_same.put(writer);
+        self.newer.put(writer);
+        shows.put(writer);
+        self.covers.put(writer);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let header = Field::get(reader)?;
+        let is_same = Field::get(reader)?;
+        let newer = Field::get(reader)?;
+        let shows: Option<Bytes> = Field::get(reader)?;
+        let covers: Arc<VersionVector> = Field::get(reader)?;
+        let shows = match shows {
+            Some(shows) => Arc::new(decode_vector(shows)?),
+            None => covers.clone(),
+        };
+        Ok(ReadResponse { header, newer, is_same, covers, shows })
+    }
+}
+
+pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
+    encode_list(FORMAT, ranges)
+}
+
+pub(super) fn decode_range_digests(bytes: Bytes) -> Decoded<Vec<RangeDigest>> {
+    decode("range digests", bytes, FORMAT)
+}
+
+pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
+    let bytes: usize = versions.iter().map(|(key, _)| 4 + key.len() + Version::BYTES + 8).sum();
+    let mut writer = Writer::new(FORMAT, 4 + bytes);
+    writer.count(versions.len());
+    for (key, digest) in versions {
+        writer.bytes(key);
+        writer.version(digest.version);
+    }
+    if versions.iter().any(|(_, digest)| digest.context_hash != 0) {
+        for (_, digest) in versions {
+            writer.u64(digest.context_hash);
+        }
+    }
+    writer.finish()
+}
+
+pub(super) fn decode_versions(bytes: Bytes) -> Decoded<Vec<(Bytes, EntryDigest)>> {
+    let mut reader = Reader::open("versions of entries", bytes, FORMAT)?;
+    let versions: Vec<(Bytes, Version)> = Field::get(&mut reader)?;
+    let has_marks = !reader.is_at_end();
+    let mut digests = Vec::with_capacity(versions.len());
+    for (key, version) in versions {
+        let context_hash = if has_marks { reader.u64()? } else { 0 };
+        digests.push((key, EntryDigest { version, context_hash }));
+    }
+    reader.end()?;
+    Ok(digests)
 }
 
 pub(super) fn encode_indexes(indexes: &[usize]) -> Bytes {
-    let mut out = begin(4 + indexes.len() * 4);
-    out.put_u32(count(indexes.len()));
-    indexes.iter().for_each(|index| out.put_u32(count(*index)));
-    out.freeze()
+    let narrow = |index: &usize| u32::try_from(*index).expect("list lengths are limited far below u32::MAX");
+    encode(FORMAT, &indexes.iter().map(narrow).collect::<Vec<_>>())
 }
 
 /// Decodes indexes into a list of `length` items.
-pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Result<Vec<usize>, DecodeError> {
-    let mut reader = Reader::open(bytes, "list indexes")?;
-    let indexes = (0..reader.count(4)?).map(|_| match reader.u32()? as usize {
-        index if index < length => Ok(index),
-        index => Err(reader.invalid(format!("index {index} in a list of {length}"))),
-    });
-    let indexes = indexes.collect::<Result<_, _>>()?;
+pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Decoded<Vec<usize>> {
+    let mut reader = Reader::open("list indexes", bytes, FORMAT)?;
+    let indexes: Vec<u32> = Field::get(&mut reader)?;
     reader.end()?;
-    Ok(indexes)
-}
-
-fn count(count: usize) -> u32 {
-    u32::try_from(count).expect("list lengths are limited far below u32::MAX")
+    let check = |index: u32| match index as usize {
+        index if index < length => Ok(index),
+        index => Err(reader.format_error(format!("index {index} in a list of {length}"))),
+    };
+    indexes.into_iter().map(check).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvorum_api::MergeRule;
+    use kvorum_api::{Actor, MergeRule, NodeId};
+    use kvorum_storage::golden::golden;
     use proptest::prelude::*;
 
     fn a_version(stamp: u64) -> Version {
@@ -489,6 +368,28 @@ mod tests {
         assert_eq!(fence.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 6][..]);
         let fence_response = GcFenceResponse { covers: Arc::default(), boot: StartCount(7) };
         assert_eq!(fence_response.encode(), &[1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0][..]);
+    }
+
+    #[test]
+    fn optional_parts_golden_bytes() {
+        let request = ReadRequest { epoch: 5, known_digest: None, key: Bytes::from_static(&[7]) };
+        assert_eq!(request.encode(), golden("2 u64:5 0 7"));
+        let entry =
+            Entry { version: a_version(1), value: Some("v".into()), expires_ms: None, number: 0, rule: MergeRule::Lww };
+        let response = ReadResponse {
+            header: ReplyHeader { epoch: 5, is_joint: true },
+            newer: Some(entry),
+            is_same: false,
+            covers: Arc::default(),
+            shows: Arc::new(a_vector(4)),
+        };
+        let entry = "u32:27 1 1 u64:1 u64:2 u64:3 118";
+        let shows = "u32:37 1 0 1 u64:2 u64:3 0 1 u64:1 u64:4";
+        assert_eq!(response.encode(), golden(&format!("2 u64:5 1  0  1 {entry}  1 {shows}  0 0")));
+        let versions = [("a".into(), a_digest(1, 0)), ("b".into(), a_digest(4, 9))];
+        let words = "1 u32:2  text:a u64:1 u64:2 u64:3  text:b u64:4 u64:2 u64:3  u64:0 u64:9";
+        assert_eq!(encode_versions(&versions), golden(words));
+        assert_eq!(encode_boot(&7), golden("1 u64:7"));
     }
 
     #[test]

@@ -10,11 +10,19 @@
 //!
 //! **Invariant.** Decoding never panics, and its allocations are bounded by the input length.
 
-use super::{RangeDigest, ReplyHeader, decode_range_digests, decode_versions, encode_range_digests, encode_versions};
-use crate::codec::{DecodeError, Reader, begin, put_bytes, put_option};
-use bytes::{BufMut, Bytes};
+use super::{
+    Ap, FORMAT, RangeDigest, ReplyHeader, decode_range_digests, decode_versions, encode_range_digests, encode_versions,
+};
+use bytes::Bytes;
 use kvorum_api::PlacementRange;
-use kvorum_storage::EntryDigest;
+use kvorum_storage::{
+    EntryDigest,
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field},
+    },
+    message, record,
+};
 
 /// Checks whether a replica has the same rows in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,52 +40,41 @@ pub(crate) struct ScanDigestRequest {
 pub(crate) struct ScanDigestResponse {
     pub(crate) header: ReplyHeader,
     /// `None` if the rows match. Otherwise a range, and the keys and digests of all rows in it.
-    pub(crate) differs: Option<(PlacementRange, Vec<(Bytes, EntryDigest)>)>,
+    pub(crate) differs: Option<RangeRows>,
 }
 
-impl ScanDigestRequest {
-    const WHAT: &'static str = "a scan digest request";
+type RangeRows = (PlacementRange, Vec<(Bytes, EntryDigest)>);
 
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = begin(9 + 64);
-        out.put_u64(self.epoch);
-        out.put_u8(u8::from(self.reverse));
-        out.put_slice(&encode_range_digests(std::slice::from_ref(&self.range_digest)));
-        out.freeze()
+message!(ScanDigestRequest, FORMAT, "scan digest request");
+message!(ScanDigestResponse, FORMAT, "scan digest response");
+
+record!(ScanDigestResponse { header, differs as Ap });
+
+impl Field for ScanDigestRequest {
+    fn put(&self, writer: &mut Writer) {
+        self.epoch.put(writer);
+        self.reverse.put(writer);
+        writer.rest(&encode_range_digests(std::slice::from_ref(&self.range_digest)));
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, Self::WHAT)?;
-        let epoch = reader.u64()?;
-        let reverse = reader.bool()?;
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let epoch = Field::get(reader)?;
+        let reverse = Field::get(reader)?;
         match <[RangeDigest; 1]>::try_from(decode_range_digests(reader.rest())?) {
             Ok([range_digest]) => Ok(ScanDigestRequest { epoch, reverse, range_digest }),
-            Err(_) => Err(DecodeError::Invalid { what: Self::WHAT, why: "expected exactly one range".to_owned() }),
+            Err(ranges) => Err(reader.format_error(format!("{} ranges instead of one", ranges.len()))),
         }
     }
 }
 
-impl ScanDigestResponse {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = begin(ReplyHeader::BYTES + 1);
-        self.header.put_into(&mut out);
-        put_option(&mut out, self.differs.as_ref(), |out, (range, versions)| {
-            put_bytes(out, &range.start);
-            put_option(out, range.end.as_ref(), |out, end| put_bytes(out, end));
-            put_bytes(out, &encode_versions(versions));
-        });
-        out.freeze()
+impl Field<Ap> for RangeRows {
+    fn put(&self, writer: &mut Writer) {
+        Field::<Ap>::put(&self.0, writer);
+        writer.bytes(&encode_versions(&self.1));
     }
 
-    pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "a scan digest response")?;
-        let header = ReplyHeader::read(&mut reader)?;
-        let differs = reader.option(|reader| {
-            let range = PlacementRange { start: reader.bytes()?, end: reader.option(|reader| reader.bytes())? };
-            Ok((range, decode_versions(reader.bytes()?)?))
-        })?;
-        reader.end()?;
-        Ok(ScanDigestResponse { header, differs })
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok((Field::<Ap>::get(reader)?, decode_versions(reader.bytes()?)?))
     }
 }
 
@@ -85,6 +82,7 @@ impl ScanDigestResponse {
 mod tests {
     use super::*;
     use kvorum_api::Version;
+    use kvorum_storage::golden::golden;
 
     #[test]
     fn scan_digest_round_trip_and_golden_bytes() {
@@ -104,6 +102,8 @@ mod tests {
         assert_eq!(ScanDigestResponse::decode(same.encode()), Ok(same));
         let versions = vec![(Bytes::from_static(b"c"), EntryDigest { version: Version::default(), context_hash: 7 })];
         let other = ScanDigestResponse { header, differs: Some((range, versions)) };
+        let words = "1 u64:5 1  1 text:b 1 text:d  u32:42 1 u32:1 text:c u64:0 u64:0 u64:0 u64:7";
+        assert_eq!(other.encode(), golden(words));
         assert_eq!(ScanDigestResponse::decode(other.encode()), Ok(other));
     }
 

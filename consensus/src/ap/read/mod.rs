@@ -28,7 +28,6 @@ use super::{
     replica_core::ReplicaCore,
 };
 use crate::{
-    codec::DecodeError,
     net::{handshake::majority, message::MessageKind, transport::Lane},
     replicator::{ReadResult, RequestContext, scan::to_read_error},
 };
@@ -234,7 +233,7 @@ impl ReadCoordinator {
         kind: MessageKind,
         request: Bytes,
         deadline: Instant,
-        decode: impl Fn(Bytes) -> Result<T, DecodeError> + Copy + Send + 'a,
+        decode: impl Fn(Bytes) -> Result<T, StorageError> + Copy + Send + 'a,
     ) -> FuturesUnordered<BoxFuture<'a, (ReplicaId, Result<T, ApError>)>> {
         let rpc_timeout = deadline.saturating_duration_since(Instant::now());
         let calls = self.core.others().into_iter().map(|peer| {

@@ -1,7 +1,11 @@
 //! Messages of the replica consistency check, in which a leader compares apply hashes with its followers.
 
-use crate::codec::{DecodeError, Reader, begin};
-use bytes::{BufMut, Bytes};
+use super::FORMAT;
+use bytes::Bytes;
+use kvorum_storage::{
+    codec::field::{Decoded, decode, encode_list},
+    message, tagged,
+};
 
 /// A log index and the rolling hash of a replica after applying up to it.
 pub type AppliedHash = (u64, u128);
@@ -17,66 +21,21 @@ pub enum HashCheckResult {
     Differs(u64),
 }
 
+tagged!(HashCheckResult { 0 => Unknown {}, 1 => Match {}, 2 => Differs { 0: index } });
+message!(HashCheckResult, FORMAT, "hash check result");
+
 /// Encodes a request to compare the given hashes.
 #[must_use]
 pub fn encode_hash_check_request(hashes: &[AppliedHash]) -> Bytes {
-    let mut out = begin(4 + 24 * hashes.len());
-    out.put_u32(hashes.len() as u32);
-    for (index, hash) in hashes {
-        out.put_u64(*index);
-        out.put_u128(*hash);
-    }
-    out.freeze()
+    encode_list(FORMAT, hashes)
 }
 
 /// The inverse of [`encode_hash_check_request`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_hash_check_request(bytes: Bytes) -> Result<Vec<AppliedHash>, DecodeError> {
-    let mut reader = Reader::open(bytes, "hash check request")?;
-    let count = reader.count(24)?;
-    let hashes = (0..count).map(|_| {
-        let index = reader.u64()?;
-        let high = reader.u64()?;
-        let low = reader.u64()?;
-        Ok((index, u128::from(high) << 64 | u128::from(low)))
-    });
-    let hashes = hashes.collect::<Result<Vec<_>, _>>()?;
-    reader.end()?;
-    Ok(hashes)
-}
-
-/// Encodes the follower's result.
-#[must_use]
-pub fn encode_hash_check_result(result: HashCheckResult) -> Bytes {
-    let mut out = begin(9);
-    match result {
-        HashCheckResult::Unknown => out.put_u8(0),
-        HashCheckResult::Match => out.put_u8(1),
-        HashCheckResult::Differs(index) => {
-            out.put_u8(2);
-            out.put_u64(index);
-        }
-    }
-    out.freeze()
-}
-
-/// The inverse of [`encode_hash_check_result`].
-///
-/// # Errors
-/// Malformed input.
-pub fn decode_hash_check_result(bytes: Bytes) -> Result<HashCheckResult, DecodeError> {
-    let what = "hash check result";
-    let mut reader = Reader::open(bytes, what)?;
-    let result = match reader.u8()? {
-        0 => HashCheckResult::Unknown,
-        1 => HashCheckResult::Match,
-        2 => HashCheckResult::Differs(reader.u64()?),
-        found => return Err(DecodeError::Unknown { what, found: u64::from(found) }),
-    };
-    reader.end()?;
-    Ok(result)
+pub fn decode_hash_check_request(bytes: Bytes) -> Decoded<Vec<AppliedHash>> {
+    decode("hash check request", bytes, FORMAT)
 }
 
 #[cfg(test)]
@@ -89,9 +48,9 @@ mod tests {
     fn version_1_golden_bytes() {
         let request = [&[1, 0, 0, 0, 1][..], &[0, 0, 0, 0, 0, 0, 0, 5], &[0; 15], &[6]].concat();
         assert_eq!(encode_hash_check_request(&[(5, 6)]), request);
-        assert_eq!(encode_hash_check_result(HashCheckResult::Unknown), [1_u8, 0].as_slice());
-        assert_eq!(encode_hash_check_result(HashCheckResult::Match), [1_u8, 1].as_slice());
-        assert_eq!(encode_hash_check_result(HashCheckResult::Differs(7)), [1_u8, 2, 0, 0, 0, 0, 0, 0, 0, 7].as_slice());
+        assert_eq!(HashCheckResult::Unknown.encode(), [1_u8, 0].as_slice());
+        assert_eq!(HashCheckResult::Match.encode(), [1_u8, 1].as_slice());
+        assert_eq!(HashCheckResult::Differs(7).encode(), [1_u8, 2, 0, 0, 0, 0, 0, 0, 0, 7].as_slice());
     }
 
     proptest! {
@@ -103,15 +62,14 @@ mod tests {
 
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
-        let valid =
-            [encode_hash_check_request(&[(5, 6), (7, 8)]), encode_hash_check_result(HashCheckResult::Differs(7))];
+        let valid = [encode_hash_check_request(&[(5, 6), (7, 8)]), HashCheckResult::Differs(7).encode()];
         bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
             for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
                 if let Ok(hashes) = decode_hash_check_request(bytes.clone()) {
                     assert_eq!(encode_hash_check_request(&hashes), bytes);
                 }
-                if let Ok(result) = decode_hash_check_result(bytes.clone()) {
-                    assert_eq!(encode_hash_check_result(result), bytes);
+                if let Ok(result) = HashCheckResult::decode(bytes.clone()) {
+                    assert_eq!(result.encode(), bytes);
                 }
             }
         });

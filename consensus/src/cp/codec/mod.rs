@@ -20,5 +20,12 @@ pub mod read_index;
 pub mod snapshot;
 pub mod term_check;
 
+/// The format of records and messages that name no other.
+pub(super) const FORMAT: u8 = 1;
+
+/// The layout of openraft's types, and of log records in an append.
+#[derive(Debug)]
+pub enum Raft {}
+
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,20 @@
 //! Encoding of Raft log ids, votes, memberships and log entries.
 
-use crate::{
-    codec::{DecodeError, Reader, begin, put_option},
-    cp::types::{EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote},
+use super::{FORMAT, Raft};
+use crate::cp::types::{
+    EncodedProposal, Entry, LogId, Member, Membership, Payload, StoredMembership, Vote, log_id, position,
 };
-use bytes::{BufMut, Bytes, BytesMut};
-use kvorum_api::NodeId;
-use kvorum_storage::{StorageError, codec, command::Proposal, journal::LogRecord};
+use bytes::Bytes;
+use kvorum_storage::{
+    StorageError,
+    codec::{
+        self, Reader, Writer,
+        field::{Decoded, Field, decode, encode},
+    },
+    command::Proposal,
+    journal::LogRecord,
+    message, record,
+};
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,132 +24,79 @@ const ENTRY_KIND_MIN: u8 = 0x80;
 const BLANK: u8 = 0x81;
 const MEMBERSHIP: u8 = 0x82;
 
-pub(super) fn put_log_id(out: &mut BytesMut, log_id: &LogId) {
-    out.put_u64(log_id.leader_id.term);
-    out.put_u64(log_id.index);
-}
+message!(LogId, FORMAT, "Raft log id", encode_log_id, decode_log_id);
+message!(Vote, FORMAT, "Raft vote", encode_vote, decode_vote);
 
-pub(super) fn read_log_id(reader: &mut Reader) -> Result<LogId, DecodeError> {
-    let term = reader.u64()?;
-    Ok(LogId::new_term_index(term, reader.u64()?))
-}
+record!(Member { node });
 
-pub(super) fn put_vote(out: &mut BytesMut, vote: &Vote) {
-    out.put_u64(vote.leader_id.term);
-    out.put_u64(vote.leader_id.voted_for);
-    out.put_u8(u8::from(vote.committed));
-}
-
-pub(super) fn read_vote(reader: &mut Reader) -> Result<Vote, DecodeError> {
-    let term = reader.u64()?;
-    let voted_for = reader.u64()?;
-    Ok(if reader.bool()? { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) })
-}
-
-/// Encodes a standalone log id, for a metadata record in the journal.
-#[must_use]
-pub fn encode_log_id(log_id: &LogId) -> Bytes {
-    let mut out = begin(16);
-    put_log_id(&mut out, log_id);
-    out.freeze()
-}
-
-/// The inverse of [`encode_log_id`].
-///
-/// # Errors
-/// Malformed input.
-pub fn decode_log_id(bytes: Bytes) -> Result<LogId, DecodeError> {
-    let mut reader = Reader::open(bytes, "log id")?;
-    let log_id = read_log_id(&mut reader)?;
-    reader.end()?;
-    Ok(log_id)
-}
-
-/// Encodes a standalone vote, for a metadata record in the journal.
-#[must_use]
-pub fn encode_vote(vote: &Vote) -> Bytes {
-    let mut out = begin(17);
-    put_vote(&mut out, vote);
-    out.freeze()
-}
-
-/// The inverse of [`encode_vote`].
-///
-/// # Errors
-/// Malformed input.
-pub fn decode_vote(bytes: Bytes) -> Result<Vote, DecodeError> {
-    let mut reader = Reader::open(bytes, "vote")?;
-    let vote = read_vote(&mut reader)?;
-    reader.end()?;
-    Ok(vote)
-}
-
-fn put_membership(out: &mut BytesMut, membership: &Membership) {
-    let configs = membership.get_joint_config();
-    out.put_u32(configs.len() as u32);
-    for voters in configs {
-        out.put_u32(voters.len() as u32);
-        voters.iter().for_each(|voter| out.put_u64(*voter));
+impl Field<Raft> for LogId {
+    fn put(&self, writer: &mut Writer) {
+        writer.position(position(self));
     }
-    let members: Vec<_> = membership.nodes().collect();
-    out.put_u32(members.len() as u32);
-    for (replica, member) in members {
-        out.put_u64(*replica);
-        out.put_u64(member.node.0);
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(log_id(reader.position()?))
     }
 }
 
-fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
-    let mut configs = Vec::new();
-    for _ in 0..reader.count(4)? {
-        let mut voters = BTreeSet::new();
-        for _ in 0..reader.count(8)? {
-            voters.insert(reader.u64()?);
+impl Field<Raft> for Vote {
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(self.leader_id.term);
+        writer.u64(self.leader_id.voted_for);
+        self.committed.put(writer);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let term = reader.u64()?;
+        let voted_for = reader.u64()?;
+        Ok(if bool::get(reader)? { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) })
+    }
+}
+
+impl Field<Raft> for Membership {
+    fn put(&self, writer: &mut Writer) {
+        self.get_joint_config().put(writer);
+        let members: BTreeMap<u64, Member> = self.nodes().map(|(replica, member)| (*replica, *member)).collect();
+        members.put(writer);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let configs: Vec<BTreeSet<u64>> = Field::get(reader)?;
+        let members: BTreeMap<u64, Member> = Field::get(reader)?;
+        // An uninitialized group has an empty membership, which `Membership::new` refuses.
+        if configs.is_empty() && members.is_empty() {
+            return Ok(Membership::default());
         }
-        configs.push(voters);
+        Membership::new(configs, members).map_err(|why| reader.format_error(why.to_string()))
     }
-    let mut members = BTreeMap::new();
-    for _ in 0..reader.count(16)? {
-        let replica = reader.u64()?;
-        members.insert(replica, Member { node: NodeId(reader.u64()?) });
-    }
-    // An uninitialized group has an empty membership, which `Membership::new` rejects.
-    if configs.is_empty() && members.is_empty() {
-        return Ok(Membership::default());
-    }
-    Membership::new(configs, members).map_err(|why| reader.invalid(why))
 }
 
-pub(super) fn put_stored_membership(out: &mut BytesMut, stored: &StoredMembership) {
-    put_option(out, stored.log_id().as_ref(), put_log_id);
-    put_membership(out, stored.membership());
-}
+impl Field<Raft> for StoredMembership {
+    fn put(&self, writer: &mut Writer) {
+        self.log_id().put(writer);
+        self.membership().put(writer);
+    }
 
-pub(super) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMembership, DecodeError> {
-    let log_id = reader.option(read_log_id)?;
-    Ok(StoredMembership::new(log_id, read_membership(reader)?))
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(StoredMembership::new(Field::get(reader)?, Field::get(reader)?))
+    }
 }
 
 /// Encodes a membership and its log id, as stored with the shard's applied position.
 #[must_use]
 pub fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
-    let mut out = begin(64);
-    put_stored_membership(&mut out, stored);
-    out.freeze()
+    encode(FORMAT, stored)
 }
 
 /// The inverse of [`encode_stored_membership`]. Empty input means that the group has no membership yet.
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_stored_membership(bytes: Bytes) -> Result<StoredMembership, DecodeError> {
+pub fn decode_stored_membership(bytes: Bytes) -> Decoded<StoredMembership> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
     }
-    let mut reader = Reader::open(bytes, "membership")?;
-    let stored = read_stored_membership(&mut reader)?;
-    reader.end()?;
-    Ok(stored)
+    decode("Raft membership", bytes, FORMAT)
 }
 
 /// Encodes a proposal. The result is the whole payload of its log record, so it is encoded only once.
@@ -169,12 +124,7 @@ pub fn encode_entry(entry: &Entry) -> LogRecord {
     let payload = match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[BLANK]),
         EntryPayload::Normal(encoded) => encoded.bytes.clone(),
-        EntryPayload::Membership(membership) => {
-            let mut out = BytesMut::with_capacity(64);
-            out.put_u8(MEMBERSHIP);
-            put_membership(&mut out, membership);
-            out.freeze()
-        }
+        EntryPayload::Membership(membership) => encode(MEMBERSHIP, membership),
     };
     LogRecord { index: entry.log_id.index, term: entry.log_id.leader_id.term, payload }
 }
@@ -183,24 +133,18 @@ pub fn encode_entry(entry: &Entry) -> LogRecord {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_entry(record: LogRecord) -> Result<Entry, DecodeError> {
+pub fn decode_entry(record: LogRecord) -> Decoded<Entry> {
+    const WHAT: &str = "Raft log entry";
     let log_id = LogId::new_term_index(record.term, record.index);
     let payload: Payload = match record.payload.first() {
-        None => return Err(DecodeError::Short { what: "log entry" }),
         Some(format) if *format < ENTRY_KIND_MIN => {
             EntryPayload::Normal(EncodedProposal { bytes: record.payload, trace: Bytes::new() })
         }
         Some(&BLANK) => {
-            Reader::after_kind(record.payload, "blank entry").end()?;
+            Reader::open(WHAT, record.payload, BLANK)?.end()?;
             EntryPayload::Blank
         }
-        Some(&MEMBERSHIP) => {
-            let mut reader = Reader::after_kind(record.payload, "membership entry");
-            let membership = read_membership(&mut reader)?;
-            reader.end()?;
-            EntryPayload::Membership(membership)
-        }
-        Some(found) => return Err(DecodeError::Unknown { what: "log entry", found: u64::from(*found) }),
+        _ => EntryPayload::Membership(decode(WHAT, record.payload, MEMBERSHIP)?),
     };
     Ok(Entry { log_id, payload })
 }

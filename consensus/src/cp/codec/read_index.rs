@@ -1,39 +1,35 @@
 //! Follower ReadIndex messages, sent to the leader before a `bounded` read.
 
-use crate::codec::{DecodeError, Reader, begin};
-use bytes::{BufMut, Bytes};
+use super::FORMAT;
+use bytes::Bytes;
+use kvorum_storage::codec::field::{Decoded, decode, encode};
 
 /// Encodes a request for the index a follower must apply to see every write acknowledged before the request.
 #[must_use]
 pub fn encode_read_index_request() -> Bytes {
-    begin(0).freeze()
+    encode(FORMAT, &())
 }
 
 /// The inverse of [`encode_read_index_request`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_read_index_request(bytes: Bytes) -> Result<(), DecodeError> {
-    Reader::open(bytes, "read index request")?.end()
+pub fn decode_read_index_request(bytes: Bytes) -> Decoded<()> {
+    decode("read index request", bytes, FORMAT)
 }
 
 /// Encodes the leader's read index.
 #[must_use]
 pub fn encode_read_index_reply(index: u64) -> Bytes {
-    let mut out = begin(8);
-    out.put_u64(index);
-    out.freeze()
+    encode(FORMAT, &index)
 }
 
 /// The inverse of [`encode_read_index_reply`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_read_index_reply(bytes: Bytes) -> Result<u64, DecodeError> {
-    let mut reader = Reader::open(bytes, "read index reply")?;
-    let index = reader.u64()?;
-    reader.end()?;
-    Ok(index)
+pub fn decode_read_index_reply(bytes: Bytes) -> Decoded<u64> {
+    decode("read index reply", bytes, FORMAT)
 }
 
 #[cfg(test)]

@@ -6,12 +6,16 @@
 //!   finish { session, chunks }                        ─▶ progress { vote, after installing }
 //! ```
 
-use super::raft::{put_log_id, put_stored_membership, put_vote, read_log_id, read_stored_membership, read_vote};
-use crate::{
-    codec::{DecodeError, Reader, begin, put_option},
-    cp::types::{SnapshotMeta, Vote},
+use super::{FORMAT, Raft};
+use crate::cp::types::{SnapshotMeta, Vote};
+use bytes::Bytes;
+use kvorum_storage::{
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field},
+    },
+    message, record,
 };
-use bytes::{BufMut, Bytes};
 
 /// Starts a snapshot transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,98 +57,24 @@ pub struct SnapshotProgress {
     pub next: u64,
 }
 
-impl SnapshotBegin {
-    /// Encodes the message.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = begin(128);
-        out.put_u64(self.session);
-        put_vote(&mut out, &self.vote);
-        put_option(&mut out, self.meta.last_log_id.as_ref(), put_log_id);
-        put_stored_membership(&mut out, &self.meta.last_membership);
-        out.freeze()
+message!(SnapshotBegin, FORMAT, "snapshot begin");
+message!(SnapshotChunk, FORMAT, "snapshot chunk");
+message!(SnapshotFinish, FORMAT, "snapshot finish");
+message!(SnapshotProgress, FORMAT, "snapshot progress");
+
+record!(SnapshotBegin { session, vote, meta });
+record!(SnapshotMeta as Raft { last_log_id, last_membership });
+record!(SnapshotFinish { session, chunks });
+record!(SnapshotProgress { vote, next });
+
+impl Field for SnapshotChunk {
+    fn put(&self, writer: &mut Writer) {
+        writer.u64(self.session);
+        writer.u64(self.number);
+        writer.rest(&self.bytes);
     }
 
-    /// Decodes the message.
-    ///
-    /// # Errors
-    /// Malformed input.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "snapshot begin")?;
-        let session = reader.u64()?;
-        let vote = read_vote(&mut reader)?;
-        let last_log_id = reader.option(read_log_id)?;
-        let last_membership = read_stored_membership(&mut reader)?;
-        reader.end()?;
-        Ok(SnapshotBegin { session, vote, meta: SnapshotMeta { last_log_id, last_membership } })
-    }
-}
-
-impl SnapshotChunk {
-    /// Encodes the message.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = begin(16 + self.bytes.len());
-        out.put_u64(self.session);
-        out.put_u64(self.number);
-        out.put_slice(&self.bytes);
-        out.freeze()
-    }
-
-    /// Decodes the message.
-    ///
-    /// # Errors
-    /// Malformed input.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "snapshot chunk")?;
-        let session = reader.u64()?;
-        let number = reader.u64()?;
-        Ok(SnapshotChunk { session, number, bytes: reader.rest() })
-    }
-}
-
-impl SnapshotFinish {
-    /// Encodes the message.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = begin(16);
-        out.put_u64(self.session);
-        out.put_u64(self.chunks);
-        out.freeze()
-    }
-
-    /// Decodes the message.
-    ///
-    /// # Errors
-    /// Malformed input.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "snapshot finish")?;
-        let session = reader.u64()?;
-        let chunks = reader.u64()?;
-        reader.end()?;
-        Ok(SnapshotFinish { session, chunks })
-    }
-}
-
-impl SnapshotProgress {
-    /// Encodes the message.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut out = begin(32);
-        put_vote(&mut out, &self.vote);
-        out.put_u64(self.next);
-        out.freeze()
-    }
-
-    /// Decodes the message.
-    ///
-    /// # Errors
-    /// Malformed input.
-    pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::open(bytes, "snapshot progress")?;
-        let vote = read_vote(&mut reader)?;
-        let next = reader.u64()?;
-        reader.end()?;
-        Ok(SnapshotProgress { vote, next })
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        Ok(SnapshotChunk { session: reader.u64()?, number: reader.u64()?, bytes: reader.rest() })
     }
 }

@@ -5,11 +5,13 @@
 //!   reply     format = 1 (1) │ count (4) │ per check: 1 if the replica is in that term, else 0 (1)
 //! ```
 
-use crate::codec::{DecodeError, Reader, begin};
-use bytes::{BufMut, Bytes};
+use super::FORMAT;
+use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
-
-const CHECK_BYTES: usize = 24;
+use kvorum_storage::{
+    codec::field::{Decoded, decode, encode_list},
+    record,
+};
 
 /// Asks whether a replica on the receiving node is in `term`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,51 +21,33 @@ pub struct TermCheck {
     pub term: u64,
 }
 
+record!(TermCheck { group, replica, term });
+
 #[must_use]
 pub fn encode_term_checks(checks: &[TermCheck]) -> Bytes {
-    let mut out = begin(4 + checks.len() * CHECK_BYTES);
-    out.put_u32(checks.len() as u32);
-    for check in checks {
-        out.put_u64(check.group.0);
-        out.put_u64(check.replica.0);
-        out.put_u64(check.term);
-    }
-    out.freeze()
+    encode_list(FORMAT, checks)
 }
 
 /// The inverse of [`encode_term_checks`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_term_checks(bytes: Bytes) -> Result<Vec<TermCheck>, DecodeError> {
-    let mut reader = Reader::open(bytes, "term checks")?;
-    let count = reader.count(CHECK_BYTES)?;
-    let check =
-        |_| Ok(TermCheck { group: GroupId(reader.u64()?), replica: ReplicaId(reader.u64()?), term: reader.u64()? });
-    let checks = (0..count).map(check).collect::<Result<_, DecodeError>>()?;
-    reader.end()?;
-    Ok(checks)
+pub fn decode_term_checks(bytes: Bytes) -> Decoded<Vec<TermCheck>> {
+    decode("term checks", bytes, FORMAT)
 }
 
 /// Encodes the answers, in the order of the checks.
 #[must_use]
-pub fn encode_confirmations(confirmations: impl ExactSizeIterator<Item = bool>) -> Bytes {
-    let mut out = begin(4 + confirmations.len());
-    out.put_u32(confirmations.len() as u32);
-    out.extend(confirmations.map(u8::from));
-    out.freeze()
+pub fn encode_confirmations(confirmations: &[bool]) -> Bytes {
+    encode_list(FORMAT, confirmations)
 }
 
 /// The inverse of [`encode_confirmations`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_confirmations(bytes: Bytes) -> Result<Vec<bool>, DecodeError> {
-    let mut reader = Reader::open(bytes, "answers to term checks")?;
-    let count = reader.count(1)?;
-    let confirmations = (0..count).map(|_| reader.bool()).collect::<Result<_, _>>()?;
-    reader.end()?;
-    Ok(confirmations)
+pub fn decode_confirmations(bytes: Bytes) -> Decoded<Vec<bool>> {
+    decode("answers to term checks", bytes, FORMAT)
 }
 
 #[cfg(test)]
@@ -79,20 +63,20 @@ mod tests {
         assert_eq!(encode_term_checks(&[CHECK]), request.concat());
         assert_eq!(decode_term_checks(request.concat().into()), Ok(vec![CHECK]));
         let reply = Bytes::from_static(&[1, 0, 0, 0, 2, 1, 0]);
-        assert_eq!(encode_confirmations([true, false].into_iter()), reply);
+        assert_eq!(encode_confirmations(&[true, false]), reply);
         assert_eq!(decode_confirmations(reply), Ok(vec![true, false]));
     }
 
     #[test]
     fn fuzz_decode_rejects_or_round_trips() {
-        let valid = [encode_term_checks(&[CHECK; 2]), encode_confirmations([true, false].into_iter())];
+        let valid = [encode_term_checks(&[CHECK; 2]), encode_confirmations(&[true, false])];
         bolero::check!().with_iterations(1_000).with_max_len(60).for_each(|input: &[u8]| {
             for bytes in valid.iter().flat_map(|valid| raw_and_mutated(valid, input)) {
                 if let Ok(checks) = decode_term_checks(bytes.clone()) {
                     assert_eq!(encode_term_checks(&checks), bytes);
                 }
                 if let Ok(confirmations) = decode_confirmations(bytes.clone()) {
-                    assert_eq!(encode_confirmations(confirmations.into_iter()), bytes);
+                    assert_eq!(encode_confirmations(&confirmations), bytes);
                 }
             }
         });

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvorum_api::{Actor, NodeId, Stamp, StartCount};
 use kvorum_storage::{
     command::{Command, Proposal},
+    golden::golden,
     journal::LogRecord,
     mutate::raw_and_mutated,
 };
@@ -103,6 +104,48 @@ fn append_format_2_golden_bytes() {
          0000000000000004\
          00000000"
     );
+}
+
+#[test]
+fn raft_messages_format_1_golden_bytes() {
+    let vote = Vote::new(4, 30);
+    let last_log_id = Some(log_id(3, 9));
+    let request = AppendEntriesRequest { entries: entries()[..1].to_vec(), ..append() };
+    let words = "1  u64:3 u64:20 1  1 u64:1 u64:6  1 u64:2 u64:7  1 u64:1500  1 u64:9 u64:8  u64:4
+                 u32:1 u64:7 u64:2 u32:1 129";
+    assert_eq!(encode_append(&request, &append_extras()), golden(words));
+    let extras = ReplyExtras { now: LocalTime { run_id: 5, at_us: 6 }, is_electable: true };
+    for (reply, words) in [
+        (AppendEntriesResponse::Success, "1"),
+        (AppendEntriesResponse::PartialSuccess(last_log_id), "2 1 u64:3 u64:9"),
+        (AppendEntriesResponse::Conflict, "3"),
+        (AppendEntriesResponse::HigherVote(vote), "4 u64:4 u64:30 0"),
+    ] {
+        assert_eq!(encode_append_reply(&reply, &extras), golden(&format!("1 u64:5 u64:6 1 {words}")));
+    }
+    let request = VoteRequest { vote, last_log_id, leadership_transfer: true };
+    assert_eq!(encode_vote_request(&request), golden("1  u64:4 u64:30 0  1 u64:3 u64:9  1"));
+    let reply = VoteResponse { vote, vote_granted: false, last_log_id };
+    assert_eq!(encode_vote_reply(&reply), golden("1  u64:4 u64:30 0  0  1 u64:3 u64:9"));
+    let request = TransferLeaderRequest::new(vote, 20, last_log_id);
+    assert_eq!(encode_transfer(&request), golden("1  u64:4 u64:30 0  u64:20  1 u64:3 u64:9"));
+    let changed = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new(5, 10) };
+    let not_flushed = TransferLeaderError::LogNotFlushed { expected: last_log_id, actual: None };
+    assert_eq!(encode_transfer_reply(&Ok(())), golden("1 0"));
+    assert_eq!(encode_transfer_reply(&Err(changed)), golden("1 1  u64:4 u64:30 0  u64:5 u64:10 0"));
+    assert_eq!(encode_transfer_reply(&Err(not_flushed)), golden("1 2  1 u64:3 u64:9  0"));
+}
+
+#[test]
+fn snapshot_messages_format_1_golden_bytes() {
+    let vote = Vote::new(4, 30);
+    let meta = SnapshotMeta { last_log_id: Some(log_id(3, 9)), last_membership: StoredMembership::default() };
+    let begin = SnapshotBegin { session: 5, vote, meta };
+    assert_eq!(begin.encode(), golden("1 u64:5  u64:4 u64:30 0  1 u64:3 u64:9  0 u32:0 u32:0"));
+    let chunk = SnapshotChunk { session: 5, number: 2, bytes: Bytes::from_static(&[7, 8]) };
+    assert_eq!(chunk.encode(), golden("1 u64:5 u64:2 7 8"));
+    assert_eq!(SnapshotFinish { session: 5, chunks: 3 }.encode(), golden("1 u64:5 u64:3"));
+    assert_eq!(SnapshotProgress { vote, next: 3 }.encode(), golden("1 u64:4 u64:30 0 u64:3"));
 }
 
 #[test]

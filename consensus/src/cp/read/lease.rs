@@ -311,7 +311,7 @@ pub(crate) fn log_enables_leases(
         let records = journal.entries(group, next..last + 1, SCAN_BYTES)?;
         let Some(end) = records.last().map(|record| record.index) else { return Ok(false) };
         for record in records {
-            let entry = decode_entry(record).map_err(crate::cp::storage::unknown_format)?;
+            let entry = decode_entry(record)?;
             let Payload::Normal(encoded) = entry.payload else { continue };
             let commands = decode_proposal(&encoded)?.commands;
             if commands.iter().any(|command| matches!(command, Command::Configure(settings) if settings.has_leases)) {

@@ -9,7 +9,6 @@
 
 use super::{full_follower::should_announce_deletes, pipeline::Pipeline};
 use crate::{
-    codec::DecodeError,
     cp::{
         codec::message::{
             AppendExtras, decode_append_reply, decode_transfer_reply, decode_vote_reply, encode_append,
@@ -28,6 +27,7 @@ use crate::{
 use bytes::Bytes;
 use futures::{Stream, future::BoxFuture, stream::BoxStream};
 use kvorum_api::{NodeId, ReplicaId};
+use kvorum_storage::StorageError;
 use openraft::{
     OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
     errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
@@ -198,7 +198,7 @@ fn carries_current_commit(request: &AppendEntriesRequest<Types>, applied: Option
 }
 
 /// A peer whose response cannot be decoded counts as unreachable.
-fn decode_error(error: DecodeError) -> RPCError<Types> {
+fn decode_error(error: StorageError) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 

@@ -10,7 +10,7 @@
 //! follows. The log's owner is written last, so that after an interruption the log still belongs to the survivor and
 //! the procedure is repeated. A repeat only adds a duplicate membership entry.
 
-use super::{ReplicaStore, log_store::LogStore, to_io, unknown_format};
+use super::{ReplicaStore, log_store::LogStore, to_io};
 use crate::{
     config::ShardConfig,
     cp::{
@@ -52,12 +52,12 @@ pub(crate) fn log_end(journal: &dyn Journal, shard: &CpShard) -> Result<LogEnd, 
     let group = GroupId::from(shard.spec().shard);
     let state = journal.group(group);
     let applied = shard.state().applied;
-    let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose().map_err(unknown_format)?;
-    let committed = state.committed.map(decode_log_id).transpose().map_err(unknown_format)?;
+    let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose()?;
+    let committed = state.committed.map(decode_log_id).transpose()?;
     let mut end = LogEnd {
         last: applied.position.max(purged.as_ref().map(position)),
         committed: committed.map_or(0, |committed| committed.index),
-        voters: voters(decode_stored_membership(applied.membership).map_err(unknown_format)?.membership()),
+        voters: voters(decode_stored_membership(applied.membership)?.membership()),
     };
     end.committed = end.committed.max(applied.position.map_or(0, |position| position.index));
     visit_after(journal, shard, applied.position, |entry| {
@@ -101,7 +101,7 @@ fn visit_after(
             break;
         }
         for record in records {
-            let entry = decode_entry(record).map_err(unknown_format)?;
+            let entry = decode_entry(record)?;
             next = entry.log_id.index + 1;
             visit(entry)?;
         }

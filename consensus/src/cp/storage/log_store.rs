@@ -95,7 +95,7 @@ impl LogStore {
             self.store.blocking.run(move || store.journal.entries(store.group, range, bytes_max)).await
         };
         let records = records.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
-        records.into_iter().map(|record| decode_entry(record).map_err(io::Error::from)).collect()
+        records.into_iter().map(|record| decode_entry(record).map_err(to_io)).collect()
     }
 
     /// Queues records. Waits out a full disk, because openraft treats any error as fatal. `span` ends with the

@@ -104,7 +104,7 @@ impl ReplicaStore {
     ) -> Result<Arc<Self>, StorageError> {
         let group = GroupId::from(shard.spec().shard);
         let state = journal.group(group);
-        let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose().map_err(unknown_format)?;
+        let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose()?;
         let last = match state.entries {
             Some((_, last)) => {
                 let record = journal.entries(group, last..last + 1, usize::MAX)?.pop();
@@ -114,9 +114,9 @@ impl ReplicaStore {
         };
         let last = last.max(purged);
         let bounds = LogBounds {
-            vote: state.vote.map(decode_vote).transpose().map_err(unknown_format)?,
+            vote: state.vote.map(decode_vote).transpose()?,
             // The commit record is not synced, but it is written after the entries it covers.
-            committed: state.committed.map(decode_log_id).transpose().map_err(unknown_format)?.min(last),
+            committed: state.committed.map(decode_log_id).transpose()?.min(last),
             purged,
             last,
             journal_next: last.map(|last| last.index + 1),
@@ -337,11 +337,6 @@ impl ReplicaStore {
     pub(crate) fn poison_if_fatal(&self, error: &StorageError) {
         poison_if_fatal(&self.health, error);
     }
-}
-
-/// Converts a decode error to a storage error.
-pub(crate) fn unknown_format(error: crate::codec::DecodeError) -> StorageError {
-    StorageError::UnknownFormat { what: "a Raft metadata record", found: error.to_string() }
 }
 
 /// Converts a storage error for openraft.

@@ -213,7 +213,7 @@ fn stored(log_id: LogId, membership: &Membership) -> StoredMembership {
 /// The metadata of a snapshot at `applied`; `None` if nothing is applied yet.
 fn meta_of(applied: &Applied) -> Result<Option<SnapshotMeta>, StorageError> {
     let Some(position) = applied.position else { return Ok(None) };
-    let last_membership = decode_stored_membership(applied.membership.clone()).map_err(super::unknown_format)?;
+    let last_membership = decode_stored_membership(applied.membership.clone())?;
     Ok(Some(SnapshotMeta { last_log_id: Some(log_id(position)), last_membership }))
 }
 
@@ -233,7 +233,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let applied = self.store.shard.state().applied;
-        Ok((applied.position.map(log_id), decode_stored_membership(applied.membership)?))
+        Ok((applied.position.map(log_id), decode_stored_membership(applied.membership).map_err(to_io)?))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>

@@ -78,11 +78,11 @@ record!(DropState { is_protected, epoch, dropped });
 record!(Dropped { at_ms, left_ms, is_forced, is_name_reused });
 record!(DropId { keyspace, epoch });
 tagged!(DropCommand {
-    1 => Protect { name: name, is_protected: flag },
-    2 => Begin { name: name },
+    1 => Protect { name, is_protected },
+    2 => Begin { name },
     3 => Cancel { 0: id },
-    4 => Finish { id: id, keep_ms: keep, is_forced: flag },
-    5 => Undrop { id: id, name: name },
+    4 => Finish { id, keep_ms, is_forced },
+    5 => Undrop { id, name },
     6 => CountDown { 0: times },
 });
 

@@ -19,19 +19,23 @@
 //!
 //! **Invariant.** A heartbeat carries no entries, so it is safe to repeat or drop.
 
-use crate::codec::{DecodeError, Reader, begin, put_bytes};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{GroupId, ReplicaId};
+use kvorum_storage::{
+    codec::{
+        Reader, Writer,
+        field::{Decoded, Field, decode, put_list},
+    },
+    record,
+};
 use std::{future::Future, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// How long the response waits for slow replicas: longer than a typical sync, far below the heartbeat interval.
 pub const SLOW_AFTER: Duration = Duration::from_millis(20);
 
-/// Size of a heartbeat with an empty payload, and of an outcome without text.
-const HEARTBEAT_BYTES: usize = 28;
-const OUTCOME_BYTES: usize = 5;
+const FORMAT: u8 = 1;
 
 /// One group's heartbeat in a coalesced envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,90 +63,75 @@ pub enum HeartbeatOutcome {
     Late,
 }
 
+record!(Heartbeat { group, from_replica, to_replica, payload });
+
+/// Every outcome has a byte string, which is empty for `Late`.
+impl Field for HeartbeatOutcome {
+    const BYTES_MIN: usize = 5;
+
+    fn put(&self, writer: &mut Writer) {
+        let (number, bytes): (u8, &[u8]) = match self {
+            HeartbeatOutcome::Answered(payload) => (1, payload),
+            HeartbeatOutcome::Refused(why) => (2, why.as_bytes()),
+            HeartbeatOutcome::Unreachable(why) => (3, why.as_bytes()),
+            HeartbeatOutcome::Late => (4, &[]),
+        };
+        writer.u8(number);
+        writer.bytes(bytes);
+    }
+
+    fn get(reader: &mut Reader) -> Decoded<Self> {
+        let number = reader.u8()?;
+        let bytes = reader.bytes()?;
+        let text = || String::from_utf8_lossy(&bytes).into_owned();
+        Ok(match number {
+            1 => HeartbeatOutcome::Answered(bytes),
+            2 => HeartbeatOutcome::Refused(text()),
+            3 => HeartbeatOutcome::Unreachable(text()),
+            4 => HeartbeatOutcome::Late,
+            other => return Err(reader.format_error(format!("outcome {other}"))),
+        })
+    }
+}
+
 /// Encodes a list of heartbeats.
 #[must_use]
 pub fn encode_heartbeats(heartbeats: &[Heartbeat]) -> Bytes {
-    let bytes: usize = heartbeats.iter().map(|heartbeat| HEARTBEAT_BYTES + heartbeat.payload.len()).sum();
-    let mut out = begin(4 + bytes);
-    out.put_u32(heartbeats.len() as u32);
-    for heartbeat in heartbeats {
-        out.put_u64(heartbeat.group.0);
-        out.put_u64(heartbeat.from_replica.0);
-        out.put_u64(heartbeat.to_replica.0);
-        put_bytes(&mut out, &heartbeat.payload);
-    }
-    out.freeze()
+    let bytes: usize = heartbeats.iter().map(|heartbeat| Heartbeat::BYTES_MIN + heartbeat.payload.len()).sum();
+    let mut writer = Writer::new(FORMAT, 4 + bytes);
+    put_list(&mut writer, heartbeats.iter());
+    writer.finish()
 }
 
 /// The inverse of [`encode_heartbeats`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_heartbeats(bytes: Bytes) -> Result<Vec<Heartbeat>, DecodeError> {
-    let mut reader = Reader::open(bytes, "heartbeats")?;
-    let count = reader.count(HEARTBEAT_BYTES)?;
-    let mut heartbeats = Vec::with_capacity(count);
-    for _ in 0..count {
-        heartbeats.push(Heartbeat {
-            group: GroupId(reader.u64()?),
-            from_replica: ReplicaId(reader.u64()?),
-            to_replica: ReplicaId(reader.u64()?),
-            payload: reader.bytes()?,
-        });
-    }
-    reader.end()?;
-    Ok(heartbeats)
+pub fn decode_heartbeats(bytes: Bytes) -> Decoded<Vec<Heartbeat>> {
+    decode("heartbeats", bytes, FORMAT)
 }
 
 /// Encodes the outcomes, in the order of the heartbeats.
 #[must_use]
 pub fn encode_outcomes(outcomes: &[HeartbeatOutcome]) -> Bytes {
-    let mut out = begin(4 + outcomes.len() * 64);
-    out.put_u32(outcomes.len() as u32);
-    for outcome in outcomes {
-        let put = |number: u8, bytes: &[u8], out: &mut BytesMut| {
-            out.put_u8(number);
-            put_bytes(out, bytes);
-        };
-        match outcome {
-            HeartbeatOutcome::Answered(payload) => put(1, payload, &mut out),
-            HeartbeatOutcome::Refused(why) => put(2, why.as_bytes(), &mut out),
-            HeartbeatOutcome::Unreachable(why) => put(3, why.as_bytes(), &mut out),
-            HeartbeatOutcome::Late => put(4, &[], &mut out),
-        }
-    }
-    out.freeze()
+    let mut writer = Writer::new(FORMAT, 4 + outcomes.len() * 64);
+    put_list(&mut writer, outcomes.iter());
+    writer.finish()
 }
 
 /// The inverse of [`encode_outcomes`].
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_outcomes(bytes: Bytes) -> Result<Vec<HeartbeatOutcome>, DecodeError> {
-    let mut reader = Reader::open(bytes, "outcomes of heartbeats")?;
-    let count = reader.count(OUTCOME_BYTES)?;
-    let mut outcomes = Vec::with_capacity(count);
-    for _ in 0..count {
-        let number = reader.u8()?;
-        let bytes = reader.bytes()?;
-        let text = || String::from_utf8_lossy(&bytes).into_owned();
-        outcomes.push(match number {
-            1 => HeartbeatOutcome::Answered(bytes),
-            2 => HeartbeatOutcome::Refused(text()),
-            3 => HeartbeatOutcome::Unreachable(text()),
-            4 => HeartbeatOutcome::Late,
-            found => return Err(reader.unknown(found)),
-        });
-    }
-    reader.end()?;
-    Ok(outcomes)
+pub fn decode_outcomes(bytes: Bytes) -> Decoded<Vec<HeartbeatOutcome>> {
+    decode("outcomes of heartbeats", bytes, FORMAT)
 }
 
 /// Runs `handler` for all heartbeats concurrently and encodes the outcomes.
 ///
 /// # Errors
 /// Malformed input.
-pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> Result<Bytes, DecodeError>
+pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> Decoded<Bytes>
 where
     F: Future<Output = HeartbeatOutcome>,
 {
