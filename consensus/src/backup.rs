@@ -132,11 +132,9 @@ impl ShardReader {
             // Its seqs mean nothing to another replica or another run of the node.
             position.next_seq = None;
         }
-        position.next_seq.into_iter().for_each(|next_seq| subscription.seek(next_seq));
-        let snapshot = None;
-        let pending = None;
-        let next_barrier = Instant::now();
-        let barrier_interval = BARRIER_INTERVAL;
+        if let Some(next_seq) = position.next_seq {
+            subscription.seek(next_seq);
+        }
         Ok(ShardReader {
             node,
             shard,
@@ -144,10 +142,10 @@ impl ShardReader {
             replica,
             subscription,
             position,
-            snapshot,
-            pending,
-            next_barrier,
-            barrier_interval,
+            snapshot: None,
+            pending: None,
+            next_barrier: Instant::now(),
+            barrier_interval: BARRIER_INTERVAL,
         })
     }
 
@@ -186,7 +184,10 @@ impl ShardReader {
                     sleep(IDLE_PAUSE).await;
                 }
                 Ok(changes) => return self.page_of(changes).await,
-                Err(FeedError::Truncated(_)) => (self.position.next_seq, self.pending) = (None, None),
+                Err(FeedError::Truncated(_)) => {
+                    self.position.next_seq = None;
+                    self.pending = None;
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -224,7 +225,10 @@ impl ShardReader {
             let snapshot = self.subscription.snapshot(ScanRange::default()).await?;
             self.position.scan = Some((Bytes::new(), Coverage { stamp, vector: snapshot.point.vector.clone() }));
             self.position.next_seq = Some(snapshot.point.next_seq);
-            self.pending = Some((stamp, snapshot.point.clone())).filter(|_| self.mode == Mode::Ap);
+            self.pending = match self.mode {
+                Mode::Ap => Some((stamp, snapshot.point.clone())),
+                Mode::Cp => None,
+            };
             self.next_barrier = Instant::now();
             return Ok(Box::new(snapshot));
         };
@@ -244,17 +248,16 @@ impl ShardReader {
         };
         let read = move |_: &dyn ChangeSource| Ok((snapshot.next(PAGE_BYTES, PAGE_ROWS_MAX)?, snapshot));
         let (rows, snapshot) = self.subscription.blocking(read).await?;
-        match (rows.last(), self.position.scan.take()) {
-            (Some(last), Some((_, coverage))) => {
+        let (_, coverage) = self.position.scan.take().expect("pinning the rows begins a scan");
+        match rows.last() {
+            Some(last) => {
                 self.position.scan = Some((last.key.clone(), coverage));
                 self.snapshot = Some(snapshot);
             }
-            (_, scan) => self.position.covered = scan.unwrap_or_default().1,
+            None => self.position.covered = coverage,
         }
-        let record = |row: Row| match self.is_covered(&row.entry) {
-            true => Record::Unchanged(row.key),
-            false => Record::Present(row),
-        };
+        let record =
+            |row: Row| if self.is_covered(&row.entry) { Record::Unchanged(row.key) } else { Record::Present(row) };
         let records = rows.into_iter().filter(|row| !is_leased(self.mode, &row.entry)).map(record).collect();
         Ok(Page::Scan { records, is_first })
     }

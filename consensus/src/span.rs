@@ -146,8 +146,10 @@ impl Span {
     }
 
     fn join(&mut self, name: &'static str, kind: Kind, parent: TraceContext) {
-        let is_new = self.0.last().is_none_or(|last| last.parent != parent);
-        let Some(recorder) = RECORDER.get().filter(|_| is_new) else { return };
+        if self.0.last().is_some_and(|last| last.parent == parent) {
+            return;
+        }
+        let Some(recorder) = RECORDER.get() else { return };
         let id = recorder.span_id();
         let link = self.context();
         let started = Instant::now();
@@ -163,18 +165,24 @@ impl Span {
 
     #[inline]
     pub fn number(&mut self, key: &'static str, number: u64) {
-        self.0.iter_mut().for_each(|record| record.attributes.push((key, Value::Number(number))));
+        for record in self.0.iter_mut() {
+            record.attributes.push((key, Value::Number(number)));
+        }
     }
 
     #[inline]
     pub fn text(&mut self, key: &'static str, text: impl fmt::Display) {
-        self.0.iter_mut().for_each(|record| record.attributes.push((key, Value::Text(text.to_string()))));
+        for record in self.0.iter_mut() {
+            record.attributes.push((key, Value::Text(text.to_string())));
+        }
     }
 
     /// Marks the span as failed, with the class of the failure.
     #[inline]
     pub fn fail(&mut self, class: &'static str) {
-        self.0.iter_mut().for_each(|record| record.error = Some(class));
+        for record in self.0.iter_mut() {
+            record.error = Some(class);
+        }
     }
 }
 
@@ -184,7 +192,9 @@ impl Drop for Span {
         if !self.0.is_empty()
             && let Some(recorder) = RECORDER.get()
         {
-            self.0.drain(..).for_each(|record| recorder.record(record));
+            for record in self.0.drain(..) {
+                recorder.record(record);
+            }
         }
     }
 }

@@ -99,7 +99,10 @@ impl Change {
     #[must_use]
     pub(crate) fn with_images(mut self, images: ChangeImages) -> Self {
         match images {
-            ChangeImages::Keys => (self.new, self.old) = (None, None),
+            ChangeImages::Keys => {
+                self.new = None;
+                self.old = None;
+            }
             ChangeImages::New => self.old = None,
             ChangeImages::NewAndOld => {}
         }

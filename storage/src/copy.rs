@@ -52,7 +52,9 @@ pub fn records(from: &dyn Journal, to: &dyn Journal) -> Result<(), StorageError>
             state.installing.map(MetaRecord::InstallBegin),
             state.node_state.map(MetaRecord::NodeState),
         ];
-        metas.into_iter().flatten().try_for_each(|meta| to.append_meta(group, meta, Completion::None))?;
+        for meta in metas.into_iter().flatten() {
+            to.append_meta(group, meta, Completion::None)?;
+        }
         let Some((mut next, last)) = state.entries else { continue };
         while next <= last {
             let entries = from.entries(group, next..last + 1, CHUNK_BYTES)?;

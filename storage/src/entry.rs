@@ -126,9 +126,13 @@ impl Entry {
     /// Adds the dots that a holder of this entry has seen to `vector`: the entry's own and, for a CRDT, the latest of
     /// each actor.
     pub fn add_dots_to(&self, vector: &mut VersionVector) {
-        self.dot().into_iter().for_each(|dot| vector.add(dot));
+        if let Some(dot) = self.dot() {
+            vector.add(dot);
+        }
         if let Some(state) = self.crdt() {
-            state.latest_dots().for_each(|dot| vector.add(dot));
+            for dot in state.latest_dots() {
+                vector.add(dot);
+            }
         }
     }
 

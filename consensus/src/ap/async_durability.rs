@@ -58,8 +58,14 @@ pub(crate) struct RestartRecovery {
 
 impl RestartRecovery {
     pub(super) fn new(core: Arc<ReplicaCore>) -> Self {
-        let (is_shut_down, notified, repaired_by, was_unclean, abandoned) = Default::default();
-        RestartRecovery { core, is_shut_down, notified, repaired_by, was_unclean, abandoned }
+        RestartRecovery {
+            core,
+            is_shut_down: Default::default(),
+            notified: Default::default(),
+            repaired_by: Default::default(),
+            was_unclean: Default::default(),
+            abandoned: Default::default(),
+        }
     }
 
     pub(super) fn abandoned(&self) -> Option<ReplicaId> {

@@ -13,7 +13,7 @@ const TRIM_TIME_MAX: Duration = Duration::from_millis(100);
 /// The images that a replica on `node` stores when it opens, before it replays its log.
 pub(super) fn images_at_start(config: &ShardConfig, node: NodeId) -> Option<ChangeImages> {
     let is_joining = config.replicas.iter().any(|row| row.node == node && row.state == ReplicaState::Joining);
-    config.ap.changes.filter(|_| !is_joining)
+    if is_joining { None } else { config.ap.changes }
 }
 
 /// The upkeep of one replica's changelog.
@@ -32,7 +32,7 @@ impl Changelog {
     /// the deletes that were collected before it came, so it must not claim to reach back that far.
     pub(super) async fn configure(&self) -> Result<(), StorageError> {
         let mut configured = self.images.lock().await;
-        let images = self.core.config().ap.changes.filter(|_| self.core.is_ready());
+        let images = if self.core.is_ready() { self.core.config().ap.changes } else { None };
         if *configured != images {
             self.core.blocking(move |shard| shard.set_changelog(images)).await?;
             *configured = images;

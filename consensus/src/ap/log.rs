@@ -209,7 +209,9 @@ impl ApLog {
                 poison_if_fatal(&self.shared.health, &error);
                 let _ = self.ended.set(error.clone());
                 let mut state = self.state.lock().await;
-                state.waiting.drain(..).for_each(|waiting| drop(waiting.done.send(Err(error.clone()))));
+                for waiting in state.waiting.drain(..) {
+                    drop(waiting.done.send(Err(error.clone())));
+                }
             }
         }
     }
@@ -233,7 +235,9 @@ impl ApLog {
     async fn apply_batch(&self, mut batch: Vec<PendingRecord>) -> Result<(), StorageError> {
         let last = batch.last().map_or(0, |waiting| waiting.index);
         let applicable = self.wait_until_applicable(last).await;
-        batch.iter_mut().for_each(|waiting| waiting.sync_span = Span::default());
+        for waiting in batch.iter_mut() {
+            waiting.sync_span = Span::default();
+        }
         let (records, senders): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|waiting| ((waiting.index, waiting.ap_record), waiting.done)).unzip();
         let applied = match applicable {
@@ -245,11 +249,15 @@ impl ApLog {
         };
         match applied {
             Ok(superseded) => {
-                senders.into_iter().zip(superseded).for_each(|(done, superseded)| drop(done.send(Ok(superseded))));
+                for (done, superseded) in senders.into_iter().zip(superseded) {
+                    drop(done.send(Ok(superseded)));
+                }
                 Ok(())
             }
             Err(error) => {
-                senders.into_iter().for_each(|done| drop(done.send(Err(error.clone()))));
+                for done in senders {
+                    drop(done.send(Err(error.clone())));
+                }
                 Err(error)
             }
         }

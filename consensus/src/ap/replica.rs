@@ -137,8 +137,11 @@ impl ApReplica {
             let core = core.clone();
             self.core.node.tasks.spawn(async move {
                 let dropped = core.blocking(move |shard| {
-                    let to_repair = others.into_iter().filter(|_| was_abandoned);
-                    to_repair.into_iter().try_for_each(|one| shard.request_full_repair(one))?;
+                    if was_abandoned {
+                        for other in others {
+                            shard.request_full_repair(other)?;
+                        }
+                    }
                     removed.into_iter().try_for_each(|one| shard.drop_peer(one))
                 });
                 // If this fails, the next start drops the hints.

@@ -222,7 +222,9 @@ impl ReplicaCore {
                 let read = absent.into_iter().map(|(index, key): (usize, Bytes)| Ok((index, shard.entry(&key)?)));
                 read.collect::<Result<Vec<_>, StorageError>>()
             };
-            self.blocking(read).await?.into_iter().for_each(|(index, entry)| entries[index] = entry);
+            for (index, entry) in self.blocking(read).await? {
+                entries[index] = entry;
+            }
         }
         Ok(entries)
     }

@@ -50,7 +50,10 @@ impl<T: Send> Future for DetachedCall<'_, T> {
 
 impl<T: Send + 'static> Drop for DetachedCall<'_, T> {
     fn drop(&mut self) {
-        let Some(future) = self.future.take().filter(|_| self.was_polled) else { return };
+        let Some(future) = self.future.take() else { return };
+        if !self.was_polled {
+            return;
+        }
         // Without a runtime openraft's task is gone as well.
         if Handle::try_current().is_ok() {
             let mut detached = self.detached.0.lock();

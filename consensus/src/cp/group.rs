@@ -25,7 +25,7 @@ use super::{
     snapshot::{install::finish_interrupted, receive::SnapshotInbox},
     state::{GroupState, MetricsReceiver, RaftRole},
     storage::{
-        ReplicaStore,
+        NodeStorage, ReplicaStore,
         apply_fence::{ApplyFence, FenceToken},
         log_store::LogStore,
         state_machine::StateMachine,
@@ -351,11 +351,11 @@ pub async fn open_shard(env: &Env, config: &ShardConfig) -> Result<Arc<CpShard>,
 }
 
 async fn open_store(context: &GroupContext, shard: Arc<CpShard>) -> Result<Arc<ReplicaStore>, StartError> {
-    let Env { engine, journal, blocking, .. } = &context.node.env;
-    let parts = (journal.clone(), engine.clone(), blocking.clone());
+    let env = &context.node.env;
+    let storage = NodeStorage::of(env);
     let health = context.node.health.clone();
     let read_bytes_max = context.node.size_limits.proposal_bytes_max;
-    Ok(blocking.run(move || ReplicaStore::open(parts, shard, health, read_bytes_max)).await?)
+    Ok(env.blocking.run(move || ReplicaStore::open(storage, shard, health, read_bytes_max)).await?)
 }
 
 /// The random seed of a Raft instance. It differs between replicas, process runs and instances, so that election

@@ -92,7 +92,9 @@ impl Place<'_> {
 
     /// Waits for its turn, or until this replica no longer leads. Returns false at `until`.
     async fn wait(&self, core: &GroupState, reservation: Option<TxnId>, until: Instant) -> bool {
-        while let Some(blocker) = self.blocker(&core.store.shard, reservation).filter(|_| core.is_leading()) {
+        while let Some(blocker) = self.blocker(&core.store.shard, reservation)
+            && core.is_leading()
+        {
             let now = Instant::now();
             if now >= until {
                 return false;
@@ -121,6 +123,23 @@ impl Place<'_> {
     }
 }
 
+/// A request's time limit, and when it began to run. An error names the limit, not what was left of it.
+#[derive(Clone, Copy)]
+pub(crate) struct TimeLimit {
+    started: Instant,
+    limit: Duration,
+}
+
+impl TimeLimit {
+    pub(crate) fn starting_now(limit: Duration) -> Self {
+        TimeLimit { started: Instant::now(), limit }
+    }
+
+    fn deadline(self) -> Instant {
+        self.started + self.limit
+    }
+}
+
 fn left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
@@ -128,7 +147,8 @@ fn left(deadline: Instant) -> Duration {
 /// Proposes a transaction command once its keys are free. The outcome is `Locked` if they are not by `wait_until`.
 pub(crate) async fn propose_txn(
     group: &Group,
-    (command, began): (Arc<TxnCommand>, Stamp),
+    command: Arc<TxnCommand>,
+    began: Stamp,
     wait_until: Instant,
     deadline: Instant,
 ) -> Result<AppliedCommand, WriteError> {
@@ -153,7 +173,9 @@ pub(crate) async fn propose_txn(
                 }
             }
             // Until its locks are in the table, the place stands in for them.
-            held_place = takes_locks.then_some(place);
+            if takes_locks {
+                held_place = Some(place);
+            }
         }
         let applied = group.writes.propose(Command::Txn(command.clone()), left(deadline), span::current()).await?;
         drop((held_place, permit));
@@ -168,15 +190,15 @@ pub(crate) async fn propose_txn(
 pub(super) async fn propose_unlocked(
     group: &Group,
     mut write: WriteCommand,
-    (started, time_limit): (Instant, Duration),
+    time: TimeLimit,
 ) -> Result<AppliedCommand, WriteError> {
-    let deadline = started + time_limit;
+    let deadline = time.deadline();
     let began = group.core.context.hlc.now();
     loop {
         let place = group.lock_queue.join(Footprint::of_write(&write), began);
         if !place.wait(&group.core, None, deadline).await || left(deadline).is_zero() {
             let shard = group.core.shard_id();
-            return Err(WriteError::DeadlineExceeded { shard, deadline: time_limit, effect: Effect::None });
+            return Err(WriteError::DeadlineExceeded { shard, deadline: time.limit, effect: Effect::None });
         }
         drop(place);
         match group.writes.propose(Command::Write(write), left(deadline), span::current()).await? {
@@ -190,7 +212,8 @@ pub(super) async fn propose_unlocked(
 /// a read of one row, it cannot pass a newer intent: it might then show a write that followed that transaction.
 pub(crate) async fn read_unlocked<T: Send + 'static>(
     group: &Group,
-    (footprint, reservation): (Footprint, Option<TxnId>),
+    footprint: Footprint,
+    reservation: Option<TxnId>,
     context: &RequestContext,
     read: impl Fn(&CpShard) -> Result<Option<T>, StorageError> + Clone + Send + Sync + 'static,
 ) -> Result<(T, Option<Duration>), ReadError> {
@@ -219,11 +242,11 @@ pub(crate) async fn read_unlocked<T: Send + 'static>(
 pub(crate) async fn wait_for_intents(
     core: &GroupState,
     footprint: Footprint,
-    (started, time_limit): (Instant, Duration),
+    time: TimeLimit,
 ) -> Result<(), ReadError> {
     for blocker in core.store.shard.blockers(&footprint, None) {
-        let expired = |_| ReadError::DeadlineExceeded { shard: core.shard_id(), deadline: time_limit };
-        timeout_at(started + time_limit, blocker.wait()).await.map_err(expired)?;
+        let expired = |_| ReadError::DeadlineExceeded { shard: core.shard_id(), deadline: time.limit };
+        timeout_at(time.deadline(), blocker.wait()).await.map_err(expired)?;
     }
     Ok(())
 }

@@ -159,7 +159,7 @@ pub(crate) async fn add_learner(
     time_limit: Duration,
 ) -> Result<(), MembershipError> {
     let add = ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Member { node })]));
-    change(group, (add, true), precondition, time_limit).await
+    change(group, add, true, precondition, time_limit).await
 }
 
 /// Replaces the voters, through a joint configuration.
@@ -173,7 +173,7 @@ pub(crate) async fn change_voters(
     time_limit: Duration,
 ) -> Result<(), MembershipError> {
     let voters: BTreeSet<u64> = voters.iter().map(|voter| voter.0).collect();
-    change(group, (ChangeMembers::ReplaceAllVoters(voters), false), precondition, time_limit).await
+    change(group, ChangeMembers::ReplaceAllVoters(voters), false, precondition, time_limit).await
 }
 
 /// Removes a learner.
@@ -187,12 +187,13 @@ pub(crate) async fn remove_learner(
     time_limit: Duration,
 ) -> Result<(), MembershipError> {
     let remove = ChangeMembers::RemoveNodes(BTreeSet::from([learner.0]));
-    change(group, (remove, false), precondition, time_limit).await
+    change(group, remove, false, precondition, time_limit).await
 }
 
 async fn change(
     group: &Group,
-    (change, retain): (ChangeMembers<u64, Member>, bool),
+    change: ChangeMembers<u64, Member>,
+    retain: bool,
     precondition: ChangePrecondition,
     time_limit: Duration,
 ) -> Result<(), MembershipError> {

@@ -5,7 +5,7 @@
 
 use super::{
     group::Group,
-    lock_wait::{propose_unlocked, read_unlocked},
+    lock_wait::{TimeLimit, propose_unlocked, read_unlocked},
     state::{GroupState, RaftRole},
     types::Metrics,
     write::queue::AppliedCommand,
@@ -28,7 +28,6 @@ use kvorum_storage::{
 };
 use openraft::ServerState;
 use std::time::Duration;
-use tokio::time::Instant;
 use tracing::Instrument as _;
 
 async fn write_batch(
@@ -39,7 +38,7 @@ async fn write_batch(
     // The frontend has validated the stamp. All later stamps will exceed it.
     let _ = group.core.context.hlc.observe(context.stamp);
     let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
-    let time = (Instant::now(), context.timeout);
+    let time = TimeLimit::starting_now(context.timeout);
     let mut results = match group.core.reject_stale_epoch(&context) {
         Some((epoch, why)) => {
             let shard = group.core.shard_id();
@@ -152,7 +151,7 @@ async fn read_batch(
     level: ReadLevel,
     context: &RequestContext,
 ) -> Result<MultiGetResult, ReadError> {
-    let time = (Instant::now(), context.timeout);
+    let time = TimeLimit::starting_now(context.timeout);
     let look_up = || async {
         let mut is_current = true;
         for key in keys {
@@ -222,7 +221,7 @@ impl Replicator for Group {
     ) -> BoxFuture<'_, Result<ReadResult, ReadError>> {
         let span = span(self, level.as_str(), &context);
         let found = async move {
-            let time = (Instant::now(), context.timeout);
+            let time = TimeLimit::starting_now(context.timeout);
             let look_up = || async {
                 let is_current = self.reads.pass_intents(level, || Footprint::of_get(key.clone()), time).await?;
                 let result = look_up_key(self, key.clone()).await;
@@ -263,7 +262,7 @@ impl Replicator for Group {
                 Some(keys) => Footprint::clone(keys),
                 None => Footprint::of_scan(PlacementRange { start: range.start.clone(), end: range.end.clone() }),
             };
-            let time = (Instant::now(), context.timeout);
+            let time = TimeLimit::starting_now(context.timeout);
             let look_up = || async {
                 let is_current = self.reads.pass_intents(level, footprint, time).await?;
                 let shard = self.shard().clone();
@@ -275,7 +274,7 @@ impl Replicator for Group {
                 let range = range.clone();
                 let keys = footprint();
                 let read = move |shard: &CpShard| shard.scan_unless_locked(range.clone(), &keys);
-                read_unlocked(self, (footprint(), None), &context, read).await?
+                read_unlocked(self, footprint(), None, &context, read).await?
             } else {
                 let ((scan, is_current), staleness) = self.reads.read(level, &context, look_up).await?;
                 (scan, staleness.filter(|_| is_current))

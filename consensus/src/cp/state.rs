@@ -347,7 +347,7 @@ impl GroupState {
     pub(crate) fn record_ack(&self, target: u64, index: u64) {
         self.with_metrics(|metrics| {
             let configs = metrics.membership_config.membership().get_joint_config();
-            self.lazy_followers.record_ack(target, index, (self.replica.0, configs));
+            self.lazy_followers.record_ack(target, index, self.replica.0, configs);
         });
     }
 

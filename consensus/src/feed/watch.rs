@@ -139,7 +139,10 @@ impl ShardWatch {
             Mode::Cp => position.next_seq = point.next_seq,
             // Required too: a replica that lacks one of these writes could deliver an older one of its key, and the
             // newer one would never follow.
-            Mode::Ap => (position.delivered, position.required) = (point.upper_bound(), point.upper_bound()),
+            Mode::Ap => {
+                position.delivered = point.upper_bound();
+                position.required = point.upper_bound();
+            }
         }
         position
     }
@@ -354,7 +357,9 @@ fn read_ahead(
     while from_seq < head {
         let changes = source.read_stored(from_seq, head, UPDATE_BYTES)?;
         for change in changes.iter() {
-            last_seqs.get_mut(&change.key).into_iter().for_each(|seq| *seq = change.seq);
+            if let Some(seq) = last_seqs.get_mut(&change.key) {
+                *seq = change.seq;
+            }
         }
         from_seq = if changes.end.vector.covers(required) { head } else { changes.end.next_seq };
     }

@@ -151,7 +151,10 @@ pub fn check_feature_version(map: &ClusterMap, spec: &KeyspaceSpec, mode: Mode) 
         ("request", options.is_restoring),
         ("changes", mode == Mode::Ap && (spec.images.is_some() || options.drop_changelog)),
     ];
-    set.into_iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(field, _)| require_feature_version(map, field))
+    match set.into_iter().find(|(_, is_set)| *is_set) {
+        Some((field, _)) => require_feature_version(map, field),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn require_feature_version(map: &ClusterMap, field: &'static str) -> Result<(), AdminError> {

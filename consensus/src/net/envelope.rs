@@ -175,7 +175,7 @@ impl Envelope {
     /// See [`DecodeError`].
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let require = |expected: usize| {
-            (bytes.len() >= expected).then_some(()).ok_or(DecodeError::Length { found: bytes.len(), expected })
+            if bytes.len() < expected { Err(DecodeError::Length { found: bytes.len(), expected }) } else { Ok(()) }
         };
         require(1)?;
         if bytes[0] != FORMAT {

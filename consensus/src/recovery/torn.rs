@@ -62,7 +62,9 @@ pub(super) fn find(
             }
         }
     }
-    damaged.values_mut().for_each(|whole_until_ms| *whole_until_ms = whole_until_ms.saturating_sub(skew_ms));
+    for whole_until_ms in damaged.values_mut() {
+        *whole_until_ms = whole_until_ms.saturating_sub(skew_ms);
+    }
 
     let since_ms = damaged.values().copied().min().unwrap_or(u64::MAX);
     let mut torn = TornTransactions::default();

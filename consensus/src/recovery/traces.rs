@@ -143,7 +143,9 @@ fn read_lock_table(store: &CpShard, traces: &mut BTreeMap<TxnId, Trace>) {
         trace.time_ms = UNFINISHED_MS;
         trace.is_in_doubt = is_in_doubt;
         trace.primary = Some(primary);
-        keys.iter().for_each(|key| trace.add_key(key));
+        for key in keys.iter() {
+            trace.add_key(key);
+        }
     }
 }
 
@@ -162,7 +164,9 @@ fn read_command(shard: ShardId, time_ms: u64, command: &TxnCommand, traces: &mut
             traces.insert(commit.id, trace);
         }
         TxnCommand::Resolve { id, commit } if traces.get(id).is_some_and(|trace| trace.is_in_doubt) => {
-            if let Some(trace) = traces.remove(id).filter(|_| commit.is_some()) {
+            if let Some(trace) = traces.remove(id)
+                && commit.is_some()
+            {
                 traces.insert(*id, Trace { time_ms, is_in_doubt: false, ..trace });
             }
         }

@@ -504,9 +504,8 @@ impl CpReplica {
         let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
         let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
         if mode == WakeMode::Initialize && !self.has_log() {
-            let initial_members = (self.id(), &self.assignment().config.initial_members[..]);
-            let written = write_first_entry(&context.env, &context.health, self.shard.clone(), initial_members).await;
-            written?;
+            let members = &self.assignment().config.initial_members;
+            write_first_entry(&context.env, &context.health, self.shard.clone(), self.id, members).await?;
         }
         let mode = if mode == WakeMode::Initialize { WakeMode::Campaign } else { mode };
         let may_restore = mode == WakeMode::ResumeLeading || planted!("open-restores-always");

@@ -153,7 +153,7 @@ impl ReplicaRegistry {
         let first = {
             let erased = self.erased.lock();
             let is_any_due = erased.iter().any(is_due) || health.causes().disk_full.is_some();
-            erased.first_key_value().map(|(group, _)| *group).filter(|_| is_any_due)
+            if is_any_due { erased.keys().next().copied() } else { None }
         };
         let Some(first) = first else { return Ok(()) };
         let erased: Vec<GroupId> = self.erased.lock().keys().copied().collect();

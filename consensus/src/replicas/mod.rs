@@ -294,7 +294,9 @@ impl ReplicaRegistry {
         self.context.tasks.shut_down().await;
         let leaving: Vec<Arc<CpReplica>> = self.leaving.lock().values().cloned().collect();
         join_all(self.all().iter().chain(&leaving).map(|replica| replica.stop())).await;
-        self.ap_replicas().iter().for_each(|replica| replica.stop("the node is stopping"));
+        for replica in self.ap_replicas().iter() {
+            replica.stop("the node is stopping");
+        }
     }
 }
 

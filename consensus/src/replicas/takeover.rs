@@ -26,7 +26,10 @@ impl ReplicaRegistry {
             let Some(row) = map.shards.get(&shard) else { continue };
             let held = self.get(GroupId::from(shard)).map(|replica| replica.id());
             let owner = held.or_else(|| self.recorded_owner(GroupId::from(shard), &row.initial_members));
-            let Some(assignment) = super::assignment_of(map, row).filter(|_| owner == Some(source)) else { continue };
+            if owner != Some(source) {
+                continue;
+            }
+            let Some(assignment) = super::assignment_of(map, row) else { continue };
             first_failure = first_failure.and(self.transfer_to_successor(&assignment.config, source, successor).await);
         }
         first_failure
@@ -49,6 +52,6 @@ impl ReplicaRegistry {
             self.held.write().remove(&group);
             self.creating.lock().remove(&group);
         }
-        force_new_group(&self.context.env, &self.context.health, config, (successor, self.context.me())).await
+        force_new_group(&self.context.env, &self.context.health, config, successor, self.context.me()).await
     }
 }

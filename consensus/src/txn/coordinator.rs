@@ -106,6 +106,15 @@ impl Interruption {
     }
 }
 
+/// A committed transaction whose participants must be told.
+pub(super) struct CommitDecision {
+    pub(super) id: TxnId,
+    pub(super) version: Version,
+    pub(super) participants: Vec<ShardId>,
+    /// The primary, if its commit record is to be dropped once all participants know.
+    pub(super) forget_at: Option<ShardId>,
+}
+
 /// One attempt at a transaction.
 struct Attempt<'a> {
     id: TxnId,
@@ -198,11 +207,17 @@ impl Coordinator {
         let mut may_have_committed = false;
         let mut is_parallel = parts.len() > 2;
         let error = loop {
-            let id = self.new_id();
-            let locked = Vec::new();
-            let positions = BTreeMap::new();
-            let mut attempt =
-                Attempt { id, parts, primary, request, deadline, wait, locked, positions, is_in_doubt: false };
+            let mut attempt = Attempt {
+                id: self.new_id(),
+                parts,
+                primary,
+                request,
+                deadline,
+                wait,
+                locked: Vec::new(),
+                positions: BTreeMap::new(),
+                is_in_doubt: false,
+            };
             let interruption = match self.attempt(&mut attempt, is_parallel).await {
                 Ok(finished) => return self.finish(attempt, finished).await,
                 Err(interruption) => interruption,
@@ -213,7 +228,10 @@ impl Coordinator {
             if let Some(dropped) = parts.keys().find(|shard| map.drop_of(**shard).is_some()) {
                 break ShardError::Dropped.into_txn_error(*dropped);
             }
-            if !std::mem::take(&mut is_parallel) {
+            if is_parallel {
+                // That attempt waited for no lock. The next one does, shard by shard.
+                is_parallel = false;
+            } else {
                 if matches!(interruption, Interruption::Locked(_)) && parts[&primary].reservation.is_some() {
                     break TxnError::Conflict;
                 }
@@ -223,12 +241,10 @@ impl Coordinator {
                 break error;
             }
         };
-        match error {
-            error if may_have_committed && error.effect() == Effect::None => {
-                Err(TxnError::Unavailable { why: error.to_string(), effect: Effect::Unknown })
-            }
-            error => Err(error),
+        if may_have_committed && error.effect() == Effect::None {
+            return Err(TxnError::Unavailable { why: error.to_string(), effect: Effect::Unknown });
         }
+        Err(error)
     }
 
     async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<Finished, Interruption> {
@@ -271,41 +287,59 @@ impl Coordinator {
         is_parallel: bool,
     ) -> Result<(Stamp, Verdict), Interruption> {
         let Attempt { id, parts, primary, deadline, wait, .. } = *attempt;
-        let steps = || parts.values().flat_map(|part| &part.steps);
-        let at_once = if steps().any(|(_, step)| step.returns_rows()) { READING_SHARDS_MAX } else { shards.len() };
-        let (wait, at_once) = if is_parallel { (Wait { limit_ms: 0, ..wait }, at_once) } else { (wait, 1) };
+        let wait = if is_parallel { Wait { limit_ms: 0, ..wait } } else { wait };
+        let returns_rows = parts.values().flat_map(|part| &part.steps).any(|(_, step)| step.returns_rows());
+        let at_once = if !is_parallel {
+            1
+        } else if returns_rows {
+            READING_SHARDS_MAX
+        } else {
+            shards.len()
+        };
         let mut after = Stamp::default();
         let mut results = Vec::new();
-        let mut failures = Vec::new();
         for shards in shards.chunks(at_once) {
             let prepare = |shard: &ShardId| {
                 let command = TxnCommand::Prepare { id, primary, part: parts[shard].clone() };
                 self.propose(*shard, command, wait, deadline)
             };
+            let deliveries = join_all(shards.iter().map(prepare)).await;
+            let mut failures = Vec::new();
             let mut interruption = None;
-            for (shard, delivery) in shards.iter().zip(join_all(shards.iter().map(prepare)).await) {
+            for (shard, delivery) in shards.iter().zip(deliveries) {
                 match delivery.result {
                     Ok(Answer::Outcome(TxnOutcome::Prepared { stamp, verdict }, position)) => {
                         after = after.max(stamp);
                         attempt.positions.insert(*shard, position);
-                        attempt.locked.extend(verdict.is_ok().then_some(*shard));
-                        verdict.map_or_else(|failure| failures.push(failure), |passed| results.extend(passed));
+                        match verdict {
+                            Ok(passed) => {
+                                attempt.locked.push(*shard);
+                                results.extend(passed);
+                            }
+                            // A part that fails takes no locks.
+                            Err(failure) => failures.push(failure),
+                        }
                     }
                     other => {
-                        attempt.locked.extend(delivery.has_unknown_try.then_some(*shard));
+                        if delivery.has_unknown_try {
+                            attempt.locked.push(*shard);
+                        }
                         interruption = Some(Interruption::of(*shard, other));
                     }
                 }
             }
-            if let Some(last) =
-                results.last().filter(|_| results.iter().map(StepResult::bytes).sum::<usize>() > TXN_BYTES_MAX)
+            let bytes_read: usize = results.iter().map(StepResult::bytes).sum();
+            if bytes_read > TXN_BYTES_MAX
+                && let Some(last) = results.last()
             {
                 failures.push(Failure { at: last.at, cause: Cause::TooManyBytes, found: Previous::NotRequested });
             }
-            if let Some(first) = failures.drain(..).min_by_key(|failure| failure.at) {
+            if let Some(first) = failures.into_iter().min_by_key(|failure| failure.at) {
                 return Ok((after, Err(first)));
             }
-            interruption.map_or(Ok(()), Err)?;
+            if let Some(interruption) = interruption {
+                return Err(interruption);
+            }
         }
         Ok((after, Ok(results)))
     }
@@ -342,35 +376,51 @@ impl Coordinator {
     /// Tells the participants the outcome.
     async fn finish(self: &Arc<Self>, attempt: Attempt<'_>, finished: Finished) -> Result<Outcome, TxnError> {
         let Attempt { id, parts, primary, deadline, locked, mut positions, .. } = attempt;
-        let Some(version) = finished.version.filter(|_| parts.len() > 1) else {
-            self.spawn_broadcast(locked, TxnCommand::Resolve { id, commit: None });
-            return Ok(Outcome { finished, positions });
+        let abort = TxnCommand::Resolve { id, commit: None };
+        let version = match finished.version {
+            Some(version) if parts.len() > 1 => version,
+            // It failed, only read, or has no other shard.
+            _ => {
+                self.spawn_broadcast(locked, abort);
+                return Ok(Outcome { finished, positions });
+            }
         };
+        // Otherwise an earlier attempt with this request id committed, and no lock of this attempt is needed.
+        let has_committed = finished.id == id;
         let writes = |shard: &ShardId| *shard != primary && parts[shard].writes();
+        let needless_locks = locked.into_iter().filter(|shard| !has_committed || !writes(shard)).collect();
+        self.spawn_broadcast(needless_locks, abort);
+
         let participants: Vec<ShardId> = parts.keys().copied().filter(writes).collect();
-        let other_locks = locked.into_iter().filter(|shard| finished.id != id || !writes(shard));
-        self.spawn_broadcast(other_locks.collect(), TxnCommand::Resolve { id, commit: None });
-        // The commit record goes with the primary's keyspace if that is dropped, so another keyspace must not need it
-        // after the reply. A repeated request learns the positions this way.
         let map = self.router.map();
         let keyspace_of = |shard: &ShardId| map.shards.get(shard).map(|row| row.keyspace);
-        if finished.id != id || participants.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary)) {
-            // A request id may have been reused for other shards, so only the attempt that committed drops the record.
-            let record = (finished.id == id).then_some(primary);
-            let resolved = self.complete(finished.id, version, (record, &participants), deadline).await;
-            let why = |error| format!("the transaction has committed, but is not complete: {error}");
-            positions.extend(resolved.map_err(|it| TxnError::Unavailable { why: why(it), effect: Effect::Unknown })?);
-        } else if !participants.is_empty() {
+        let spans_keyspaces = participants.iter().any(|shard| keyspace_of(shard) != keyspace_of(&primary));
+        // A request id may have been reused for other shards, so only the attempt that committed drops the record.
+        let forget_at = if has_committed { Some(primary) } else { None };
+        let decision = CommitDecision { id: finished.id, version, participants, forget_at };
+        if spans_keyspaces || !has_committed {
+            // The commit record goes with the primary's keyspace if that is dropped, so another keyspace must not need
+            // it after the reply. A repeated request learns the positions this way.
+            match self.complete(&decision, deadline).await {
+                Ok(resolved) => positions.extend(resolved),
+                Err(error) => {
+                    let why = format!("the transaction has committed, but is not complete: {error}");
+                    return Err(TxnError::Unavailable { why, effect: Effect::Unknown });
+                }
+            }
+        } else if !decision.participants.is_empty() {
             let me = self.clone();
             let deadline = Instant::now() + BACKGROUND_TIMEOUT;
-            self.spawn(async move { drop(me.complete(id, version, (Some(primary), &participants), deadline).await) });
+            self.spawn(async move { drop(me.complete(&decision, deadline).await) });
         }
         Ok(Outcome { finished, positions })
     }
 
     /// Frees the locks of an attempt that has no final outcome.
-    fn abandon(self: &Arc<Self>, Attempt { id, primary, locked, is_in_doubt, request, .. }: Attempt<'_>) {
-        if !is_in_doubt || request.is_none() || planted!("abort-after-unknown-commit") {
+    fn abandon(self: &Arc<Self>, attempt: Attempt<'_>) {
+        let Attempt { id, primary, locked, is_in_doubt, request, .. } = attempt;
+        let may_commit = is_in_doubt && request.is_some();
+        if !may_commit || planted!("abort-after-unknown-commit") {
             self.spawn_broadcast(locked, TxnCommand::Resolve { id, commit: None });
         } else if !locked.is_empty() {
             let me = self.clone();
@@ -404,21 +454,19 @@ impl Coordinator {
         self.broadcast(shards, &TxnCommand::Resolve { id, commit }, Instant::now() + BACKGROUND_TIMEOUT).await;
     }
 
-    /// Resolves the participants of a committed transaction; then `primary` can drop its record. Returns their
+    /// Resolves the participants of a committed transaction; then the primary can drop its record. Returns their
     /// positions.
     pub(super) async fn complete(
         &self,
-        id: TxnId,
-        version: Version,
-        (primary, participants): (Option<ShardId>, &[ShardId]),
+        decision: &CommitDecision,
         deadline: Instant,
     ) -> Result<Vec<(ShardId, LogPosition)>, TxnError> {
-        let forget = || primary.into_iter().for_each(|it| self.forgettable.lock().entry(it).or_default().push(id));
         if planted!("decision-forgotten-early") {
-            forget();
+            self.forget(decision);
         }
-        let deliveries =
-            self.broadcast(participants, &TxnCommand::Resolve { id, commit: Some(version) }, deadline).await;
+        let participants = &decision.participants;
+        let resolve = TxnCommand::Resolve { id: decision.id, commit: Some(decision.version) };
+        let deliveries = self.broadcast(participants, &resolve, deadline).await;
         let mut positions = Vec::with_capacity(participants.len());
         for (shard, delivery) in participants.iter().zip(deliveries) {
             match delivery.result {
@@ -431,8 +479,15 @@ impl Coordinator {
                 Err(error) => return Err(error.into_txn_error(*shard)),
             }
         }
-        forget();
+        self.forget(decision);
         Ok(positions)
+    }
+
+    /// Queues the commit record for the resolver's next round, which drops it.
+    fn forget(&self, decision: &CommitDecision) {
+        if let Some(primary) = decision.forget_at {
+            self.forgettable.lock().entry(primary).or_default().push(decision.id);
+        }
     }
 
     /// Takes a reservation in every shard, in order.
@@ -440,7 +495,9 @@ impl Coordinator {
         let (sender, receiver) = oneshot::channel();
         let me = self.clone();
         self.spawn(async move {
-            if let Err(Ok(Reservation { id, shards })) = sender.send(me.take_reservation(&parts, deadline).await) {
+            let result = me.take_reservation(&parts, deadline).await;
+            // The caller has gone, so it will never release the reservation.
+            if let Err(Ok(Reservation { id, shards })) = sender.send(result) {
                 me.spawn_broadcast(shards, TxnCommand::Release { id });
             }
         });

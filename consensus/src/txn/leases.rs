@@ -224,8 +224,13 @@ impl Leases {
             parts.entry(shard).or_default().steps.push((at, step));
         }
         let finished = self.coordinator.run(parts, None, self.deadline).await?.finished;
-        let results = finished.verdict.map_err(|failure| check_failure(&failure).err().unwrap_or(TxnError::NoLease))?;
-        Ok((finished.version.unwrap_or_default(), results))
+        match finished.verdict {
+            Ok(results) => Ok((finished.version.unwrap_or_default(), results)),
+            Err(failure) => {
+                check_failure(&failure)?;
+                Err(TxnError::NoLease)
+            }
+        }
     }
 }
 

@@ -192,8 +192,9 @@ impl Transactions {
             plan.layout.reply(&request.actions, committed, self.router().context.hlc.now_advertised())
         };
         let outcome = outcome.await;
-        if !request.actions.iter().all(|(_, action)| matches!(action, Action::Scan(..))) {
-            request.reservation.into_iter().for_each(|reservation| self.release(reservation));
+        let only_scans = request.actions.iter().all(|(_, action)| matches!(action, Action::Scan(..)));
+        if !only_scans && let Some(reservation) = request.reservation {
+            self.release(reservation);
         }
         outcome
     }

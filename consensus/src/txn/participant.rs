@@ -59,9 +59,11 @@ impl Participant {
         match call {
             Call::List if replica.is_hibernated() || is_leading() => return Ok(self.list(replica.shard())),
             Call::Renew(id, only_reservation) if is_leading() => {
-                let mut timers = self.timers.lock();
-                let timer = timers.get_mut(&(shard, *id)).filter(|timer| timer.is_reservation || !only_reservation);
-                timer.into_iter().for_each(|timer| timer.renewed = now);
+                if let Some(timer) = self.timers.lock().get_mut(&(shard, *id))
+                    && (timer.is_reservation || !only_reservation)
+                {
+                    timer.renewed = now;
+                }
                 return Ok(Answer::Outcome(TxnOutcome::Done, LogPosition::default()));
             }
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
@@ -73,7 +75,7 @@ impl Participant {
             Call::Propose(command, wait) => {
                 let wait_until = now + timeout.min(wait.limit());
                 let applied =
-                    lock_wait::propose_txn(&active.group, (command.clone(), wait.began), wait_until, now + timeout)
+                    lock_wait::propose_txn(&active.group, command.clone(), wait.began, wait_until, now + timeout)
                         .await?;
                 match applied.outcome {
                     // A drop needs to know what is left behind its freeze.
@@ -86,10 +88,11 @@ impl Participant {
             }
             Call::Read(part) => {
                 let context = RequestContext { timeout: timeout.saturating_sub(now.elapsed()), ..Default::default() };
-                let locks = (Footprint::of_steps(&part.steps, Hold::Nothing), part.reservation);
+                let footprint = Footprint::of_steps(&part.steps, Hold::Nothing);
+                let reservation = part.reservation;
                 let part = part.clone();
                 let read = move |shard: &CpShard| shard.read_unless_locked(&part);
-                match lock_wait::read_unlocked(&active.group, locks, &context, read).await {
+                match lock_wait::read_unlocked(&active.group, footprint, reservation, &context, read).await {
                     Ok(((verdict, position), _)) => {
                         Ok(Answer::Outcome(TxnOutcome::Prepared { stamp: Stamp::default(), verdict }, position))
                     }

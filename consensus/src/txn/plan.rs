@@ -93,20 +93,21 @@ impl<'a> Shards<'a> {
             }
             Action::Write(operation, lease) => {
                 let (shard, Key(table, placed)) = self.place(operation.key());
-                let is_attached = lease.is_some() && is_final(operation.key());
+                let lease = if lease.is_some() && is_final(operation.key()) { *lease } else { None };
                 let mut operation = operation.clone();
                 let (Operation::Put { key, .. } | Operation::Delete { key, .. } | Operation::Increment { key, .. }) =
                     &mut operation;
                 *key = placed.clone();
-                let attach = lease.iter().filter(|_| is_attached).flat_map(|lease| {
-                    [
-                        Step::Check(lease.open_row(), Condition::Present),
-                        put(lease.attachment_row(&placed), Bytes::new()),
-                    ]
-                });
-                let mark = lease.filter(|_| is_attached).map(|lease| Step::Attach(Key(table, placed.clone()), lease.0));
-                let write = [Step::Write(table, operation)].into_iter().chain(mark).map(|step| (shard, step));
-                attach.map(|step| (self.lease_home(), step)).chain(write).collect()
+                let write = (shard, Step::Write(table, operation));
+                match lease {
+                    None => vec![write],
+                    Some(lease) => vec![
+                        (self.lease_home(), Step::Check(lease.open_row(), Condition::Present)),
+                        (self.lease_home(), put(lease.attachment_row(&placed), Bytes::new())),
+                        write,
+                        (shard, Step::Attach(Key(table, placed), lease.0)),
+                    ],
+                }
             }
             Action::Scan(range, limit) => {
                 self.spanned(range).map(|(it, span)| (it, Step::Scan(span, *limit))).collect()
@@ -134,7 +135,9 @@ impl<'a> Shards<'a> {
             rows.truncate(limit);
         }
         let mut by_shard: BTreeMap<ShardId, Vec<&Row>> = BTreeMap::new();
-        rows.iter().for_each(|row| by_shard.entry(self.holding(&row.key)).or_default().push(row));
+        for row in rows.iter() {
+            by_shard.entry(self.holding(&row.key)).or_default().push(row);
+        }
         let mut bytes = Vec::with_capacity(by_shard.len() * FINGERPRINT_BYTES);
         for (shard, rows) in by_shard {
             bytes.put_u64(shard.0);
@@ -260,7 +263,10 @@ impl Layout<'_> {
             }
         };
         let results = match finished.verdict {
-            Err(failure) => check_failure(&failure).map(|()| Err(failure))?,
+            Err(failure) => {
+                check_failure(&failure)?;
+                Err(failure)
+            }
             Ok(steps) => {
                 let none =
                     ActionResult { found: Previous::NotRequested, number: None, rows: vec![], range_check: None };

@@ -4,7 +4,7 @@
 //! **Invariant.** A timeout only starts the question; the primary's log answers it.
 
 use super::{
-    coordinator::{BACKGROUND_TIMEOUT, Coordinator},
+    coordinator::{BACKGROUND_TIMEOUT, CommitDecision, Coordinator},
     participant::Timer,
 };
 use kvorum_api::ShardId;
@@ -66,7 +66,8 @@ fn resolve(coordinator: &Arc<Coordinator>, shard: ShardId, Pending { id, state, 
         PendingState::Reserved => coordinator.spawn_broadcast(vec![shard], TxnCommand::Release { id }),
         PendingState::Prepared { primary } => coordinator.spawn(async move { me.settle(id, primary, &[shard]).await }),
         PendingState::Committed { version, participants } => coordinator.spawn(async move {
-            drop(me.complete(id, version, (Some(shard), &participants), Instant::now() + BACKGROUND_TIMEOUT).await);
+            let decision = CommitDecision { id, version, participants, forget_at: Some(shard) };
+            drop(me.complete(&decision, Instant::now() + BACKGROUND_TIMEOUT).await);
         }),
     }
 }

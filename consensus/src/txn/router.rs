@@ -69,7 +69,7 @@ impl Router {
         for tries in 0.. {
             let map = self.map();
             let result = match map.shards.get(&shard).and_then(|row| self.choose_node(row, hint.take(), tries)) {
-                Some(node) => self.try_node((node, shard), call, (allowance, deadline)).await,
+                Some(node) => self.try_node(node, shard, call, allowance, deadline).await,
                 None if shard < map.counters.next_shard && !map.shards.contains_key(&shard) => Err(ShardError::Dropped),
                 None => Err(ShardError::Unavailable("none of its nodes can be reached".to_owned())),
             };
@@ -104,18 +104,27 @@ impl Router {
             let local = replica.and_then(|replica| replica.node_of(replica.group()?.core.known_leader().1?));
             local.or_else(|| self.leaders.lock().get(&row.shard).copied()).or(Some(row.preferred_leader))
         };
-        let guess = hint.or_else(|| if tries.is_multiple_of(2) { known() } else { None });
-        guess.filter(|node| is_reachable(node) && row.replicas.iter().any(|it| it.node == *node)).or_else(|| {
-            let nodes: Vec<NodeId> = row.replicas.iter().map(|it| it.node).filter(is_reachable).collect();
-            nodes.get((tries as usize / 2).checked_rem(nodes.len())?).copied()
-        })
+        let guess = if hint.is_none() && tries.is_multiple_of(2) { known() } else { hint };
+        if let Some(node) = guess
+            && is_reachable(&node)
+            && row.replicas.iter().any(|it| it.node == node)
+        {
+            return Some(node);
+        }
+        let nodes: Vec<NodeId> = row.replicas.iter().map(|it| it.node).filter(is_reachable).collect();
+        if nodes.is_empty() {
+            return None;
+        }
+        Some(nodes[tries as usize / 2 % nodes.len()])
     }
 
     async fn try_node(
         &self,
-        (node, shard): (NodeId, ShardId),
+        node: NodeId,
+        shard: ShardId,
         call: &Call,
-        (allowance, deadline): (Duration, Instant),
+        allowance: Duration,
+        deadline: Instant,
     ) -> Result<Answer, ShardError> {
         let (wait, bytes) = match call {
             Call::Propose(command, wait) => {

@@ -23,7 +23,9 @@ struct Sums(Vec<(u64, i128)>);
 impl Sums {
     fn accumulate(&mut self) {
         self.0.sort_unstable();
-        (1..self.0.len()).for_each(|at| self.0[at].1 += self.0[at - 1].1);
+        for at in 1..self.0.len() {
+            self.0[at].1 += self.0[at - 1].1;
+        }
     }
 
     fn before(&self, time_ns: u64) -> i128 {
@@ -135,16 +137,18 @@ fn accounts(history: &History, init: Option<&Operation>) -> Result<BTreeMap<Stri
         let (Some(from), Some(to), Some(amount)) = (field("from"), field("to"), amount) else {
             return Err(invalid_value(operation, &operation.argument, "a map of from, to and an amount of 0 or more"));
         };
-        for (name, is_credit) in [(from, false), (to, true)].into_iter().filter(|_| from != to) {
-            let Some(account) = accounts.get_mut(&name.to_name()) else {
-                if init.is_none() {
-                    continue;
-                }
-                return Err(invalid_value(operation, name, "an account of init"));
-            };
-            let flow = if is_credit { &mut account.credits } else { &mut account.debits };
-            flow.possible.0.push((operation.invoked_ns, amount.into()));
-            flow.certain.0.extend(operation.completed_ns().map(|time_ns| (time_ns, amount.into())));
+        if from != to {
+            for (name, is_credit) in [(from, false), (to, true)] {
+                let Some(account) = accounts.get_mut(&name.to_name()) else {
+                    if init.is_none() {
+                        continue;
+                    }
+                    return Err(invalid_value(operation, name, "an account of init"));
+                };
+                let flow = if is_credit { &mut account.credits } else { &mut account.debits };
+                flow.possible.0.push((operation.invoked_ns, amount.into()));
+                flow.certain.0.extend(operation.completed_ns().map(|time_ns| (time_ns, amount.into())));
+            }
         }
     }
     for flow in accounts.values_mut().flat_map(|account| [&mut account.credits, &mut account.debits]) {

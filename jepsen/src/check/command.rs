@@ -199,8 +199,10 @@ fn to_text(name: &str, history: &History, reports: &[Report], took: Duration) ->
         if report.findings.len() > FINDINGS_MAX {
             text.push_str(&format!("{} more findings\n", report.findings.len() - FINDINGS_MAX));
         }
-        for reason in report.reasons.iter().filter(|_| report.findings.is_empty()) {
-            text.push_str(&format!("  {reason}\n"));
+        if report.findings.is_empty() {
+            for reason in report.reasons.iter() {
+                text.push_str(&format!("  {reason}\n"));
+            }
         }
         for note in &report.notes {
             text.push_str(&format!("  note: {note}\n"));

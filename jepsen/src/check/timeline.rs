@@ -44,8 +44,10 @@ pub fn timeline(title: &str, history: &History, reports: &[Report]) -> String {
         let model = escape(&report.model);
         let verdict = report.verdict;
         let _ = writeln!(page, "<h2>{model}: <span class=\"{verdict}-verdict\">{verdict}</span></h2>");
-        for reason in report.reasons.iter().filter(|_| report.findings.is_empty()) {
-            let _ = writeln!(page, "<p>{}</p>", escape(reason));
+        if report.findings.is_empty() {
+            for reason in report.reasons.iter() {
+                let _ = writeln!(page, "<p>{}</p>", escape(reason));
+            }
         }
         for finding in report.findings.iter().take(FINDINGS_MAX) {
             draw(&mut page, history, finding);

@@ -90,8 +90,16 @@ pub fn check(mode: Mode, history: &History) -> Result<Report, InvalidHistory> {
 impl<'a> Watcher<'a> {
     fn new(mode: Mode, writes: &'a Writes<'a>, start: &'a Operation) -> Self {
         let streams_since_ns = start.ended_ns.filter(|_| start.argument.as_text() != Some("initial"));
-        let (newest, delivered, positions) = Default::default();
-        Watcher { mode, writes, start, streams_since_ns, newest, delivered, positions, confirmed_ns: 0 }
+        Watcher {
+            mode,
+            writes,
+            start,
+            streams_since_ns,
+            newest: Default::default(),
+            delivered: Default::default(),
+            positions: Default::default(),
+            confirmed_ns: 0,
+        }
     }
 
     fn has_snapshot(&self) -> bool {

@@ -75,7 +75,9 @@ impl<'a> Writes<'a> {
                 writes.entry(key).or_default().push(Write { operation, key, value, acked_ns });
             }
         }
-        writes.values_mut().for_each(|writes| writes.reverse());
+        for writes in writes.values_mut() {
+            writes.reverse();
+        }
         Ok(Writes(writes))
     }
 

@@ -79,7 +79,9 @@ fn separate_overlaps(records: &mut [(usize, Record)]) -> Result<(), Malformed> {
 /// The steps of a transaction without the results of its reads.
 fn requests(record: &Record) -> Option<Vec<Step<'_>>> {
     let mut steps = Step::all(&record.value)?;
-    steps.iter_mut().filter(|step| step.function == Function::Read).for_each(|step| step.value = &Value::Nil);
+    for step in steps.iter_mut().filter(|step| step.function == Function::Read) {
+        step.value = &Value::Nil;
+    }
     Some(steps)
 }
 

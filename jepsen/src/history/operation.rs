@@ -223,7 +223,9 @@ impl HistoryBuilder {
             Phase::Instant => self.history.faults.push(Fault { name, value, from_ns, until_ns: Some(from_ns) }),
             Phase::Stop => {
                 let is_open = |fault: &&mut Fault| fault.until_ns.is_none() && (fault.name == name || name.is_empty());
-                self.history.faults.iter_mut().filter(is_open).for_each(|fault| fault.until_ns = Some(from_ns));
+                for fault in self.history.faults.iter_mut().filter(is_open) {
+                    fault.until_ns = Some(from_ns);
+                }
             }
         }
     }

@@ -126,7 +126,7 @@ pub async fn change_node_with_retry(
 ///
 /// # Errors
 /// As [`change_node`].
-pub async fn move_replica(cluster: &Cluster, shard: u64, (from, to): (u64, u64)) -> Result<u64, AdminFailure> {
+pub async fn move_replica(cluster: &Cluster, shard: u64, from: u64, to: u64) -> Result<u64, AdminFailure> {
     let request = MoveReplicaRequest { shard, from_node: from, to_node: to, dry_run: false };
     let reply = call(cluster, NODE_TIMEOUT_MAX, |mut admin| async move { admin.move_replica(request).await }).await?;
     Ok(reply.operator.map_or(0, |operator| operator.id))
@@ -230,7 +230,9 @@ pub async fn until_settled(cluster: &Cluster, time_limit: Duration) -> Result<()
             }
             Some(_) => quiet_since = None,
         }
-        if let Some(open) = open.filter(|_| Instant::now() >= until) {
+        if let Some(open) = open
+            && Instant::now() >= until
+        {
             return Err(AdminFailure::NotSettled { seconds: time_limit.as_secs(), open });
         }
         sleep(RETRY_INTERVAL).await;

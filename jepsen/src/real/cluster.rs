@@ -109,10 +109,14 @@ impl Cluster {
         let nodes =
             (1..=initial_members + joiners).map(|number| Node::new(number, place(number), network.addresses(number)));
         let mut nodes = nodes.collect::<Result<Vec<_>>>()?;
-        nodes.iter_mut().try_for_each(|node| node.preload(preload))?;
+        for node in nodes.iter_mut() {
+            node.preload(preload)?;
+        }
         let (initial_config, join_config) = configurations(&nodes[..initial_members as usize], &key, features);
         let seeds: Vec<SocketAddr> = nodes[..initial_members as usize].iter().map(|node| node.addresses.peer).collect();
-        nodes[initial_members as usize..].iter_mut().for_each(|node| node.join_via(seeds.clone()));
+        for node in nodes[initial_members as usize..].iter_mut() {
+            node.join_via(seeds.clone());
+        }
         let secure = features.is_secure.then(|| Secure::create(directory.path(), &nodes)).transpose()?;
         for node in &mut nodes {
             if features.has_fake_free_space {
@@ -237,7 +241,9 @@ impl Cluster {
         for number in numbers {
             self.node(*number).check_fault_lock(fault)?;
         }
-        numbers.iter().for_each(|number| self.node(*number).lock_fault(fault));
+        for number in numbers.iter() {
+            self.node(*number).lock_fault(fault);
+        }
         Ok(())
     }
 

@@ -301,7 +301,9 @@ impl Node {
         let status = child.wait()?;
         if status.signal() != Some(Signal::KILL.as_raw()) {
             self.record_exit(status);
-        } else if let Some(line) = self.find_log_line(POISONED).filter(|_| !self.is_crash_recorded) {
+        } else if let Some(line) = self.find_log_line(POISONED)
+            && !self.is_crash_recorded
+        {
             // It became poisoned before any readiness check noticed.
             self.record_crash(format!("was poisoned when it was killed: {line}"));
         }

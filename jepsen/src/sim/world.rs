@@ -444,7 +444,9 @@ impl World {
         let running = self.machines.get_mut(&id).and_then(|machine| machine.running.take());
         let newest = running.as_ref().map(|running| running.node.map());
         let found = newest.map(|map| self.observer.check_map(id, &map));
-        found.into_iter().flatten().for_each(|violation| self.report_violation(violation));
+        for violation in found.into_iter().flatten() {
+            self.report_violation(violation);
+        }
         self.observer.on_crash(id);
         let Some(Running { node, boot, journal, .. }) = running else { return };
         let machine = self.machine(id);

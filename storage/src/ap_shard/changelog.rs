@@ -120,7 +120,9 @@ impl LogState {
             self.overflow = VersionVector::new();
         }
         if vector.is_full(RUNS_MAX) {
-            vector.actors().for_each(|actor| self.overflow.add_run(actor, 1, vector.last_of(actor)));
+            for actor in vector.actors() {
+                self.overflow.add_run(actor, 1, vector.last_of(actor));
+            }
         }
     }
 
@@ -142,7 +144,9 @@ impl LogState {
             self.next_seq += 1;
         }
         let changes = ChangeBatch { changes, dots, end: self.point(vector) };
-        if let Some(stored) = self.stored.as_mut().filter(|_| !changes.changes.is_empty()) {
+        if !changes.changes.is_empty()
+            && let Some(stored) = &mut self.stored
+        {
             let key = keys::change_key(shard, self.next_seq - 1);
             let page = encode_page(&changes, stored.images);
             stored.bytes += (key.len() + page.len()) as u64;
@@ -157,7 +161,9 @@ impl LogState {
         let Some(stored) = &self.stored else { return batch.delete(ColumnFamily::Meta, key) };
         let mut writer = Writer::new(BOUNDS_FORMAT, 128);
         writer.u8(stored.images as u8);
-        [stored.oldest.next_seq, self.next_seq, stored.bytes].into_iter().for_each(|number| writer.u64(number));
+        for number in [stored.oldest.next_seq, self.next_seq, stored.bytes] {
+            writer.u64(number);
+        }
         writer.vector(&stored.oldest.vector);
         writer.vector(&stored.oldest.overflow);
         batch.put(ColumnFamily::Meta, key, writer.finish());
@@ -230,7 +236,9 @@ impl Page {
         for seq in batch.end.next_seq - self.count..batch.end.next_seq {
             let number = self.changes.u64()?;
             let change = Change::decode(seq, self.changes.bytes()?)?;
-            batch.dots.extend((number > 0).then_some(Dot { actor: change.version.actor, number }));
+            if number > 0 {
+                batch.dots.push(Dot { actor: change.version.actor, number });
+            }
             batch.changes.push(change);
         }
         self.changes.end().map(|()| batch)

@@ -78,7 +78,9 @@ impl ApShard {
             rows.reverse();
         }
         let mut digest = DigestBuilder::default();
-        rows.iter().for_each(|(key, entry)| digest.add(key, entry.digest()));
+        for (key, entry) in rows.iter() {
+            digest.add(key, entry.digest());
+        }
         Ok(ScanPage { range, rows, digest: digest.hash.digest() })
     }
 

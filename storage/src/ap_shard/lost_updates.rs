@@ -39,7 +39,7 @@ impl ApShard {
             .lock()
             .values()
             .any(|pending| pending.peer_hints.keys > 0 || pending.peer_hints.needs_full_repair);
-        if let Some(dot) = stored.dot().filter(|_| has_hints) {
+        if has_hints && let Some(dot) = stored.dot() {
             let mut recorded = self.overwritten.lock();
             if recorded.len() < OVERWRITTEN_MAX {
                 recorded.push(OverwrittenWrite { dot, version: stored.version, by });

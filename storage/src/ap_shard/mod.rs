@@ -382,7 +382,9 @@ impl ApShard {
     /// # Errors
     /// As [`ApShard::entry`].
     pub fn entries_cached(&self, keys: &[Bytes]) -> Result<Vec<ApLookup>, StorageError> {
-        keys.iter().try_for_each(|key| self.require_own(key))?;
+        for key in keys.iter() {
+            self.require_own(key)?;
+        }
         let mut buffer = Vec::new();
         let found =
             self.engine.read_rows_cached(&keys::data_keys(&mut buffer, self.spec.keyspace, keys), &self.row_cache)?;
@@ -425,7 +427,9 @@ impl ApShard {
     pub fn remove(&self) -> Result<(), StorageError> {
         let _writer = self.writer.lock();
         self.is_removed.store(true, Ordering::SeqCst);
-        self.ring.get().iter().for_each(|ring| ring.close());
+        if let Some(ring) = self.ring.get() {
+            ring.close();
+        }
         let mut batch = Batch::new();
         let rows = (ColumnFamily::Data, self.rows(&PlacementRange::all()));
         for (column, range) in std::iter::once(rows).chain(keys::own_ranges(self.spec.shard)) {

@@ -141,7 +141,9 @@ impl ApRecord {
         if has_marks {
             writer.marks(self.marks);
         }
-        [self.epoch, self.boot].into_iter().filter(|value| *value > 0).for_each(|value| writer.u64(value));
+        for value in [self.epoch, self.boot].into_iter().filter(|value| *value > 0) {
+            writer.u64(value);
+        }
         writer.count(self.writes.len());
         for write in &self.writes {
             writer.bytes(&write.key);
@@ -150,7 +152,9 @@ impl ApRecord {
         writer.vector(&self.covered);
         if !self.principals.is_empty() {
             writer.count(self.principals.len());
-            self.principals.iter().for_each(|principal| writer.principal(principal.as_deref()));
+            for principal in self.principals.iter() {
+                writer.principal(principal.as_deref());
+            }
         }
         writer.finish()
     }

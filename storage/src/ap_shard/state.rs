@@ -89,8 +89,16 @@ pub struct ApShardState {
 
 impl Default for ApShardState {
     fn default() -> Self {
-        let (vector, logged, hints, marks) = Default::default();
-        ApShardState { merged: 0, vector, logged, highest: Stamp(0), marks, gc_due: NEVER, lost_updates: 0, hints }
+        ApShardState {
+            merged: 0,
+            vector: Default::default(),
+            logged: Default::default(),
+            highest: Stamp(0),
+            marks: Default::default(),
+            gc_due: NEVER,
+            lost_updates: 0,
+            hints: Default::default(),
+        }
     }
 }
 

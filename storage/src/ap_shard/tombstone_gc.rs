@@ -106,7 +106,7 @@ impl ApShard {
                 break;
             }
             read += 1;
-            bytes = bytes + key.len() + row.len();
+            bytes += key.len() + row.len();
             let entry = Entry::decode(row)?;
             match entry.gc_due() {
                 gc_due if gc_due <= marks.watermark_of(entry.rule) => garbage.push(key),

@@ -101,7 +101,9 @@ pub(crate) fn put_written(writer: &mut Writer, applied: bool, repeated: bool, re
     writer.u8(WRITTEN);
     writer.u8(if applied { APPLIED } else { 0 } | if repeated { REPEATED } else { 0 });
     writer.count(results.len());
-    results.iter().for_each(|result| put_result(writer, result));
+    for result in results.iter() {
+        put_result(writer, result);
+    }
 }
 
 pub(crate) fn outcome(reader: &mut Reader) -> Result<Outcome, StorageError> {

@@ -28,9 +28,13 @@ impl CpShard {
         self.begin_installing();
         dedup.clear();
         self.txns.replace(Records::default());
-        self.ring.get().iter().for_each(|ring| ring.close());
+        if let Some(ring) = self.ring.get() {
+            ring.close();
+        }
         self.remove_rows(open_install.and_then(|open_install| open_install.range.as_ref()))?;
-        stages.iter().try_for_each(|stage| self.engine.discard_stage(*stage))?;
+        for stage in stages.iter() {
+            self.engine.discard_stage(*stage)?;
+        }
         // Wake changelog readers so that they get the error.
         self.tail.send_replace(u64::MAX);
         Ok(())

@@ -68,7 +68,7 @@ impl CpShard {
         if !self.blockers(&Footprint::of_steps(&part.steps, Hold::Nothing), None).is_empty() {
             return Ok(None);
         }
-        let evaluated = evaluate_steps(&mut BatchOverlay::new(&*self.engine), (self.spec, &state, 0), &part.steps)?;
+        let evaluated = evaluate_steps(&mut BatchOverlay::new(&*self.engine), self.spec, &state, 0, &part.steps)?;
         Ok(Some((evaluated.verdict, state.applied.position.unwrap_or_default())))
     }
 

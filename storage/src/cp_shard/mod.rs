@@ -190,7 +190,7 @@ impl CpShard {
         if let Some(settings) = &state.settings {
             require_supported(settings)?;
         }
-        let applied = self.apply_to(state, (entries, first_awaited), &mut dedup);
+        let applied = self.apply_to(state, entries, first_awaited, &mut dedup);
         if applied.is_err() {
             // The cache and the lock table may hold changes that were never written.
             dedup.clear();
@@ -250,7 +250,8 @@ impl CpShard {
     fn apply_to(
         &self,
         state: ShardState,
-        (entries, first_awaited): (&[LoggedEntry], usize),
+        entries: &[LoggedEntry],
+        first_awaited: usize,
         dedup: &mut DedupTable,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut context = ApplyContext::new(self, state, dedup);

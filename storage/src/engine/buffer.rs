@@ -102,7 +102,9 @@ impl Buffer {
         }
         let is_full = {
             let mut memtables = self.shared.memtables.write();
-            edits.into_iter().for_each(|edit| memtables.active.apply(edit));
+            for edit in edits {
+                memtables.active.apply(edit);
+            }
             memtables.active.bytes() >= self.shared.bytes_max
         };
         if let (true, Some(writeback)) = (is_full, &self.writeback) {

@@ -70,7 +70,9 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         let stored_bytes = |row: &RowRef<'_>| row.2.map_or(0, |value| value.len() + OVERHEAD_BYTES);
         let mut all = Vec::with_capacity(rows.iter().map(stored_bytes).sum());
         for &(column, key, value) in rows {
-            value.into_iter().for_each(|value| self.cipher.encrypt_into(Place::Row(column, key), value, &mut all));
+            if let Some(value) = value {
+                self.cipher.encrypt_into(Place::Row(column, key), value, &mut all);
+            }
         }
         let mut all = Bytes::from(all);
         let values: Vec<Bytes> = rows.iter().map(|row| all.split_to(stored_bytes(row))).collect();

@@ -170,7 +170,9 @@ impl Records {
         for (key, _) in &prepared.footprint.keys {
             self.by_key.entry(key.clone()).or_default().push(id);
         }
-        self.with_spans.extend((!prepared.footprint.spans.is_empty()).then_some(id));
+        if !prepared.footprint.spans.is_empty() {
+            self.with_spans.insert(id);
+        }
         self.holders.insert(id, Holder { prepared, signal: watch::Sender::new(()) });
     }
 
@@ -301,7 +303,9 @@ impl TxnTable {
         self.phase.fetch_or(1, Ordering::SeqCst);
         let mut old = self.write();
         for (id, holder) in &mut records.holders {
-            old.holders.remove(id).into_iter().for_each(|old| holder.signal = old.signal);
+            if let Some(old) = old.holders.remove(id) {
+                holder.signal = old.signal;
+            }
         }
         *old = records;
         drop(old);

@@ -149,8 +149,13 @@ pub(crate) struct Reconfiguration {
 
 impl Reconfiguration {
     pub(crate) fn new(core: Arc<ReplicaCore>, restart: Arc<RestartRecovery>) -> Self {
-        let (step_lock, blocked_reason, source) = Default::default();
-        Reconfiguration { core, restart, step_lock, blocked_reason, source }
+        Reconfiguration {
+            core,
+            restart,
+            step_lock: tokio::sync::Mutex::default(),
+            blocked_reason: Mutex::default(),
+            source: BootstrapSource::default(),
+        }
     }
 
     /// Runs the next step of this shard's operator, if this replica drives it.
@@ -175,7 +180,8 @@ impl Reconfiguration {
         let result = match (Change { operator, reporter, is_abandoned }).role_of(self.core.id) {
             ReconfigRole::None => return Ok(()),
             ReconfigRole::Join => {
-                self.join_shard(leaving.map(|(replica, _)| replica).filter(|_| !is_abandoned)).await?;
+                let predecessor = if is_abandoned { None } else { leaving.map(|(replica, _)| replica) };
+                self.join_shard(predecessor).await?;
                 OperatorResult::Done
             }
             ReconfigRole::Leave => {
@@ -212,7 +218,9 @@ impl Reconfiguration {
         let committed = self.request_enter_joint(&quorum, true).await;
         check_ready_quorum(&quorum, leaving, &committed)?;
         let mut wanted = VersionVector::new();
-        committed.values().flatten().for_each(|covered| wanted.join(covered));
+        for covered in committed.values().flatten() {
+            wanted.join(covered);
+        }
         let shard = self.core.shard_id();
         let replica = self.core.id;
         tracing::info!(

@@ -351,7 +351,10 @@ impl ReadCoordinator {
         deadline: Instant,
     ) -> Result<(), ReadError> {
         let is_held = |resolver: &ReadResolver| are_enough(&resolver.held_by(self.core.id));
-        let Some(entry) = resolver.entry.clone().filter(|_| !is_held(resolver)) else { return Ok(()) };
+        let Some(entry) = resolver.entry.clone() else { return Ok(()) };
+        if is_held(resolver) {
+            return Ok(());
+        }
         let record = ApRecord { writes: vec![ApWrite { key: key.clone(), entry }], ..ApRecord::default() };
         let bytes = record.encode();
         let rpc_timeout = deadline.saturating_duration_since(Instant::now());

@@ -86,14 +86,20 @@ fn multi_get_result(reads: &ReadCoordinator, mut entries: Vec<Option<Entry>>, le
     let receipt = reads.receipt(level, None, seen);
     let is_live = |entry: &Entry| entry.value.is_some() && !entry.is_expired_at(now_ms);
     let mut covering = receipt.seen.clone();
-    entries.iter().flatten().for_each(|entry| entry.add_dots_to(&mut covering));
+    for entry in entries.iter().flatten() {
+        entry.add_dots_to(&mut covering);
+    }
     if covering == receipt.seen {
-        entries.iter_mut().for_each(|entry| drop(entry.take_if(|entry| !is_live(entry))));
+        for entry in entries.iter_mut() {
+            entry.take_if(|entry| !is_live(entry));
+        }
         return MultiGetResult::SharedReceipt { entries, receipt };
     }
     let each = entries.into_iter().map(|entry| {
         let mut receipt = receipt.clone();
-        entry.iter().for_each(|entry| entry.add_dots_to(&mut receipt.seen));
+        if let Some(entry) = entry.as_ref() {
+            entry.add_dots_to(&mut receipt.seen);
+        }
         let entry = entry.filter(is_live);
         receipt.version = entry.as_ref().map(|entry| entry.version);
         Ok(ReadResult { entry, receipt })

@@ -57,7 +57,9 @@ pub(crate) fn session_vector<'a>(
     if (1..=UNREPLICATED_DOTS_MAX).contains(&unreplicated) && !core.others().is_empty() {
         seen.cut(own, contiguous_max);
     }
-    entries.into_iter().for_each(|entry| entry.add_dots_to(&mut seen));
+    for entry in entries {
+        entry.add_dots_to(&mut seen);
+    }
     seen
 }
 

@@ -300,7 +300,7 @@ impl Repairer {
             let mut repairs = self.peers.lock();
             let repair = repairs.entry(replica).or_default();
             repair.lagging_since = None;
-            repair.full_repairs = repair.full_repairs + 1;
+            repair.full_repairs += 1;
         }
         Ok(())
     }

@@ -336,7 +336,7 @@ impl TombstoneGc {
         while let Some(start) = next.take() {
             let progress = self.core.blocking(move |shard| shard.sweep(&start, SWEEP_ROWS)).await;
             let progress = progress.inspect_err(|error| poison_if_fatal(&self.core.node.health, error))?;
-            removed = removed + progress.removed;
+            removed += progress.removed;
             due = due.min(progress.gc_due);
             next = progress.next;
             if next.is_some() {

@@ -111,7 +111,9 @@ impl WriteCoordinator {
         self.core.allocator.observe(context.stamp);
         if commands.iter().any(|command| command.principal.is_some()) && self.core.config().ap.changes.is_none() {
             // Only a changelog would keep them.
-            commands.iter_mut().for_each(|command| command.principal = None);
+            for command in commands.iter_mut() {
+                command.principal = None;
+            }
         }
         let ack = context.ack;
         let trace = context.trace.into();
@@ -226,7 +228,10 @@ impl WriteCoordinator {
             let refused = |queued: QueuedWrite| {
                 drop(queued.responder.send(vec![Err(self.moving_error()); queued.request.commands.len()]))
             };
-            return queued.into_iter().for_each(refused);
+            for write in queued {
+                refused(write);
+            }
+            return;
         }
         let (mut span, trace) = Span::shared("ap.replicate", queued.iter().map(|queued| &queued.request.trace));
         span.number("kvorum.shard", self.core.shard_id().0);
@@ -238,7 +243,10 @@ impl WriteCoordinator {
         };
         let ap_record = ApRecord { epoch, ..ap_record };
         let Some(last) = ap_record.writes.last().map(|write| write.entry.version.stamp) else {
-            return waiters.into_iter().for_each(|waiter| waiter.fail(|_| unreachable!("nothing was planned")));
+            for waiter in waiters {
+                waiter.fail(|_| unreachable!("nothing was planned"));
+            }
+            return;
         };
         let writes: Vec<_> = ap_record.writes.iter().map(|write| (write.key.clone(), write.entry.version)).collect();
         let bytes = ap_record.encode();
@@ -248,7 +256,9 @@ impl WriteCoordinator {
         match self.core.log.append(ap_record, bytes.clone(), trace.clone()).await {
             Ok(appended) => {
                 self.core.observe(last);
-                pending.into_iter().for_each(|writes| self.pending_entries.add(appended.index, writes));
+                for writes in pending {
+                    self.pending_entries.add(appended.index, writes);
+                }
                 self.core.allocator.advance(writes.len());
                 let round =
                     Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters, _span: span };
@@ -258,7 +268,9 @@ impl WriteCoordinator {
             Err(error) => {
                 span.fail("storage");
                 let error = append_error(&self.core, error);
-                waiters.into_iter().for_each(|waiter| waiter.fail(|_| error.clone()));
+                for waiter in waiters {
+                    waiter.fail(|_| error.clone());
+                }
             }
         }
     }
@@ -359,7 +371,9 @@ impl WriteCoordinator {
             let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;
             let may_change = attempt < COUNT_ATTEMPTS_MAX && newest > acks.epoch();
             if round.waiters.is_empty() || !may_change || !self.core.wait_for_epoch(newest, REPLICATE_TIMEOUT).await {
-                round.waiters.drain(..).for_each(|waiter| waiter.respond(&self.core, &acks));
+                for waiter in round.waiters.drain(..) {
+                    waiter.respond(&self.core, &acks);
+                }
                 break;
             }
             // Resend with the newer epoch, so that replicas with an older map wait for it.
@@ -414,11 +428,15 @@ impl WriteCoordinator {
                     // The write may survive on other replicas, so its effect is unknown.
                     let why = error.to_string();
                     let lost = |_| WriteError::Poisoned { why: why.clone(), effect: Effect::Unknown };
-                    round.waiters.drain(..).for_each(|waiter| waiter.fail(lost));
+                    for waiter in round.waiters.drain(..) {
+                        waiter.fail(lost);
+                    }
                     drop(permit.take());
                 }
                 RoundEvent::Remote(replica, Ok(ReplicateResponse { header, superseded: newer })) => {
-                    newer.iter().for_each(|newer| self.core.observe(newer.by));
+                    for newer in newer.iter() {
+                        self.core.observe(newer.by);
+                    }
                     unseen.extend(newer.iter().filter(|newer| newer.is_concurrent).map(|newer| newer.position));
                     self.core.replicated_dots.add(self.core.node.actor, round.first, round.writes.len());
                     superseded.extend(newer.into_iter().map(|newer| newer.position));

@@ -86,7 +86,9 @@ impl Waiter {
     pub(crate) fn session_vector(&self, core: &ReplicaCore) -> VersionVector {
         let mut seen = session_vector(core, &core.shard.vector(), None);
         let own = self.writes.iter().flatten().map(|planned| Dot { actor: planned.version.actor, number: planned.dot });
-        own.for_each(|dot| seen.add(dot));
+        for dot in own {
+            seen.add(dot);
+        }
         seen
     }
 }

@@ -198,8 +198,9 @@ impl Lease {
         if applied.term != term || is_suspended {
             return false;
         }
-        let own = (core.replica.0, &core.ack_times);
-        let sent_at = core.with_metrics(|metrics| quorum_send_time(own, metrics, term, enabled_at)).flatten();
+        let sent_at = core
+            .with_metrics(|metrics| quorum_send_time(core.replica.0, &core.ack_times, metrics, term, enabled_at))
+            .flatten();
         sent_at.is_some_and(|sent| Some(sent) >= leader_state.valid_from && sent.elapsed() < self.lease_duration)
     }
 }
@@ -250,12 +251,7 @@ pub(crate) async fn campaign_after_guard(core: Arc<GroupState>, raft: Raft<Types
 /// The latest send time acknowledged by a majority, counting only voters whose log reaches `enabled_at`. `None` unless
 /// this replica leads in `term`, has committed an entry in it and is a voter. (openraft makes a removed leader transfer
 /// leadership on its own, which overrides promises.)
-fn quorum_send_time(
-    (own, ack_times): (u64, &AckTimes),
-    metrics: &Metrics,
-    term: u64,
-    enabled_at: u64,
-) -> Option<Instant> {
+fn quorum_send_time(own: u64, ack_times: &AckTimes, metrics: &Metrics, term: u64, enabled_at: u64) -> Option<Instant> {
     let has_committed_in_term = metrics.state == ServerState::Leader
         && metrics.current_term == term
         && metrics.membership_config.voter_ids().any(|voter| voter == own)
@@ -376,7 +372,7 @@ mod tests {
             let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
             let membership = Membership::new_with_defaults(configs, [1, 2, 3, 4]);
             metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id), membership));
-            quorum_send_time((1, &ack_times), &metrics, 3, 7)
+            quorum_send_time(1, &ack_times, &metrics, 3, 7)
         };
         assert_eq!(lease_start(&[&[1, 2, 3]]), Some(sent));
         assert_eq!(lease_start(&[&[1, 2, 3], &[2, 3, 4]]), Some(sent), "still a voter in the joint configuration");

@@ -21,7 +21,7 @@ pub(crate) mod staleness;
 
 use super::{
     codec::read_index::{decode_read_index_request, encode_read_index_reply},
-    lock_wait::wait_for_intents,
+    lock_wait::{TimeLimit, wait_for_intents},
     state::{GroupState, RaftRole},
     write::path::WritePath,
 };
@@ -107,7 +107,7 @@ impl ReadPath {
         context: &RequestContext,
     ) -> Result<Option<Duration>, ReadError> {
         let keys = || context.keys.as_deref().cloned().unwrap_or_else(|| Footprint::of_scan(PlacementRange::all()));
-        let time = (Instant::now(), context.timeout);
+        let time = TimeLimit::starting_now(context.timeout);
         if level != ReadLevel::Linearizable || !matches!(self.core.role(), RaftRole::Follower { .. }) {
             let (is_current, staleness) = self.read(level, context, || self.pass_intents(level, keys, time)).await?;
             return Ok(staleness.filter(|_| is_current));
@@ -132,7 +132,7 @@ impl ReadPath {
         &self,
         level: ReadLevel,
         footprint: impl FnOnce() -> Footprint,
-        time: (Instant, Duration),
+        time: TimeLimit,
     ) -> Result<bool, ReadError> {
         let shard = &self.core.store.shard;
         match level {

@@ -289,10 +289,12 @@ impl Worker {
             metrics::read_round(readers);
         }
         if !checks.is_empty() {
-            self.last_round = self.last_round + 1;
+            self.last_round += 1;
             self.is_holding = true;
             self.rounds.insert(self.last_round, Round { groups, open_calls: checks.len() });
-            checks.into_iter().for_each(|(node, checks)| self.call(node, checks, now));
+            for (node, checks) in checks {
+                self.call(node, checks, now);
+            }
         }
     }
 

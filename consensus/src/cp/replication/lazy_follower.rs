@@ -64,7 +64,7 @@ impl LazyFollowers {
     /// Records that `follower` acknowledged entries up to `index`. `configs` holds the voter sets, two in a joint
     /// configuration. A learner is never lazy, because an operator waits for it to catch up. The leader always counts,
     /// because it acknowledges nothing before its own sync.
-    pub(crate) fn record_ack(&self, follower: u64, index: u64, (leader, configs): (u64, &[BTreeSet<u64>])) {
+    pub(crate) fn record_ack(&self, follower: u64, index: u64, leader: u64, configs: &[BTreeSet<u64>]) {
         let mut followers = self.followers.lock();
         let was_first = |other: &Follower| !other.is_lazy && other.matching >= Some(index);
         let counts = |voter: u64| voter == leader || voter != follower && followers.get(&voter).is_some_and(was_first);
@@ -174,7 +174,9 @@ impl Drop for LazyStream {
         let had_acked = gone.matching.take().is_some();
         let was_lazy = std::mem::take(&mut gone.is_lazy);
         if had_acked && !was_lazy {
-            followers.values_mut().for_each(|other| other.is_lazy = false);
+            for other in followers.values_mut() {
+                other.is_lazy = false;
+            }
             self.policy.changed.notify_waiters();
         }
     }
@@ -193,7 +195,7 @@ mod tests {
     fn lazy_after(policy: &LazyFollowers, configs: &[&[u64]], acks: &[(u64, u64)]) -> Vec<u64> {
         let configs: Vec<BTreeSet<u64>> = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
         for (follower, index) in acks {
-            policy.record_ack(*follower, *index, (LEADER, &configs));
+            policy.record_ack(*follower, *index, LEADER, &configs);
         }
         policy.followers.lock().iter().filter(|(_, state)| state.is_lazy).map(|(follower, _)| *follower).collect()
     }

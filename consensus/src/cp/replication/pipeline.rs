@@ -160,9 +160,9 @@ where
         let is_commit_only = request.entries.is_empty() && self.sent == Some(request.prev_log_id);
         let held_until = self.held.as_ref().map(|(_, until)| *until);
         let soon = || self.rate.hold_time().map(|hold_time| held_until.unwrap_or_else(|| Instant::now() + hold_time));
-        match self.announced.map(|announced| announced.until).or_else(soon).filter(|_| is_commit_only) {
-            Some(until) => self.held = Some((request, until)),
-            None => self.start(request),
+        match self.announced.map(|announced| announced.until).or_else(soon) {
+            Some(until) if is_commit_only => self.held = Some((request, until)),
+            Some(_) | None => self.start(request),
         }
     }
 
@@ -177,7 +177,9 @@ where
         self.held = None;
         if !request.entries.is_empty() {
             self.rate.record_send(request.entries.len());
-            self.lazy_stream.iter().for_each(LazyStream::on_send);
+            if let Some(stream) = &self.lazy_stream {
+                stream.on_send();
+            }
             request.leader_commit = self.commit_to_announce(&request);
             self.delayed_until = self.delay_after(&request);
         }
@@ -562,7 +564,7 @@ mod tests {
         let _busy = batcher.mark_busy();
         batcher.wait_for_batch().await;
         let lazy_followers = Arc::new(LazyFollowers::default());
-        lazy_followers.record_ack(2, 0, (1, &[[1, 2, 3].into()]));
+        lazy_followers.record_ack(2, 0, 1, &[[1, 2, 3].into()]);
         lazy_followers.stream(2, Duration::from_millis(40), batcher)
     }
 

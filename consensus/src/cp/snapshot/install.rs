@@ -134,8 +134,9 @@ mod tests {
             let shard = CpShard::open(engine.clone(), SPEC).unwrap();
             let journal = MemJournal::open_stepped(MemDisk::new(), JournalOptions::small()).unwrap();
             let health = Arc::new(Health::default());
-            let parts = (journal.clone() as Arc<dyn Journal>, engine as Arc<dyn Engine>, Blocking::inline());
-            let store = ReplicaStore::open(parts, shard.clone(), health.clone(), 1 << 20).unwrap();
+            let storage =
+                crate::cp::storage::NodeStorage { journal: journal.clone(), engine, blocking: Blocking::inline() };
+            let store = ReplicaStore::open(storage, shard.clone(), health.clone(), 1 << 20).unwrap();
             let staged = staged(&shard);
             let fence = Arc::new(ApplyFence::default());
             let token = fence.new_token();

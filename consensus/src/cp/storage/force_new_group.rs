@@ -10,7 +10,7 @@
 //! follows. The log's owner is written last, so that after an interruption the log still belongs to the survivor and
 //! the procedure is repeated. A repeat only adds a duplicate membership entry.
 
-use super::{ReplicaStore, log_store::LogStore, to_io};
+use super::{NodeStorage, ReplicaStore, log_store::LogStore, to_io};
 use crate::{
     config::ShardConfig,
     cp::{
@@ -124,13 +124,14 @@ pub(crate) async fn force_new_group(
     env: &Env,
     health: &Arc<Health>,
     config: &ShardConfig,
-    (successor, node): (ReplicaId, NodeId),
+    successor: ReplicaId,
+    node: NodeId,
 ) -> Result<(), StartError> {
     // Opening the shard finishes an interrupted snapshot install, after which the log continues.
     let shard = open_shard(env, config).await?;
-    let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
+    let storage = NodeStorage::of(env);
     let health = health.clone();
-    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await?;
+    let store = env.blocking.run(move || ReplicaStore::open(storage, shard, health, READ_BYTES)).await?;
     let mut log = LogStore::new(store.clone());
     let write = async {
         let last = log.get_log_state().await?.last_log_id;
@@ -161,11 +162,13 @@ pub(crate) async fn write_first_entry(
     env: &Env,
     health: &Arc<Health>,
     shard: Arc<CpShard>,
-    (me, initial_members): (ReplicaId, &[(ReplicaId, NodeId)]),
+    me: ReplicaId,
+    initial_members: &[(ReplicaId, NodeId)],
 ) -> std::io::Result<()> {
-    let parts = (env.journal.clone(), env.engine.clone(), env.blocking.clone());
+    let storage = NodeStorage::of(env);
     let health = health.clone();
-    let store = env.blocking.run(move || ReplicaStore::open(parts, shard, health, READ_BYTES)).await.map_err(to_io)?;
+    let store =
+        env.blocking.run(move || ReplicaStore::open(storage, shard, health, READ_BYTES)).await.map_err(to_io)?;
     let members: BTreeMap<_, _> =
         initial_members.iter().map(|(replica, node)| (replica.0, Member { node: *node })).collect();
     let members = Membership::new(vec![members.keys().copied().collect()], members).map_err(std::io::Error::other)?;

@@ -286,8 +286,12 @@ mod tests {
         let engine = engine.open();
         let journal = MemJournal::open(journal.clone(), JournalOptions::small()).unwrap();
         let shard = CpShard::open(engine.clone(), SPEC).unwrap();
-        let parts = (journal.clone() as Arc<dyn Journal>, engine.clone() as Arc<dyn Engine>, Blocking::inline());
-        let store = ReplicaStore::open(parts, shard, Arc::new(Health::default()), 1 << 20).unwrap();
+        let storage = crate::cp::storage::NodeStorage {
+            journal: journal.clone(),
+            engine: engine.clone(),
+            blocking: Blocking::inline(),
+        };
+        let store = ReplicaStore::open(storage, shard, Arc::new(Health::default()), 1 << 20).unwrap();
         Fixture { engine, journal, log: LogStore::new(store.clone()), store }
     }
 

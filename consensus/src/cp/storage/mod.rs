@@ -91,17 +91,31 @@ pub(crate) struct LogBounds {
     pub(crate) bytes: LogBytes,
 }
 
+/// The storage that all replicas of a node share.
+pub struct NodeStorage {
+    pub journal: Arc<dyn Journal>,
+    pub engine: Arc<dyn Engine>,
+    pub blocking: Blocking,
+}
+
+impl NodeStorage {
+    pub(crate) fn of(env: &crate::Env) -> Self {
+        NodeStorage { journal: env.journal.clone(), engine: env.engine.clone(), blocking: env.blocking.clone() }
+    }
+}
+
 impl ReplicaStore {
     /// Opens the store and reads the bounds of the group's log.
     ///
     /// # Errors
     /// Journal errors, or metadata records in a format this build does not know.
     pub fn open(
-        (journal, engine, blocking): (Arc<dyn Journal>, Arc<dyn Engine>, Blocking),
+        storage: NodeStorage,
         shard: Arc<CpShard>,
         health: Arc<Health>,
         read_bytes_max: usize,
     ) -> Result<Arc<Self>, StorageError> {
+        let NodeStorage { journal, engine, blocking } = storage;
         let group = GroupId::from(shard.spec().shard);
         let state = journal.group(group);
         let purged = state.purged.map(|(_, bytes)| decode_log_id(bytes)).transpose()?;

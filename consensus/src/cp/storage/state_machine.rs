@@ -116,7 +116,7 @@ impl StateMachine {
         };
         let ApplyBatch { entries, responders, bytes } = ready;
         let first_awaited = responders.iter().take_while(|responder| responder.is_none()).count();
-        let outcomes = self.apply_entries((entries, first_awaited), batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
+        let outcomes = self.apply_entries(entries, first_awaited, batch, bytes <= INLINE_APPLY_BYTES_MAX).await;
         let outcomes = outcomes.inspect_err(|error| self.store.poison_if_fatal(error)).map_err(to_io)?;
         metrics::applied(outcomes.len());
         self.store.hash_history.record(self.store.shard.applied_hash());
@@ -133,7 +133,8 @@ impl StateMachine {
     /// more.
     async fn apply_entries(
         &self,
-        (entries, first_awaited): (Vec<Entry>, usize),
+        entries: Vec<Entry>,
+        first_awaited: usize,
         batch: BatchNumber,
         is_small: bool,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {

@@ -25,7 +25,8 @@ where
         let (journal, engine, guard) = (self.0)();
         let spec = ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(1) };
         let store = CpShard::open(engine.clone(), spec).and_then(|shard| {
-            ReplicaStore::open((journal, engine, Blocking::inline()), shard, Arc::new(Health::default()), 1 << 20)
+            let storage = super::NodeStorage { journal, engine, blocking: Blocking::inline() };
+            ReplicaStore::open(storage, shard, Arc::new(Health::default()), 1 << 20)
         });
         let store = store.map_err(|error| {
             StorageError::from_io_error(openraft::ErrorSubject::Store, openraft::ErrorVerb::Read, to_io(error))

@@ -198,7 +198,9 @@ impl Proposer {
     /// Proposes a batch and delivers each command's result. Returns the number of commands.
     async fn propose_batch(self, batch: Vec<QueuedCommand>, slot: Option<BatchSlot>) -> usize {
         let count = batch.len();
-        slot.iter().for_each(|slot| slot.add_commands(count));
+        if let Some(slot) = &slot {
+            slot.add_commands(count);
+        }
         let (mut span, trace) = Span::shared("cp.replicate", batch.iter().map(|pending| &pending.trace));
         span.number("kvorum.shard", self.core.shard_id().0);
         span.number("kvorum.commands", count as u64);

@@ -87,7 +87,8 @@ pub fn plan(
             builder.announce(NodeRow { node, client, peer, zone, directory: 0, state, feature_version, build })?;
         }
         MetadataCommand::Operate { shard, spec, origin, cause } => {
-            builder.operate(*shard, *spec, (*origin, cause), now_ms, lost)?;
+            let request = operator::OperatorRequest { shard: *shard, spec: *spec, origin: *origin, cause };
+            builder.operate(request, now_ms, lost)?;
         }
         MetadataCommand::CancelOperator { operator } => builder.cancel(*operator)?,
         MetadataCommand::OperatorEnded { operator, result } => builder.finish_operator(*operator, result, now_ms),
@@ -138,7 +139,9 @@ pub fn plan_bootstrap(config: &BootstrapConfig, now_ms: u64) -> Result<Plan, Adm
         builder.create(name, spec, now_ms, &BTreeSet::new())?;
         let rows = builder.edits;
         let counters = builder.counters;
-        rows.into_iter().for_each(|edit| push_edit(&mut map, edit));
+        for edit in rows {
+            push_edit(&mut map, edit);
+        }
         map.counters = counters;
     }
     map.counters.serial = 1;
@@ -471,7 +474,9 @@ impl<'a> PlanBuilder<'a> {
 pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candidate> {
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for row in map.shards.values() {
-        row.replicas.iter().for_each(|replica| loads.entry(replica.node).or_default().0 += 1);
+        for replica in row.replicas.iter() {
+            loads.entry(replica.node).or_default().0 += 1;
+        }
         if map.drop_of(row.shard).is_none() {
             loads.entry(row.preferred_leader).or_default().1 += 1;
         }

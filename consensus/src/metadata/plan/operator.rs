@@ -27,15 +27,23 @@ pub const FINISHED_MAX: usize = 256;
 /// Maximum length of an operator's cause.
 const CAUSE_BYTES_MAX: usize = 512;
 
+/// What an operator is to do, and why.
+#[derive(Clone, Copy)]
+pub(crate) struct OperatorRequest<'a> {
+    pub(crate) shard: ShardId,
+    pub(crate) spec: OperatorSpec,
+    pub(crate) origin: Origin,
+    pub(crate) cause: &'a str,
+}
+
 impl PlanBuilder<'_> {
     pub(crate) fn operate(
         &mut self,
-        shard: ShardId,
-        spec: OperatorSpec,
-        (origin, cause): (Origin, &str),
+        request: OperatorRequest<'_>,
         now_ms: u64,
         lost: &BTreeSet<NodeId>,
     ) -> Result<(), AdminError> {
+        let OperatorRequest { shard, spec, origin, cause } = request;
         let checker = OperatorCheck::of(self.map, shard, lost)?;
         checker.check(spec, origin)?;
         let mut add = |node| {

@@ -28,7 +28,10 @@ struct Exchange {
 impl BalanceState<'_> {
     /// Proposes one exchange between the heaviest or lightest node and any other.
     pub(super) fn spread_bytes(&mut self) {
-        let Some(weights) = self.weights().filter(|_| self.busy.is_empty()) else { return };
+        if !self.busy.is_empty() {
+            return;
+        }
+        let Some(weights) = self.weights() else { return };
         let mut nodes: Vec<NodeId> = weights.keys().copied().collect();
         nodes.sort_by_key(|node| (std::cmp::Reverse(weights[node]), *node));
         let (Some(heaviest), Some(lightest)) = (nodes.first().copied(), nodes.last().copied()) else { return };
@@ -54,7 +57,9 @@ impl BalanceState<'_> {
         let mut weights: BTreeMap<NodeId, u64> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         for row in self.map.shards.values() {
             let bytes = self.stats.bytes.get(&row.shard)?;
-            row.replicas.iter().for_each(|replica| *weights.entry(replica.node).or_default() += bytes);
+            for replica in row.replicas.iter() {
+                *weights.entry(replica.node).or_default() += bytes;
+            }
         }
         Some(weights)
     }

@@ -113,7 +113,9 @@ fn finish_operators(map: &mut ClusterMap, lost: &BTreeSet<NodeId>) {
 }
 
 fn apply_plan(map: &mut ClusterMap, planned: Plan) {
-    planned.edits.into_iter().for_each(|edit| map.apply(edit));
+    for edit in planned.edits {
+        map.apply(edit);
+    }
 }
 
 fn planned_move(map: &ClusterMap, stats: &ClusterStats, shard: ShardId, spec: OperatorSpec) -> PlannedMove {

@@ -282,7 +282,9 @@ impl<'a> BalanceState<'a> {
         let mut leads: BTreeMap<NodeId, usize> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         let map = self.map;
         let live = || map.shards.values().filter(|row| map.drop_of(row.shard).is_none());
-        live().for_each(|row| *leads.entry(row.preferred_leader).or_default() += 1);
+        for row in live() {
+            *leads.entry(row.preferred_leader).or_default() += 1;
+        }
         for row in live() {
             if self.output.commands.len() >= LEADER_TRANSFERS_MAX {
                 return;

@@ -189,7 +189,9 @@ impl MetadataService {
             MapUpdate::Nothing => {}
             MapUpdate::Edits(revision, edits) => {
                 let mut newer = ClusterMap::clone(map);
-                edits.into_iter().for_each(|edit| newer.apply(edit));
+                for edit in edits {
+                    newer.apply(edit);
+                }
                 newer.revision = revision;
                 self.publish(newer);
             }
@@ -313,7 +315,9 @@ impl MapReader {
         let is_last = change.is_last_of_batch;
         self.pending.extend(edit_of(change)?);
         if is_last {
-            self.pending.drain(..).for_each(|edit| self.map.apply(edit));
+            for edit in self.pending.drain(..) {
+                self.map.apply(edit);
+            }
             self.map.revision = end;
         }
         Ok(())

@@ -77,7 +77,8 @@ impl Automaton {
 /// Searches until it has followed about `steps_max` edges, and returns the shortest cycle so far.
 pub fn shortest(
     component: &Component,
-    (shape, order): (Shape, Order),
+    shape: Shape,
+    order: Order,
     steps_max: usize,
     budget: &mut Reservation,
 ) -> Result<Found, Limit> {

@@ -67,7 +67,9 @@ impl<L: Copy> Graph<L> {
         targets.dedup_by_key(|(target, _)| *target);
         if sources.len().min(targets.len()) <= 4 {
             for source in sources {
-                targets.iter().for_each(|(target, label)| self.link(*source, *target, kind, Some(*label)));
+                for (target, label) in targets.iter() {
+                    self.link(*source, *target, kind, Some(*label));
+                }
             }
             return;
         }
@@ -129,8 +131,12 @@ impl<L: Copy> Graph<L> {
             (later.from, later.to) == (kept.from, kept.to) && (later.kind == kept.kind || later.kind > Kind::WriteRead)
         });
         let mut starts = vec![0; self.nodes + 1];
-        self.edges.iter().for_each(|edge| starts[edge.from + 1] += 1);
-        (0..self.nodes).for_each(|node| starts[node + 1] += starts[node]);
+        for edge in self.edges.iter() {
+            starts[edge.from + 1] += 1;
+        }
+        for node in 0..self.nodes {
+            starts[node + 1] += starts[node];
+        }
         let successors = |node: usize| self.edges[starts[node]..starts[node + 1]].iter().map(|edge| edge.to);
         let number = component_numbers(self.nodes, successors);
         let mut components = std::collections::BTreeMap::<usize, Component>::new();

@@ -117,7 +117,9 @@ fn link<'a>(key: &Key<'a>, longest: &Access<'a>, graph: &mut Graph<Cause<'a>>) {
     let mut before = &Value::Nil;
     let mut listed = BTreeSet::new();
     for element in elements(longest.value) {
-        if let Some(later) = writer(element).filter(|_| listed.insert(element)) {
+        if let Some(later) = writer(element)
+            && listed.insert(element)
+        {
             follow(before, vec![(later, element)], Evidence::Listed(longest.by.id));
             before = element;
         }

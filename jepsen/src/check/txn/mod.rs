@@ -188,11 +188,13 @@ impl<'a> Analysis<'a> {
                 if order != Order::None && without_order.iter().any(|found| shape.includes(*found)) {
                     continue;
                 }
-                let found = cycles::shortest(component, (shape, order), steps_max(component), &mut budget.reserve())?;
+                let found = cycles::shortest(component, shape, order, steps_max(component), &mut budget.reserve())?;
                 is_exhaustive &= found.is_exhaustive;
                 if let Some(hops) = found.cycle {
                     self.findings.add_cycle(&self.graph, &hops, shape, self.registers.is_none());
-                    without_order.extend((order == Order::None).then_some(shape));
+                    if order == Order::None {
+                        without_order.push(shape);
+                    }
                 }
             }
         }

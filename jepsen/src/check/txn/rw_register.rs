@@ -73,7 +73,7 @@ pub fn analyze<'a>(
         let mut order = version_order(versions.len(), &visits, assumed, budget)?;
         if let Some(component) = order.cyclic_components().first() {
             if attempt == 0
-                && let Some(hops) = shortest(component, (Shape::G0, Order::None), steps_max(component), budget)?.cycle
+                && let Some(hops) = shortest(component, Shape::G0, Order::None, steps_max(component), budget)?.cycle
             {
                 let edges: Vec<_> = hops.iter().map(|hop| &order.edges[hop.first]).collect();
                 findings.add_sized(Anomaly::CyclicVersions, edges.len(), || explain_cycle(key, &versions, &edges));
@@ -143,9 +143,13 @@ fn version_order(
     budget: &mut Reservation,
 ) -> Result<Graph<Evidence>, Limit> {
     let mut order = Graph::new(versions);
-    (1..versions).for_each(|version| order.link(0, version, Kind::WriteWrite, Some(Evidence::Plain)));
-    for visit in visits.iter().filter(|_| assumed.writes_follow_reads) {
-        order.link(visit.first, visit.last, Kind::WriteWrite, Some(Evidence::Overwritten(visit.by.id)));
+    for version in 1..versions {
+        order.link(0, version, Kind::WriteWrite, Some(Evidence::Plain));
+    }
+    if assumed.writes_follow_reads {
+        for visit in visits.iter() {
+            order.link(visit.first, visit.last, Kind::WriteWrite, Some(Evidence::Overwritten(visit.by.id)));
+        }
     }
     if assumed.is_linearizable {
         link_in_time(&mut order, visits, budget)?;

@@ -68,7 +68,9 @@ impl Links {
     }
 
     pub fn change_all(&self, change: impl Fn(&mut State)) {
-        self.states.values().for_each(|state| state.send_modify(&change));
+        for state in self.states.values() {
+            state.send_modify(&change);
+        }
     }
 
     pub fn state(&self, link: Link) -> State {

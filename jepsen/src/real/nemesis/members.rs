@@ -117,7 +117,7 @@ impl MembershipChange {
             }
             let result = match self.action {
                 Action::TransferLeader => admin_client::transfer_leader(cluster, shard, to).await,
-                _ => admin_client::move_replica(cluster, shard, (leader, to)).await,
+                _ => admin_client::move_replica(cluster, shard, leader, to).await,
             };
             match result {
                 Ok(operator) => {

@@ -93,7 +93,9 @@ impl Nemesis for DegradeLinks {
             let hit = pairs.filter(|(one, other)| one != other && (targets.contains(one) || targets.contains(other)));
             self.links = hit.map(|(one, other)| Link::between(one, other)).collect();
             self.before = cluster.network.stats();
-            self.links.iter().for_each(|link| cluster.network.degrade(*link, self.faults));
+            for link in self.links.iter() {
+                cluster.network.degrade(*link, self.faults);
+            }
             let faults = describe(&self.faults);
             Ok(Outcome::Installed(details(&targets, [("weather", Value::Text(faults))])))
         })
@@ -102,7 +104,9 @@ impl Nemesis for DegradeLinks {
     fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
             let stats = stats_between(&self.links, &self.before, &cluster.network.stats());
-            self.links.iter().for_each(|link| cluster.network.degrade(*link, LinkFaults::default()));
+            for link in self.links.iter() {
+                cluster.network.degrade(*link, LinkFaults::default());
+            }
             let seen = [
                 ("disturbed", count(stats.disturbed)),
                 ("resets", count(stats.resets)),

@@ -167,7 +167,9 @@ impl Nemesis for Partition {
             };
             self.since = Instant::now();
             self.before = cluster.network.stats();
-            self.cut.iter().for_each(|link| cluster.network.cut(*link));
+            for link in self.cut.iter() {
+                cluster.network.cut(*link);
+            }
             sleep(IN_FLIGHT_GRACE).await;
             self.after = cluster.network.stats();
             let links = self.cut.iter().map(|link| Value::Text(link.to_string())).collect();
@@ -181,7 +183,9 @@ impl Nemesis for Partition {
             let now = cluster.network.stats();
             let stats = stats_between(&self.cut, &self.before, &now);
             let inconclusive = inconclusive_reason(&self.cut, &self.before, &self.after, &now);
-            self.cut.iter().for_each(|link| cluster.network.uncut(*link));
+            for link in self.cut.iter() {
+                cluster.network.uncut(*link);
+            }
             let changes = cluster.observer.changes_since(self.since);
             let election = changes.iter().find(|change| change.shard == 1 && Some(change.node) != self.leader);
             let new_leader = election

@@ -71,14 +71,18 @@ impl Nemesis for PowerLoss {
                 if let Err(reason) = cluster.lock_fault(&nodes, FaultLock::SlowSync) {
                     return Ok(Outcome::Skipped(reason.to_string()));
                 }
-                shims.iter().try_for_each(|(_, shim)| shim.arm(Fault::SlowSync, ALL_PARTS, None, delay_ns))?;
+                for (_, shim) in shims.iter() {
+                    shim.arm(Fault::SlowSync, ALL_PARTS, None, delay_ns)?;
+                }
             }
             sleep(self.delay).await;
             // Kill all nodes at once, before any disk is modified.
             self.powered_off = cluster.bring_down(&nodes)?;
-            for (number, shim) in shims.iter().filter(|_| delay_ns > 0) {
-                shim.disarm(Fault::SlowSync)?;
-                cluster.node(*number).unlock_fault(FaultLock::SlowSync);
+            if delay_ns > 0 {
+                for (number, shim) in shims.iter() {
+                    shim.disarm(Fault::SlowSync)?;
+                    cluster.node(*number).unlock_fault(FaultLock::SlowSync);
+                }
             }
             let shims: Vec<Shim> = shims
                 .into_iter()

@@ -207,13 +207,17 @@ impl UnsyncedChanges {
         let (from, overlaps_failure) = match outcome {
             Outcome::Failed => {
                 // Every change seen so far was written before this sync ended.
-                self.changes.iter_mut().for_each(|change| change.abandoned = Some(change.sectors()));
+                for change in self.changes.iter_mut() {
+                    change.abandoned = Some(change.sectors());
+                }
                 return;
             }
             Outcome::LengthsOnly(from) => (from, true),
             Outcome::Covered(from) => (from, false),
         };
-        self.changes.iter_mut().filter(|change| change.at < from).for_each(|change| change.has_length = false);
+        for change in self.changes.iter_mut().filter(|change| change.at < from) {
+            change.has_length = false;
+        }
         if overlaps_failure {
             return;
         }
@@ -227,7 +231,9 @@ impl UnsyncedChanges {
             let at = change.at;
             if let Some(sectors) = &mut change.abandoned {
                 let later = covered.iter().filter(|(covering, _)| *covering > at);
-                later.for_each(|(_, covered)| sectors.retain(|sector| !covered.contains(sector)));
+                for (_, covered) in later {
+                    sectors.retain(|sector| !covered.contains(sector));
+                }
             }
         }
         self.changes

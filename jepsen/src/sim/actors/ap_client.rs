@@ -190,7 +190,9 @@ impl ApClient {
         if let Ok(written) = &written {
             let stored = (&stored_key, version_of(&written.outcome));
             let violation = epochs.violation(&client.ctx, ack, stored, &written.receipt);
-            violation.into_iter().for_each(|violation| client.ctx.report_violation(violation));
+            if let Some(violation) = violation {
+                client.ctx.report_violation(violation);
+            }
         }
         if !client.response_arrives(node, &boot).await {
             return ApCompletion::Unknown;

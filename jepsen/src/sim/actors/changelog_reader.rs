@@ -282,7 +282,10 @@ impl ChangelogReader {
         if next_seq != self.state.next_seq {
             return Err(format!("the reader is at seq {}, the shard at {next_seq}", self.state.next_seq));
         }
-        first_difference(&self.state.content, &held).map_or(Ok(()), Err)
+        match first_difference(&self.state.content, &held) {
+            Some(difference) => Err(difference),
+            None => Ok(()),
+        }
     }
 
     /// Whether the machine's response arrives.

@@ -33,7 +33,9 @@ impl ChangelogTrimmer {
             }
             for status in node.status().replicas {
                 let ap = node.replicas().ap_replica(status.shard).filter(|_| self.ctx.scenario.has_ap_changelog());
-                if let Some(replica) = ap.filter(|_| self.rng.hits(200)) {
+                if let Some(replica) = ap
+                    && self.rng.hits(200)
+                {
                     let trimmed = replica.shard().trim_changelog(0, bytes_max);
                     self.ctx.trace.event(format_args!("node {id}: changelog of shard {}: {trimmed:?}", status.shard));
                 }

@@ -194,7 +194,9 @@ impl Network {
         let listeners = state.refusal_listeners.clone();
         drop(state);
         for (from, report) in &listeners {
-            listeners.keys().filter(|to| *to != from && is_selected(*from, **to)).for_each(|to| report(*to));
+            for to in listeners.keys().filter(|to| *to != from && is_selected(*from, **to)) {
+                report(*to);
+            }
         }
     }
 
@@ -325,7 +327,9 @@ impl Network {
         self.wait_unpaused(route.from).await;
         if route.sender.is_running() {
             self.trace.event(route.arrow("◀"));
-            reply.iter().for_each(|reply| self.record_progress(reply));
+            if let Some(reply) = &reply {
+                self.record_progress(reply);
+            }
             // The caller may have timed out.
             let _ = respond.send(response);
         }

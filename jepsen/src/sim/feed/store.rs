@@ -99,7 +99,9 @@ impl SimStore {
     ) -> Option<T> {
         let is_awake = async || timeout(ATTEMPT_TIMEOUT, self.workload.network.wait_unpaused(node)).await.is_ok();
         let answered = async {
-            is_awake().await.then_some(())?;
+            if !is_awake().await {
+                return None;
+            }
             let reply = request.await;
             sleep(self.rng().millis(0..3)).await;
             is_awake().await.then_some(reply)

@@ -63,7 +63,9 @@ impl World {
         let mut records = ctx.ap_history.lock().clone();
         let replicas = match self.scenario.has_ap_interval() {
             true => {
-                records.iter_mut().for_each(|record| self.relax_for_power_loss(record, ctx));
+                for record in records.iter_mut() {
+                    self.relax_for_power_loss(record, ctx);
+                }
                 // Only writes on a majority are guaranteed, as after the loss of a replica.
                 ReplicaHistory { have_changed: true, had_replica_loss: true, ..replicas }
             }
@@ -94,7 +96,9 @@ impl World {
                 ApCompletion::Nothing
             };
         }
-        record.session_version = record.session_version.filter(|_| self.crashes.iter().all(|(_, at)| *at > ended));
+        if self.crashes.iter().any(|(_, at)| *at <= ended) {
+            record.session_version = None;
+        }
     }
 
     /// Number of AP operations with a definite result; `None` without an AP keyspace.

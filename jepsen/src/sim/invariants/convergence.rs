@@ -97,7 +97,9 @@ impl World {
             let hash = xxhash_rust::xxh3::xxh3_64(format!("{history:?}").as_bytes());
             self.trace.event(format_args!("{file} has {} records, hash {hash:016x}", history.len()));
             self.feed_histories.push((file, history));
-            violations.into_iter().for_each(|violation| self.report_violation(violation));
+            for violation in violations {
+                self.report_violation(violation);
+            }
             self.check_invariants();
         }
     }

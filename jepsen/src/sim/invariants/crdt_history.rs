@@ -106,7 +106,9 @@ pub fn violations(
     had_replica_loss: bool,
 ) -> Vec<String> {
     let mut names: BTreeMap<&Bytes, Vec<&CrdtOpRecord>> = BTreeMap::new();
-    records.iter().for_each(|record| names.entry(&record.name).or_default().push(record));
+    for record in records.iter() {
+        names.entry(&record.name).or_default().push(record);
+    }
     let mut found = Vec::new();
     let none = BTreeSet::new();
     for (name, records) in names {

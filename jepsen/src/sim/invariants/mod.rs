@@ -151,7 +151,9 @@ impl Observer {
         let ObservedNode { id, node, .. } = *observed;
         let status = node.status();
         let mut found = Vec::new();
-        if let Some(why) = status.refused.filter(|_| !observed.has_lost_data) {
+        if let Some(why) = status.refused
+            && !observed.has_lost_data
+        {
             found.push(format!("honest node {id} was refused: {why}"));
         }
         if !observed.has_failed

@@ -67,7 +67,9 @@ impl fmt::Display for ApScenario {
         let ApScenario { replicas, clients, keys, think_ms_max, gc_delay, has_nemesis, zones, interval_ms } = self;
         write!(f, "{keys} AP keys on {replicas} nodes for {clients} clients that think {think_ms_max} ms")?;
         write!(f, ", deletes are remembered {gc_delay:?}, {} zones", zones.len())?;
-        interval_ms.iter().try_for_each(|interval_ms| write!(f, ", durable within {interval_ms} ms"))?;
+        if let Some(interval_ms) = interval_ms {
+            write!(f, ", durable within {interval_ms} ms")?;
+        }
         f.write_str(if *has_nemesis { ", with a nemesis" } else { "" })
     }
 }

@@ -213,7 +213,9 @@ impl fmt::Display for Scenario {
         if let Some(wrong_clock) = &self.wrong_clock {
             write!(f, ", {wrong_clock}")?;
         }
-        self.workloads().try_for_each(|workload| write!(f, ", workload {}", workload.name))?;
+        for workload in self.workloads() {
+            write!(f, ", workload {}", workload.name)?;
+        }
         if let Some(txn) = &self.txn {
             write!(f, ", {} ‰ of transaction messages stall", txn.stalled_per_mille)?;
         }

@@ -114,7 +114,11 @@ impl SimCluster {
             }
             sleep(rng.millis(1..60)).await;
         };
-        self.idle_ids.lock().extend(request.id.filter(|_| result.is_ok()));
+        if result.is_ok()
+            && let Some(id) = request.id
+        {
+            self.idle_ids.lock().push(id);
+        }
         result
     }
 

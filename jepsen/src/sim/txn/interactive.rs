@@ -56,7 +56,9 @@ pub(super) async fn transact(cluster: &SimCluster, steps: &[Step]) -> Outcome<Re
         if cluster.rng().hits(ABANDONED_PER_MILLE) {
             break;
         }
-        if let Some(held) = reservation.as_ref().filter(|_| number > 1) {
+        if let Some(held) = reservation.as_ref()
+            && number > 1
+        {
             let renew = |node: Arc<Node>| async move {
                 node.transactions().renew(held).await;
                 Ok(())

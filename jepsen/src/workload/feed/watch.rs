@@ -88,7 +88,7 @@ impl<W: Watch> Watcher<W> {
                     Err(_) => break,
                 }
             }
-            self.watch = Some(watch).filter(|_| !has_failed);
+            self.watch = if has_failed { None } else { Some(watch) };
             Ok((map([("events", Value::List(events)), ("confirmed", Value::Bool(is_confirmed))]), None))
         };
         caller.record_with(call, made).await;

@@ -136,7 +136,8 @@ impl DedupTable {
         overlay: &mut BatchOverlay<'_>,
         state: &ShardState,
         request: &RequestId,
-        (key, outcome): (&[u8], &Outcome),
+        key: &[u8],
+        outcome: &Outcome,
     ) {
         let outcomes_max = state.settings.as_ref().map_or(0, |settings| settings.request_outcomes_max as usize);
         let row = keys::outcome_key(self.shard, request.client, request.sequence);
@@ -251,7 +252,9 @@ fn load(overlay: &mut BatchOverlay<'_>, shard: ShardId, id: u128) -> Result<Clie
     reader.end()?;
     let mut sequences = BTreeSet::new();
     let mut cursor = overlay.cursor(ColumnFamily::Meta, keys::outcome_range(shard, id));
-    while let Some((key, _)) = cursor.next(overlay)?.filter(|_| !planted!("retry-applied-twice")) {
+    while let Some((key, _)) = cursor.next(overlay)?
+        && !planted!("retry-applied-twice")
+    {
         sequences.insert(keys::outcome_sequence(&key));
     }
     Ok(ClientState { ack_watermark, seen_ms, indexed_ms: Some(indexed_ms), sequences })

@@ -202,7 +202,7 @@ impl<'a> ApplyContext<'a> {
         }
         let outcome = self.write(proposal, write, images)?;
         let key = write.operations.first().map_or(&[][..], |operation| operation.key());
-        self.dedup.record_outcome(&mut self.overlay, &self.state, request, (key, &outcome));
+        self.dedup.record_outcome(&mut self.overlay, &self.state, request, key, &outcome);
         Ok(outcome)
     }
 

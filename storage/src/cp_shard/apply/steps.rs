@@ -83,7 +83,9 @@ pub(crate) fn is_in_range(steps: &[(u32, Step)], range: &PlacementRange) -> bool
 /// Evaluates the steps in a shard that has `leases` leases.
 pub(crate) fn evaluate_steps(
     overlay: &mut BatchOverlay<'_>,
-    (spec, state, leases): (ShardSpec, &ShardState, usize),
+    spec: ShardSpec,
+    state: &ShardState,
+    leases: usize,
     steps: &[(u32, Step)],
 ) -> Result<Evaluation, StorageError> {
     let staged = BTreeMap::new();
@@ -146,7 +148,11 @@ impl Evaluator<'_, '_> {
                     self.stage(key.clone(), None, None, false);
                 }
             }
-            Step::Attach(key, lease) => self.staged.get_mut(key).into_iter().for_each(|intent| intent.lease = *lease),
+            Step::Attach(key, lease) => {
+                if let Some(intent) = self.staged.get_mut(key) {
+                    intent.lease = *lease;
+                }
+            }
             Step::Scan(span, limit) => result.rows = self.scan(span, *limit as usize)?,
             Step::CheckSpan(span, expected) => {
                 let mut sum = 0u128;
@@ -169,10 +175,10 @@ impl Evaluator<'_, '_> {
 
     fn check_lease_count(&self, key: &Key, is_new: bool) -> Result<(), Stop> {
         let is_grant = is_new && key.0 == Table::Leases && matches!(LeaseId::of_row(&key.1), Some((_, true)));
-        match is_grant && self.leases >= LEASES_MAX {
-            true => Err(Stop::Failed(Cause::TooManyLeases, Previous::NotRequested)),
-            false => Ok(()),
+        if is_grant && self.leases >= LEASES_MAX {
+            return Err(Stop::Failed(Cause::TooManyLeases, Previous::NotRequested));
         }
+        Ok(())
     }
 
     fn stage(&mut self, key: Key, value: Option<Bytes>, expires_ms: Option<u64>, has_ttl: bool) {
@@ -185,7 +191,10 @@ impl Evaluator<'_, '_> {
         }
         let (column, row) = engine_key(self.spec, key);
         let stored = self.overlay.get(column, &row)?.map(Entry::decode).transpose()?;
-        Ok(stored.filter(|entry| self.observe(entry)))
+        match stored {
+            Some(entry) if self.observe(&entry) => Ok(Some(entry)),
+            Some(_) | None => Ok(None),
+        }
     }
 
     /// Notes an entry's expiry, and returns whether it is alive.

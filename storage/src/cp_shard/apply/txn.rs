@@ -34,18 +34,18 @@ pub(super) fn apply(
 ) -> Result<Outcome, StorageError> {
     let mut apply = TxnApply { context, proposal, images };
     apply.drop_old_aborts();
-    Ok(Outcome::Txn(Box::new(match command {
-        TxnCommand::Prepare { id, primary, part } => return apply.prepare(*id, *primary, part),
-        TxnCommand::Commit(commit) => return apply.commit_once(commit),
-        TxnCommand::Resolve { id, commit } => apply.resolve(*id, Hold::Locks, *commit)?,
-        TxnCommand::Release { id } => apply.resolve(*id, Hold::Reservation, None)?,
-        TxnCommand::Abort { id } => apply.abort(*id),
-        TxnCommand::Forget { ids } => apply.forget(ids),
-        TxnCommand::Reserve { id, footprint } => apply.reserve(*id, footprint),
-        TxnCommand::Barrier => apply.barrier(),
-        TxnCommand::Load { rows } => return apply.load(rows),
-        TxnCommand::SetDropEpoch { epoch } => apply.set_drop_epoch(*epoch),
-    })))
+    match command {
+        TxnCommand::Prepare { id, primary, part } => apply.prepare(*id, *primary, part),
+        TxnCommand::Commit(commit) => apply.commit_once(commit),
+        TxnCommand::Resolve { id, commit } => apply.resolve(*id, Hold::Locks, *commit).map(outcome),
+        TxnCommand::Release { id } => apply.resolve(*id, Hold::Reservation, None).map(outcome),
+        TxnCommand::Abort { id } => Ok(outcome(apply.abort(*id))),
+        TxnCommand::Forget { ids } => Ok(outcome(apply.forget(ids))),
+        TxnCommand::Reserve { id, footprint } => Ok(outcome(apply.reserve(*id, footprint))),
+        TxnCommand::Barrier => Ok(outcome(apply.barrier())),
+        TxnCommand::Load { rows } => apply.load(rows),
+        TxnCommand::SetDropEpoch { epoch } => Ok(outcome(apply.set_drop_epoch(*epoch))),
+    }
 }
 
 struct TxnApply<'a, 'b> {
@@ -155,7 +155,7 @@ impl TxnApply<'_, '_> {
                 Target::Row { .. } | Target::Span(_) => None,
             });
             let ApplyContext { dedup, overlay, state, .. } = &mut *self.context;
-            dedup.record_outcome(overlay, state, request, (key.unwrap_or_default(), &finished));
+            dedup.record_outcome(overlay, state, request, key.unwrap_or_default(), &finished);
         }
         Ok(finished)
     }
@@ -175,11 +175,8 @@ impl TxnApply<'_, '_> {
         let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp.max(*after).next());
         let version = Version { stamp, actor: self.proposal.actor };
         let request = request.map(|request| (request.client, request.sequence));
-        self.write(
-            &intents,
-            version,
-            Author { request, principal: part.principal.as_deref(), transaction: Some(*id) },
-        )?;
+        let author = Author { request, principal: part.principal.as_deref(), transaction: Some(*id) };
+        self.write(&intents, version, author)?;
         if !participants.is_empty() {
             let record = CommitRecord { version, participants: participants.clone() };
             if !planted!("decision-not-durable") {
@@ -191,11 +188,17 @@ impl TxnApply<'_, '_> {
     }
 
     fn abort(&mut self, id: TxnId) -> TxnOutcome {
-        let committed = self.context.txns.read().commits.get(&id).map(|record| record.version);
-        if committed.is_none() && !self.is_too_old(id) && self.context.txns.write().aborts.insert(id) {
-            self.put_decision(id, None);
+        if let Some(record) = self.context.txns.read().commits.get(&id) {
+            return TxnOutcome::Decided(Some(record.version));
         }
-        TxnOutcome::Decided(committed)
+        // The commit of a transaction this old is refused without a record.
+        if !self.is_too_old(id) {
+            let is_new = self.context.txns.write().aborts.insert(id);
+            if is_new {
+                self.put_decision(id, None);
+            }
+        }
+        TxnOutcome::Decided(None)
     }
 
     fn forget(&mut self, ids: &[TxnId]) -> TxnOutcome {
@@ -222,8 +225,9 @@ impl TxnApply<'_, '_> {
 
     fn load(&mut self, rows: &[Row]) -> Result<Outcome, StorageError> {
         let context = &mut *self.context;
-        let settings = context.state.settings.as_ref();
-        if let Some(settings) = settings.filter(|it| !rows.iter().all(|row| it.range.contains(&row.key))) {
+        if let Some(settings) = &context.state.settings
+            && !rows.iter().all(|row| settings.range.contains(&row.key))
+        {
             return Ok(Outcome::OutOfRange { epoch: settings.epoch });
         }
         for Row { key, entry } in rows {
@@ -265,7 +269,9 @@ impl TxnApply<'_, '_> {
     /// The outcome of a part that cannot be evaluated now.
     fn refusal(&self, part: &Part, footprint: impl FnOnce() -> Footprint) -> Option<Outcome> {
         let ApplyContext { state, txns, .. } = &*self.context;
-        if let Some(settings) = state.settings.as_ref().filter(|settings| !is_in_range(&part.steps, &settings.range)) {
+        if let Some(settings) = &state.settings
+            && !is_in_range(&part.steps, &settings.range)
+        {
             return Some(Outcome::OutOfRange { epoch: settings.epoch });
         }
         let is_locked = txns.has_locks() && txns.read().blocks(&footprint(), part.reservation, state.logged_time_ms);
@@ -275,7 +281,7 @@ impl TxnApply<'_, '_> {
     fn evaluate(&mut self, part: &Part) -> Result<Evaluation, StorageError> {
         let ApplyContext { overlay, spec, state, txns, .. } = &mut *self.context;
         let leases = txns.read().leases.len();
-        evaluate_steps(overlay, (*spec, state, leases), &part.steps)
+        evaluate_steps(overlay, *spec, state, leases, &part.steps)
     }
 
     fn write(&mut self, intents: &[Intent], version: Version, author: Author<'_>) -> Result<(), StorageError> {

@@ -48,7 +48,9 @@ pub struct ShardSnapshot {
 impl ShardSnapshot {
     pub(super) fn over(view: Arc<dyn View>, spec: ShardSpec) -> Result<Self, StorageError> {
         let ShardState { mut applied, settings, .. } = ShardState::in_view(&*view, spec)?;
-        if let Some(position) = applied.position.as_mut().filter(|_| planted!("snapshot-one-off")) {
+        if planted!("snapshot-one-off")
+            && let Some(position) = &mut applied.position
+        {
             position.index = position.index.saturating_sub(1);
         }
         let range = settings.map(|settings| settings.range);

@@ -89,7 +89,9 @@ impl Memtable {
         }
         for (_, _, found, row) in &candidates {
             black_box(found.last().copied());
-            row.value.iter().for_each(|value| prefetch(value));
+            if let Some(value) = &row.value {
+                prefetch(value);
+            }
         }
         for (key, results, found, row) in candidates {
             *results = if found == key { Some(&row.value) } else { self.get(column, key) };

@@ -100,9 +100,8 @@ impl RowCache {
         self.keyspaces.write().retain(|id, state| policies.contains_key(id) || Arc::strong_count(state) > 1);
         for (id, policy) in policies {
             let before = self.keyspace(*id).policy.swap(*policy as u8, Ordering::Relaxed);
-            if let Some(cache) =
-                self.cache.as_ref().filter(|_| *policy == RowCachePolicy::Off && before != *policy as u8)
-            {
+            let is_switched_off = *policy == RowCachePolicy::Off && before != *policy as u8;
+            if is_switched_off && let Some(cache) = &self.cache {
                 cache.retain(|key, _| keyspace_of(key) != Some(*id));
             }
         }

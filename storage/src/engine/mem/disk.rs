@@ -52,7 +52,10 @@ impl DiskState {
         if self.operations_left == Some(0) {
             return Err(StorageError::Stopped);
         }
-        self.next_write_error.take().map_or(Ok(()), Err)
+        match self.next_write_error.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Fails if a flush fault is pending. As in RocksDB, a failed flush becomes a sticky background error.
@@ -61,7 +64,10 @@ impl DiskState {
         if self.background_error.is_none() {
             self.background_error = self.next_flush_error.take();
         }
-        self.background_error.clone().map_or(Ok(()), Err)
+        match self.background_error.clone() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 

@@ -39,7 +39,10 @@ impl Health {
 
     /// The first failure, if any.
     pub(super) fn check(&self) -> Result<(), StorageError> {
-        self.first.get().cloned().map_or(Ok(()), Err)
+        match self.first.get().cloned() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn set_wait_for_space(&self, is_enabled: bool) {
