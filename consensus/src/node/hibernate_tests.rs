@@ -99,7 +99,7 @@ async fn hibernated_state_takes_leader_from_journal_vote() {
         };
         journal.append_meta(GroupId::from(SHARD), MetaRecord::Vote(encode_vote(&vote)), Completion::None).unwrap();
         replica.hibernate(&group, Vec::new()).await;
-        let state = replica.hibernated_state();
+        let state = replica.hibernation.state();
         assert_eq!((state.term, state.leader), (term + 1, is_committed.then_some(ReplicaId(leader))));
         assert!(!state.is_clean, "the new vote was not agreed on: {state:?}");
         node.stop().await;
@@ -117,7 +117,7 @@ async fn agreed_hibernation_is_clean() {
     }
     let agreed = group.core.known_leader();
     replica.hibernate(&group, Vec::new()).await;
-    let state = replica.hibernated_state();
+    let state = replica.hibernation.state();
     assert_eq!((state.term, state.leader), agreed);
     assert!(state.is_clean);
     node.stop().await;

@@ -14,9 +14,13 @@
 //! **Invariant.** At most one Raft instance of a replica runs. Instances are started and stopped under a lock, never by
 //! a caller that could be cancelled midway. An older instance modifies nothing.
 
-use super::hibernate::{
-    gate::RequestGate,
-    policy::{HibernatedState, WakeMode, Waker, choose_waker},
+use super::{
+    hibernate::{
+        gate::RequestGate,
+        policy::{HibernatedState, WakeMode, Waker, choose_waker},
+        tracker::HibernationTracker,
+    },
+    operator::progress::OperatorProgress,
 };
 use crate::{
     config::ShardConfig,
@@ -43,7 +47,6 @@ use std::{
         Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 use thiserror::Error;
 use tokio::{
@@ -56,13 +59,6 @@ const WAKES_MAX: usize = 16;
 
 /// Maximum concurrent hibernations.
 const HIBERNATIONS_MAX: usize = 16;
-
-/// The pause after a rejected or unanswered hibernate request. Each failed attempt wakes the followers that had
-/// hibernated.
-const HIBERNATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-
-/// A longer gap between redirects starts a new series.
-const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
 
 /// The cluster map's assignment of a replica to this node.
 #[derive(Clone, Debug, PartialEq)]
@@ -164,7 +160,8 @@ pub struct CpReplica {
     pub(crate) id: ReplicaId,
     pub(crate) shard: Arc<CpShard>,
     pub(crate) gate: RequestGate,
-    pub(crate) hibernated_state: Mutex<HibernatedState>,
+    pub(crate) hibernation: HibernationTracker,
+    pub(crate) operator: OperatorProgress,
     me: Weak<CpReplica>,
     fence: Arc<ApplyFence>,
     lifecycle: ArcSwap<Lifecycle>,
@@ -173,23 +170,12 @@ pub struct CpReplica {
     assignment: ArcSwap<Assignment>,
     /// Whether the applied settings may differ from the desired ones. Set when the assignment changes.
     may_differ: AtomicBool,
-    /// When a client last needed it.
-    last_used: Mutex<Instant>,
-    /// Whether it was woken to lead, and no leader is known yet.
-    pub(crate) is_awaiting_leader: AtomicBool,
-    /// The first and the latest time that it redirected a request or rejected a vote while hibernated.
-    redirects: Mutex<Option<(Instant, Instant)>>,
-    /// When a hibernate request was last rejected.
-    hibernate_rejected_at: Mutex<Option<Instant>>,
     /// An upper bound on the time of any lease promise made by an earlier Raft instance or process run.
     promised_before: Mutex<Instant>,
     /// Whether a background wake or restart is in progress.
     is_in_transition: AtomicBool,
     /// Whether it may participate for the rest of this process run, because it is no longer pristine.
     is_admitted: AtomicBool,
-    /// Serializes operator steps. The next field holds what the last step was waiting for.
-    pub(crate) step_lock: tokio::sync::Mutex<()>,
-    pub(crate) wait_reason: Mutex<Option<String>>,
 }
 
 impl CpReplica {
@@ -220,22 +206,17 @@ impl CpReplica {
             id,
             shard,
             gate: RequestGate::default(),
-            hibernated_state: Mutex::new(hibernated_state),
+            hibernation: HibernationTracker::new(hibernated_state),
+            operator: OperatorProgress::default(),
             me: me.clone(),
             fence: Arc::default(),
             lifecycle_lock: tokio::sync::Mutex::new(()),
             assignment: ArcSwap::from_pointee(assignment),
             may_differ: AtomicBool::new(true),
             lifecycle: ArcSwap::from_pointee(Lifecycle::Hibernated),
-            last_used: Mutex::new(Instant::now()),
-            is_awaiting_leader: AtomicBool::new(false),
-            redirects: Mutex::default(),
-            hibernate_rejected_at: Mutex::default(),
             promised_before: Mutex::new(Instant::now()),
             is_in_transition: AtomicBool::new(false),
             is_admitted: AtomicBool::new(false),
-            step_lock: tokio::sync::Mutex::new(()),
-            wait_reason: Mutex::default(),
         }))
     }
 
@@ -297,10 +278,6 @@ impl CpReplica {
         self.group()?.core.lease_term()
     }
 
-    pub(crate) fn hibernated_state(&self) -> HibernatedState {
-        self.hibernated_state.lock().clone()
-    }
-
     /// Whether this replica has never voted, logged or applied anything.
     pub(crate) fn is_pristine(&self) -> bool {
         self.context.env.journal.group(self.group_id()).vote.is_none() && !self.has_log()
@@ -342,7 +319,7 @@ impl CpReplica {
     /// The last known leader's node and its liveness. `None` also if that replica has since been removed: its node may
     /// be alive but cannot wake the group.
     pub(crate) fn last_known_leader(&self) -> Option<(NodeId, NodeLiveness)> {
-        let leader = self.hibernated_state.lock().leader?;
+        let leader = self.hibernation.leader()?;
         let node = self.assignment.load().config.holder_of(leader)?;
         Some((node, self.context.liveness.of(node)))
     }
@@ -366,37 +343,14 @@ impl CpReplica {
 
     /// Which node should wake the group now.
     pub(crate) fn waker(&self) -> Waker {
-        choose_waker(&self.hibernated_state(), self.last_known_leader(), self.context.me())
+        choose_waker(&self.hibernation.state(), self.last_known_leader(), self.context.me())
     }
 
     /// Records a redirect, and returns whether requests have been redirected for longer than an election timeout. A
     /// leader that wakes its group also wakes this replica, so in that case the last known leader does not lead, and
     /// may even be redirecting here.
     pub(crate) fn record_redirect_and_check_overdue(&self) -> bool {
-        let now = Instant::now();
-        let mut redirects = self.redirects.lock();
-        let since = redirects.filter(|(_, last)| last.elapsed() < REDIRECT_WINDOW).map_or(now, |(since, _)| since);
-        *redirects = Some((since, now));
-        since.elapsed() > self.context.timing.election_max
-    }
-
-    pub(crate) fn record_hibernate_rejection(&self) {
-        *self.hibernate_rejected_at.lock() = Some(Instant::now());
-    }
-
-    /// Whether enough time has passed since the last rejected hibernate request.
-    pub(crate) fn may_request_hibernate(&self) -> bool {
-        self.hibernate_rejected_at.lock().is_none_or(|refused| refused.elapsed() >= HIBERNATE_RETRY_INTERVAL)
-    }
-
-    /// Records a client request.
-    pub(crate) fn touch(&self) {
-        *self.last_used.lock() = Instant::now();
-    }
-
-    /// The time since the last client request.
-    pub(crate) fn idle_for(&self) -> Duration {
-        self.last_used.lock().elapsed()
+        self.hibernation.record_redirect() > self.context.timing.election_max
     }
 
     /// Why the replica stopped permanently, if it did.
@@ -466,7 +420,7 @@ impl CpReplica {
 
     /// Wakes the group again if a skipped voter came back while it was hibernating.
     pub(crate) fn wake_if_skipped_returned(&self) {
-        let skipped = self.hibernated_state().skipped;
+        let skipped = self.hibernation.state().skipped;
         let has_returned = skipped
             .iter()
             .any(|skipped| self.node_of(*skipped).is_some_and(|node| self.context.liveness.is_alive(node)));
@@ -501,7 +455,7 @@ impl CpReplica {
         }
         let context = &self.context;
         let _permit = self.instances.wake_permits.acquire().await.map_err(|_| WakeError::NodeStopping)?;
-        let is_clean = std::mem::take(&mut self.hibernated_state.lock().is_clean);
+        let is_clean = self.hibernation.take_is_clean();
         let mode = if mode == WakeMode::ResumeLeading && !is_clean { WakeMode::Campaign } else { mode };
         if mode == WakeMode::Initialize && !self.has_log() {
             let members = &self.assignment().config.initial_members;
@@ -524,9 +478,7 @@ impl CpReplica {
         };
         let group = Group::open_on(group_context, self.shard.clone(), options).await?;
         tracing::debug!(shard = %self.shard_id(), ?mode, "Raft instance started");
-        self.touch();
-        *self.redirects.lock() = None;
-        self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
+        self.hibernation.record_wake(mode);
         self.set_instance(Some(&group));
         if !self.instances.is_electable.load(Ordering::Acquire) {
             group.mark_ineligible();
@@ -556,14 +508,14 @@ impl CpReplica {
         // redirect to a replica whose newer state redirects back here.
         let (term, leader) = last_leader(&*self.context.env.journal, self.group_id());
         let state = self.shard.state();
-        *self.hibernated_state.lock() = HibernatedState {
+        self.hibernation.save(HibernatedState {
             term,
             leader,
             position: state.applied.position,
             next_expiry_ms: state.next_expiry_ms,
             is_clean: (term, leader) == agreed && !group.has_started_transfer(term),
             skipped,
-        };
+        });
         self.set_instance(None);
         tracing::debug!(shard = %self.shard_id(), term, ?leader, why, "Raft instance stopped");
     }

@@ -26,10 +26,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{Effect, Mode, NodeId, ReadError, ReadLevel, Receipt, ReplicaId, WriteError, error::LeaderHint};
 use kvorum_storage::{WriteCommand, cp_shard::ScanRange};
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// An idle follower's proof of freshness is up to three heartbeats old.
@@ -83,13 +80,10 @@ impl CpReplica {
             Some(group) => group,
             None => self.wake_for(required).await?,
         };
-        if self.is_awaiting_leader.load(Ordering::Acquire) {
-            let previous = {
-                let saved = self.hibernated_state.lock();
-                (saved.term, saved.leader)
-            };
+        if self.hibernation.is_awaiting_leader() {
+            let previous = self.hibernation.term_and_leader();
             leadership::wait_for_leader(&group, previous, time_limit.min(2 * self.context.timing.election_max)).await;
-            self.is_awaiting_leader.store(false, Ordering::Release);
+            self.hibernation.stop_awaiting_leader();
         }
         Ok(ActiveGroup { group, _permit: permit })
     }
@@ -105,7 +99,7 @@ impl CpReplica {
             }
             (Waker::Elsewhere(node), RequiredRole::Member) => {
                 // First the leader, since a follower alone could only wait.
-                if let Some(leader) = self.hibernated_state().leader {
+                if let Some(leader) = self.hibernation.leader() {
                     self.request_wake(leader, node).await;
                 }
                 WakeMode::Follow
@@ -184,7 +178,7 @@ impl CpReplica {
             return Ok(None);
         }
         if level != ReadLevel::Local {
-            self.touch();
+            self.hibernation.touch();
         }
         let deadline = context.timeout;
         self.acquire_group(required, deadline).await.map(Some).map_err(|error| self.read_error(error, deadline))
@@ -203,7 +197,7 @@ impl Replicator for CpReplica {
         context: RequestContext,
     ) -> BoxFuture<'_, Vec<Result<WriteResult, WriteError>>> {
         Box::pin(async move {
-            self.touch();
+            self.hibernation.touch();
             let start = Instant::now();
             let deadline = context.timeout;
             match self.acquire_group(RequiredRole::Leader, deadline).await {
@@ -317,7 +311,7 @@ impl Replicator for CpReplica {
             let blocked_reason = if status.leader.is_none() { blocked_reason(&self.members()) } else { None };
             return ReplicaStatus { blocked_reason, ..status };
         }
-        let saved = self.hibernated_state();
+        let saved = self.hibernation.state();
         let state = self.shard.state();
         let journal = self.context.env.journal.group(self.group_id());
         let index = state.applied.position.map_or(0, |position| position.index);

@@ -83,7 +83,7 @@ impl ReplicaRegistry {
     fn wake_lagging(&self, returned: NodeId) {
         for replica in self.all() {
             let lags =
-                replica.hibernated_state().skipped.iter().any(|skipped| replica.node_of(*skipped) == Some(returned));
+                replica.hibernation.state().skipped.iter().any(|skipped| replica.node_of(*skipped) == Some(returned));
             if lags
                 && replica.group().is_none()
                 && let Waker::Here(mode) = replica.waker()
@@ -102,7 +102,7 @@ impl ReplicaRegistry {
         let idle = self.active().into_iter().filter(|replica| {
             let assignment = replica.assignment();
             let is_ours = replica.group().is_some_and(|group| group.core.is_leading());
-            let is_idle = replica.idle_for() >= idle_after && replica.may_request_hibernate();
+            let is_idle = replica.hibernation.is_due(idle_after);
             let may_hibernate =
                 !assignment.is_pinned && !assignment.has_operator && assignment.stage == ShardStage::Ready;
             is_ours && may_hibernate && is_idle && !replica.shard.needs_leader()
@@ -140,7 +140,7 @@ impl ReplicaRegistry {
 
     /// The wake mode for a hibernated group that has work to do, if this node should wake it.
     fn wake_mode_if_needed(&self, replica: &CpReplica, now_ms: u64) -> Option<WakeMode> {
-        let is_due = replica.hibernated_state.lock().next_expiry_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        let is_due = replica.hibernation.next_expiry_ms().is_some_and(|due_ms| due_ms <= now_ms);
         if is_due || replica.shard.needs_leader() || replica.has_unapplied_entries() {
             let is_mine = wakes_for_expiry(replica.last_known_leader(), &replica.members(), self.context.me());
             let waker = replica.waker();
@@ -202,13 +202,13 @@ impl ReplicaRegistry {
 impl CpReplica {
     /// Whether a crash left entries in the log that only a leader can commit again. They may hold locks or leases.
     fn has_unapplied_entries(&self) -> bool {
-        let HibernatedState { is_clean, position, .. } = self.hibernated_state();
+        let HibernatedState { is_clean, position, .. } = self.hibernation.state();
         let last = || self.context.env.journal.group(self.group_id()).entries.map(|(_, last)| last);
         !is_clean && last() > position.map(|position| position.index)
     }
 
     fn was_last_leader(&self) -> bool {
-        self.hibernated_state.lock().leader == Some(self.id)
+        self.hibernation.leader() == Some(self.id)
     }
 
     fn differs_from_spec(&self) -> bool {

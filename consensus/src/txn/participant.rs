@@ -67,7 +67,7 @@ impl Participant {
                 return Ok(Answer::Outcome(TxnOutcome::Done, LogPosition::default()));
             }
             Call::List | Call::Renew(..) => return Err(ShardError::NotLeader(None)),
-            Call::Propose(..) | Call::Read(_) => replica.touch(),
+            Call::Propose(..) | Call::Read(_) => replica.hibernation.touch(),
         }
         let active = replica.acquire_group(RequiredRole::Leader, timeout).await;
         let active = active.map_err(|error| replica.write_error(error, timeout))?;

@@ -11,6 +11,7 @@
 pub(crate) mod gate;
 pub(crate) mod policy;
 pub(crate) mod reads;
+pub(crate) mod tracker;
 
 use super::cp_replica::CpReplica;
 use crate::{
@@ -79,7 +80,7 @@ impl CpReplica {
                 Ok(())
             }
             Err(why) => {
-                self.record_hibernate_rejection();
+                self.hibernation.record_refusal();
                 hibernate::resume_raft(&group).await;
                 Err(why)
             }
@@ -168,7 +169,7 @@ impl CpReplica {
     }
 
     fn wake_mode_for_vote(&self, candidate: ReplicaId) -> Result<WakeMode, HandleError> {
-        match vote_action(&self.hibernated_state(), self.last_known_leader(), candidate, self.context.me()) {
+        match vote_action(&self.hibernation.state(), self.last_known_leader(), candidate, self.context.me()) {
             VoteAction::WakeAndVote => Ok(WakeMode::Follow),
             // A live leader would have woken the group by now, so its node is up but its replica is not.
             VoteAction::Reject if self.record_redirect_and_check_overdue() => Ok(WakeMode::Follow),
@@ -218,7 +219,7 @@ impl CpReplica {
 
     /// Handles a retried request when this replica is already hibernated, as after a lost response.
     fn check_hibernated_at(&self, from: ReplicaId, request: HibernateRequest) -> Result<(), HibernateRefusal> {
-        let state = self.hibernated_state();
+        let state = self.hibernation.state();
         let is_same = state.is_clean
             && state.leader == Some(from)
             && state.term == request.term

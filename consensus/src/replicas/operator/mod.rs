@@ -14,6 +14,7 @@
 //! **Invariant.** A group takes one step at a time. Each step is derived from the current state, so a crash loses
 //! nothing. A joint configuration without an operator is completed too, and a learner without one is removed.
 
+pub(crate) mod progress;
 pub mod steps;
 pub(crate) mod transfer_leader;
 
@@ -81,7 +82,10 @@ pub(crate) fn run_operators(replicas: &ReplicaRegistry, metadata: &Arc<MetadataS
         }
         let Some(replica) = replicas.get(GroupId::from(row.shard)) else { continue };
         match &stopped {
-            Some(why) => replica.set_wait_reason(format!("node {} takes no steps: {why}", replicas.context.me())),
+            Some(why) => {
+                let why = format!("node {} takes no steps: {why}", replicas.context.me());
+                replica.operator.set_wait_reason(Some(why));
+            }
             None => spawn_step(metadata, replica, &map),
         }
     }
@@ -102,9 +106,9 @@ fn spawn_step(metadata: &Arc<MetadataService>, replica: Arc<CpReplica>, map: &Ar
     let metadata = Arc::clone(metadata);
     let map = Arc::clone(map);
     replica.context.clone().tasks.spawn(async move {
-        let Ok(_guard) = replica.step_lock.try_lock() else { return };
+        let Some(_guard) = replica.operator.try_begin_step() else { return };
         let result = replica.take_step(&metadata, &map).await;
-        *replica.wait_reason.lock() = result.err().map(|why| why.to_string());
+        replica.operator.set_wait_reason(result.err().map(|why| why.to_string()));
     });
 }
 
@@ -112,11 +116,7 @@ impl CpReplica {
     /// What this shard's operator is waiting for, if this replica leads.
     #[must_use]
     pub fn wait_reason(&self) -> Option<String> {
-        self.wait_reason.lock().clone()
-    }
-
-    fn set_wait_reason(&self, why: String) {
-        *self.wait_reason.lock() = Some(why);
+        self.operator.wait_reason()
     }
 
     /// Takes the next step, if this replica leads.

@@ -1,0 +1,155 @@
+//! A replica's hibernation state: what it remembers of its group, and the timers that decide when it hibernates and
+//! when it stops waiting for another replica to wake the group.
+//!
+//! **Invariant.** Each method takes one lock and releases it before it returns.
+
+use super::policy::{HibernatedState, WakeMode};
+use kvorum_api::ReplicaId;
+use parking_lot::Mutex;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// The pause after a refused or unanswered hibernate request. Each failed attempt wakes the followers that had
+/// hibernated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A longer gap between redirects starts a new series.
+const REDIRECT_WINDOW: Duration = Duration::from_secs(10);
+
+/// A series of requests that were redirected, or votes that were refused, while hibernated.
+#[derive(Clone, Copy)]
+struct Redirects {
+    first: Instant,
+    latest: Instant,
+}
+
+pub(crate) struct HibernationTracker {
+    /// As of the last time that no Raft instance ran.
+    state: Mutex<HibernatedState>,
+    /// When a client last needed the replica.
+    last_used: Mutex<Instant>,
+    /// Whether it was woken to lead, and no leader is known yet.
+    is_awaiting_leader: AtomicBool,
+    redirects: Mutex<Option<Redirects>>,
+    /// When its last hibernate request was refused.
+    refused_at: Mutex<Option<Instant>>,
+}
+
+impl HibernationTracker {
+    pub(crate) fn new(state: HibernatedState) -> Self {
+        HibernationTracker {
+            state: Mutex::new(state),
+            last_used: Mutex::new(Instant::now()),
+            is_awaiting_leader: AtomicBool::new(false),
+            redirects: Mutex::default(),
+            refused_at: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn state(&self) -> HibernatedState {
+        self.state.lock().clone()
+    }
+
+    pub(crate) fn save(&self, state: HibernatedState) {
+        *self.state.lock() = state;
+    }
+
+    /// The saved term and its leader.
+    pub(crate) fn term_and_leader(&self) -> (u64, Option<ReplicaId>) {
+        let state = self.state.lock();
+        (state.term, state.leader)
+    }
+
+    pub(crate) fn leader(&self) -> Option<ReplicaId> {
+        self.state.lock().leader
+    }
+
+    pub(crate) fn next_expiry_ms(&self) -> Option<u64> {
+        self.state.lock().next_expiry_ms
+    }
+
+    /// Whether the replica hibernated by agreement. True only once, so that a leader resumes its term at most once.
+    pub(crate) fn take_is_clean(&self) -> bool {
+        std::mem::take(&mut self.state.lock().is_clean)
+    }
+
+    /// Restarts the timers for a new Raft instance.
+    pub(crate) fn record_wake(&self, mode: WakeMode) {
+        self.touch();
+        *self.redirects.lock() = None;
+        self.is_awaiting_leader.store(matches!(mode, WakeMode::ResumeLeading | WakeMode::Campaign), Ordering::Release);
+    }
+
+    pub(crate) fn is_awaiting_leader(&self) -> bool {
+        self.is_awaiting_leader.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn stop_awaiting_leader(&self) {
+        self.is_awaiting_leader.store(false, Ordering::Release);
+    }
+
+    /// Records a redirect, and returns how long its series has lasted.
+    pub(crate) fn record_redirect(&self) -> Duration {
+        let now = Instant::now();
+        let mut redirects = self.redirects.lock();
+        let first = match *redirects {
+            Some(series) if series.latest.elapsed() < REDIRECT_WINDOW => series.first,
+            Some(_) | None => now,
+        };
+        *redirects = Some(Redirects { first, latest: now });
+        first.elapsed()
+    }
+
+    /// Records that the followers did not agree to hibernate.
+    pub(crate) fn record_refusal(&self) {
+        *self.refused_at.lock() = Some(Instant::now());
+    }
+
+    /// Records a client request.
+    pub(crate) fn touch(&self) {
+        *self.last_used.lock() = Instant::now();
+    }
+
+    /// Whether no client has needed the replica for `idle_after`, and no hibernate request was refused recently.
+    pub(crate) fn is_due(&self, idle_after: Duration) -> bool {
+        let is_idle = self.last_used.lock().elapsed() >= idle_after;
+        is_idle && self.refused_at.lock().is_none_or(|refused| refused.elapsed() >= RETRY_INTERVAL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::sleep;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn series_of_redirects_ends_with_a_gap_or_a_wake() {
+        let tracker = HibernationTracker::new(HibernatedState::default());
+        tracker.record_redirect();
+        sleep(SECOND).await;
+        assert!(tracker.record_redirect() >= SECOND);
+        tracker.record_wake(WakeMode::Follow);
+        assert_eq!(tracker.record_redirect(), Duration::ZERO);
+        sleep(REDIRECT_WINDOW).await;
+        assert_eq!(tracker.record_redirect(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_or_refusal_postpones_hibernation() {
+        let tracker = HibernationTracker::new(HibernatedState::default());
+        sleep(SECOND).await;
+        assert!(tracker.is_due(SECOND));
+        tracker.touch();
+        assert!(!tracker.is_due(SECOND));
+        tracker.record_refusal();
+        sleep(SECOND).await;
+        assert!(!tracker.is_due(SECOND));
+        sleep(RETRY_INTERVAL).await;
+        assert!(tracker.is_due(SECOND));
+    }
+}
