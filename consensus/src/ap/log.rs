@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::{
     StorageError,
-    ap_shard::{ApRecord, ApShard, Superseded},
+    ap_shard::{ApRecord, ApShard, SupersededWrite},
     journal::{Completion, LogRecord, MetaRecord},
 };
 use std::{
@@ -44,7 +44,7 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 const PURGE_RECORDS_MIN: u64 = 256;
 
 /// The result of applying a record: the writes that were superseded by a newer entry.
-pub(super) type ApplyResult = Result<Vec<Superseded>, StorageError>;
+pub(super) type ApplyResult = Result<Vec<SupersededWrite>, StorageError>;
 
 /// A record that the log has accepted.
 pub(super) struct AppendedRecord {

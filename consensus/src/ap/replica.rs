@@ -30,7 +30,7 @@ use kvorum_api::{
 use kvorum_storage::{
     StorageError, WriteCommand,
     ap_shard::{ApShard, ApShardSpec},
-    cp_shard::{Applied, ScanRange, ShardState},
+    cp_shard::{AppliedState, ScanRange, ShardState},
 };
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
@@ -334,7 +334,10 @@ impl Replicator for ApReplica {
             flushed_index: applied,
             purged_index: self.core.node.env.journal.group(self.group_id()).purged.map_or(0, |(index, _)| index),
             staleness: None,
-            state: ShardState { applied: Applied { position, ..Applied::default() }, ..ShardState::default() },
+            state: ShardState {
+                applied: AppliedState { position, ..AppliedState::default() },
+                ..ShardState::default()
+            },
             repair: Some(self.repairer.status()),
         }
     }

@@ -25,7 +25,7 @@ use futures::future::join_all;
 use kvorum_api::{GroupId, LogPosition, NodeId, ReplicaId};
 use kvorum_storage::{
     Journal,
-    codec::field::{Decoded, decode, encode},
+    codec::field::{DecodeResult, decode, encode},
     message, record,
 };
 use std::time::Duration;
@@ -124,7 +124,7 @@ pub(crate) fn encode_hibernate_response(response: &Result<(), HibernateRefusal>)
     encode(FORMAT, &(response.is_ok(), why))
 }
 
-pub(crate) fn decode_hibernate_response(bytes: Bytes) -> Decoded<Result<(), HibernateRefusal>> {
+pub(crate) fn decode_hibernate_response(bytes: Bytes) -> DecodeResult<Result<(), HibernateRefusal>> {
     let (is_agreed, why): (bool, Bytes) = decode("hibernate response", bytes, FORMAT)?;
     Ok(if is_agreed { Ok(()) } else { Err(HibernateRefusal::Remote(String::from_utf8_lossy(&why).into_owned())) })
 }

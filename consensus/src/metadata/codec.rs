@@ -49,7 +49,7 @@ use kvorum_storage::{
     StorageError,
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
         flag,
     },
     command::ChangeImages,
@@ -321,7 +321,7 @@ fn put_keyspace(writer: &mut Writer, format: u8, row: &KeyspaceRow) {
     }
 }
 
-fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> Decoded<KeyspaceRow> {
+fn keyspace(reader: &mut Reader, format: u8, id: KeyspaceId) -> DecodeResult<KeyspaceRow> {
     let mut row = KeyspaceRow { id, ..Field::get(reader)? };
     if !matches!((row.mode, format), (Mode::Cp, 1) | (Mode::Ap, 2 | 3) | (_, 4 | 5)) {
         return Err(reader.format_error(format!("a keyspace of mode {} in format {format}", row.mode)));
@@ -350,7 +350,7 @@ pub(super) fn put_recovery(writer: &mut Writer, row: &RecoveryRow) {
     }
 }
 
-pub(super) fn recovery(reader: &mut Reader, id: RecoveryId, has_torn: bool) -> Decoded<RecoveryRow> {
+pub(super) fn recovery(reader: &mut Reader, id: RecoveryId, has_torn: bool) -> DecodeResult<RecoveryRow> {
     let mut row = RecoveryRow { id, ..Field::get(reader)? };
     if !row.shards.is_sorted_by_key(|recovered| recovered.shard) {
         return Err(reader.format_error("recovered shards out of order"));
@@ -371,7 +371,7 @@ fn put_change(writer: &mut Writer, add: Option<Address>, remove: Option<Address>
     }
 }
 
-fn change(reader: &mut Reader) -> Decoded<Task> {
+fn change(reader: &mut Reader) -> DecodeResult<Task> {
     let flags = reader.flags(ADDS | REMOVES)?;
     let add = if flags & ADDS != 0 { Some(Address::get(reader)?) } else { None };
     let remove = if flags & REMOVES != 0 { Some(Address::get(reader)?) } else { None };
@@ -383,7 +383,7 @@ impl Field<Meta> for usize {
         writer.u64(*self as u64);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let size = reader.u64()?;
         usize::try_from(size).map_err(|_| reader.format_error(format!("a size of {size} bytes")))
     }
@@ -398,7 +398,7 @@ impl Field<Meta> for PlacementRange {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let has_end = bool::get(reader)?;
         let start = unshared(&reader.bytes()?);
         let end = if has_end { Some(unshared(&reader.bytes()?)) } else { None };
@@ -422,7 +422,7 @@ impl Field<Meta> for ReadLevel {
         writer.u64(ms);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let number = reader.u8()?;
         let ms = reader.u64()?;
         Ok(match number {
@@ -884,7 +884,7 @@ pub(super) mod tests {
 
     #[test]
     fn drop_state_golden_bytes() {
-        let dropped = crate::metadata::Dropped { at_ms: 7, left_ms: 9, is_forced: true, is_name_reused: false };
+        let dropped = crate::metadata::UndoableDrop { at_ms: 7, left_ms: 9, is_forced: true, is_name_reused: false };
         let state = DropState { is_protected: false, epoch: 3, dropped: Some(dropped) };
         let state_bytes = [0, 0, 0, 0, 0, 0, 0, 0, 3, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 0];
         let node = NodeRow::of_this_build(NodeId(1), "a:1".to_owned(), "a:2".to_owned(), String::new(), 0);

@@ -16,7 +16,7 @@ pub mod service;
 mod wire;
 
 pub use crate::config::METADATA_SHARD;
-pub use model::drop_state::{DropCommand, DropId, DropState, Dropped};
+pub use model::drop_state::{DropCommand, DropId, DropState, UndoableDrop};
 pub use model::operator::{OperatorResult, OperatorRow, OperatorState, Origin, Task};
 pub use model::recovery::{RecoveredShard, RecoveryId, RecoveryRow, TornTransaction, TornTransactions};
 pub use model::{

@@ -4,7 +4,7 @@ use super::{ClusterMap, ClusterVersion, DropState, KeyspaceSpec, codec::Meta, pl
 use kvorum_api::{AdminError, Mode, RowCachePolicy, limits::SCHEMA_BYTES_MAX};
 use kvorum_storage::codec::{
     Reader, Writer,
-    field::{Decoded, Field},
+    field::{DecodeResult, Field},
     flag,
 };
 
@@ -88,7 +88,7 @@ impl Field for KeyspaceOptions {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let flags = reader.flags(HAS_CHANGELOG | IS_COLUMNAR | IS_RESTORING | HAS_BACKUP)?;
         let options = KeyspaceOptions {
             ap_changelog: flags & HAS_CHANGELOG != 0,
@@ -114,7 +114,7 @@ impl Field for OptionsSpec {
         self.schema.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let flags = reader.flags(HAS_CHANGELOG | IS_RESTORING)?;
         let spec = OptionsSpec {
             drop_changelog: flags & HAS_CHANGELOG != 0,
@@ -132,7 +132,7 @@ impl Field<Meta> for RowCachePolicy {
         writer.u8(*self as u8);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let number = reader.u8()?;
         RowCachePolicy::from_number(number).ok_or_else(|| reader.format_error(format!("row cache policy {number}")))
     }

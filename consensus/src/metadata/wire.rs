@@ -28,7 +28,7 @@ use kvorum_api::{AdminError, Effect, NodeId, ShardId};
 use kvorum_storage::{
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
     },
     message, record, tagged,
 };
@@ -263,7 +263,7 @@ fn put_tagged<Layout>(writer: &mut Writer, tag: u8, value: &impl Field<Layout>) 
     value.put(writer);
 }
 
-fn invalid(reader: &mut Reader) -> Decoded<AdminError> {
+fn invalid(reader: &mut Reader) -> DecodeResult<AdminError> {
     let field = String::get(reader)?;
     let field = FIELDS.into_iter().find(|known| *known == field).unwrap_or("request");
     Ok(AdminError::Invalid { field, problem: Field::get(reader)? })
@@ -277,7 +277,7 @@ fn put_recover(writer: &mut Writer, request: &Recovery) {
     request.newest_known_map.put(writer);
 }
 
-fn recover(reader: &mut Reader, tag: u8) -> Decoded<MetadataCommand> {
+fn recover(reader: &mut Reader, tag: u8) -> DecodeResult<MetadataCommand> {
     let id = Field::get(reader)?;
     let row = recovery(reader, id, tag == RECOVER_WITH_TORN)?;
     let request = Recovery { row, metadata: Field::get(reader)?, newest_known_map: Field::get(reader)? };
@@ -306,13 +306,13 @@ fn put_keyspace_command(writer: &mut Writer, tags: &SpecTags, name: &str, spec: 
     }
 }
 
-fn keyspace_command_with_options(reader: &mut Reader) -> Decoded<MetadataCommand> {
+fn keyspace_command_with_options(reader: &mut Reader) -> DecodeResult<MetadataCommand> {
     let options = Field::get(reader)?;
     let tag = reader.u8()?;
     keyspace_command(reader, tag, options)
 }
 
-fn keyspace_command(reader: &mut Reader, tag: u8, options: OptionsSpec) -> Decoded<MetadataCommand> {
+fn keyspace_command(reader: &mut Reader, tag: u8, options: OptionsSpec) -> DecodeResult<MetadataCommand> {
     let has_tag = |tags: &SpecTags| [tags.plain, tags.with_ack, tags.with_ap_fields].contains(&tag);
     let Some(tags) = [CREATE, ALTER].into_iter().find(has_tag) else {
         return Err(reader.format_error(format!("options for command {tag}")));
@@ -353,7 +353,7 @@ impl Field<Meta> for Vec<RowEdit> {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let changes: Vec<(Bytes, Option<Bytes>)> = Field::get(reader)?;
         changes.into_iter().filter_map(|(key, value)| RowEdit::of_change(&key, value).transpose()).collect()
     }
@@ -367,7 +367,7 @@ impl Field<Millis32> for Duration {
         writer.u32(u32::try_from(self.as_millis()).unwrap_or(u32::MAX));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(Duration::from_millis(reader.u32()?.into()))
     }
 }
@@ -380,7 +380,7 @@ impl Field<ZeroIsNone> for Option<ClusterVersion> {
         writer.u32(self.map_or(0, |version| version.0));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(match reader.u32()? {
             0 => None,
             version => Some(ClusterVersion(version)),

@@ -24,7 +24,7 @@ use kvorum_api::{LogPosition, NodeId};
 use kvorum_storage::{
     codec::{
         Reader, Writer,
-        field::{Decoded, Field, decode, encode_list},
+        field::{DecodeResult, Field, decode, encode_list},
     },
     message, record, tagged,
 };
@@ -61,7 +61,7 @@ pub(super) fn encode_traces(replicas: &[ReplicaTraces]) -> Bytes {
     encode_list(FORMAT, replicas)
 }
 
-pub(super) fn decode_traces(bytes: Bytes) -> Decoded<Vec<ReplicaTraces>> {
+pub(super) fn decode_traces(bytes: Bytes) -> DecodeResult<Vec<ReplicaTraces>> {
     decode("transaction traces", bytes, FORMAT)
 }
 
@@ -75,7 +75,7 @@ impl Field<Millis> for Duration {
         writer.u64(u64::try_from(self.as_millis()).unwrap_or(u64::MAX));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(Duration::from_millis(reader.u64()?))
     }
 }
@@ -91,7 +91,7 @@ impl Field<FixedSize> for Option<LogPosition> {
         self.unwrap_or_default().put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let is_some = bool::get(reader)?;
         let position = reader.position()?;
         Ok(is_some.then_some(position))

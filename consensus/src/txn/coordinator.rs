@@ -24,8 +24,8 @@ use kvorum_storage::{
     command::Previous,
     planted,
     txn::{
-        Cause, Commit, Failure, Finished, Footprint, Hold, Part, StepResult, TxnCommand, TxnId, TxnOutcome, Verdict,
-        without_large_values,
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Part, StepResult, TxnCommand, TxnId, TxnOutcome,
+        Verdict, without_large_values,
     },
 };
 use parking_lot::Mutex;
@@ -54,7 +54,7 @@ pub(super) type Parts = BTreeMap<ShardId, Part>;
 
 /// A final outcome, with the position at which a session must read each shard to see it.
 pub(super) struct Outcome {
-    pub(super) finished: Finished,
+    pub(super) finished: FinalOutcome,
     pub(super) positions: BTreeMap<ShardId, LogPosition>,
 }
 
@@ -247,7 +247,7 @@ impl Coordinator {
         Err(error)
     }
 
-    async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<Finished, Interruption> {
+    async fn attempt(&self, attempt: &mut Attempt<'_>, is_parallel: bool) -> Result<FinalOutcome, Interruption> {
         let id = attempt.id;
         let primary = attempt.primary;
         let others: Vec<ShardId> = attempt.parts.keys().copied().filter(|shard| *shard != primary).collect();
@@ -261,19 +261,19 @@ impl Coordinator {
             let (after, verdict) = self.prepare(attempt, &others, is_parallel).await?;
             // A repeated request may fail a condition just because it has committed. Only the primary knows.
             if verdict.is_err() && (attempt.request.is_none() || planted!("repeat-skips-primary")) {
-                return Ok(Finished { id, version: None, repeated: false, verdict });
+                return Ok(FinalOutcome { id, version: None, repeated: false, verdict });
             }
             self.commit(attempt, after, verdict).await
         };
         self.while_renewing(id, &others, work).await
     }
 
-    async fn read(&self, attempt: &mut Attempt<'_>) -> Result<Finished, Interruption> {
+    async fn read(&self, attempt: &mut Attempt<'_>) -> Result<FinalOutcome, Interruption> {
         let call = Call::Read(Arc::new(attempt.parts[&attempt.primary].clone()));
         match self.router.call(attempt.primary, &call, attempt.deadline).await.result {
             Ok(Answer::Outcome(TxnOutcome::Prepared { verdict, .. }, position)) => {
                 attempt.positions.insert(attempt.primary, position);
-                Ok(Finished { id: attempt.id, version: None, repeated: false, verdict })
+                Ok(FinalOutcome { id: attempt.id, version: None, repeated: false, verdict })
             }
             other => Err(Interruption::of(attempt.primary, other)),
         }
@@ -344,7 +344,12 @@ impl Coordinator {
         Ok((after, Ok(results)))
     }
 
-    async fn commit(&self, attempt: &mut Attempt<'_>, after: Stamp, others: Verdict) -> Result<Finished, Interruption> {
+    async fn commit(
+        &self,
+        attempt: &mut Attempt<'_>,
+        after: Stamp,
+        others: Verdict,
+    ) -> Result<FinalOutcome, Interruption> {
         let Attempt { id, parts, primary, request, deadline, wait, .. } = *attempt;
         let participants = attempt.locked.iter().copied().filter(|shard| parts[shard].writes()).collect();
         let stored = if request.is_some() { without_large_values(&others) } else { Ok(Vec::new()) };
@@ -374,7 +379,7 @@ impl Coordinator {
     }
 
     /// Tells the participants the outcome.
-    async fn finish(self: &Arc<Self>, attempt: Attempt<'_>, finished: Finished) -> Result<Outcome, TxnError> {
+    async fn finish(self: &Arc<Self>, attempt: Attempt<'_>, finished: FinalOutcome) -> Result<Outcome, TxnError> {
         let Attempt { id, parts, primary, deadline, locked, mut positions, .. } = attempt;
         let abort = TxnCommand::Resolve { id, commit: None };
         let version = match finished.version {

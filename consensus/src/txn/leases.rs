@@ -1,6 +1,8 @@
-//! Leases: transactions over the lease table in a keyspace's first shard, and the claims of leases on locks.
+//! Leases: grant, keep-alive, revocation and lease expiry, as transactions over the lease table in a keyspace's first
+//! shard, and the claims of leases on locks.
 //!
-//! A keep-alive gives the lease's row a new version; the reaper ends a lease whose version stays the same.
+//! A keep-alive gives the lease's row a new version. A lease expires when the reaper has seen one version for its whole
+//! time to live.
 //!
 //! **Invariant.** A lease's keys are deleted, and its claims pass to others, only after it has ended.
 

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     check::Verdict,
     experiment::{
-        Experiment, Interrupted,
+        Experiment, Interruption,
         command::{self as experiments, RunArgs},
         library::LIBRARY,
     },
@@ -137,7 +137,7 @@ async fn one_run(campaign: &Campaign, experiment: &str, seed: u64) -> Result<Run
     };
     let run = match experiments::run_experiment(&args).await {
         Ok(summary) => result_of(&summary.directory),
-        Err(error) if error.is::<Interrupted>() => return Err(error),
+        Err(error) if error.is::<Interruption>() => return Err(error),
         Err(error) => Err(error),
     };
     Ok(run.unwrap_or_else(|error| Run {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// What a read observed, in comparable form. Absent sorts first. Versions and numbers never occur on the same key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Observed {
+enum Observation {
     Absent,
     Number(i64),
     Version(Rank),
@@ -20,7 +20,7 @@ enum Observed {
 
 /// Checks a history whose keys only increase.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
-    let mut seen: BTreeMap<(u64, Option<&str>), (&Operation, Observed)> = BTreeMap::new();
+    let mut seen: BTreeMap<(u64, Option<&str>), (&Operation, Observation)> = BTreeMap::new();
     let mut findings = Vec::new();
     let mut checked = 0;
     for operation in history.operations.iter().filter(|operation| operation.is_ok()) {
@@ -43,13 +43,13 @@ pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHis
     Ok(Report::new("monotonic-reads", Coverage::of(history, checked, "read that was answered"), findings, Vec::new()))
 }
 
-fn observed_by(operation: &Operation) -> Result<Observed, InvalidHistory> {
+fn observed_by(operation: &Operation) -> Result<Observation, InvalidHistory> {
     if let Some(version) = operation.receipt.as_ref().and_then(|receipt| receipt.version.clone()) {
-        return Ok(Observed::Version(version));
+        return Ok(Observation::Version(version));
     }
     match &operation.result {
-        Value::Nil => Ok(Observed::Absent),
-        Value::Int(number) => Ok(Observed::Number(*number)),
+        Value::Nil => Ok(Observation::Absent),
+        Value::Int(number) => Ok(Observation::Number(*number)),
         other => {
             Err(InvalidHistory(format!("line {}: value: {other} has no version and is not a number", operation.line)))
         }

@@ -181,7 +181,7 @@ struct Searcher<'a, M: Model> {
     node_indices: Vec<(u32, Option<u32>)>,
     returns_left: usize,
     states: States<M::State>,
-    visited: Visited,
+    visited: VisitedSet,
     reservation: Reservation<'a>,
     tries_max: u64,
     /// The latest return that was a dead end.
@@ -219,7 +219,7 @@ impl<'a, M: Model> Searcher<'a, M> {
             node_indices,
             returns_left,
             states: States::default(),
-            visited: Visited::default(),
+            visited: VisitedSet::default(),
             reservation: budget.reserve(),
             tries_max,
             furthest: HEAD,
@@ -397,7 +397,7 @@ fn random_word(number: u64) -> u128 {
 }
 
 #[expect(clippy::disallowed_types, reason = "never iterated, so the order does not matter")]
-type Visited = std::collections::HashSet<u128, BuildHasherDefault<FoldHasher>>;
+type VisitedSet = std::collections::HashSet<u128, BuildHasherDefault<FoldHasher>>;
 
 /// Fingerprints are already random, so hashing only folds them to 64 bits.
 #[derive(Default)]

@@ -23,12 +23,12 @@ use kvorum_api::ReadLevel;
 use std::collections::BTreeMap;
 
 /// The newest version or position that a session has seen, per key or shard, and the operation that saw it.
-type Seen<'a> = BTreeMap<(String, String), (Option<Rank>, &'a Operation)>;
+type SessionMarks<'a> = BTreeMap<(String, String), (Option<Rank>, &'a Operation)>;
 
 /// Checks every session of a history.
 pub fn check(history: &History, _options: &Options) -> Result<Report, InvalidHistory> {
-    let mut versions = Seen::new();
-    let mut positions = Seen::new();
+    let mut versions = SessionMarks::new();
+    let mut positions = SessionMarks::new();
     let mut findings = Vec::new();
     let mut checked = 0;
     let completed = history.operations.iter().filter(|operation| operation.is_ok());
@@ -52,7 +52,7 @@ fn has_session_guarantee(operation: &Operation) -> bool {
     }
 }
 
-fn check_versions<'a>(seen: &mut Seen<'a>, operation: &'a Operation, findings: &mut Vec<Finding>) {
+fn check_versions<'a>(seen: &mut SessionMarks<'a>, operation: &'a Operation, findings: &mut Vec<Finding>) {
     let Some(receipt) = &operation.receipt else { return };
     let Some(key) = &operation.key else { return };
     // A write without a version is skipped. A read without one found the key absent.
@@ -85,7 +85,7 @@ fn check_versions<'a>(seen: &mut Seen<'a>, operation: &'a Operation, findings: &
     }
 }
 
-fn check_positions<'a>(seen: &mut Seen<'a>, operation: &'a Operation, findings: &mut Vec<Finding>) {
+fn check_positions<'a>(seen: &mut SessionMarks<'a>, operation: &'a Operation, findings: &mut Vec<Finding>) {
     let Some(receipt) = &operation.receipt else { return };
     let (Some(shard), Some(position)) = (&receipt.shard, &receipt.position) else { return };
     let session_key = (operation.session_name(), shard.clone());

@@ -205,7 +205,7 @@ fn clean_up_directories(home: &Path) -> Result<usize> {
 }
 
 fn clean_up_namespaces() -> Result<()> {
-    let namespace::Cleaned { namespaces, killed: ended } = namespace::clean(&namespace::Host::here())?;
+    let namespace::Cleanup { namespaces, killed: ended } = namespace::clean(&namespace::Host::here())?;
     if namespaces > 0 {
         progress::line(&format!("cleaned up {namespaces} network namespaces: {ended} more processes ended"));
     }

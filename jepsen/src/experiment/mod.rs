@@ -22,5 +22,5 @@ mod spec;
 mod verdict;
 
 pub use library::LIBRARY;
-pub use signals::Interrupted;
+pub use signals::Interruption;
 pub use spec::Experiment;

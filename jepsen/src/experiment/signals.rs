@@ -7,10 +7,10 @@ use tokio::signal::unix::{SignalKind, signal};
 /// A run was ended from outside.
 #[derive(Debug, thiserror::Error)]
 #[error("interrupted by {0}: everything was stopped, there is no verdict")]
-pub struct Interrupted(&'static str);
+pub struct Interruption(&'static str);
 
 /// Installs the handlers now, and returns a future that waits for the first signal.
-pub fn interruption() -> io::Result<impl Future<Output = Interrupted>> {
+pub fn interruption() -> io::Result<impl Future<Output = Interruption>> {
     let mut kinds = vec![
         (SignalKind::interrupt(), "Ctrl-C"),
         (SignalKind::terminate(), "a signal"),
@@ -25,7 +25,7 @@ pub fn interruption() -> io::Result<impl Future<Output = Interrupted>> {
         let mut signal = signal(kind)?;
         waits.push(Box::pin(async move {
             signal.recv().await;
-            Interrupted(name)
+            Interruption(name)
         }));
     }
     Ok(async move { select_all(waits).await.0 })

@@ -177,7 +177,7 @@ fn running(path: &Path) -> Option<Running> {
 
 /// What was cleaned up in one directory.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Cleaned {
+pub struct Cleanup {
     /// The run directory.
     pub path: PathBuf,
     /// Number of processes killed.
@@ -186,7 +186,7 @@ pub struct Cleaned {
 
 /// Kills the leftover processes of killed runs and removes their data. It looks at `home`, the directories in it, and
 /// the runs of nodes that are still running. Live runs are not touched.
-pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
+pub fn clean(home: &Path) -> Result<Vec<Cleanup>> {
     let mut runs: BTreeMap<PathBuf, Vec<ProcessIdentity>> = BTreeMap::new();
     if let Ok(home) = home.canonicalize() {
         runs.extend(fs::read_dir(&home).into_iter().flatten().flatten().map(|entry| (entry.path(), Vec::new())));
@@ -215,7 +215,7 @@ pub fn clean(home: &Path) -> Result<Vec<Cleaned>> {
             }
         }
         if abandoned.is_some() || killed > 0 {
-            cleaned.push(Cleaned { path, killed });
+            cleaned.push(Cleanup { path, killed });
         }
     }
     Ok(cleaned)
@@ -263,7 +263,7 @@ mod tests {
         let refused = RunDirectory::claim(&path).err().unwrap().to_string();
         assert!(refused.contains("was left by a killed run"), "{refused}");
         let kept = RunDirectory::claim_new(home.path(), "other").unwrap();
-        assert!(clean(home.path()).unwrap().contains(&Cleaned { path: path.clone(), killed: 1 }));
+        assert!(clean(home.path()).unwrap().contains(&Cleanup { path: path.clone(), killed: 1 }));
         node.wait().unwrap();
         assert!(!process.is_alive() && !path.join("n1/data").exists());
         assert!(kept.path().join(RUNNING).exists());

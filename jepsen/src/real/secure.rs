@@ -166,7 +166,7 @@ impl Secure {
         let log = node.log();
         let log_bytes = fs::metadata(&log).map_or(0, |found| found.len() as usize);
         let process = node.start(network, kvd)?;
-        rotation.nodes.insert(node.number, Started { process, log, log_bytes });
+        rotation.nodes.insert(node.number, NodeStart { process, log, log_bytes });
         Ok(process)
     }
 
@@ -225,14 +225,14 @@ async fn rotate(rotation: Arc<Mutex<Rotation>>) -> Result<()> {
 }
 
 /// The latest start of a node.
-struct Started {
+struct NodeStart {
     process: Option<ProcessIdentity>,
     log: PathBuf,
     /// Length of the log before it.
     log_bytes: usize,
 }
 
-impl Started {
+impl NodeStart {
     fn log_from(&self, offset: usize) -> String {
         let log = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(log.get(offset..).unwrap_or_default()).into_owned()
@@ -256,7 +256,7 @@ struct Rotation {
     steps: u64,
     /// The lines of the file. None is dropped, since any node may be down for long.
     storage_keys: Vec<String>,
-    nodes: BTreeMap<u64, Started>,
+    nodes: BTreeMap<u64, NodeStart>,
 }
 
 impl Rotation {
@@ -267,7 +267,7 @@ impl Rotation {
         }
         let keys = ClusterKeys::read(&self.directory.join(CLUSTER_KEY))?.accepted();
         let accepted = keys.iter().map(ClusterKey::fingerprint).collect::<Vec<_>>().join(",");
-        let is_behind = |node: &Started| {
+        let is_behind = |node: &NodeStart| {
             node.process.is_some_and(|process| process.is_alive()) && !node.has_loaded(ACCEPTED_KEYS, &accepted)
         };
         if self.nodes.values().any(is_behind) {

@@ -7,7 +7,7 @@ use crate::image::image;
 use kvorum_storage::{
     StorageError,
     engine::{
-        Batch, Cached, ColumnFamily, Direction, Engine, KeyRange,
+        Batch, CachedRead, ColumnFamily, Direction, Engine, KeyRange,
         rocks::{RocksEngine, RocksOptions},
         suite::{self, Damage, Fixture},
     },
@@ -147,9 +147,9 @@ fn cold_read_would_block() {
     fixture.engine().write(&put("a", "1")).unwrap();
     fixture.engine().flush().unwrap();
     fixture.reopen();
-    assert_eq!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::WouldBlock));
+    assert_eq!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(CachedRead::WouldBlock));
     assert!(fixture.engine().get(ColumnFamily::Data, b"a").unwrap().is_some());
-    assert!(matches!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(Cached::Known(Some(_)))));
+    assert!(matches!(fixture.engine().get_cached(ColumnFamily::Data, b"a"), Ok(CachedRead::Known(Some(_)))));
 }
 
 /// RocksDB flushes a full memtable on its own. That flush covers all column families, and `get_persisted` reflects it.

@@ -57,7 +57,7 @@ pub use tombstone_gc::{GcProgress, NEVER};
 
 use crate::{
     changelog::{ChangeBatch, RingSlot},
-    engine::{Batch, Cached, ColumnFamily, Engine, KeyRange, KeyspaceCache, View},
+    engine::{Batch, CachedRead, ColumnFamily, Engine, KeyRange, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
@@ -81,7 +81,7 @@ pub const RUNS_MAX: usize = 256;
 
 /// A write that had no effect because a newer entry was already stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Superseded {
+pub struct SupersededWrite {
     /// The write's position in its record.
     pub position: u32,
     /// The stamp of the winning entry.
@@ -100,17 +100,17 @@ pub enum ApLookup {
 }
 
 impl ApLookup {
-    fn of(found: Cached) -> Result<Self, StorageError> {
+    fn of(found: CachedRead) -> Result<Self, StorageError> {
         match found {
-            Cached::Known(stored) => Ok(ApLookup::Known(stored.map(Entry::decode).transpose()?)),
-            Cached::WouldBlock => Ok(ApLookup::WouldBlock),
+            CachedRead::Known(stored) => Ok(ApLookup::Known(stored.map(Entry::decode).transpose()?)),
+            CachedRead::WouldBlock => Ok(ApLookup::WouldBlock),
         }
     }
 }
 
 /// The in-memory state published to readers.
 #[derive(Clone, Debug)]
-struct Published {
+struct PublishedState {
     merged: u64,
     vector: Arc<VersionVector>,
     /// Like `vector`, but includes the batch being written.
@@ -121,10 +121,10 @@ struct Published {
     gc_due: Stamp,
 }
 
-impl Published {
+impl PublishedState {
     fn of(state: ApShardState) -> Self {
         let ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates: _, hints: _ } = state;
-        Published { merged, seen: vector.clone(), vector, logged, highest, marks, gc_due }
+        PublishedState { merged, seen: vector.clone(), vector, logged, highest, marks, gc_due }
     }
 }
 
@@ -136,7 +136,7 @@ pub struct ApShard {
     writer: Mutex<LogState>,
     ring: RingSlot,
     row_cache: Arc<KeyspaceCache>,
-    published: RwLock<Published>,
+    published: RwLock<PublishedState>,
     hints: Mutex<BTreeMap<ReplicaId, PendingHints>>,
     /// The lowest GC watermark at which an entry merged since the current sweep began can be collected.
     gc_due_since_sweep: Mutex<Stamp>,
@@ -182,7 +182,7 @@ impl ApShard {
             gc_due_since_sweep: Mutex::new(state.gc_due),
             lost_updates: AtomicU64::new(state.lost_updates),
             overwritten: Mutex::default(),
-            published: RwLock::new(Published::of(state)),
+            published: RwLock::new(PublishedState::of(state)),
             hints: Mutex::new(hints),
             hints_max,
             is_removed: AtomicBool::new(false),
@@ -203,7 +203,7 @@ impl ApShard {
     /// # Panics
     /// If a record is out of order or writes outside the shard's range. Check [`ApRecord::is_within`] before logging
     /// it.
-    pub fn merge(&self, records: &[(u64, ApRecord)]) -> Result<Vec<Vec<Superseded>>, StorageError> {
+    pub fn merge(&self, records: &[(u64, ApRecord)]) -> Result<Vec<Vec<SupersededWrite>>, StorageError> {
         let mut log = self.begin_write()?;
         if records.is_empty() {
             return Ok(Vec::new());
@@ -223,7 +223,7 @@ impl ApShard {
                 if let Some(by) = self.merge_write(&mut batch, write, state.marks.gc_watermark, &mut gc_due, pending)? {
                     let is_new = write.entry.dot().is_some_and(|dot| !vector.has(dot));
                     let is_concurrent = is_new && by.actor.node == self.spec.node;
-                    losers.push(Superseded { position, by: by.stamp, is_concurrent });
+                    losers.push(SupersededWrite { position, by: by.stamp, is_concurrent });
                 }
                 state.highest = state.highest.max(write.entry.version.stamp);
             }
@@ -311,7 +311,7 @@ impl ApShard {
     /// The replica's state, including its hints per peer. No I/O.
     #[must_use]
     pub fn state(&self) -> ApShardState {
-        let Published { merged, vector, seen: _, logged, highest, marks, gc_due } = self.published.read().clone();
+        let PublishedState { merged, vector, seen: _, logged, highest, marks, gc_due } = self.published.read().clone();
         let hints = self.hints.lock().iter().map(|(replica, pending)| (*replica, pending.peer_hints)).collect();
         let lost_updates = self.lost_updates.load(Ordering::Relaxed);
         ApShardState { merged, vector, logged, highest, marks, gc_due, lost_updates, hints }
@@ -389,7 +389,7 @@ impl ApShard {
         let found =
             self.engine.read_rows_cached(&keys::data_keys(&mut buffer, self.spec.keyspace, keys), &self.row_cache)?;
         self.require_present()?;
-        found.iter().for_each(Cached::prefetch);
+        found.iter().for_each(CachedRead::prefetch);
         let mut entries = Vec::with_capacity(found.len());
         for found in found {
             entries.push(ApLookup::of(found)?);
@@ -467,7 +467,7 @@ impl ApShard {
         {
             ring.push(changes);
         }
-        *self.published.write() = Published::of(state);
+        *self.published.write() = PublishedState::of(state);
         Ok(())
     }
 

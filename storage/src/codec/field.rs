@@ -27,7 +27,7 @@ use std::{
     sync::Arc,
 };
 
-pub type Decoded<T> = Result<T, StorageError>;
+pub type DecodeResult<T> = Result<T, StorageError>;
 
 /// Bytes reserved for a record of unknown size.
 const CAPACITY: usize = 64;
@@ -53,7 +53,7 @@ pub trait Field<Layout = Plain>: Sized {
     ///
     /// # Errors
     /// Malformed bytes.
-    fn get(reader: &mut Reader) -> Decoded<Self>;
+    fn get(reader: &mut Reader) -> DecodeResult<Self>;
 }
 
 /// Encodes a whole record: the format number, then the value.
@@ -74,7 +74,7 @@ pub fn encode_list<T: Field<Layout>, Layout>(format: u8, items: &[T]) -> Bytes {
 ///
 /// # Errors
 /// Another format, malformed bytes, or bytes after the value.
-pub fn decode<T: Field<Layout>, Layout>(what: &'static str, bytes: Bytes, format: u8) -> Decoded<T> {
+pub fn decode<T: Field<Layout>, Layout>(what: &'static str, bytes: Bytes, format: u8) -> DecodeResult<T> {
     Reader::open(what, bytes, format)?.last_field()
 }
 
@@ -91,7 +91,7 @@ impl Reader {
     ///
     /// # Errors
     /// Malformed bytes, or bytes after the value.
-    pub fn last_field<T: Field<Layout>, Layout>(mut self) -> Decoded<T> {
+    pub fn last_field<T: Field<Layout>, Layout>(mut self) -> DecodeResult<T> {
         let value = T::get(&mut self)?;
         self.end()?;
         Ok(value)
@@ -236,8 +236,8 @@ macro_rules! with {
                 put(writer, self);
             }
 
-            fn get(reader: &mut Reader) -> Decoded<Self> {
-                let get: fn(&mut Reader) -> Decoded<Self> = $get;
+            fn get(reader: &mut Reader) -> DecodeResult<Self> {
+                let get: fn(&mut Reader) -> DecodeResult<Self> = $get;
                 get(reader)
             }
         }
@@ -256,7 +256,7 @@ macro_rules! primitive {
                 writer.$method(*self);
             }
 
-            fn get(reader: &mut Reader) -> Decoded<Self> {
+            fn get(reader: &mut Reader) -> DecodeResult<Self> {
                 reader.$method()
             }
         }
@@ -283,7 +283,7 @@ record!(Stamp { 0 });
 record!(StartCount { 0 });
 record!(LogPosition { term, index });
 
-fn text(reader: &mut Reader) -> Decoded<String> {
+fn text(reader: &mut Reader) -> DecodeResult<String> {
     String::from_utf8(reader.bytes()?.into()).map_err(|_| reader.format_error("text that is not UTF-8"))
 }
 
@@ -295,7 +295,7 @@ impl<T: Field<Layout>, Layout> Field<Layout> for Option<T> {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(if bool::get(reader)? { Some(T::get(reader)?) } else { None })
     }
 }
@@ -309,7 +309,7 @@ impl<T: Field, E: Field> Field for Result<T, E> {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(if bool::get(reader)? { Err(E::get(reader)?) } else { Ok(T::get(reader)?) })
     }
 }
@@ -321,7 +321,7 @@ impl<T: Field<Layout>, Layout> Field<Layout> for Vec<T> {
         put_list(writer, self.iter());
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let count = reader.count(T::BYTES_MIN)?;
         let mut items = Vec::with_capacity(count.min(RESERVED_ITEMS_MAX));
         for _ in 0..count {
@@ -338,7 +338,7 @@ impl<T: Field + Ord> Field for BTreeSet<T> {
         put_list(writer, self.iter());
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         (0..reader.count(T::BYTES_MIN)?).map(|_| T::get(reader)).collect()
     }
 }
@@ -354,7 +354,7 @@ impl<K: Field + Ord, V: Field<Layout>, Layout> Field<Layout> for BTreeMap<K, V> 
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         (0..reader.count(K::BYTES_MIN + V::BYTES_MIN)?).map(|_| Ok((K::get(reader)?, V::get(reader)?))).collect()
     }
 }
@@ -367,7 +367,7 @@ impl<A: Field, B: Field> Field for (A, B) {
         self.1.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok((A::get(reader)?, B::get(reader)?))
     }
 }
@@ -379,7 +379,7 @@ impl<T: Field> Field for Arc<T> {
         T::put(self, writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         T::get(reader).map(Arc::new)
     }
 }

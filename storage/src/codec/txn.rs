@@ -20,7 +20,7 @@
 use super::{
     Reader, Writer,
     command::{condition, operation, put_condition, put_operation, put_request, request},
-    field::{self, Decoded, Field, with},
+    field::{self, DecodeResult, Field, with},
     outcome::{previous, put_previous},
 };
 use crate::{
@@ -28,9 +28,9 @@ use crate::{
     entry::Entry,
     record, tagged,
     txn::{
-        Cause, Commit, Failure, Finished, Footprint, Hold, Key, Part, Pending, PendingState, Span, Step, StepResult,
-        Table, TxnCommand, TxnId, TxnOutcome,
-        table::{CommitRecord, Intent, Prepared},
+        Cause, Commit, Failure, FinalOutcome, Footprint, Hold, Key, Part, Pending, PendingState, Span, Step,
+        StepResult, Table, TxnCommand, TxnId, TxnOutcome,
+        table::{CommitRecord, Intent, PreparedPart},
     },
 };
 use bytes::Bytes;
@@ -55,7 +55,7 @@ impl Field for Footprint {
         self.spans.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let footprint = Footprint { hold: Field::get(reader)?, keys: Field::get(reader)?, spans: Field::get(reader)? };
         if !footprint.keys.is_sorted_by(|left, right| left.0 < right.0) {
             return Err(reader.format_error("locks out of order"));
@@ -72,9 +72,9 @@ record!(Part { principal, reservation, steps });
 record!(Commit { id, request, part, participants, after, others });
 record!(StepResult { at, found, number, rows });
 record!(Failure { at, cause, found });
-record!(Finished { id, version, repeated, verdict });
+record!(FinalOutcome { id, version, repeated, verdict });
 record!(Intent { key, value, expires_ms, has_ttl, lease });
-record!(Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
+record!(PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents });
 record!(CommitRecord { version, participants });
 record!(Pending { id, state, locks });
 
@@ -132,16 +132,16 @@ pub(crate) fn encode_row(row: &impl Field) -> Bytes {
     field::encode(FORMAT, row)
 }
 
-fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> Decoded<T> {
+fn decode_row<T: Field>(what: &'static str, bytes: Bytes) -> DecodeResult<T> {
     field::decode(what, bytes, FORMAT)
 }
 
-pub(crate) fn decode_prepared(bytes: Bytes) -> Decoded<Prepared> {
+pub(crate) fn decode_prepared(bytes: Bytes) -> DecodeResult<PreparedPart> {
     decode_row("prepared transaction", bytes)
 }
 
 /// `None` is an abort record.
-pub(crate) fn decode_decision(bytes: Bytes) -> Decoded<Option<CommitRecord>> {
+pub(crate) fn decode_decision(bytes: Bytes) -> DecodeResult<Option<CommitRecord>> {
     decode_row("transaction decision", bytes)
 }
 
@@ -212,7 +212,7 @@ mod tests {
         let record = Some(CommitRecord { version: ID.0, participants: vec![ShardId(5)] });
         assert_eq!(hex(encode_row(&record)), format!("0101{version}000000010000000000000005"));
         let key = Key(Table::Data, "k".into());
-        let prepared = Prepared {
+        let prepared = PreparedPart {
             primary: Some(ShardId(6)),
             principal: None,
             time_ms: 3,
@@ -224,7 +224,8 @@ mod tests {
                        00000001 00000000016b 010000000176 010000000000000004 01 0000000000000009";
         assert_eq!(hex(encode_row(&prepared)), fixture.replace(' ', ""));
         let failure = Failure { at: 1, cause: Cause::Overflow, found: Previous::Absent };
-        let finished = TxnOutcome::Finished(Finished { id: ID, version: None, repeated: true, verdict: Err(failure) });
+        let finished =
+            TxnOutcome::Finished(FinalOutcome { id: ID, version: None, repeated: true, verdict: Err(failure) });
         assert_eq!(hex(encode_row(&finished)), format!("0102{version}000101000000010301"));
         assert_eq!(xxhash_rust::xxh3::xxh3_64(&encode_row(&commands())), 1_950_888_141_231_732_558);
         assert_eq!(hex(encode_row(&Step::Attach(Key(Table::Data, "k".into()), 9))), "010800000000016b0000000000000009");

@@ -57,7 +57,7 @@ mod txn_history;
 use crate::{
     changelog::{Change, ChangeBatch, ChangeReader, RingSlot},
     command::{Command, Outcome, RequestId},
-    engine::{Cached, ColumnFamily, Engine, KeyspaceCache, View},
+    engine::{CachedRead, ColumnFamily, Engine, KeyspaceCache, View},
     entry::Entry,
     error::StorageError,
     keys::{self, MetaKind},
@@ -78,7 +78,7 @@ pub(crate) use scan::RowPager;
 pub use scan::{Row, Scan, ScanRange};
 pub use snapshot::ShardSnapshot;
 pub use snapshot::receive::{SnapshotReceiver, StagedSnapshot};
-pub use state::{Applied, ShardSpec, ShardState};
+pub use state::{AppliedState, ShardSpec, ShardState};
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -220,7 +220,7 @@ impl CpShard {
             operations_left = left;
             keys::write_data_key(&mut data_key, self.spec.keyspace, key);
             let found = self.engine.get_cached(ColumnFamily::Data, &data_key);
-            matches!(found, Ok(Cached::Known(row)) if !row.as_ref().is_some_and(expires_next))
+            matches!(found, Ok(CachedRead::Known(row)) if !row.as_ref().is_some_and(expires_next))
         };
         let is_known = |request: &Option<RequestId>| request.is_none_or(|request| dedup.is_cached(request.client));
         entries.iter().all(|entry| match &entry.payload {
@@ -305,9 +305,11 @@ impl CpShard {
     ///
     /// # Errors
     /// An engine error.
-    pub fn flushed(&self) -> Result<Applied, StorageError> {
+    pub fn flushed(&self) -> Result<AppliedState, StorageError> {
         let key = keys::meta_key(MetaKind::Position, self.spec.shard);
-        self.engine.get_persisted(ColumnFamily::Meta, &key)?.map_or_else(|| Ok(Applied::default()), Applied::decode)
+        self.engine
+            .get_persisted(ColumnFamily::Meta, &key)?
+            .map_or_else(|| Ok(AppliedState::default()), AppliedState::decode)
     }
 
     /// The entry of a key, unless it has expired by the shard's logged time. May block on disk I/O.
@@ -338,8 +340,8 @@ impl CpShard {
             self.between_batches(|| {
                 let Some(read_point) = self.read_point(key)? else { return Ok(Lookup::Known(GetResult::default())) };
                 match self.engine.read_row_cached(&data_key, &self.row_cache)? {
-                    Cached::Known(stored) => self.resolve(key, &read_point, stored).map(Lookup::Known),
-                    Cached::WouldBlock => Ok(Lookup::WouldBlock),
+                    CachedRead::Known(stored) => self.resolve(key, &read_point, stored).map(Lookup::Known),
+                    CachedRead::WouldBlock => Ok(Lookup::WouldBlock),
                 }
             })
         })?;

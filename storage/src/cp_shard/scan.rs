@@ -5,7 +5,7 @@
 //!
 //! There is no deadline: a scan pins old data, and its holder must end it.
 
-use super::state::{Applied, ShardSpec, ShardState};
+use super::state::{AppliedState, ShardSpec, ShardState};
 use crate::{
     engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     entry::Entry,
@@ -47,7 +47,7 @@ impl Row {
 /// A scan over one engine snapshot.
 pub struct Scan {
     rows: RowPager,
-    applied: Applied,
+    applied: AppliedState,
     change_next_seq: u64,
 }
 

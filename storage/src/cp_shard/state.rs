@@ -43,7 +43,7 @@ pub struct ShardSpec {
 
 /// A replica's applied position and membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedState {
     /// The last entry applied; `None` = nothing yet.
     pub position: Option<LogPosition>,
     /// The journal batch that held it.
@@ -52,7 +52,7 @@ pub struct Applied {
     pub membership: Bytes,
 }
 
-impl Applied {
+impl AppliedState {
     /// As stored under the position key.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -66,7 +66,7 @@ impl Applied {
         writer.finish()
     }
 
-    /// The reverse of [`Applied::encode`].
+    /// The reverse of [`AppliedState::encode`].
     ///
     /// # Errors
     /// Unknown format or malformed bytes.
@@ -74,20 +74,20 @@ impl Applied {
         let mut reader = Reader::open("position", bytes, FORMAT)?;
         let flags = reader.flags(HAS_POSITION)?;
         let position = if flags & HAS_POSITION != 0 { Some(reader.position()?) } else { None };
-        Ok(Applied { position, batch: BatchNumber(reader.u64()?), membership: reader.rest() })
+        Ok(AppliedState { position, batch: BatchNumber(reader.u64()?), membership: reader.rest() })
     }
 
     /// Reads the applied position from a view.
     pub(super) fn in_view(view: &dyn View, shard: ShardId) -> Result<Self, StorageError> {
         let stored = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::Position, shard))?;
-        stored.map_or_else(|| Ok(Applied::default()), Applied::decode)
+        stored.map_or_else(|| Ok(AppliedState::default()), AppliedState::decode)
     }
 }
 
 /// A shard's replicated state besides its rows, with its applied position and changelog bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardState {
-    pub applied: Applied,
+    pub applied: AppliedState,
     /// The highest version assigned.
     pub last_version: Version,
     /// The shard's logged time in Unix milliseconds: the only time used for expiry and request-id ages.
@@ -116,7 +116,7 @@ pub struct ShardState {
 impl Default for ShardState {
     fn default() -> Self {
         ShardState {
-            applied: Applied::default(),
+            applied: AppliedState::default(),
             last_version: Version::default(),
             logged_time_ms: 0,
             request_horizon_ms: 0,
@@ -154,7 +154,7 @@ impl ShardState {
 
     /// Reads the state from a view, except for `next_expiry_ms`.
     pub(super) fn in_view(view: &dyn View, spec: ShardSpec) -> Result<Self, StorageError> {
-        let mut state = ShardState { applied: Applied::in_view(view, spec.shard)?, ..ShardState::default() };
+        let mut state = ShardState { applied: AppliedState::in_view(view, spec.shard)?, ..ShardState::default() };
         if let Some(bytes) = view.get(ColumnFamily::Meta, &keys::meta_key(MetaKind::State, spec.shard))? {
             state.decode_replicated(bytes)?;
         }
@@ -251,7 +251,7 @@ mod tests {
 
     fn state() -> ShardState {
         ShardState {
-            applied: Applied {
+            applied: AppliedState {
                 position: Some(LogPosition { term: 1, index: 2 }),
                 batch: BatchNumber(3),
                 membership: "m".into(),
@@ -324,7 +324,7 @@ mod tests {
         let replicated = state.encode_replicated();
         bolero::check!().with_iterations(2_000).with_max_len(120).for_each(|input: &[u8]| {
             for bytes in raw_and_mutated(&applied, input) {
-                if let Ok(read) = Applied::decode(bytes.clone()) {
+                if let Ok(read) = AppliedState::decode(bytes.clone()) {
                     assert_eq!(read.encode(), bytes);
                 }
             }

@@ -23,8 +23,8 @@ mod writeback;
 pub use row_cache::{CacheUsage, KeyspaceCache, ReadSource, RowCache};
 
 use super::{
-    Batch, Cached, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest,
-    View,
+    Batch, CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange,
+    StageManifest, View,
 };
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -202,9 +202,9 @@ impl Shared {
         })
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8], reader: Reader<'_>) -> Result<CachedRead, StorageError> {
         match self.get_buffered(column, key, reader) {
-            Ok(value) => Ok(Cached::Known(value)),
+            Ok(value) => Ok(CachedRead::Known(value)),
             Err(generation) => self.get_cached_from_engine(column, key, generation, reader),
         }
     }
@@ -216,9 +216,9 @@ impl Shared {
         key: &[u8],
         generation: u64,
         reader: Reader<'_>,
-    ) -> Result<Cached, StorageError> {
+    ) -> Result<CachedRead, StorageError> {
         let found = self.engine.get_cached(column, key)?;
-        if let Cached::Known(value) = &found {
+        if let CachedRead::Known(value) = &found {
             self.fill_cache(column, key, value.as_ref(), generation, reader);
         }
         Ok(found)
@@ -252,7 +252,7 @@ impl Engine for Buffer {
         self.shared.get(column, key, None)
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         self.shared.get_cached(column, key, None)
     }
 
@@ -260,11 +260,11 @@ impl Engine for Buffer {
         self.shared.get(ColumnFamily::Data, key, Some(reader))
     }
 
-    fn read_row_cached(&self, key: &[u8], reader: &KeyspaceCache) -> Result<Cached, StorageError> {
+    fn read_row_cached(&self, key: &[u8], reader: &KeyspaceCache) -> Result<CachedRead, StorageError> {
         self.shared.get_cached(ColumnFamily::Data, key, Some(reader))
     }
 
-    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<Cached>, StorageError> {
+    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<CachedRead>, StorageError> {
         let (newest, generation) = {
             let memtables = self.shared.memtables.read();
             (memtables.get_all(ColumnFamily::Data, keys), memtables.generation)
@@ -273,7 +273,7 @@ impl Engine for Buffer {
         let mut found = Vec::with_capacity(keys.len());
         for (newest, key) in newest.into_iter().zip(keys) {
             found.push(match newest.or_else(|| self.shared.in_row_cache(ColumnFamily::Data, key, Some(reader))) {
-                Some(value) => Cached::Known(value),
+                Some(value) => CachedRead::Known(value),
                 None => self.shared.get_cached_from_engine(ColumnFamily::Data, key, generation, Some(reader))?,
             });
         }

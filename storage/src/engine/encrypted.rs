@@ -7,8 +7,8 @@
 //! plaintext by its bytes.
 
 use super::{
-    Cached, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest,
-    View,
+    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef,
+    StageManifest, View,
 };
 use crate::{
     cipher::{Cipher, OVERHEAD_BYTES, Place},
@@ -39,10 +39,10 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.decrypt(column, key, self.inner.get(column, key)?)
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         match self.inner.get_cached(column, key)? {
-            Cached::Known(stored) => self.decrypt(column, key, stored).map(Cached::Known),
-            Cached::WouldBlock => Ok(Cached::WouldBlock),
+            CachedRead::Known(stored) => self.decrypt(column, key, stored).map(CachedRead::Known),
+            CachedRead::WouldBlock => Ok(CachedRead::WouldBlock),
         }
     }
 

@@ -20,7 +20,7 @@ mod ingest;
 pub use disk::MemDisk;
 
 use super::{
-    Cached, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View,
+    CachedRead, ColumnFamily, Cursor, Direction, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View,
 };
 use crate::error::StorageError;
 use bytes::Bytes;
@@ -120,8 +120,8 @@ impl Engine for MemEngine {
         Ok(self.live.read().get(column, key))
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
-        self.get(column, key).map(Cached::Known)
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
+        self.get(column, key).map(CachedRead::Known)
     }
 
     fn get_persisted(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

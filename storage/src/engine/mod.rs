@@ -122,7 +122,7 @@ pub enum Direction {
 
 /// The result of a non-blocking read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cached {
+pub enum CachedRead {
     /// The value, or `None` if the key does not exist.
     Known(Option<Bytes>),
     /// The read needs disk I/O: retry on the blocking pool.
@@ -140,10 +140,10 @@ fn prefetch(row: &[u8]) {
     head.iter().step_by(CACHE_LINE_BYTES).chain(head.last()).for_each(|byte| _ = std::hint::black_box(*byte));
 }
 
-impl Cached {
+impl CachedRead {
     /// Prefetches the row into the CPU cache.
     pub fn prefetch(&self) {
-        if let Cached::Known(Some(row)) = self {
+        if let CachedRead::Known(Some(row)) = self {
             prefetch(row);
         }
     }
@@ -175,7 +175,7 @@ pub trait Engine: Send + Sync + 'static {
     fn get(&self, column: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// The current value of a key, without disk I/O.
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError>;
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError>;
 
     /// [`Engine::get`] in the `data` column family for a client read, which the row cache counts and may cache.
     fn read_row(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Option<Bytes>, StorageError> {
@@ -183,12 +183,12 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// [`Engine::read_row`] without disk I/O.
-    fn read_row_cached(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<Cached, StorageError> {
+    fn read_row_cached(&self, key: &[u8], _reader: &KeyspaceCache) -> Result<CachedRead, StorageError> {
         self.get_cached(ColumnFamily::Data, key)
     }
 
     /// [`Engine::read_row_cached`] of each of `keys`, in their order.
-    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<Cached>, StorageError> {
+    fn read_rows_cached(&self, keys: &[&[u8]], reader: &KeyspaceCache) -> Result<Vec<CachedRead>, StorageError> {
         keys.iter().map(|key| self.read_row_cached(key, reader)).collect()
     }
 

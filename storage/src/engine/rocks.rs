@@ -21,7 +21,7 @@ mod snapshot;
 
 pub use options::RocksOptions;
 
-use super::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest, View};
+use super::{CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, RowRef, StageManifest, View};
 use crate::error::StorageError;
 use bytes::Bytes;
 use error::{Health, engine_error};
@@ -185,10 +185,10 @@ impl Engine for RocksEngine {
         self.read(column, key, &self.read_all).map_err(|error| engine_error("read", &error))
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         match self.read(column, key, &self.read_cached) {
-            Ok(value) => Ok(Cached::Known(value)),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Cached::WouldBlock),
+            Ok(value) => Ok(CachedRead::Known(value)),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(CachedRead::WouldBlock),
             Err(error) => Err(engine_error("read", &error)),
         }
     }

@@ -14,7 +14,7 @@ mod script;
 
 pub use script::run_script;
 
-use super::{Batch, Cached, ColumnFamily, Direction, Engine, KeyRange, StageManifest, View};
+use super::{Batch, CachedRead, ColumnFamily, Direction, Engine, KeyRange, StageManifest, View};
 use crate::error::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -355,16 +355,23 @@ fn persisted_reads_survive_a_restart(fixture: &mut dyn Fixture) {
 
 fn cached_reads_are_correct_or_would_block(fixture: &mut dyn Fixture) {
     fixture.engine().write(&puts(ColumnFamily::Data, &[("a", "1")])).unwrap();
-    assert_eq!(fixture.engine().get_cached(ColumnFamily::Data, b"a").unwrap(), Cached::Known(Some(Bytes::from("1"))));
+    assert_eq!(
+        fixture.engine().get_cached(ColumnFamily::Data, b"a").unwrap(),
+        CachedRead::Known(Some(Bytes::from("1")))
+    );
     fixture.engine().flush().unwrap();
     fixture.reopen();
     let engine = fixture.engine();
     let cold = engine.get_cached(ColumnFamily::Data, b"a").unwrap();
-    assert!(matches!(&cold, Cached::WouldBlock) || cold == Cached::Known(Some(Bytes::from("1"))), "{cold:?}");
+    assert!(matches!(&cold, CachedRead::WouldBlock) || cold == CachedRead::Known(Some(Bytes::from("1"))), "{cold:?}");
     let absent = engine.get_cached(ColumnFamily::Data, b"absent").unwrap();
-    assert!(matches!(&absent, Cached::WouldBlock | Cached::Known(None)), "{absent:?}");
+    assert!(matches!(&absent, CachedRead::WouldBlock | CachedRead::Known(None)), "{absent:?}");
     assert_eq!(get(engine, ColumnFamily::Data, "a").as_deref(), Some("1"));
-    assert_eq!(engine.get_cached(ColumnFamily::Data, b"a").unwrap(), Cached::Known(Some(Bytes::from("1"))), "warm now");
+    assert_eq!(
+        engine.get_cached(ColumnFamily::Data, b"a").unwrap(),
+        CachedRead::Known(Some(Bytes::from("1"))),
+        "warm now"
+    );
 }
 
 fn failed_flush_is_a_sticky_background_error(fixture: &mut dyn Fixture) {

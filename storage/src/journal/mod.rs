@@ -39,7 +39,7 @@ mod write;
 pub mod suite;
 
 pub use file::FileJournal;
-pub use fs::sim::{MemDisk, SECTOR_BYTES, Unsynced};
+pub use fs::sim::{MemDisk, SECTOR_BYTES, UnsyncedChange};
 pub use inspect::contents;
 pub use mem::MemJournal;
 pub use options::JournalOptions;

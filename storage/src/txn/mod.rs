@@ -327,7 +327,7 @@ pub fn without_large_values(verdict: &Verdict) -> Verdict {
 
 /// The final outcome of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finished {
+pub struct FinalOutcome {
     /// The attempt that produced it.
     pub id: TxnId,
     /// The version of its writes; `None` if it failed or is read-only.
@@ -345,7 +345,7 @@ pub enum TxnOutcome {
         stamp: Stamp,
         verdict: Verdict,
     },
-    Finished(Finished),
+    Finished(FinalOutcome),
     /// Another transaction holds a conflicting lock. Nothing happened.
     Locked,
     /// This attempt can never commit.

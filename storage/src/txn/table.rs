@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 /// A part that waits for its decision, or a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedPart {
     /// `None` for a reservation.
     pub(crate) primary: Option<ShardId>,
     pub(crate) principal: Option<Arc<str>>,
@@ -108,7 +108,7 @@ impl Release {
 
 #[derive(Debug)]
 struct Holder {
-    prepared: Prepared,
+    prepared: PreparedPart,
     signal: watch::Sender<()>,
 }
 
@@ -162,11 +162,11 @@ impl Records {
         Ok(records)
     }
 
-    pub(crate) fn get(&self, id: TxnId) -> Option<&Prepared> {
+    pub(crate) fn get(&self, id: TxnId) -> Option<&PreparedPart> {
         self.holders.get(&id).map(|holder| &holder.prepared)
     }
 
-    fn insert(&mut self, id: TxnId, prepared: Prepared) {
+    fn insert(&mut self, id: TxnId, prepared: PreparedPart) {
         for (key, _) in &prepared.footprint.keys {
             self.by_key.entry(key.clone()).or_default().push(id);
         }
@@ -284,7 +284,7 @@ impl TxnTable {
         self.unlocked_phase().is_none()
     }
 
-    pub(crate) fn insert(&self, id: TxnId, prepared: Prepared) {
+    pub(crate) fn insert(&self, id: TxnId, prepared: PreparedPart) {
         self.phase.fetch_or(1, Ordering::SeqCst);
         self.write().insert(id, prepared);
     }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kvorum_api::GroupId;
 use kvorum_storage::StorageError;
 use kvorum_storage::journal::{
-    BatchNumber, Completion, Journal, LogRecord, MemDisk, MemJournal, MetaRecord, Step, Unsynced,
+    BatchNumber, Completion, Journal, LogRecord, MemDisk, MemJournal, MetaRecord, Step, UnsyncedChange,
 };
 use proptest::prelude::*;
 
@@ -171,8 +171,8 @@ fn a_torn_batch_in_a_recycled_segment_never_shows_the_old_record() {
         }
         assert_eq!(journal.step(), Step::Written);
         disk.lose_power(|unsynced| match unsynced {
-            Unsynced::Sector { sector, .. } => kept >> sector & 1 == 1,
-            Unsynced::Name { .. } => true,
+            UnsyncedChange::Sector { sector, .. } => kept >> sector & 1 == 1,
+            UnsyncedChange::Name { .. } => true,
         });
         let journal = MemJournal::open(disk, tiny()).unwrap();
         let found = journal.entries(GROUP, 0..99, usize::MAX).unwrap();

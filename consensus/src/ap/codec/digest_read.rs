@@ -16,7 +16,7 @@ use kvorum_storage::{
     Entry, EntryDigest,
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
     },
     message,
 };
@@ -50,7 +50,7 @@ impl Field for DigestReadRequest {
         writer.rest(&encode_versions(&self.digests));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(DigestReadRequest { epoch: reader.u64()?, digests: decode_versions(reader.rest())? })
     }
 }
@@ -65,7 +65,7 @@ impl DigestReadResponse {
     }
 
     /// Decodes the response to a request with `key_count` keys.
-    pub(crate) fn decode(bytes: Bytes, key_count: usize) -> Decoded<Self> {
+    pub(crate) fn decode(bytes: Bytes, key_count: usize) -> DecodeResult<Self> {
         let mut reader = Reader::open("digest read response", bytes, FORMAT)?;
         let header = Field::get(&mut reader)?;
         Ok(DigestReadResponse { header, indexes: decode_indexes(reader.rest(), key_count)? })

@@ -24,10 +24,10 @@ use bytes::Bytes;
 use kvorum_api::{PlacementRange, Stamp, StartCount, Version, VersionVector};
 use kvorum_storage::{
     Entry, EntryDigest,
-    ap_shard::Superseded,
+    ap_shard::SupersededWrite,
     codec::{
         Reader, Writer,
-        field::{Decoded, Field, decode, encode, encode_list},
+        field::{DecodeResult, Field, decode, encode, encode_list},
     },
     message, record,
 };
@@ -47,7 +47,7 @@ pub(super) struct ReplyHeader {
 pub(super) struct ReplicateResponse {
     pub(super) header: ReplyHeader,
     /// Writes that had no effect because a newer entry exists.
-    pub(super) superseded: Vec<Superseded>,
+    pub(super) superseded: Vec<SupersededWrite>,
 }
 
 /// Requests a replica's entry for one key.
@@ -126,7 +126,7 @@ message!(u64, FORMAT, "notice of an unclean restart", encode_boot, decode_boot);
 
 record!(ReplyHeader { epoch, is_joint });
 record!(ReplicateResponse { header, superseded });
-record!(Superseded as Ap { position, by, is_concurrent });
+record!(SupersededWrite as Ap { position, by, is_concurrent });
 record!(RangeDigest { range as Ap, rows, digest });
 record!(PlacementRange as Ap { start, end });
 record!(EnterJoint { epoch, commit });
@@ -151,7 +151,7 @@ impl Field for ReadRequest {
         writer.rest(&self.key);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let epoch = reader.u64()?;
         let known_digest = match reader.u8()? {
             0 => None,
@@ -174,7 +174,7 @@ impl Field for ReadResponse {
         self.covers.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let header = Field::get(reader)?;
         let is_same = Field::get(reader)?;
         let newer = Field::get(reader)?;
@@ -192,7 +192,7 @@ pub(super) fn encode_range_digests(ranges: &[RangeDigest]) -> Bytes {
     encode_list(FORMAT, ranges)
 }
 
-pub(super) fn decode_range_digests(bytes: Bytes) -> Decoded<Vec<RangeDigest>> {
+pub(super) fn decode_range_digests(bytes: Bytes) -> DecodeResult<Vec<RangeDigest>> {
     decode("range digests", bytes, FORMAT)
 }
 
@@ -212,7 +212,7 @@ pub(super) fn encode_versions(versions: &[(Bytes, EntryDigest)]) -> Bytes {
     writer.finish()
 }
 
-pub(super) fn decode_versions(bytes: Bytes) -> Decoded<Vec<(Bytes, EntryDigest)>> {
+pub(super) fn decode_versions(bytes: Bytes) -> DecodeResult<Vec<(Bytes, EntryDigest)>> {
     let mut reader = Reader::open("versions of entries", bytes, FORMAT)?;
     let versions: Vec<(Bytes, Version)> = Field::get(&mut reader)?;
     let has_marks = !reader.is_at_end();
@@ -231,7 +231,7 @@ pub(super) fn encode_indexes(indexes: &[usize]) -> Bytes {
 }
 
 /// Decodes indexes into a list of `length` items.
-pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> Decoded<Vec<usize>> {
+pub(super) fn decode_indexes(bytes: Bytes, length: usize) -> DecodeResult<Vec<usize>> {
     let mut reader = Reader::open("list indexes", bytes, FORMAT)?;
     let indexes: Vec<u32> = Field::get(&mut reader)?;
     reader.end()?;
@@ -303,8 +303,8 @@ mod tests {
             let versions: Vec<(Bytes, EntryDigest)> = versions.collect();
             prop_assert_eq!(decode_versions(encode_versions(&versions)), Ok(versions));
             let superseded =
-                |index: &usize| Superseded { position: *index as u32, by: Stamp(last), is_concurrent: is_same };
-            let superseded: Vec<Superseded> = indexes.iter().map(superseded).collect();
+                |index: &usize| SupersededWrite { position: *index as u32, by: Stamp(last), is_concurrent: is_same };
+            let superseded: Vec<SupersededWrite> = indexes.iter().map(superseded).collect();
             let replicated = ReplicateResponse { header, superseded };
             prop_assert_eq!(ReplicateResponse::decode(replicated.encode()), Ok(replicated));
             let enter_joint = EnterJoint { epoch: last, commit: is_same };
@@ -351,7 +351,7 @@ mod tests {
         let header = ReplyHeader { epoch: 5, is_joint: true };
         let replicated = ReplicateResponse {
             header,
-            superseded: vec![Superseded { position: 7, by: Stamp(8), is_concurrent: true }],
+            superseded: vec![SupersededWrite { position: 7, by: Stamp(8), is_concurrent: true }],
         };
         #[rustfmt::skip]
         let fixture: &[u8] = &[

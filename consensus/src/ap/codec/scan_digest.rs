@@ -19,7 +19,7 @@ use kvorum_storage::{
     EntryDigest,
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
     },
     message, record,
 };
@@ -57,7 +57,7 @@ impl Field for ScanDigestRequest {
         writer.rest(&encode_range_digests(std::slice::from_ref(&self.range_digest)));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let epoch = Field::get(reader)?;
         let reverse = Field::get(reader)?;
         match <[RangeDigest; 1]>::try_from(decode_range_digests(reader.rest())?) {
@@ -73,7 +73,7 @@ impl Field<Ap> for RangeRows {
         writer.bytes(&encode_versions(&self.1));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok((Field::<Ap>::get(reader)?, decode_versions(reader.bytes()?)?))
     }
 }

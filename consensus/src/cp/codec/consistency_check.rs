@@ -3,7 +3,7 @@
 use super::FORMAT;
 use bytes::Bytes;
 use kvorum_storage::{
-    codec::field::{Decoded, decode, encode_list},
+    codec::field::{DecodeResult, decode, encode_list},
     message, tagged,
 };
 
@@ -34,7 +34,7 @@ pub fn encode_hash_check_request(hashes: &[AppliedHash]) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_hash_check_request(bytes: Bytes) -> Decoded<Vec<AppliedHash>> {
+pub fn decode_hash_check_request(bytes: Bytes) -> DecodeResult<Vec<AppliedHash>> {
     decode("hash check request", bytes, FORMAT)
 }
 

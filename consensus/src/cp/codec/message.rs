@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvorum_storage::{
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
     },
     journal::LogRecord,
     message, record, tagged,
@@ -98,7 +98,7 @@ pub fn encode_append(request: &AppendEntriesRequest<Types>, extras: &AppendExtra
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_append(bytes: Bytes) -> Decoded<(AppendEntriesRequest<Types>, AppendExtras)> {
+pub fn decode_append(bytes: Bytes) -> DecodeResult<(AppendEntriesRequest<Types>, AppendExtras)> {
     let (mut reader, format) = Reader::open_up_to("append", bytes, APPEND_WITH_DELETES_AHEAD)?;
     let vote: Vote = Field::get(&mut reader)?;
     let prev_log_id: Option<LogId> = Field::get(&mut reader)?;
@@ -135,7 +135,7 @@ pub fn encode_append_reply(reply: &AppendEntriesResponse<Types>, extras: &ReplyE
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_append_reply(bytes: Bytes) -> Decoded<(AppendEntriesResponse<Types>, ReplyExtras)> {
+pub fn decode_append_reply(bytes: Bytes) -> DecodeResult<(AppendEntriesResponse<Types>, ReplyExtras)> {
     let mut reader = Reader::open("append reply", bytes, FORMAT)?;
     let extras = Field::get(&mut reader)?;
     Ok((reader.last_field()?, extras))
@@ -148,7 +148,7 @@ impl Field<Raft> for TransferLeaderRequest<Types> {
         self.last_log_id().copied().put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(TransferLeaderRequest::new(Field::get(reader)?, Field::get(reader)?, Field::get(reader)?))
     }
 }
@@ -170,7 +170,7 @@ impl Field<Raft> for TransferReply {
         }
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(match reader.u8()? {
             0 => Ok(()),
             1 => Err(TransferLeaderError::VoteChanged { expected: Field::get(reader)?, actual: Field::get(reader)? }),
@@ -188,7 +188,7 @@ impl Field<Micros> for Duration {
         writer.u64(self.as_micros() as u64);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(Duration::from_micros(reader.u64()?))
     }
 }

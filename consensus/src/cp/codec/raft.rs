@@ -9,7 +9,7 @@ use kvorum_storage::{
     StorageError,
     codec::{
         self, Reader, Writer,
-        field::{Decoded, Field, decode, encode},
+        field::{DecodeResult, Field, decode, encode},
     },
     command::Proposal,
     journal::LogRecord,
@@ -34,7 +34,7 @@ impl Field<Raft> for LogId {
         writer.position(position(self));
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(log_id(reader.position()?))
     }
 }
@@ -46,7 +46,7 @@ impl Field<Raft> for Vote {
         self.committed.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let term = reader.u64()?;
         let voted_for = reader.u64()?;
         Ok(if bool::get(reader)? { Vote::new_committed(term, voted_for) } else { Vote::new(term, voted_for) })
@@ -60,7 +60,7 @@ impl Field<Raft> for Membership {
         members.put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let configs: Vec<BTreeSet<u64>> = Field::get(reader)?;
         let members: BTreeMap<u64, Member> = Field::get(reader)?;
         // An uninitialized group has an empty membership, which `Membership::new` refuses.
@@ -77,7 +77,7 @@ impl Field<Raft> for StoredMembership {
         self.membership().put(writer);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(StoredMembership::new(Field::get(reader)?, Field::get(reader)?))
     }
 }
@@ -92,7 +92,7 @@ pub fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_stored_membership(bytes: Bytes) -> Decoded<StoredMembership> {
+pub fn decode_stored_membership(bytes: Bytes) -> DecodeResult<StoredMembership> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
     }
@@ -133,7 +133,7 @@ pub fn encode_entry(entry: &Entry) -> LogRecord {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_entry(record: LogRecord) -> Decoded<Entry> {
+pub fn decode_entry(record: LogRecord) -> DecodeResult<Entry> {
     const WHAT: &str = "Raft log entry";
     let log_id = LogId::new_term_index(record.term, record.index);
     let payload: Payload = match record.payload.first() {

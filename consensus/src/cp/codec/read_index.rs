@@ -2,7 +2,7 @@
 
 use super::FORMAT;
 use bytes::Bytes;
-use kvorum_storage::codec::field::{Decoded, decode, encode};
+use kvorum_storage::codec::field::{DecodeResult, decode, encode};
 
 /// Encodes a request for the index a follower must apply to see every write acknowledged before the request.
 #[must_use]
@@ -14,7 +14,7 @@ pub fn encode_read_index_request() -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_read_index_request(bytes: Bytes) -> Decoded<()> {
+pub fn decode_read_index_request(bytes: Bytes) -> DecodeResult<()> {
     decode("read index request", bytes, FORMAT)
 }
 
@@ -28,7 +28,7 @@ pub fn encode_read_index_reply(index: u64) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_read_index_reply(bytes: Bytes) -> Decoded<u64> {
+pub fn decode_read_index_reply(bytes: Bytes) -> DecodeResult<u64> {
     decode("read index reply", bytes, FORMAT)
 }
 

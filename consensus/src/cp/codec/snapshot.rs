@@ -12,7 +12,7 @@ use bytes::Bytes;
 use kvorum_storage::{
     codec::{
         Reader, Writer,
-        field::{Decoded, Field},
+        field::{DecodeResult, Field},
     },
     message, record,
 };
@@ -74,7 +74,7 @@ impl Field for SnapshotChunk {
         writer.rest(&self.bytes);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         Ok(SnapshotChunk { session: reader.u64()?, number: reader.u64()?, bytes: reader.rest() })
     }
 }

@@ -9,7 +9,7 @@ use super::FORMAT;
 use bytes::Bytes;
 use kvorum_api::{GroupId, ReplicaId};
 use kvorum_storage::{
-    codec::field::{Decoded, decode, encode_list},
+    codec::field::{DecodeResult, decode, encode_list},
     record,
 };
 
@@ -32,7 +32,7 @@ pub fn encode_term_checks(checks: &[TermCheck]) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_term_checks(bytes: Bytes) -> Decoded<Vec<TermCheck>> {
+pub fn decode_term_checks(bytes: Bytes) -> DecodeResult<Vec<TermCheck>> {
     decode("term checks", bytes, FORMAT)
 }
 
@@ -46,7 +46,7 @@ pub fn encode_confirmations(confirmations: &[bool]) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_confirmations(bytes: Bytes) -> Decoded<Vec<bool>> {
+pub fn decode_confirmations(bytes: Bytes) -> DecodeResult<Vec<bool>> {
     decode("answers to term checks", bytes, FORMAT)
 }
 

@@ -21,7 +21,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use kvorum_storage::{
     Outcome, StorageError,
     command::Command,
-    cp_shard::{Applied, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
+    cp_shard::{AppliedState, LogPayload, LoggedEntry, ShardSnapshot, StagedSnapshot},
     journal::BatchNumber,
     planted,
 };
@@ -67,7 +67,7 @@ pub struct StateMachine {
 
 /// Builds a metadata-only snapshot, from which openraft derives how far the log may be purged.
 pub struct SnapshotBuilder {
-    applied: Applied,
+    applied: AppliedState,
 }
 
 /// The next entries to apply and their responders.
@@ -212,7 +212,7 @@ fn stored(log_id: LogId, membership: &Membership) -> StoredMembership {
 }
 
 /// The metadata of a snapshot at `applied`; `None` if nothing is applied yet.
-fn meta_of(applied: &Applied) -> Result<Option<SnapshotMeta>, StorageError> {
+fn meta_of(applied: &AppliedState) -> Result<Option<SnapshotMeta>, StorageError> {
     let Some(position) = applied.position else { return Ok(None) };
     let last_membership = decode_stored_membership(applied.membership.clone())?;
     Ok(Some(SnapshotMeta { last_log_id: Some(log_id(position)), last_membership }))

@@ -25,12 +25,12 @@ pub struct DropState {
     /// Counts the freezes and their ends. The shards log it.
     pub epoch: u64,
     /// Set while the name is hidden.
-    pub dropped: Option<Dropped>,
+    pub dropped: Option<UndoableDrop>,
 }
 
 /// A drop that can still be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Dropped {
+pub struct UndoableDrop {
     /// Unix milliseconds, for display only.
     pub at_ms: u64,
     /// The time until the purge, as last recorded.
@@ -75,7 +75,7 @@ pub enum DropCommand {
 }
 
 record!(DropState { is_protected, epoch, dropped });
-record!(Dropped { at_ms, left_ms, is_forced, is_name_reused });
+record!(UndoableDrop { at_ms, left_ms, is_forced, is_name_reused });
 record!(DropId { keyspace, epoch });
 tagged!(DropCommand {
     1 => Protect { name, is_protected },
@@ -136,13 +136,13 @@ impl ClusterMap {
     }
 
     /// The keyspaces that can be undropped, by id.
-    pub fn dropped_keyspaces(&self) -> impl Iterator<Item = (&KeyspaceRow, Dropped)> {
+    pub fn dropped_keyspaces(&self) -> impl Iterator<Item = (&KeyspaceRow, UndoableDrop)> {
         self.keyspaces.values().filter_map(|row| Some((row, row.options.drop.dropped?)))
     }
 
     /// The drop of a shard's keyspace, if that is dropped and not yet purged.
     #[must_use]
-    pub fn drop_of(&self, shard: ShardId) -> Option<Dropped> {
+    pub fn drop_of(&self, shard: ShardId) -> Option<UndoableDrop> {
         self.keyspaces.get(&self.shards.get(&shard)?.keyspace)?.options.drop.dropped
     }
 }

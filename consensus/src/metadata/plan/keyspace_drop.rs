@@ -7,7 +7,7 @@ use super::{
     PlanBuilder,
     keyspace_spec::{check_name, invalid},
 };
-use crate::metadata::{DropCommand, DropId, DropState, Dropped, KeyspaceRow, Row, RowEdit, RowKey};
+use crate::metadata::{DropCommand, DropId, DropState, KeyspaceRow, Row, RowEdit, RowKey, UndoableDrop};
 use kvorum_api::{AdminError, KeyspaceId};
 
 impl<'a> PlanBuilder<'a> {
@@ -30,7 +30,7 @@ impl<'a> PlanBuilder<'a> {
             }
             DropCommand::Finish { id, keep_ms, is_forced } => {
                 let dropped =
-                    Dropped { at_ms: now_ms, left_ms: *keep_ms, is_forced: *is_forced, is_name_reused: false };
+                    UndoableDrop { at_ms: now_ms, left_ms: *keep_ms, is_forced: *is_forced, is_name_reused: false };
                 self.finish_drop(*id, dropped)?;
             }
             DropCommand::Undrop { id, name } => self.undrop(*id, name)?,
@@ -72,7 +72,7 @@ impl<'a> PlanBuilder<'a> {
         for (row, dropped) in self.map.dropped_keyspaces() {
             if row.name == name && row.id < taker && !dropped.is_name_reused && !purged.contains(&row.id) {
                 let mut row = row.clone();
-                row.options.drop.dropped = Some(Dropped { is_name_reused: true, ..dropped });
+                row.options.drop.dropped = Some(UndoableDrop { is_name_reused: true, ..dropped });
                 self.put(Row::Keyspace(row));
             }
         }
@@ -91,7 +91,7 @@ impl<'a> PlanBuilder<'a> {
         }
     }
 
-    fn finish_drop(&mut self, id: DropId, dropped: Dropped) -> Result<(), AdminError> {
+    fn finish_drop(&mut self, id: DropId, dropped: UndoableDrop) -> Result<(), AdminError> {
         let Some(row) = self.map.keyspaces.get(&id.keyspace) else { return Ok(()) };
         if self.frozen(id).is_none() {
             let problem = format!("{} was not dropped, because the drop was cancelled meanwhile: repeat it", row.name);
@@ -140,7 +140,7 @@ impl<'a> PlanBuilder<'a> {
         if left_ms == 0 {
             self.purge(row.id, now_ms);
         } else {
-            let dropped = Dropped { left_ms: left_ms.min(dropped.left_ms), ..dropped };
+            let dropped = UndoableDrop { left_ms: left_ms.min(dropped.left_ms), ..dropped };
             self.put_drop_state(row, DropState { dropped: Some(dropped), ..row.options.drop });
         }
     }

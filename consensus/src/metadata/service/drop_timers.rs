@@ -135,11 +135,11 @@ impl MetadataService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::{BootstrapConfig, Dropped, KeyspaceSpec, NodeRow, plan::plan_bootstrap};
+    use crate::metadata::{BootstrapConfig, KeyspaceSpec, NodeRow, UndoableDrop, plan::plan_bootstrap};
 
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    fn frozen(dropped: Option<Dropped>) -> (ClusterMap, DropId) {
+    fn frozen(dropped: Option<UndoableDrop>) -> (ClusterMap, DropId) {
         let node = NodeRow::of_this_build(NodeId(1), "a:1".to_owned(), "a:2".to_owned(), String::new(), 0);
         let config = BootstrapConfig { nodes: vec![node], keyspaces: vec![("k".to_owned(), KeyspaceSpec::default())] };
         let mut map = ClusterMap::default();
@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn purge_goes_by_elapsed_time_and_not_by_the_date_of_the_drop() {
-        let (map, id) = frozen(Some(Dropped { at_ms: 1, left_ms: 7_200_000, is_forced: false, is_name_reused: false }));
+        let (map, id) =
+            frozen(Some(UndoableDrop { at_ms: 1, left_ms: 7_200_000, is_forced: false, is_name_reused: false }));
         let mut timers = DropTimers::default();
         let start = Instant::now();
         assert_eq!(timers.advance(&map, start), []);

@@ -25,7 +25,7 @@ use kvorum_api::{GroupId, ReplicaId};
 use kvorum_storage::{
     codec::{
         Reader, Writer,
-        field::{Decoded, Field, decode, put_list},
+        field::{DecodeResult, Field, decode, put_list},
     },
     record,
 };
@@ -80,7 +80,7 @@ impl Field for HeartbeatOutcome {
         writer.bytes(bytes);
     }
 
-    fn get(reader: &mut Reader) -> Decoded<Self> {
+    fn get(reader: &mut Reader) -> DecodeResult<Self> {
         let number = reader.u8()?;
         let bytes = reader.bytes()?;
         let text = || String::from_utf8_lossy(&bytes).into_owned();
@@ -107,7 +107,7 @@ pub fn encode_heartbeats(heartbeats: &[Heartbeat]) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_heartbeats(bytes: Bytes) -> Decoded<Vec<Heartbeat>> {
+pub fn decode_heartbeats(bytes: Bytes) -> DecodeResult<Vec<Heartbeat>> {
     decode("heartbeats", bytes, FORMAT)
 }
 
@@ -123,7 +123,7 @@ pub fn encode_outcomes(outcomes: &[HeartbeatOutcome]) -> Bytes {
 ///
 /// # Errors
 /// Malformed input.
-pub fn decode_outcomes(bytes: Bytes) -> Decoded<Vec<HeartbeatOutcome>> {
+pub fn decode_outcomes(bytes: Bytes) -> DecodeResult<Vec<HeartbeatOutcome>> {
     decode("outcomes of heartbeats", bytes, FORMAT)
 }
 
@@ -131,7 +131,7 @@ pub fn decode_outcomes(bytes: Bytes) -> Decoded<Vec<HeartbeatOutcome>> {
 ///
 /// # Errors
 /// Malformed input.
-pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> Decoded<Bytes>
+pub async fn handle_heartbeats<F>(payload: Bytes, handler: impl Fn(Heartbeat) -> F) -> DecodeResult<Bytes>
 where
     F: Future<Output = HeartbeatOutcome>,
 {

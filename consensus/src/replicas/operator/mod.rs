@@ -44,7 +44,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a shard's operator is waiting for.
 #[derive(Debug, Error)]
-enum StepBlocked {
+enum StepBlocker {
     #[error("{0}")]
     Wait(String),
     #[error("its group is hibernated, and its last leader's node has not woken it yet")]
@@ -120,7 +120,7 @@ impl CpReplica {
     }
 
     /// Takes the next step, if this replica leads.
-    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), StepBlocked> {
+    async fn take_step(&self, metadata: &MetadataService, map: &ClusterMap) -> Result<(), StepBlocker> {
         if self.group().is_none() {
             return self.wake_for_operator(map);
         }
@@ -133,7 +133,7 @@ impl CpReplica {
         };
         match self.next_step(map, &view) {
             None => return Ok(()),
-            Some(OperatorStep::Wait(why)) => return Err(StepBlocked::Wait(why)),
+            Some(OperatorStep::Wait(why)) => return Err(StepBlocker::Wait(why)),
             Some(_) => {}
         }
         // A joint configuration is completed regardless of the map, even if the metadata group is unavailable.
@@ -147,14 +147,14 @@ impl CpReplica {
         )
         .await?;
         if confirmed.term != precondition.term {
-            return Err(StepBlocked::NewTerm);
+            return Err(StepBlocker::NewTerm);
         }
         if fresh.is_none() && view.voters.len() == 1 {
-            return Err(StepBlocked::JointFinished);
+            return Err(StepBlocker::JointFinished);
         }
         match self.next_step(map, &view) {
             None => Ok(()),
-            Some(OperatorStep::Wait(why)) => Err(StepBlocked::Wait(why)),
+            Some(OperatorStep::Wait(why)) => Err(StepBlocker::Wait(why)),
             Some(OperatorStep::End(ending)) => match operator {
                 Some(operator) => Ok(report_operator_result(metadata, operator, ending).await?),
                 None => Ok(()),
@@ -180,7 +180,7 @@ impl CpReplica {
         step: OperatorStep,
         added: Option<(ReplicaId, NodeId)>,
         precondition: ChangePrecondition,
-    ) -> Result<(), StepBlocked> {
+    ) -> Result<(), StepBlocker> {
         match (step, added) {
             (OperatorStep::AddLearner(_), Some(member)) => {
                 let is_lost = |node| self.context.liveness.is_lost(node);
@@ -195,14 +195,14 @@ impl CpReplica {
             }
             (OperatorStep::StepDown, _) => match group.transfer_leadership(self.context.timing.election_max).await {
                 true => Ok(()),
-                false => Err(StepBlocked::NoSuccessor),
+                false => Err(StepBlocker::NoSuccessor),
             },
             (OperatorStep::TransferLeader(node), _) => {
                 let transferee = self.assignment().config.replica_on(node);
-                let transferee = transferee.ok_or(StepBlocked::NoReplica(node))?;
+                let transferee = transferee.ok_or(StepBlocker::NoReplica(node))?;
                 match leadership::transfer_leader_to(group, transferee).await {
                     true => Ok(()),
-                    false => Err(StepBlocked::NotReady(node)),
+                    false => Err(StepBlocker::NotReady(node)),
                 }
             }
             (OperatorStep::AddLearner(_) | OperatorStep::Wait(_) | OperatorStep::End(_), _) => Ok(()),
@@ -210,7 +210,7 @@ impl CpReplica {
     }
 
     /// Wakes a hibernated group. Only the node that would wake it for an expiry does so.
-    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), StepBlocked> {
+    fn wake_for_operator(&self, map: &ClusterMap) -> Result<(), StepBlocker> {
         let is_mine = wakes_for_expiry(self.last_known_leader(), &self.members(), self.context.me());
         if let (true, Waker::Here(mode)) = (is_mine, self.waker()) {
             self.spawn_wake(mode);
@@ -222,7 +222,7 @@ impl CpReplica {
             self.spawn_wake(WakeMode::Campaign);
             return Ok(());
         }
-        Err(StepBlocked::Hibernated)
+        Err(StepBlocker::Hibernated)
     }
 }
 

@@ -21,7 +21,7 @@ pub struct Hop {
 }
 
 /// The result of a search.
-pub struct Found {
+pub struct SearchResult {
     pub cycle: Option<Vec<Hop>>,
     /// Whether every start was tried.
     pub is_exhaustive: bool,
@@ -81,7 +81,7 @@ pub fn shortest(
     order: Order,
     steps_max: usize,
     budget: &mut Reservation,
-) -> Result<Found, Limit> {
+) -> Result<SearchResult, Limit> {
     let automaton = Automaton::new(shape, order);
     let positions = component.links.len() * automaton.states;
     let mut search = Search {
@@ -102,11 +102,11 @@ pub fn shortest(
             break;
         }
         if search.steps > steps_max {
-            return Ok(Found { cycle, is_exhaustive: false });
+            return Ok(SearchResult { cycle, is_exhaustive: false });
         }
         cycle = search.through(start, length_max).or(cycle);
     }
-    Ok(Found { cycle, is_exhaustive: true })
+    Ok(SearchResult { cycle, is_exhaustive: true })
 }
 
 struct Search<'a> {

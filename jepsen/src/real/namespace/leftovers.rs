@@ -37,7 +37,7 @@ fn orphaned(names: impl Iterator<Item = String>) -> Vec<String> {
 
 /// What was cleaned up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
+pub struct Cleanup {
     /// Namespaces that were removed.
     pub namespaces: usize,
     /// Processes killed in them.
@@ -48,11 +48,11 @@ pub struct Cleaned {
 ///
 /// # Errors
 /// There are such namespaces, and this user cannot remove them.
-pub fn clean(host: &Host) -> Result<Cleaned> {
+pub fn clean(host: &Host) -> Result<Cleanup> {
     // The directory does not exist until the first namespace is created.
-    let Ok(entries) = fs::read_dir(NAMES) else { return Ok(Cleaned::default()) };
+    let Ok(entries) = fs::read_dir(NAMES) else { return Ok(Cleanup::default()) };
     let names = orphaned(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
-    let mut cleaned = Cleaned::default();
+    let mut cleaned = Cleanup::default();
     if names.is_empty() {
         return Ok(cleaned);
     }

@@ -26,7 +26,7 @@ use super::{
 use anyhow::{Context, Result, bail};
 pub use host::Host;
 use host::Ip;
-pub use leftovers::{Cleaned, clean};
+pub use leftovers::{Cleanup, clean};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, net::SocketAddr, path::Path, process::Command, sync::Arc};
 use subnets::{Plane, Subnets};

@@ -52,7 +52,7 @@ const POISONED: &str = "poisoned";
 
 /// A flipped byte.
 #[derive(Clone, Debug)]
-struct Flipped {
+struct ByteFlip {
     file: PathBuf,
     inode: u64,
     at: u64,
@@ -69,7 +69,7 @@ pub struct CorruptEngine {
     is_held_down: bool,
     /// The node's crash count before the fault.
     crashes_before: usize,
-    flipped: Vec<Flipped>,
+    flipped: Vec<ByteFlip>,
 }
 
 impl CorruptEngine {
@@ -88,7 +88,7 @@ impl CorruptEngine {
                 let at = (start + self.rng.random_range(0..WINDOW_BYTES)).min(found.len() - 1);
                 let mask = 1 << self.rng.random_range(0..8);
                 corrupt_journal::flip_at(&file, at, mask)?;
-                self.flipped.push(Flipped { file: file.clone(), inode: found.ino(), at, mask, now: byte(&file, at)? });
+                self.flipped.push(ByteFlip { file: file.clone(), inode: found.ino(), at, mask, now: byte(&file, at)? });
             }
         }
         Ok(())
@@ -98,7 +98,7 @@ impl CorruptEngine {
     fn flip_back(&mut self) -> Result<u64> {
         let mut flipped_back = 0;
         for flipped in self.flipped.drain(..).rev() {
-            let Flipped { file, inode, at, mask, now } = flipped;
+            let ByteFlip { file, inode, at, mask, now } = flipped;
             // A compaction may have replaced the file, or a power loss the byte.
             let is_same = fs::metadata(&file).is_ok_and(|found| found.ino() == inode);
             if is_same && byte(&file, at).is_ok_and(|found| found == now) {

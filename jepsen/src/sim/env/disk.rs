@@ -16,7 +16,7 @@ use kvorum_api::{GroupId, ReplicaId, ShardId, StartCount};
 use kvorum_storage::{
     CpShard, Engine, Journal as _, StorageError,
     ap_shard::{ApShard, ApShardSpec},
-    cp_shard::{Applied, ShardSpec},
+    cp_shard::{AppliedState, ShardSpec},
     engine::{self, Buffer, BufferOptions},
     journal::{self, BatchNumber, GroupState, JournalOptions, LogRecord, MemJournal},
 };
@@ -384,7 +384,7 @@ enum CorruptionOutcome {
 
 /// Checks after a crash that the log is not purged beyond the flushed state and that the engine is not ahead of the
 /// log. Skipped if a snapshot install will be repeated.
-fn check_cp_recovery(journal: &GroupState, applied: &Applied) -> Option<String> {
+fn check_cp_recovery(journal: &GroupState, applied: &AppliedState) -> Option<String> {
     if journal.installing.is_some() {
         return None;
     }
@@ -408,7 +408,7 @@ fn check_ap_recovery(journal: &GroupState, merged: u64, flushed: u64) -> Option<
 }
 
 /// Checks that a dropped shard's data does not outlive its log: without the log it would never be cleaned up.
-fn check_dropped_shard(journal: &GroupState, applied: &Applied) -> Option<String> {
+fn check_dropped_shard(journal: &GroupState, applied: &AppliedState) -> Option<String> {
     let is_left = *journal == GroupState::default() && applied.position.is_some();
     is_left.then(|| format!("its log is forgotten, and the engine still holds it at {:?}", applied.position))
 }

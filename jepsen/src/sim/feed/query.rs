@@ -3,7 +3,7 @@
 use super::store::{ATTEMPTS_MAX, Replica, SimStore, context, failed};
 use crate::workload::{
     CallError,
-    feed::{AGGREGATES, Aggregated, FILTER, GROUP_BY},
+    feed::{AGGREGATES, FILTER, GROUP_BY, GroupTotals},
 };
 use kvorum_analytics::{
     Value,
@@ -54,7 +54,7 @@ impl Queries {
         Queries { runner, env, mirrors: Mutex::default(), tasks: Mutex::default() }
     }
 
-    pub(super) async fn aggregate(&self, store: &SimStore) -> Result<Aggregated, CallError> {
+    pub(super) async fn aggregate(&self, store: &SimStore) -> Result<GroupTotals, CallError> {
         let mut clauses = Clauses::default();
         clauses.aggregates = AGGREGATES;
         clauses.filter = FILTER;

@@ -12,7 +12,7 @@ use crate::{
     },
     workload::{
         CallError, Caller,
-        feed::{Aggregated, Event, Store, Watch as _},
+        feed::{Event, GroupTotals, Store, Watch as _},
     },
 };
 use bytes::Bytes;
@@ -211,7 +211,7 @@ impl Store for SimStore {
         async { Ok(Cache::new(backend, options).await?) }
     }
 
-    fn aggregate(&self, _: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<> {
+    fn aggregate(&self, _: &Caller) -> impl Future<Output = Result<GroupTotals, CallError>> + Send + use<> {
         let store = self.clone();
         async move { store.queries.aggregate(&store).await }
     }

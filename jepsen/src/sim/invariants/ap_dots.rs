@@ -7,7 +7,7 @@
 //!
 //! A replica's log, vector and rows are read at the same instant. Observations are kept across restarts.
 
-use super::ap_handoff::Logged;
+use super::ap_handoff::LoggedWrite;
 use bytes::Bytes;
 use kvorum_api::{Dot, NodeId, PlacementRange, ReplicaId, Stamp, Version, VersionVector};
 use kvorum_consensus::ap::ApReplica;
@@ -55,7 +55,7 @@ impl DotChecker {
         replica: &ApReplica,
         journal: &dyn Journal,
         has_durable_rows: bool,
-    ) -> (Vec<String>, Vec<Logged>) {
+    ) -> (Vec<String>, Vec<LoggedWrite>) {
         let mut violations = Vec::new();
         let mut own = Vec::new();
         let shard = replica.shard();
@@ -80,7 +80,7 @@ impl DotChecker {
         shard: &ApShard,
         journal: &dyn Journal,
         violations: &mut Vec<String>,
-        own: &mut Vec<Logged>,
+        own: &mut Vec<LoggedWrite>,
     ) -> Result<(), StorageError> {
         let group = shard.spec().shard.into();
         let Some((first, last)) = journal.group(group).entries else { return Ok(()) };

@@ -10,13 +10,13 @@ use kvorum_consensus::{ap::ApReplica, metadata::ReplicaState};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// A write in its coordinator's log: index, key and version.
-pub type Logged = (u64, Bytes, Version);
+pub type LoggedWrite = (u64, Bytes, Version);
 
 /// What is still to be checked.
 #[derive(Default)]
 pub struct Handoff {
     /// By coordinator and receiver: writes of the coordinator's current run that were not seen there yet.
-    pending: BTreeMap<(NodeId, ReplicaId, ReplicaId), Vec<Logged>>,
+    pending: BTreeMap<(NodeId, ReplicaId, ReplicaId), Vec<LoggedWrite>>,
     /// By replica and the last epoch in which it had turned: the last vector seen.
     vectors: BTreeMap<(ReplicaId, u64), Arc<VersionVector>>,
     /// By new replica: the epoch in which it joins, and the old replicas.
@@ -25,7 +25,7 @@ pub struct Handoff {
 
 impl Handoff {
     /// Takes note of the writes that a replica has coordinated since the last step.
-    pub fn note(&mut self, node: NodeId, replica: &ApReplica, writes: &[Logged]) {
+    pub fn note(&mut self, node: NodeId, replica: &ApReplica, writes: &[LoggedWrite]) {
         let config = replica.config();
         for row in config.replicas.iter().filter(|row| row.replica != replica.id() && row.is_member()) {
             self.pending.entry((node, replica.id(), row.replica)).or_default().extend_from_slice(writes);
@@ -47,7 +47,7 @@ impl Handoff {
             let hints = coordinator.shard().state().hints.get(to).copied();
             let Some(hints) = hints.filter(|hints| !hints.needs_full_repair && !writes.is_empty()) else { continue };
             let Ok(pending) = coordinator.shard().pending_hints(*to, None, usize::MAX) else { continue };
-            let is_dropped = |(index, key, _): &mut Logged| {
+            let is_dropped = |(index, key, _): &mut LoggedWrite| {
                 *index <= hints.acked_index && !pending.iter().any(|pending| pending.0 == *key)
             };
             violations.extend(writes.extract_if(.., is_dropped).map(|(_, key, version)| {

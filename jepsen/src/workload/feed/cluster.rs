@@ -1,6 +1,6 @@
 //! The store of the feed workloads on real nodes, through the client library.
 
-use super::{AGGREGATES, Aggregated, Event, FILTER, GROUP_BY, Store, Watch};
+use super::{AGGREGATES, Event, FILTER, GROUP_BY, GroupTotals, Store, Watch};
 use crate::workload::{CallError, Caller};
 use anyhow::Result;
 use bytes::Bytes;
@@ -129,7 +129,7 @@ impl Store for ClusterStore {
         async move { Ok(keyspace.near_cache_of_prefix(prefix, options).await?) }
     }
 
-    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<> {
+    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<GroupTotals, CallError>> + Send + use<> {
         let admin = caller.admin();
         let name = self.name;
         let count = self.aggregates.fetch_add(1, Ordering::Relaxed) + 1;

@@ -70,11 +70,11 @@ pub trait Store: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Cache<Self::Backend>, CallError>> + Send + use<Self>;
 
     /// Runs the query of [`Aggregates`] at `linearizable` or `quorum`.
-    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<Aggregated, CallError>> + Send + use<Self>;
+    fn aggregate(&self, caller: &Caller) -> impl Future<Output = Result<GroupTotals, CallError>> + Send + use<Self>;
 }
 
 /// The count and sum of each group, and the receipt of each shard.
-pub type Aggregated = (Vec<(String, i64, i64)>, Vec<Receipt>);
+pub type GroupTotals = (Vec<(String, i64, i64)>, Vec<Receipt>);
 
 /// A running watch.
 pub trait Watch: Send + 'static {

@@ -27,7 +27,7 @@ use crate::{
     engine::ColumnFamily,
     error::StorageError,
     keys, planted,
-    txn::{Finished, TxnOutcome, without_large_values},
+    txn::{FinalOutcome, TxnOutcome, without_large_values},
 };
 use bytes::Bytes;
 use kvorum_api::{ShardId, Version, limits::OUTCOME_VALUE_BYTES_MAX};
@@ -285,7 +285,7 @@ fn encode_outcome(key: &[u8], outcome: &Outcome) -> Bytes {
         }
         Outcome::Written { applied, results, .. } => put_written(&mut writer, *applied, true, results),
         Outcome::Txn(outcome) if let TxnOutcome::Finished(finished) = &**outcome => {
-            let stored = Finished { repeated: true, verdict: without_large_values(&finished.verdict), ..*finished };
+            let stored = FinalOutcome { repeated: true, verdict: without_large_values(&finished.verdict), ..*finished };
             put_outcome(&mut writer, &Outcome::Txn(Box::new(TxnOutcome::Finished(stored))));
         }
         other => put_outcome(&mut writer, other),

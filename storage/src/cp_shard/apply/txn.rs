@@ -18,8 +18,8 @@ use crate::{
     keys::{self, MetaKind},
     planted,
     txn::{
-        Commit, Finished, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
-        table::{CommitRecord, Intent, Prepared},
+        Commit, FinalOutcome, Footprint, Hold, Part, Table, Target, TxnCommand, TxnId, TxnOutcome,
+        table::{CommitRecord, Intent, PreparedPart},
         watch::is_marker,
     },
 };
@@ -79,7 +79,7 @@ impl TxnApply<'_, '_> {
             let primary = Some(primary);
             let principal = part.principal.clone();
             let time_ms = self.context.state.logged_time_ms;
-            self.hold(id, Prepared { primary, principal, time_ms, expires_ms, footprint, intents });
+            self.hold(id, PreparedPart { primary, principal, time_ms, expires_ms, footprint, intents });
         }
         let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp);
         Ok(outcome(TxnOutcome::Prepared { stamp, verdict }))
@@ -97,11 +97,11 @@ impl TxnApply<'_, '_> {
         drop(records);
         let footprint = footprint.clone();
         let intents = Vec::new();
-        self.hold(id, Prepared { primary: None, principal: None, time_ms, expires_ms: None, footprint, intents });
+        self.hold(id, PreparedPart { primary: None, principal: None, time_ms, expires_ms: None, footprint, intents });
         TxnOutcome::Done
     }
 
-    fn hold(&mut self, id: TxnId, prepared: Prepared) {
+    fn hold(&mut self, id: TxnId, prepared: PreparedPart) {
         if !planted!("intent-not-durable") {
             let row = keys::txn_key(MetaKind::Prepared, self.context.spec.shard, id);
             self.context.overlay.put_new(ColumnFamily::Meta, row, encode_row(&prepared));
@@ -160,7 +160,7 @@ impl TxnApply<'_, '_> {
         Ok(finished)
     }
 
-    fn commit(&mut self, commit: &Commit) -> Result<Finished, StorageError> {
+    fn commit(&mut self, commit: &Commit) -> Result<FinalOutcome, StorageError> {
         let Commit { id, request, part, participants, after, others } = commit;
         let Evaluation { verdict, intents, .. } = self.evaluate(part)?;
         let verdict = match (verdict, others) {
@@ -170,7 +170,7 @@ impl TxnApply<'_, '_> {
             (Err(own), Ok(_)) => Err(own),
         };
         if verdict.is_err() || request.is_none() {
-            return Ok(Finished { id: *id, version: None, repeated: false, verdict });
+            return Ok(FinalOutcome { id: *id, version: None, repeated: false, verdict });
         }
         let stamp = self.proposal.stamp.max(self.context.state.last_version.stamp.max(*after).next());
         let version = Version { stamp, actor: self.proposal.actor };
@@ -184,7 +184,7 @@ impl TxnApply<'_, '_> {
             }
             self.context.txns.write().commits.insert(*id, record);
         }
-        Ok(Finished { id: *id, version: Some(version), repeated: false, verdict })
+        Ok(FinalOutcome { id: *id, version: Some(version), repeated: false, verdict })
     }
 
     fn abort(&mut self, id: TxnId) -> TxnOutcome {

@@ -13,7 +13,7 @@
 
 use crate::{
     codec::{Reader, Writer},
-    cp_shard::state::{Applied, ShardSpec},
+    cp_shard::state::{AppliedState, ShardSpec},
     engine::ColumnFamily,
     error::StorageError,
 };
@@ -67,7 +67,7 @@ pub(crate) enum Body {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     /// The snapshot's applied position.
-    pub(crate) applied: Applied,
+    pub(crate) applied: AppliedState,
     /// The shard's key range; `None` if it has no rows.
     pub(crate) range: Option<PlacementRange>,
 }
@@ -143,10 +143,10 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Chunk, StorageError> {
     let sequence = reader.u64()?;
     let spec = ShardSpec { shard: ShardId(reader.u64()?), keyspace: KeyspaceId(reader.u32()?) };
     let body = match kind {
-        HEAD => Body::Head(Head { applied: Applied::decode(reader.rest())?, range: Some(PlacementRange::all()) }),
+        HEAD => Body::Head(Head { applied: AppliedState::decode(reader.rest())?, range: Some(PlacementRange::all()) }),
         HEAD_WITH_RANGE => {
             let range = reader.range()?;
-            Body::Head(Head { applied: Applied::decode(reader.rest())?, range })
+            Body::Head(Head { applied: AppliedState::decode(reader.rest())?, range })
         }
         ROWS => {
             let column = column(&mut reader)?;
@@ -214,7 +214,7 @@ mod tests {
     /// Malformed contents with a valid checksum.
     #[test]
     fn fuzz_decode_with_valid_checksum_never_panics() {
-        let applied = Applied { position: Some(LogPosition { term: 4, index: 5 }), ..Applied::default() };
+        let applied = AppliedState { position: Some(LogPosition { term: 4, index: 5 }), ..AppliedState::default() };
         let range = Some(PlacementRange { start: "b".into(), end: Some("d".into()) });
         let valid = [
             encode_head(SPEC, 0, &Head { applied, range }),
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn format_1_golden_bytes() {
         let position = Some(LogPosition { term: 4, index: 5 });
-        let applied = Applied { position, batch: BatchNumber(6), membership: "m".into() };
+        let applied = AppliedState { position, batch: BatchNumber(6), membership: "m".into() };
         #[rustfmt::skip]
         let head: &[u8] = &[
             1, 1,  0, 0, 0, 0, 0, 0, 0, 0,  0, 0, 0, 0, 0, 0, 0, 1,  0, 0, 0, 2,

@@ -8,7 +8,7 @@ use crate::{
     command::{Command, Condition, Operation, RequestId, WriteCommand},
     cp_shard::{
         CpShard, ScanRange,
-        state::{Applied, ShardState},
+        state::{AppliedState, ShardState},
         suite::{BEGIN_MS, SPEC, apply_next, settings},
     },
     engine::{ColumnFamily, Engine, mem::MemEngine},
@@ -79,7 +79,7 @@ fn chunks_with(tails: [&[u8]; 4]) -> Vec<Vec<u8>> {
     for (kind, tail) in kinds.into_iter().zip(tails) {
         put(&[&keys::meta_key(kind, SPEC.shard), tail].concat(), keys::MARKER);
     }
-    let head = Head { applied: Applied::default(), range: None };
+    let head = Head { applied: AppliedState::default(), range: None };
     [encode_head(SPEC, 0, &head), rows.finish(), encode_end(SPEC, 2, totals)].map(|chunk| chunk.to_vec()).into()
 }
 

@@ -16,7 +16,7 @@ mod corruption_tests;
 mod install;
 pub(crate) mod receive;
 
-use super::state::{Applied, ShardSpec, ShardState};
+use super::state::{AppliedState, ShardSpec, ShardState};
 use crate::{
     engine::{ColumnFamily, Cursor, Direction, KeyRange, View},
     error::StorageError,
@@ -69,7 +69,7 @@ impl ShardSnapshot {
 
     /// The snapshot's applied position.
     #[must_use]
-    pub fn applied(&self) -> &Applied {
+    pub fn applied(&self) -> &AppliedState {
         &self.head.applied
     }
 

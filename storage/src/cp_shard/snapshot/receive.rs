@@ -7,7 +7,7 @@
 use super::chunk::{self, Body, Head, Totals};
 use crate::{
     codec::{Reader, Writer},
-    cp_shard::state::{Applied, ShardSpec, ShardState},
+    cp_shard::state::{AppliedState, ShardSpec, ShardState},
     engine::{ColumnFamily, Engine, IngestWriter, KeyRange, StageFile, StageManifest},
     error::StorageError,
     journal::BatchNumber,
@@ -43,7 +43,7 @@ pub struct SnapshotReceiver {
 pub struct StagedSnapshot {
     pub spec: ShardSpec,
     /// Its applied position. The batch is 0, since none of it is in this node's journal.
-    pub applied: Applied,
+    pub applied: AppliedState,
     /// The shard's key range; `None` if it has no rows.
     pub range: Option<PlacementRange>,
     pub manifest: StageManifest,
@@ -79,7 +79,7 @@ impl SnapshotReceiver {
         match chunk.body {
             Body::Head(Head { applied, range }) if chunk.sequence == 0 => {
                 self.ranges = keys::snapshot_ranges(self.spec, range.as_ref()).collect();
-                self.head = Some(Head { applied: Applied { batch: BatchNumber(0), ..applied }, range });
+                self.head = Some(Head { applied: AppliedState { batch: BatchNumber(0), ..applied }, range });
             }
             Body::Rows(column, rows) if chunk.sequence > 0 => {
                 for (key, value) in rows {
@@ -180,7 +180,7 @@ impl StagedSnapshot {
         if has_range && range.as_ref() == Some(&PlacementRange::all()) {
             return Err(reader.format_error("the full range in the ranged layout"));
         }
-        let applied = Applied::decode(reader.bytes()?)?;
+        let applied = AppliedState::decode(reader.bytes()?)?;
         let id = reader.u64()?;
         let count = reader.count(1 + 4 + 8 + 4)?;
         let files = (0..count).map(|_| file(&mut reader)).collect::<Result<_, _>>()?;
@@ -204,7 +204,7 @@ mod tests {
     fn staged(range: Option<PlacementRange>) -> StagedSnapshot {
         StagedSnapshot {
             spec: ShardSpec { shard: ShardId(1), keyspace: KeyspaceId(2) },
-            applied: Applied {
+            applied: AppliedState {
                 position: Some(LogPosition { term: 3, index: 4 }),
                 batch: BatchNumber(0),
                 membership: "m".into(),
@@ -241,7 +241,7 @@ mod tests {
             let key = [&keys::meta_key(MetaKind::Expiry, spec.shard)[..], &[0; 8][..more]].concat();
             let mut rows = chunk::RowsWriter::new(spec, 1, ColumnFamily::Meta, 100);
             rows.put(&key, keys::MARKER);
-            let head = Head { applied: Applied::default(), range: None };
+            let head = Head { applied: AppliedState::default(), range: None };
             let engine = MemEngine::fresh();
             let mut receiver = SnapshotReceiver::begin(&*engine, spec, 1).unwrap();
             receiver.put_chunk(&chunk::encode_head(spec, 0, &head)).unwrap();

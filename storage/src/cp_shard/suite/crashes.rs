@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     command::Command,
-    cp_shard::{Applied, CpShard, GetResult, Lookup, ScanRange},
+    cp_shard::{AppliedState, CpShard, GetResult, Lookup, ScanRange},
     error::StorageError,
 };
 
@@ -85,9 +85,9 @@ fn failed_engine_write_applies_nothing(fixture: &mut dyn Fixture) {
 fn crash_before_the_first_flush_loses_applied_state(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     replica.write_ok(vec![put("a", "1")]);
-    assert_eq!(replica.shard.flushed().unwrap(), Applied::default());
+    assert_eq!(replica.shard.flushed().unwrap(), AppliedState::default());
     replica.lose_power();
-    assert_eq!(replica.state().applied, Applied::default());
+    assert_eq!(replica.state().applied, AppliedState::default());
     assert_eq!(replica.value("a"), None);
     replica.replay(1);
     assert_eq!(replica.value("a").as_deref(), Some("1"));

@@ -2,7 +2,7 @@
 //! force races.
 
 use crate::{
-    engine::{Cached, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View},
+    engine::{CachedRead, ColumnFamily, Edit, Engine, EngineStats, IngestWriter, KeyRange, StageManifest, View},
     error::StorageError,
 };
 use bytes::Bytes;
@@ -76,7 +76,7 @@ impl Engine for FaultyEngine {
         found
     }
 
-    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<Cached, StorageError> {
+    fn get_cached(&self, column: ColumnFamily, key: &[u8]) -> Result<CachedRead, StorageError> {
         let found = self.engine.get_cached(column, key);
         Self::run_hook(&self.after_read);
         found

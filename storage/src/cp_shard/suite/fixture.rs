@@ -7,7 +7,7 @@ use crate::{
         ChangeImages, Command, Condition, Operation, OperationResult, Outcome, Proposal, RequestId, Settings,
         WriteCommand,
     },
-    cp_shard::{Applied, CpShard, LogPayload, LoggedEntry, ScanRange, ShardSpec, ShardState},
+    cp_shard::{AppliedState, CpShard, LogPayload, LoggedEntry, ScanRange, ShardSpec, ShardState},
     engine::Engine,
     journal::BatchNumber,
 };
@@ -218,6 +218,6 @@ pub struct Contents {
 /// Clears the replica-local fields.
 #[must_use]
 pub fn replicated_part(state: ShardState) -> ShardState {
-    let applied = Applied { batch: BatchNumber(0), ..state.applied };
+    let applied = AppliedState { batch: BatchNumber(0), ..state.applied };
     ShardState { applied, change_oldest_seq: 0, change_bytes: 0, ..state }
 }

@@ -9,7 +9,7 @@ use crate::{
     cp_shard::{Row, ScanRange},
     entry::Entry,
     txn::{
-        Cause, Commit, Finished, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
+        Cause, Commit, FinalOutcome, Footprint, Hold, Key, Part, Span, Step, Table, TxnCommand, TxnId, TxnOutcome,
         fingerprint, watch::WatchId,
     },
 };
@@ -64,7 +64,7 @@ fn commit(replica: &mut TestReplica<'_>, id: TxnId, request: RequestId, part: Pa
     run(replica, TxnCommand::Commit(Commit { id, request: Some(request), part, participants, after, others }))
 }
 
-fn finished(outcome: TxnOutcome) -> Finished {
+fn finished(outcome: TxnOutcome) -> FinalOutcome {
     let TxnOutcome::Finished(finished) = outcome else { panic!("{outcome:?}") };
     finished
 }

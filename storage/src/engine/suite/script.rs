@@ -4,7 +4,7 @@
 //! Every byte string is a valid script, so a property test can shrink it freely.
 
 use super::Fixture;
-use crate::engine::{Batch, Cached, ColumnFamily, Direction, Engine, KeyRange, View};
+use crate::engine::{Batch, CachedRead, ColumnFamily, Direction, Engine, KeyRange, View};
 use bytes::Bytes;
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -149,7 +149,7 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
         let found = engine.read_rows_cached(&several, &Default::default()).unwrap();
         assert_eq!(found.len(), several.len());
         for (key, found) in several.into_iter().zip(found) {
-            if let Cached::Known(value) = found {
+            if let CachedRead::Known(value) = found {
                 assert_eq!(
                     value.as_deref(),
                     model.live.get(&(ColumnFamily::Data, key.to_vec())).map(Vec::as_slice),
@@ -160,8 +160,8 @@ fn look_up(script: &mut Script<'_>, engine: &dyn Engine, model: &Model) {
         assert_eq!(engine.get(column, key).unwrap().as_deref(), live.map(Vec::as_slice));
         assert_eq!(engine.get_persisted(column, key).unwrap().as_deref(), flushed.map(Vec::as_slice), "persisted");
         match engine.get_cached(column, key).unwrap() {
-            Cached::Known(value) => assert_eq!(value.as_deref(), live.map(Vec::as_slice), "cached"),
-            Cached::WouldBlock => {}
+            CachedRead::Known(value) => assert_eq!(value.as_deref(), live.map(Vec::as_slice), "cached"),
+            CachedRead::WouldBlock => {}
         }
     }
 }

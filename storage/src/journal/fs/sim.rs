@@ -30,7 +30,7 @@ pub struct MemDisk {
 
 /// A change that was not synced when the power failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unsynced {
+pub enum UnsyncedChange {
     /// A write to one sector.
     Sector {
         file: String,
@@ -121,10 +121,10 @@ impl Disk {
         self.files.retain(|id, _| names.values().any(|named| named == id));
     }
 
-    fn lose_power(&mut self, survives: &mut dyn FnMut(&Unsynced) -> bool) {
+    fn lose_power(&mut self, survives: &mut dyn FnMut(&UnsyncedChange) -> bool) {
         let mut names = std::mem::take(&mut self.names_synced);
         for (change, after) in std::mem::take(&mut self.names_unsynced).into_iter().enumerate() {
-            if !survives(&Unsynced::Name { change }) {
+            if !survives(&UnsyncedChange::Name { change }) {
                 break;
             }
             names = after;
@@ -135,7 +135,7 @@ impl Disk {
         for (id, content) in &mut self.files {
             let file = named.get(id).cloned().unwrap_or_default();
             for (sector, old) in std::mem::take(&mut content.synced) {
-                if !survives(&Unsynced::Sector { file: file.clone(), sector }) {
+                if !survives(&UnsyncedChange::Sector { file: file.clone(), sector }) {
                     content.restore(sector, &old);
                 }
             }
@@ -152,7 +152,7 @@ impl MemDisk {
     }
 
     /// Simulates a power loss: `survives` decides which unsynced changes are kept. Invalidates open handles.
-    pub fn lose_power(&self, mut survives: impl FnMut(&Unsynced) -> bool) {
+    pub fn lose_power(&self, mut survives: impl FnMut(&UnsyncedChange) -> bool) {
         self.disk.lock().lose_power(&mut survives);
     }
 
@@ -423,7 +423,7 @@ mod tests {
             let mut candidates = Vec::new();
             disk.lose_power(|unsynced| {
                 candidates.push(unsynced.clone());
-                *unsynced == Unsynced::Sector { file: "a".into(), sector: kept }
+                *unsynced == UnsyncedChange::Sector { file: "a".into(), sector: kept }
             });
             assert_eq!(candidates.len(), 2);
             let bytes = disk.read("a").unwrap();
@@ -448,7 +448,7 @@ mod tests {
         let fs = written(&disk);
         fs.rename("a", "b").unwrap();
         fs.rename("b", "c").unwrap();
-        disk.lose_power(|unsynced| *unsynced == Unsynced::Name { change: 1 });
+        disk.lose_power(|unsynced| *unsynced == UnsyncedChange::Name { change: 1 });
         assert_eq!(disk.files(), ["a"]);
     }
 
