@@ -165,14 +165,14 @@ impl Span {
 
     #[inline]
     pub fn number(&mut self, key: &'static str, number: u64) {
-        for record in self.0.iter_mut() {
+        for record in &mut self.0 {
             record.attributes.push((key, Value::Number(number)));
         }
     }
 
     #[inline]
     pub fn text(&mut self, key: &'static str, text: impl fmt::Display) {
-        for record in self.0.iter_mut() {
+        for record in &mut self.0 {
             record.attributes.push((key, Value::Text(text.to_string())));
         }
     }
@@ -180,7 +180,7 @@ impl Span {
     /// Marks the span as failed, with the class of the failure.
     #[inline]
     pub fn fail(&mut self, class: &'static str) {
-        for record in self.0.iter_mut() {
+        for record in &mut self.0 {
             record.error = Some(class);
         }
     }

@@ -200,7 +200,7 @@ fn to_text(name: &str, history: &History, reports: &[Report], took: Duration) ->
             text.push_str(&format!("{} more findings\n", report.findings.len() - FINDINGS_MAX));
         }
         if report.findings.is_empty() {
-            for reason in report.reasons.iter() {
+            for reason in &report.reasons {
                 text.push_str(&format!("  {reason}\n"));
             }
         }

@@ -45,7 +45,7 @@ pub fn timeline(title: &str, history: &History, reports: &[Report]) -> String {
         let verdict = report.verdict;
         let _ = writeln!(page, "<h2>{model}: <span class=\"{verdict}-verdict\">{verdict}</span></h2>");
         if report.findings.is_empty() {
-            for reason in report.reasons.iter() {
+            for reason in &report.reasons {
                 let _ = writeln!(page, "<p>{}</p>", escape(reason));
             }
         }

@@ -152,7 +152,7 @@ impl ApRecord {
         writer.vector(&self.covered);
         if !self.principals.is_empty() {
             writer.count(self.principals.len());
-            for principal in self.principals.iter() {
+            for principal in &self.principals {
                 writer.principal(principal.as_deref());
             }
         }

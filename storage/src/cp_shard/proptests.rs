@@ -178,8 +178,8 @@ proptest! {
         let differs_at = at.index(history.len());
         for (number, (commands, step_ms)) in history.into_iter().enumerate() {
             prop_assert_eq!(left.state().rolling_hash == right.state().rolling_hash, number <= differs_at);
-            left.time_ms = left.time_ms + step_ms;
-            right.time_ms = right.time_ms + step_ms;
+            left.time_ms += step_ms;
+            right.time_ms += step_ms;
             let write = |operation| {
                 Command::Write(WriteCommand { request: None, principal: None, operations: vec![operation] })
             };

@@ -108,7 +108,7 @@ impl Model {
             }
             Step::Flush(at) => self.flushed[at] = self.local[at].clone(),
             Step::Restart(at, loses) => {
-                self.start_counts[at] = self.start_counts[at] + 1;
+                self.start_counts[at] += 1;
                 self.numbers[at] = 0;
                 if loses {
                     self.local[at] = self.flushed[at].clone();

@@ -474,7 +474,7 @@ impl<'a> PlanBuilder<'a> {
 pub(super) fn candidates(map: &ClusterMap, lost: &BTreeSet<NodeId>) -> Vec<Candidate> {
     let mut loads: BTreeMap<NodeId, (usize, usize)> = BTreeMap::new();
     for row in map.shards.values() {
-        for replica in row.replicas.iter() {
+        for replica in &row.replicas {
             loads.entry(replica.node).or_default().0 += 1;
         }
         if map.drop_of(row.shard).is_none() {

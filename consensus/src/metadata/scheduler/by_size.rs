@@ -57,7 +57,7 @@ impl BalanceState<'_> {
         let mut weights: BTreeMap<NodeId, u64> = self.map.nodes.keys().map(|node| (*node, 0)).collect();
         for row in self.map.shards.values() {
             let bytes = self.stats.bytes.get(&row.shard)?;
-            for replica in row.replicas.iter() {
+            for replica in &row.replicas {
                 *weights.entry(replica.node).or_default() += bytes;
             }
         }

@@ -131,7 +131,7 @@ impl<L: Copy> Graph<L> {
             (later.from, later.to) == (kept.from, kept.to) && (later.kind == kept.kind || later.kind > Kind::WriteRead)
         });
         let mut starts = vec![0; self.nodes + 1];
-        for edge in self.edges.iter() {
+        for edge in &self.edges {
             starts[edge.from + 1] += 1;
         }
         for node in 0..self.nodes {

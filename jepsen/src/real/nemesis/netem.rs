@@ -93,7 +93,7 @@ impl Nemesis for DegradeLinks {
             let hit = pairs.filter(|(one, other)| one != other && (targets.contains(one) || targets.contains(other)));
             self.links = hit.map(|(one, other)| Link::between(one, other)).collect();
             self.before = cluster.network.stats();
-            for link in self.links.iter() {
+            for link in &self.links {
                 cluster.network.degrade(*link, self.faults);
             }
             let faults = describe(&self.faults);
@@ -104,7 +104,7 @@ impl Nemesis for DegradeLinks {
     fn stop<'a>(&'a mut self, cluster: &'a mut Cluster) -> BoxFuture<'a, Result<Observation>> {
         Box::pin(async move {
             let stats = stats_between(&self.links, &self.before, &cluster.network.stats());
-            for link in self.links.iter() {
+            for link in &self.links {
                 cluster.network.degrade(*link, LinkFaults::default());
             }
             let seen = [

@@ -167,7 +167,7 @@ impl Nemesis for Partition {
             };
             self.since = Instant::now();
             self.before = cluster.network.stats();
-            for link in self.cut.iter() {
+            for link in &self.cut {
                 cluster.network.cut(*link);
             }
             sleep(IN_FLIGHT_GRACE).await;
@@ -183,7 +183,7 @@ impl Nemesis for Partition {
             let now = cluster.network.stats();
             let stats = stats_between(&self.cut, &self.before, &now);
             let inconclusive = inconclusive_reason(&self.cut, &self.before, &self.after, &now);
-            for link in self.cut.iter() {
+            for link in &self.cut {
                 cluster.network.uncut(*link);
             }
             let changes = cluster.observer.changes_since(self.since);

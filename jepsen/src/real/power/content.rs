@@ -207,7 +207,7 @@ impl UnsyncedChanges {
         let (from, overlaps_failure) = match outcome {
             Outcome::Failed => {
                 // Every change seen so far was written before this sync ended.
-                for change in self.changes.iter_mut() {
+                for change in &mut self.changes {
                     change.abandoned = Some(change.sectors());
                 }
                 return;
