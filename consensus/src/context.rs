@@ -119,7 +119,7 @@ impl NodeTasks {
         }
     }
 
-    /// Aborts all tasks and rejects new ones.
+    /// Aborts all tasks and refuses new ones.
     pub(crate) async fn shut_down(&self) {
         let mut running = {
             let mut running = self.running.lock();

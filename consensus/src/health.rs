@@ -47,14 +47,14 @@ const ESTIMATED: &str = "no majority of the nodes has confirmed this node's cloc
 /// The conditions that degrade a node; `None` where one does not apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthState {
-    /// A write or sync failed, or peers permanently rejected this node. It does not lead, vote or acknowledge, but
+    /// A write or sync failed, or peers permanently refused this node. It does not lead, vote or acknowledge, but
     /// still serves `local` reads.
     pub poisoned: Option<String>,
     /// The clock is skewed; the node does not lead.
     pub clock_suspect: Option<String>,
     /// What the time in use rests on.
     pub time_basis: TimeBasis,
-    /// The disk is full. New data is rejected; deletes, reads and votes continue.
+    /// The disk is full. New data is refused; deletes, reads and votes continue.
     pub disk_full: Option<String>,
     /// Other nodes whose disks are full.
     pub full_peers: BTreeSet<NodeId>,
@@ -186,7 +186,7 @@ impl Health {
         self.change(|causes| (causes.full_peers, causes.lost_peers) = (full, lost));
     }
 
-    /// Rejects new requests from now on.
+    /// Refuses new requests from now on.
     pub fn set_draining(&self) {
         self.change(|causes| causes.draining = true);
     }

@@ -18,7 +18,7 @@ pub struct NodeStatus {
     pub degraded: Vec<String>,
     /// Its clock's offset from the lower median of all clocks, in milliseconds; `None` with too few samples.
     pub clock_offset_ms: Option<i64>,
-    /// Set when its peers permanently rejected it (a wiped, restored, cloned or foreign directory). The process must
+    /// Set when its peers permanently refused it (a wiped, restored, cloned or foreign directory). The process must
     /// exit with this message.
     pub refused: Option<String>,
 }
@@ -34,7 +34,7 @@ pub struct PeerStatus {
     pub heard_ago: Option<Duration>,
     /// Its clock's offset from ours.
     pub clock_offset_ms: Option<i64>,
-    /// Why this node rejects it.
+    /// Why this node refuses it.
     pub refused: Option<String>,
 }
 

@@ -110,7 +110,7 @@ pub struct Settings {
     pub request_window_ms: u64,
     /// Maximum number of outcomes kept per client.
     pub request_outcomes_max: u32,
-    /// The placement keys that the shard owns. Writes outside it are rejected.
+    /// The placement keys that the shard owns. Writes outside it are refused.
     pub range: PlacementRange,
     /// Grows with every change of the range.
     pub epoch: u64,

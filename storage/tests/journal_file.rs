@@ -127,7 +127,7 @@ fn changing_the_segment_size_keeps_existing_segments() {
     assert_eq!(journal.entries(GroupId(1), 0..999, usize::MAX).unwrap(), expected);
 }
 
-/// Unrelated files are left alone, and an invalid size is rejected before anything is written.
+/// Unrelated files are left alone, and an invalid size is refused before anything is written.
 #[test]
 fn foreign_files_are_kept_and_invalid_options_rejected() {
     let dir = TempDir::new().unwrap();

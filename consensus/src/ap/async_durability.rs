@@ -5,7 +5,7 @@
 //! neither coordinates nor counts towards a quorum.
 //!
 //! Peers assume that it still has what it acknowledged, and would hand it the dots of writes it lost. So a version
-//! vector handover names the boot it was repaired against, and an unrepaired replica rejects handovers for any other
+//! vector handover names the boot it was repaired against, and an unrepaired replica refuses handovers for any other
 //! boot.
 //!
 //! **Invariant.** A write that a quorum holds in memory is visible to every later quorum, unless enough of its nodes to

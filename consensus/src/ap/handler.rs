@@ -1,6 +1,6 @@
 //! Handles inbound RPCs from the other replicas of an AP shard.
 //!
-//! **Invariant.** Whatever the replica acknowledges is durable and applied. A malformed message is rejected without any
+//! **Invariant.** Whatever the replica acknowledges is durable and applied. A malformed message is refused without any
 //! effect.
 
 use super::{
@@ -88,7 +88,7 @@ async fn handle_replicate(replica: &ApReplica, from: ReplicaId, payload: Bytes) 
     if !record.is_within(&core.shard.spec().range) {
         return Err(ApError::KeyOutOfRange);
     }
-    // Reject newly coordinated writes at or below the GC fence (the next GC watermark). Repair copies of existing
+    // Refuse newly coordinated writes at or below the GC fence (the next GC watermark). Repair copies of existing
     // entries are accepted.
     let gc_fence = core.shard.marks().gc_fence;
     if record.first.is_some() && record.writes.iter().any(|write| write.entry.version.stamp <= gc_fence) {

@@ -197,7 +197,7 @@ impl ApLog {
         self.last.load(Ordering::Acquire)
     }
 
-    /// Rejects further appends.
+    /// Refuses further appends.
     pub(super) fn end(&self) {
         let _ = self.ended.set(StorageError::Stopped);
     }

@@ -67,7 +67,7 @@ impl Hlc {
     }
 
     /// The stamp that messages carry, so that receivers order later events after them. Capped at the allowed skew,
-    /// because a node whose previous boot had a wrong clock starts far ahead and peers would reject its stamps.
+    /// because a node whose previous boot had a wrong clock starts far ahead and peers would refuse its stamps.
     pub fn advertised(&self) -> Stamp {
         self.highest().min(Stamp::from_ms(self.physical_ms() + self.offset_max_ms))
     }
@@ -78,7 +78,7 @@ impl Hlc {
         self.advertised()
     }
 
-    /// Advances past a received stamp. One too far ahead of the physical clock is rejected, unless the clock has
+    /// Advances past a received stamp. One too far ahead of the physical clock is refused, unless the clock has
     /// already passed it.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! A wall clock that ignores jumps until a majority of nodes confirms them.
 //!
 //! A jump is a deviation from the monotonic clock by more than the allowed skew. Stamps and logged time come from this
-//! clock, so that a briefly wrong wall clock neither expires live keys nor produces stamps that other nodes reject.
+//! clock, so that a briefly wrong wall clock neither expires live keys nor produces stamps that other nodes refuse.
 //! Peers are sent the raw wall clock, so that `skew` can detect its error, or confirm a jump that all nodes made.
 //!
 //! **Invariant.** During a jump this clock runs at the rate of the monotonic clock. It returns to the wall clock when

@@ -5,7 +5,7 @@ use kvorum_api::ReadError;
 use kvorum_storage::StorageError;
 use thiserror::Error;
 
-/// Why a replica rejects a message from another replica. The sender gets the text.
+/// Why a replica refuses a message from another replica. The sender gets the text.
 #[derive(Debug, PartialEq, Error)]
 pub enum RpcError {
     #[error("this node is poisoned")]

@@ -195,7 +195,7 @@ impl Group {
     /// The first leader then proposes the initial `Configure` before anything else.
     ///
     /// # Errors
-    /// openraft rejects the initialization.
+    /// openraft refuses the initialization.
     pub async fn initialize(&self) -> Result<(), StartError> {
         let initial_members = &self.core.config.initial_members;
         let members: BTreeMap<u64, Member> =
@@ -209,7 +209,7 @@ impl Group {
     /// Handles one message from another replica of this group.
     ///
     /// # Errors
-    /// The reason for rejecting it, for the sender's log.
+    /// The reason for refusing it, for the sender's log.
     pub async fn handle(&self, message: Incoming) -> Result<Bytes, RpcError> {
         handler::handle(self, message).await
     }
@@ -415,7 +415,7 @@ async fn watch_role(core: Arc<GroupState>, mut roles: RoleReceiver, queue: Arc<P
                 }
                 RaftRole::Follower { leader } => {
                     tracing::info!(shard = %core.shard_id(), replica = %core.replica, ?leader, "became follower");
-                    // The proposer rejects queued writes.
+                    // The proposer refuses queued writes.
                     queue.wake();
                 }
                 RaftRole::Stopped { why } if core.stopped.get().is_some() && !core.context.health.is_poisoned() => {

@@ -202,14 +202,14 @@ pub(crate) async fn resume_raft(group: &Group) {
     let _ = group.call_raft(|raft| async move { raft.trigger().heartbeat().await }).await;
 }
 
-/// Sends a hibernation request to each other replica in `voters`. Returns the first rejection.
+/// Sends a hibernation request to each other replica in `voters`. Returns the first refusal.
 pub(crate) async fn request_hibernate(
     group: &Group,
     request: HibernateRequest,
     voters: &[ReplicaId],
     wait_timeout: Duration,
 ) -> Result<(), StayAwakeReason> {
-    // A follower that is still processing a heartbeat is busy and would reject the request.
+    // A follower that is still processing a heartbeat is busy and would refuse the request.
     sleep(group.core.heartbeats.processing_time_left(group.core.context.timing.heartbeat)).await;
     let others = voters.iter().filter(|voter| **voter != group.core.replica);
     let calls = others.map(|voter| async move {

@@ -1,7 +1,7 @@
 //! The `Replicator` implementation of an active Raft group: writes, reads and scans of one CP shard.
 //!
 //! **Invariant.** Every reply carries a receipt of the guarantee it met. A level that this replica cannot prove is
-//! rejected, never weakened.
+//! refused, never weakened.
 
 use super::{
     group::Group,
@@ -39,7 +39,7 @@ async fn write_batch(
     let _ = group.core.context.hlc.observe(context.stamp);
     let commands: Vec<_> = commands.into_iter().map(Command::Write).collect();
     let time = TimeLimit::starting_now(context.timeout);
-    let mut results = match group.core.reject_stale_epoch(&context) {
+    let mut results = match group.core.refuse_stale_epoch(&context) {
         Some((epoch, why)) => {
             let shard = group.core.shard_id();
             vec![Err(WriteError::StaleEpoch { shard, epoch, why }); commands.len()]
@@ -65,7 +65,7 @@ fn to_write_result(
     AppliedCommand { outcome, position }: AppliedCommand,
 ) -> Result<WriteResult, WriteError> {
     let Outcome::Written { results, .. } = &outcome else {
-        return Err(reject_outcome(group, &outcome));
+        return Err(refuse_outcome(group, &outcome));
     };
     let version = results.iter().filter_map(|result| result.version).max();
     let receipt = Receipt { durable_replicas: group.core.majority(), ..receipt(group, position, version, None) };
@@ -73,7 +73,7 @@ fn to_write_result(
 }
 
 /// The error for a write or a transaction command that was not evaluated.
-pub(crate) fn reject_outcome(group: &Group, outcome: &Outcome) -> WriteError {
+pub(crate) fn refuse_outcome(group: &Group, outcome: &Outcome) -> WriteError {
     let shard = group.core.shard_id();
     if matches!(outcome, Outcome::RequestIdExpired { why: RequestExpiry::TooOld })
         && let Some(why) = log_ahead_reason(&group.core.context, shard, &group.core.store.shard.state())

@@ -124,7 +124,7 @@ impl GroupState {
         })
     }
 
-    /// The reason to reject new data, if full disks leave no majority of live voters with free space.
+    /// The reason to refuse new data, if full disks leave no majority of live voters with free space.
     pub(crate) fn no_space_reason(&self) -> Option<String> {
         let causes = self.context.health.causes();
         let me = self.context.actor.node;
@@ -180,9 +180,9 @@ impl GroupState {
         self.store.shard.watch_applied().borrow().as_ref().copied().unwrap_or_default()
     }
 
-    /// The shard's epoch and the reason for rejection, if the request carries an older epoch. A request with a newer
+    /// The shard's epoch and the reason for refusal, if the request carries an older epoch. A request with a newer
     /// epoch is checked against this replica's own range, since the change is not yet applied here.
-    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
+    pub(crate) fn refuse_stale_epoch(&self, context: &RequestContext) -> Option<(u64, String)> {
         let request_epoch = context.epoch?;
         let epoch = self.epoch();
         (request_epoch < epoch).then(|| (epoch, format!("the request was routed with epoch {request_epoch}")))

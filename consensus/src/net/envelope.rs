@@ -20,7 +20,7 @@
 //! have their own codecs (`cp`, `handshake`).
 //!
 //! **Invariant.** Decoding never panics and accepts exactly what encoding produces. Numbers are append-only; an unknown
-//! format is rejected with its number.
+//! format is refused with its number.
 
 use super::fencing::BootId;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -49,7 +49,7 @@ pub enum EnvelopeForm {
     Refusal = 3,
 }
 
-/// Why a message was rejected. The numbers are on the wire: append only.
+/// Why a message was refused. The numbers are on the wire: append only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Refusal {
@@ -67,7 +67,7 @@ pub enum Refusal {
     NotNow = 6,
     /// The addressed replica is not on this node, or the sending replica is not on the sender.
     UnknownReplica = 7,
-    /// The replica rejected the message.
+    /// The replica refused the message.
     Replica = 8,
     /// The sender was removed from the cluster and is never admitted again.
     Forgotten = 9,

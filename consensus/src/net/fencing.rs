@@ -2,7 +2,7 @@
 //!
 //! Every message carries the sender's start count, boot nonce and last synced journal batch. Compared with what was
 //! seen before:
-//! - A lower start count is rejected.
+//! - A lower start count is refused.
 //! - The same start count is accepted with the same nonce. Another nonce means two processes with one id.
 //! - A higher start count needs a handshake whose boot history contains the last boot seen, with at least the highest
 //!   batch seen. It is then persisted. A lower batch means an older copy; a missing boot means a wiped, restored or
@@ -13,7 +13,7 @@
 //! catch up. The history is: a directory cannot know the nonce of a boot it did not run, and the batch recovered from a
 //! boot is fixed at the next start.
 //!
-//! **Limits.** A node that booted more than [`PAST_BOOTS_MAX`] times without meeting a peer is rejected by that peer.
+//! **Limits.** A node that booted more than [`PAST_BOOTS_MAX`] times without meeting a peer is refused by that peer.
 //! Restoring a copy goes undetected if the node reached no peer after the copy was made; writes that it alone
 //! acknowledged in that time are lost.
 //!
@@ -104,7 +104,7 @@ fn restore_hint(node: NodeId) -> String {
     format!("restore its latest data directory, or {}", removal_hint(node))
 }
 
-/// Advice for a node that is permanently rejected.
+/// Advice for a node that is permanently refused.
 fn removal_hint(node: NodeId) -> String {
     format!(
         "re-replicate its shards with `kvctl node forget {node}`: it may return as a new node, with an empty \

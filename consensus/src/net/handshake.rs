@@ -3,7 +3,7 @@
 //! ```text
 //!   node                      peer
 //!    │──── handshake ─────────▶│   verifies the sender; persists a new boot id before responding
-//!    │◀─── handshake ──────────│   or rejects it, so a wiped directory is detected before it votes
+//!    │◀─── handshake ──────────│   or refuses it, so a wiped directory is detected before it votes
 //!    │   once a majority responded (itself included), replicas may vote, append and campaign
 //! ```
 //!
@@ -34,7 +34,7 @@ const BOOT_BYTES: usize = 24;
 /// What a node reports about itself in a handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Handshake {
-    /// Whether it rejects writes for lack of space.
+    /// Whether it refuses writes for lack of space.
     pub is_disk_full: bool,
     /// Whether it is poisoned: it still responds, but its groups must treat it as down.
     pub is_poisoned: bool,

@@ -60,7 +60,7 @@ pub enum MessageKind {
     Versions = 24,
     /// AP, from a joining replica: a request to enter the joint quorum.
     EnterJoint = 25,
-    /// AP: rejects newly coordinated writes at or below a stamp from now on.
+    /// AP: refuses newly coordinated writes at or below a stamp from now on.
     GcFence = 26,
     /// AP: compares one page of a quorum scan.
     ScanDigest = 27,
@@ -133,13 +133,13 @@ pub struct Outgoing {
 /// Why a peer RPC failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// There is no connection, one side rejected the other, or this node may not send yet.
+    /// There is no connection, one side refused the other, or this node may not send yet.
     #[error("unreachable: {0}")]
     Unreachable(String),
     /// No response in time.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    /// The peer received the message and rejected it.
+    /// The peer received the message and refused it.
     #[error("refused: {0}")]
     Refused(String),
 }

@@ -35,11 +35,11 @@ pub struct PeerState {
     pub hello: Option<(Handshake, Instant)>,
     /// Whether it has refused a connection since that response, so that its process has probably ended.
     pub has_exited: bool,
-    /// Since when it has rejected this node as not a member of its cluster.
+    /// Since when it has refused this node as not a member of its cluster.
     pub(super) rejects_us_since: Option<Instant>,
 }
 
-/// Members learn of a newly joined node one by one, so "unknown node" rejections count only after this long.
+/// Members learn of a newly joined node one by one, so "unknown node" refusals count only after this long.
 const UNKNOWN_NODE_GRACE: Duration = Duration::from_secs(10);
 
 /// All other nodes of the cluster.
@@ -55,11 +55,11 @@ pub(super) struct PeerTable {
     departed: BTreeMap<NodeId, BootId>,
     /// Incremented with every new boot seen.
     pub(super) boots_revision: u64,
-    /// Why this node was rejected permanently.
+    /// Why this node was refused permanently.
     pub(super) refused: Option<String>,
 }
 
-/// Why a peer's message is rejected.
+/// Why a peer's message is refused.
 pub(super) enum RejectReason {
     /// The sender is not a member.
     Unknown(String),
@@ -142,7 +142,7 @@ impl PeerTable {
         })?;
         match check_identity(envelope.from, peer.boot, envelope.boot, past.as_deref()) {
             IdentityCheck::Known(boot) => peer.boot = Some(boot),
-            // A node may send rejections before its boot is durable, so it might not remember this boot later.
+            // A node may send refusals before its boot is durable, so it might not remember this boot later.
             IdentityCheck::NewBoot(_) if envelope.form == EnvelopeForm::Refusal => {}
             IdentityCheck::Unproven(why) => {
                 // The recorded handshake is from an earlier boot. Clearing it triggers a new one.

@@ -9,8 +9,8 @@
 //! An envelope carries the cluster, node, boot id, last synced batch, clocks and trace context. Every request and
 //! response is checked.
 //!
-//! **Invariant.** No message is rejected for its epoch, because replica ids are never reused. A node that its peers
-//! reject permanently stops sending at once, whatever its replicas try. A rejection is trusted only from a peer whose
+//! **Invariant.** No message is refused for its epoch, because replica ids are never reused. A node that its peers
+//! refuse permanently stops sending at once, whatever its replicas try. A refusal is trusted only from a peer whose
 //! own identity is verified, and a claim of a different *cluster* only from a majority. A node's new boot is accepted
 //! only from a handshake that proves it. Until then its other messages are not handled, trusted or recorded.
 
@@ -51,7 +51,7 @@ tokio::task_local! {
     pub static TRACE: Bytes;
 }
 
-/// How long a rejection from an unverified peer keeps this node's identity in doubt. A real one is repeated with every
+/// How long a refusal from an unverified peer keeps this node's identity in doubt. A real one is repeated with every
 /// handshake.
 const UNVERIFIED_REJECTION_TTL: Duration = Duration::from_secs(2);
 
@@ -93,7 +93,7 @@ pub struct Peers {
     wall: Clock,
     pub(crate) health: Arc<Health>,
     is_admitted: AtomicBool,
-    /// When and why a peer with an unverified boot last rejected this node.
+    /// When and why a peer with an unverified boot last refused this node.
     unverified_rejection: Mutex<Option<(Instant, String)>>,
     table: Mutex<PeerTable>,
     pub(super) coalescer: HeartbeatCoalescer,
@@ -125,7 +125,7 @@ impl Peers {
         })
     }
 
-    /// Sets the cluster's nodes, which may include this one. A new node is accepted at once. A removed one is rejected
+    /// Sets the cluster's nodes, which may include this one. A new node is accepted at once. A removed one is refused
     /// as unknown, but its boot stays recorded. Only `holders` count towards a majority, so that a node that joined,
     /// holds nothing and never returned cannot keep the others from serving.
     pub fn set_nodes(&self, nodes: &BTreeSet<NodeId>, holders: BTreeSet<NodeId>) {
@@ -231,7 +231,7 @@ impl Peers {
     /// Decodes and verifies a request.
     ///
     /// # Errors
-    /// The encoded rejection to send back.
+    /// The encoded refusal to send back.
     pub fn receive(&self, bytes: &Bytes) -> Result<VerifiedRequest, Bytes> {
         let envelope = Envelope::decode(bytes).map_err(|error| {
             tracing::warn!(%error, "could not decode a peer's envelope");
@@ -251,7 +251,7 @@ impl Peers {
         self.encode_response(Some(&request.envelope), EnvelopeForm::Reply, request.envelope.kind, payload)
     }
 
-    /// Encodes the rejection of a request.
+    /// Encodes the refusal of a request.
     pub fn refuse(&self, request: &VerifiedRequest, refusal: Refusal, why: String) -> Bytes {
         self.encode_response(Some(&request.envelope), EnvelopeForm::Refusal, refusal as u8, why.into())
     }
@@ -294,13 +294,13 @@ impl Peers {
         (table.boots(), table.boots_revision)
     }
 
-    /// The message with which the process must exit, if its peers rejected it permanently.
+    /// The message with which the process must exit, if its peers refused it permanently.
     pub fn rejection(&self) -> Option<String> {
         self.table.lock().refused.clone()
     }
 
     /// Why this node may be running on an old copy of its data directory, until a majority confirms otherwise. Such a
-    /// copy knows only earlier boots of its peers, so it cannot verify their rejections at once, and writes that it
+    /// copy knows only earlier boots of its peers, so it cannot verify their refusals at once, and writes that it
     /// acknowledges would be lost.
     pub(crate) fn identity_doubt(&self) -> Option<String> {
         if self.is_admitted.load(Ordering::Acquire) {
@@ -399,7 +399,7 @@ impl Peers {
         let refusal = Refusal::from_number(response.kind);
         match table.verify(response) {
             Ok(()) => {}
-            // A peer that does not know this node never sends it a handshake. Its rejection counts only as part of a
+            // A peer that does not know this node never sends it a handshake. Its refusal counts only as part of a
             // majority.
             Err(RejectReason::Unproven(_)) if is_membership_rejection(response) => {
                 return Err(table.on_membership_rejection(to, refusal, message_text(), &self.health));

@@ -3,11 +3,11 @@
 //! The same `Node` runs under `kvd` and in simulation; only [`Env`] differs.
 //!
 //! ```text
-//!   new ──▶ has its identity; rejects peers as "starting"
+//!   new ──▶ has its identity; refuses peers as "starting"
 //!    │ open: persists boot id and clock bound, opens replicas, starts tasks
 //!    ▼
 //!   answers handshakes ──▶ a majority answered its own ──▶ replicas vote, append, lead
-//!    │ drain: rejects new requests, transfers leadership
+//!    │ drain: refuses new requests, transfers leadership
 //!    ▼
 //!   stop: tasks, replicas, clock bound, engine, journal, in this order
 //! ```
@@ -130,7 +130,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Creates the node and reads its hard state. It rejects all peers until it is opened.
+    /// Creates the node and reads its hard state. It refuses all peers until it is opened.
     ///
     /// # Errors
     /// The hard state is in a format this build cannot read.
@@ -363,7 +363,7 @@ impl Node {
         self.context.hlc.observe(stamp)
     }
 
-    /// Sets whether free space is below the low-water mark. Then writes are rejected, deletes and reads are served, and
+    /// Sets whether free space is below the low-water mark. Then writes are refused, deletes and reads are served, and
     /// leadership moves to a node with space if there is one.
     pub fn set_disk_full(&self, why: Option<String>) {
         self.context.health.set_disk_full(why);
@@ -394,7 +394,7 @@ impl Node {
         self.context.health.is_clock_confirmed()
     }
 
-    /// Whether new data is rejected for lack of space.
+    /// Whether new data is refused for lack of space.
     pub fn is_disk_full(&self) -> bool {
         self.context.health.causes().disk_full.is_some()
     }
@@ -460,7 +460,7 @@ impl Node {
         (live < majority(all)).then(|| format!("cut_off: {live} of {all} nodes live, as seen from here"))
     }
 
-    /// Rejects new requests, transfers leadership, and waits up to `time_limit` for other nodes to take over.
+    /// Refuses new requests, transfers leadership, and waits up to `time_limit` for other nodes to take over.
     pub async fn drain(&self, time_limit: Duration) {
         self.context.health.set_draining();
         {
@@ -500,7 +500,7 @@ impl Node {
     }
 
     /// After a crash the HLC starts slightly ahead of the physical clock. Waits for that to catch up, or other nodes
-    /// would reject the stamps. A clock that was set far back is not waited for; skew detection flags it.
+    /// would refuse the stamps. A clock that was set far back is not waited for; skew detection flags it.
     async fn wait_for_clock(&self) {
         let ahead_ms = self.context.hlc.highest().ms().saturating_sub(self.context.hlc.physical_ms());
         let wait_ms = ahead_ms.saturating_sub(self.context.timing.clock_offset_max.as_millis() as u64 / 2);

@@ -50,7 +50,7 @@ const NO_METADATA: &str = "nothing is left of the metadata: start one of the nod
 pub struct RecoveryPlan {
     /// The nodes that take part.
     pub survivors: BTreeSet<NodeId>,
-    /// Why the recovery would be rejected now.
+    /// Why the recovery would be refused now.
     pub blockers: Vec<String>,
     /// The assessment of each group, the metadata group first.
     pub assessments: Vec<ShardAssessment>,

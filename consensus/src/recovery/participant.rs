@@ -1,7 +1,7 @@
 //! A surviving node's side of unsafe recovery: reports its replicas, fences the lost nodes and forces a new metadata
 //! group.
 //!
-//! Fencing is rejected if a lost node was reachable recently. Otherwise it takes effect at once and is persisted
+//! Fencing is refused if a lost node was reachable recently. Otherwise it takes effect at once and is persisted
 //! before the report is returned.
 //!
 //! **Invariant.** The fenced set only grows, because a new group may already rely on it. After fencing, a reported log

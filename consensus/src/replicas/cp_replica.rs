@@ -372,7 +372,7 @@ impl CpReplica {
         };
     }
 
-    /// Rejects requests and wakes from now on, without waiting for the lifecycle lock. The first reason is kept.
+    /// Refuses requests and wakes from now on, without waiting for the lifecycle lock. The first reason is kept.
     fn mark_stopped(&self, why: &str) {
         self.lifecycle.rcu(|state| Lifecycle::new(state.instance(), state.stop_reason().or_else(|| Some(why.into()))));
     }

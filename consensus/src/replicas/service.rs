@@ -169,7 +169,7 @@ impl CpReplica {
         let required = match level {
             ReadLevel::Linearizable => RequiredRole::Leader,
             ReadLevel::Local | ReadLevel::Session | ReadLevel::Bounded(_) => RequiredRole::Member,
-            // The group rejects these levels with its own error.
+            // The group refuses these levels with its own error.
             ReadLevel::One | ReadLevel::Quorum | ReadLevel::All => RequiredRole::Member,
         };
         if self.is_hibernated()
@@ -263,7 +263,7 @@ impl Replicator for CpReplica {
             match self.group_for_read(routed_as, &context).await? {
                 Some(active) => active.group.read_barrier(level, with_remaining_timeout(context, start)).await,
                 None => {
-                    self.reject_stale_epoch(&context)?;
+                    self.refuse_stale_epoch(&context)?;
                     Ok(self.hibernated_receipt(level, self.shard.state().applied.position.unwrap_or_default(), None))
                 }
             }

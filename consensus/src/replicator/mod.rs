@@ -29,7 +29,7 @@ pub struct RequestContext {
     /// The session token, decoded and checked against the keyspace by the frontend. Only session reads use it; `None`
     /// means a new session.
     pub session: Option<SessionToken>,
-    /// The shard epoch that the client knows, if any. An older one is rejected.
+    /// The shard epoch that the client knows, if any. An older one is refused.
     pub epoch: Option<u64>,
     /// How many replicas must acknowledge an AP write, as resolved by the frontend. CP always uses a majority.
     pub ack: WriteAck,

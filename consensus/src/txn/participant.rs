@@ -2,7 +2,7 @@
 
 use super::wire::{Answer, Call, ShardError};
 use crate::{
-    cp::{lock_wait, service::reject_outcome},
+    cp::{lock_wait, service::refuse_outcome},
     replicas::{CpReplica, ReplicaRegistry, RequiredRole},
     replicator::RequestContext,
 };
@@ -83,7 +83,7 @@ impl Participant {
                         Ok(self.list(replica.shard()))
                     }
                     Outcome::Txn(outcome) => Ok(Answer::Outcome(*outcome, applied.position)),
-                    other => Err(reject_outcome(&active.group, &other).into()),
+                    other => Err(refuse_outcome(&active.group, &other).into()),
                 }
             }
             Call::Read(part) => {

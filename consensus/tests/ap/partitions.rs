@@ -11,7 +11,7 @@ async fn wait_lost(cluster: &ApCluster, by: u64, lost: u64) {
     wait_until("the loss is seen", || cluster.nodes[&by].liveness().is_lost(NodeId(lost))).await;
 }
 
-/// The minority side rejects quorum writes before writing anything.
+/// The minority side refuses quorum writes before writing anything.
 #[tokio::test(start_paused = true)]
 async fn both_sides_of_a_partition_serve_and_agree_afterwards() {
     let cluster = ApCluster::start_lww().await;

@@ -24,7 +24,7 @@ pub struct Rules {
     pub writes_check_boot: bool,
     /// The response to a replay applies only to the boot that sent the replay.
     pub responses_check_boot: bool,
-    /// After setting its GC fence, a replica rejects coordinators' writes at or below it.
+    /// After setting its GC fence, a replica refuses coordinators' writes at or below it.
     pub fence_rejects_remote_writes: bool,
     /// When setting the fence, a replica also reports the writes it has from earlier boots.
     pub reports_old_boots: bool,

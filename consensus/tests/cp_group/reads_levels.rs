@@ -113,7 +113,7 @@ async fn follower_serves_bounded_reads_from_proof_or_read_index() {
     assert!((1..=40).contains(&sent), "200 reads sent {sent} ReadIndex requests");
 }
 
-/// A bound that cannot be proven is rejected within the deadline, with a leader hint.
+/// A bound that cannot be proven is refused within the deadline, with a leader hint.
 #[tokio::test(start_paused = true)]
 async fn partitioned_follower_rejects_bounded_reads_in_time() {
     let cluster = GroupCluster::bootstrapped().await;

@@ -51,7 +51,7 @@ async fn smaller_entry_waits_while_another_is_in_flight() {
     }
 }
 
-/// A stuck entry does not keep later writes from being rejected.
+/// A stuck entry does not keep later writes from being refused.
 #[tokio::test(start_paused = true)]
 async fn write_behind_stuck_entry_is_rejected_in_time() {
     let cluster = GroupCluster::bootstrapped().await;
@@ -126,7 +126,7 @@ async fn effects_are_accurate_after_leader_change_during_call() {
     assert!(acknowledged > 0 && refused > 0, "{acknowledged} acknowledged, {refused} refused");
 }
 
-/// An older epoch is rejected before anything is proposed.
+/// An older epoch is refused before anything is proposed.
 #[tokio::test(start_paused = true)]
 async fn older_epoch_is_rejected_and_newer_epoch_is_served() {
     let mut cluster = GroupCluster::new();

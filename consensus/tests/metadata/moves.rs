@@ -198,7 +198,7 @@ async fn joining_replica_gets_rate_limited_snapshot_after_purge() {
     let operator = cluster.operate(shard, MOVE).await;
     let mut rejected = 0;
     while cluster.state_of(operator) != OperatorState::Done {
-        // An empty replica must reject reads instead of reporting keys as missing.
+        // An empty replica must refuse reads instead of reporting keys as missing.
         if let Some(joining) = cluster.nodes[&4].replica(shard) {
             match joining.get("key-0".into(), ReadLevel::Local, context(1_000)).await {
                 Ok(found) => assert!(found.entry.is_some(), "an empty joining replica served a read"),

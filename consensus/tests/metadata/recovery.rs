@@ -119,7 +119,7 @@ async fn sole_survivor_keeps_its_data_and_new_nodes_restore_replication() {
     assert!(refused.to_string().contains("recovered from a minority of replicas"), "{refused}");
     assert!(matches!(refused, ReadError::Refused(_)), "{refused:?}");
 
-    // A lost node that returns is rejected and never counted as a voter.
+    // A lost node that returns is refused and never counted as a voter.
     let returned = cluster.start(2).await;
     wait_until("it is rejected", || returned.status().refused.is_some()).await;
     assert!(returned.status().refused.unwrap().contains("forgotten"));
@@ -300,7 +300,7 @@ async fn concurrent_recoveries_yield_one_group() {
     assert_eq!(one.map(), other.map());
 }
 
-/// The lost nodes were only partitioned and form a majority of the old groups. They are rejected when they reach a
+/// The lost nodes were only partitioned and form a majority of the old groups. They are refused when they reach a
 /// survivor, and no survivor follows them.
 #[tokio::test(start_paused = true)]
 async fn returning_old_majority_is_rejected() {

@@ -1,4 +1,4 @@
-//! Tests of node fencing: wiped, restored, cloned and foreign data directories are rejected.
+//! Tests of node fencing: wiped, restored, cloned and foreign data directories are refused.
 
 use super::{get, put, refused, role};
 use crate::support::{Machine, SHARD, Setup, TestCluster, WAIT_TIMEOUT, wait_until};

@@ -99,7 +99,7 @@ async fn stamps_from_the_future_are_not_adopted() {
     assert!(node.stamp().ms() < now_ms + 60_000, "the stamps of a node an hour ahead did not spread");
 }
 
-/// A leader whose clock jumps briefly expires no live keys and issues no stamps that other nodes reject.
+/// A leader whose clock jumps briefly expires no live keys and issues no stamps that other nodes refuse.
 #[tokio::test(start_paused = true)]
 async fn clock_jump_on_one_node_affects_neither_stamps_nor_expiry() {
     let cluster = TestCluster::bootstrapped(Setup::Static).await;
@@ -151,7 +151,7 @@ async fn stamps_grow_over_a_crash_with_the_clock_set_back() {
     assert!(cluster.nodes[&2].stamp() > issued);
 }
 
-/// After a crash a node waits until its stamps are close to its clock, or others would reject them.
+/// After a crash a node waits until its stamps are close to its clock, or others would refuse them.
 #[tokio::test(start_paused = true)]
 async fn stamps_after_restart_are_accepted_by_peers() {
     let mut cluster = TestCluster::bootstrapped(Setup::Static).await;

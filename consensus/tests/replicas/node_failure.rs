@@ -92,7 +92,7 @@ async fn deposed_hibernated_leader_serves_no_stale_reads() {
     assert_eq!(cluster.get(leader, SHARD, "k", ReadLevel::Linearizable).await.unwrap().as_deref(), Some("new"));
 }
 
-/// A hibernated replica whose leader is alive rejects the vote request.
+/// A hibernated replica whose leader is alive refuses the vote request.
 #[tokio::test(start_paused = true)]
 async fn partitioned_follower_does_not_depose_hibernated_leader() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;
@@ -187,7 +187,7 @@ async fn poison(cluster: &TestCluster, id: u64) {
     wait_until("the node is poisoned", || why().iter().any(|why| why.starts_with("poisoned"))).await;
 }
 
-/// A hibernated replica rejects votes in favour of a live leader for only one election timeout.
+/// A hibernated replica refuses votes in favour of a live leader for only one election timeout.
 #[tokio::test(start_paused = true)]
 async fn replica_cut_off_from_hibernated_leader_is_elected() {
     let cluster = TestCluster::bootstrapped(Setup::Shards(1)).await;

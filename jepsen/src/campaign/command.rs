@@ -102,7 +102,7 @@ pub async fn run(campaign: &Campaign, print: &(dyn Fn(&str) + Sync)) -> Result<(
     Ok((text, worst(&lines)))
 }
 
-/// The experiments to run. Unknown names are rejected before anything runs.
+/// The experiments to run. Unknown names are refused before anything runs.
 fn chosen(wanted: &[String], has_other_kvd: bool) -> Result<Vec<String>> {
     let known = || LIBRARY.iter().map(|(name, _)| *name);
     if let Some(unknown) = wanted.iter().find(|name| !known().any(|one| one == names::resolve("experiment", name))) {

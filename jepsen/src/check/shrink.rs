@@ -4,7 +4,7 @@
 //! Removing must not create a violation. A removed read is dropped. A removed write becomes indeterminate, and is
 //! dropped only if no remaining call could depend on it.
 //!
-//! **Invariant.** The result is still not linearizable: the same search rejects it on weaker evidence.
+//! **Invariant.** The result is still not linearizable: the same search refuses it on weaker evidence.
 
 use super::{
     budget::SearchBudget,

@@ -1,9 +1,9 @@
 //! The native history format: JSON Lines with one record per line and empty fields omitted.
 //!
-//! A file that ends in the middle of a line is rejected. One that ends between lines is a shorter history whose open
+//! A file that ends in the middle of a line is refused. One that ends between lines is a shorter history whose open
 //! operations are indeterminate.
 //!
-//! **Invariant.** Records round-trip unchanged. Unknown fields are rejected, so that a typo cannot silently weaken a
+//! **Invariant.** Records round-trip unchanged. Unknown fields are refused, so that a typo cannot silently weaken a
 //! check.
 
 use super::{
@@ -17,7 +17,7 @@ use std::io::{BufRead, Read as _, Write};
 
 type Json = serde_json::Value;
 
-/// Longer lines are rejected.
+/// Longer lines are refused.
 const LINE_BYTES_MAX: usize = 64 << 20;
 
 /// A streaming iterator over records and their line numbers.

@@ -6,7 +6,7 @@
 //! A [`Record`] is one event: an invocation or a completion. An [`Operation`] is the pair. An indeterminate operation
 //! never ends: it may take effect at any time after its invocation, or never.
 //!
-//! **Invariant.** Nothing is guessed. Malformed input is rejected with its line and field, and an error counts as a
+//! **Invariant.** Nothing is guessed. Malformed input is refused with its line and field, and an error counts as a
 //! failure only if it proves that nothing happened.
 
 mod edn;

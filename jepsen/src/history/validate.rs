@@ -16,7 +16,7 @@ struct InFlight {
     key: Option<String>,
 }
 
-/// Rejects records that contradict earlier ones.
+/// Refuses records that contradict earlier ones.
 #[derive(Default)]
 pub struct Validator {
     open: BTreeMap<u64, InFlight>,

@@ -1,6 +1,6 @@
 //! Sequential models: the specifications that linearizability is checked against.
 //!
-//! `call` converts an operation to a call, and `step` applies it to a state or rejects it. A model has no notion of
+//! `call` converts an operation to a call, and `step` applies it to a state or refuses it. A model has no notion of
 //! time, clients or keys: [`crate::check`] splits a history by key and searches for an order that the model allows. To
 //! add a model, implement [`Model`] and add it to the registry of checks.
 //!

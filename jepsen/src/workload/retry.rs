@@ -1,7 +1,7 @@
 //! The `retry` workload: increments with a short timeout, retried under the same request id until they complete.
 //!
 //! **Invariant.** A retried write applies at most once: counting it twice, or returning one value to two increments, is
-//! a violation. If a retry is rejected as too old, the outcome stays unknown.
+//! a violation. If a retry is refused as too old, the outcome stays unknown.
 
 use super::{Call, Caller, Workload, caller::CallResult, increment::read_counter, keys::KeyRing};
 use crate::{history::Value, real::cluster::ORDERED};

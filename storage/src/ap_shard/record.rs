@@ -47,7 +47,7 @@ pub struct DurableMarks {
     /// The last epoch in which the replica learned that a joining replica is ready. From then on, requests need a
     /// quorum of both the old and the new replica set.
     pub joint_epoch: u64,
-    /// The replica rejects writes at or below this stamp, both as coordinator and from one.
+    /// The replica refuses writes at or below this stamp, both as coordinator and from one.
     pub gc_fence: Stamp,
     /// Every replica has all writes at or below this stamp, so such a write to an absent key is ignored.
     pub gc_watermark: Stamp,

@@ -54,7 +54,7 @@ pub(crate) fn put_settings(writer: &mut Writer, settings: &Settings) {
     }
 }
 
-/// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` rejects it with a specific
+/// The reverse of [`put_settings`]. An unknown feature version decodes successfully; `apply` refuses it with a specific
 /// error.
 pub(crate) fn settings(reader: &mut Reader) -> Result<Settings, StorageError> {
     let behaviour = reader.u32()?;

@@ -19,7 +19,7 @@
 //! **Write path.** The leader packs commands into a [`Proposal`](crate::command::Proposal) with its clock and stamp,
 //! and the group commits it. [`CpShard::apply`] advances the shard's *logged time* to the proposal's; expiry and
 //! request ages use only that time, never a clock. A command with a request id is first deduplicated: a duplicate gets
-//! its stored outcome, and an id that is too old or below the client's ack watermark is rejected. `evaluate` then
+//! its stored outcome, and an id that is too old or below the client's ack watermark is refused. `evaluate` then
 //! computes the row changes, with later operations seeing earlier ones; if one fails, nothing changes. Each changed row
 //! gets a changelog record and a version: the proposer's stamp or one above the shard's last, whichever is larger.
 //! After each entry the *rolling hash* is chained over its edits. Finally rows, change records, outcomes, hash and
@@ -400,7 +400,7 @@ impl CpShard {
         SnapshotReceiver::begin(&*self.engine, self.spec, stage)
     }
 
-    /// Rejects reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
+    /// Refuses reads and applies until [`CpShard::install`] succeeds. Called when startup finds an open `InstallBegin`.
     pub fn begin_installing(&self) {
         self.installs.fetch_or(1, Ordering::SeqCst);
     }

@@ -289,7 +289,7 @@ impl Schedule {
 }
 
 proptest! {
-    /// With duplicated, reordered and delayed requests, no id is executed twice and a rejected id is never executed.
+    /// With duplicated, reordered and delayed requests, no id is executed twice and a refused id is never executed.
     #[test]
     fn no_schedule_executes_an_id_twice(
         steps in proptest::collection::vec(step(), 1..120), request_outcomes_max in 1..5u32

@@ -1,6 +1,6 @@
 //! Checks the order of staged rows: ascending keys within a column family, one column family after another.
 //!
-//! Both engines use it, so they reject the same sequences and the simulator catches ordering bugs.
+//! Both engines use it, so they refuse the same sequences and the simulator catches ordering bugs.
 
 use super::ColumnFamily;
 use crate::error::StorageError;

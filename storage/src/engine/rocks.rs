@@ -239,7 +239,7 @@ impl Engine for RocksEngine {
     fn flush(&self) -> Result<(), StorageError> {
         let handles: Vec<_> = ColumnFamily::ALL.map(|column| self.database.handle(column)).to_vec();
         self.health.run("flush", || {
-            // A stopped database rejects this empty write at once. It would queue a flush and spend a second on failing
+            // A stopped database refuses this empty write at once. It would queue a flush and spend a second on failing
             // it, and it resumes only when that queue is empty.
             self.database.db().write_opt(WriteBatch::default(), &self.write)?;
             self.database.db().flush_cfs_opt(&handles, &FlushOptions::default())

@@ -117,7 +117,7 @@ impl FileJournal {
         state.space.spares_wanted = state.space.spares_wanted.max(no_space.spares);
         self.signals.work.notify_one();
         if self.signals.space.wait_for(state, RETRY_INTERVAL).timed_out() {
-            // Do not block the caller on a stalled disk. The queue has reached its limit, so reject the write.
+            // Do not block the caller on a stalled disk. The queue has reached its limit, so refuse the write.
             return Err(StorageError::DiskFull(
                 "the disk is too slow: no preallocated journal segment is ready".to_owned(),
             ));

@@ -194,6 +194,6 @@ pub trait Journal: Send + Sync + 'static {
     /// segment. Visits every group; meant for diagnosing why the journal does not shrink.
     fn oldest_held_by(&self) -> Option<(GroupId, u64)>;
 
-    /// Rejects new records, syncs the queued ones and closes the files.
+    /// Refuses new records, syncs the queued ones and closes the files.
     fn stop(&self);
 }

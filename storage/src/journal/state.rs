@@ -6,7 +6,7 @@
 //!   callers ◀── completions, waiters ◀── index: located ◀───────┘
 //! ```
 //!
-//! **Invariant.** Accepted records always fit into preallocated space, so a full disk rejects writes and never poisons
+//! **Invariant.** Accepted records always fit into preallocated space, so a full disk refuses writes and never poisons
 //! the journal. The last spare segment is reserved for meta records, so a purge always fits. After the first failed
 //! write or sync, nothing is accepted or reported durable.
 
@@ -94,7 +94,7 @@ impl SpaceAccounting {
         let bytes = self.queued.bytes + reservation.bytes;
         let reserve = u64::from(!reservation.is_meta);
         if bytes <= self.active_free {
-            // If the reserve spare became the active segment, reject entries until there is a new reserve.
+            // If the reserve spare became the active segment, refuse entries until there is a new reserve.
             return if self.spares >= reserve { Ok(()) } else { Err(NoSpace { spares: reserve }) };
         }
         let largest = self.queued.largest.max(reservation.largest);

@@ -83,7 +83,7 @@ fn request_slice(nanoseconds: u64) -> bool {
     };
     let pointer = &raw mut attributes;
     // SAFETY: the struct outlives both calls, which write at most the given size. The second call reveals whether an
-    // older kernel ignored the request or a filter rejected it.
+    // older kernel ignored the request or a filter refused it.
     let is_read = unsafe {
         libc::syscall(libc::SYS_sched_setattr, 0, pointer, 0);
         libc::syscall(libc::SYS_sched_getattr, 0, pointer, size, 0) == 0

@@ -118,7 +118,7 @@ fn stalled_sync_is_visible_and_completes_nothing() {
     assert_eq!(journal.group(GROUP).entries, Some((1, 2)));
 }
 
-/// A full disk rejects entries without poisoning the journal. Meta records, including a purge, still fit, and appends
+/// A full disk refuses entries without poisoning the journal. Meta records, including a purge, still fit, and appends
 /// then resume.
 #[test]
 fn full_disk_rejects_entries_but_accepts_meta_records() {

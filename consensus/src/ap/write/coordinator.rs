@@ -10,7 +10,7 @@
 //! **Membership changes.** An acknowledgement counts only if it carries the coordinator's epoch. If a replica reports a
 //! newer one, the round is counted again with the newer map.
 //!
-//! **Invariant.** A write rejected before its round started never takes effect. A write that was sent is never rolled
+//! **Invariant.** A write refused before its round started never takes effect. A write that was sent is never rolled
 //! back: replicas that missed it get a hint, whatever the response to the client.
 
 use super::{
@@ -101,7 +101,7 @@ impl WriteCoordinator {
         if let Err(error) = self.check_may_coordinate(&context) {
             return vec![Err(error); commands.len()];
         }
-        // New stamps must exceed the client's. If the clock cannot advance that far, reject: the write would lose to
+        // New stamps must exceed the client's. If the clock cannot advance that far, refuse: the write would lose to
         // data the client has already seen.
         if let Err(ahead_ms) = self.core.node.hlc.observe(context.stamp) {
             let max_ms = self.core.node.timing.clock_offset_max.as_millis() as u64;
@@ -157,7 +157,7 @@ impl WriteCoordinator {
         WriteError::Stopped { shard: self.core.shard_id(), why, effect: Effect::None }
     }
 
-    /// Checks that can reject a request before anything is written.
+    /// Checks that can refuse a request before anything is written.
     fn check_may_coordinate(&self, context: &RequestContext) -> Result<(), WriteError> {
         if self.core.stop_reason().is_some() {
             return Err(stopped_error(&self.core, Effect::None));
@@ -329,7 +329,7 @@ impl WriteCoordinator {
         })
     }
 
-    /// Converts a command into an entry without a version. Rejects operations that AP shards do not support, as the
+    /// Converts a command into an entry without a version. Refuses operations that AP shards do not support, as the
     /// frontend also does.
     fn write_of(
         &self,

@@ -24,7 +24,7 @@ use kvorum_storage::{
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Record size above which a write to a further key is rejected as overloaded.
+/// Record size above which a write to a further key is refused as overloaded.
 const RECORD_BYTES_MAX: usize = 16 << 20;
 
 /// Entries of the rounds in flight: logged, but possibly not yet applied.
@@ -204,7 +204,7 @@ impl<'a> CrdtPlanner<'a> {
     }
 }
 
-/// Converts a command into a CRDT change. Rejects operations that do not fit the merge rule, as the frontend also does.
+/// Converts a command into a CRDT change. Refuses operations that do not fit the merge rule, as the frontend also does.
 fn change_of(rule: MergeRule, command: WriteCommand) -> Result<(Bytes, CrdtOp), Refused> {
     let refuse = |problem: String| Err(Refused::Malformed { field: "operations", problem });
     if let [first, _, ..] = &command.operations[..]

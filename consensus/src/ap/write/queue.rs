@@ -136,7 +136,7 @@ impl WriteQueue {
         }
     }
 
-    /// Rejects new requests and drops the queued ones, which closes their response channels.
+    /// Refuses new requests and drops the queued ones, which closes their response channels.
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.is_closed = true;

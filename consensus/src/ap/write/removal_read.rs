@@ -60,7 +60,7 @@ pub(super) async fn read(
     timeout: Duration,
 ) -> Result<ObservedEntries, WriteError> {
     let deadline = Instant::now() + timeout;
-    // The planner rejects a key of another shard.
+    // The planner refuses a key of another shard.
     let keys: BTreeSet<Bytes> =
         removed_keys(request).filter(|key| core.shard.spec().range.contains(key)).cloned().collect();
     let mut reads = Vec::with_capacity(keys.len());

@@ -36,7 +36,7 @@ pub(crate) struct PlannedWrite {
 pub(crate) struct Waiter {
     pub(crate) ack: WriteAck,
     pub(crate) is_rewrite: bool,
-    /// Per command: the planned write, or why it was rejected.
+    /// Per command: the planned write, or why it was refused.
     pub(crate) writes: Vec<Result<PlannedWrite, WriteError>>,
     pub(crate) responder: oneshot::Sender<WriteResults>,
 }
@@ -53,7 +53,7 @@ impl Waiter {
             && is_superseded()
     }
 
-    /// Fails every planned write with `why`; rejected commands keep their own error.
+    /// Fails every planned write with `why`; refused commands keep their own error.
     pub(crate) fn fail(self, why: impl Fn(Version) -> WriteError) {
         let writes = self.writes.into_iter();
         let results = writes.map(|write| Err(write.map_or_else(|refused| refused, |planned| why(planned.version))));

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   leader     sent t ────────────────▶ lease valid until t + election_min / 2
-//!   follower        received at r, acknowledged ────────────────────▶ rejects votes until r + election_max
+//!   follower        received at r, acknowledged ────────────────────▶ refuses votes until r + election_max
 //! ```
 //!
-//! A follower that acknowledges an append sent at `t` received it after `t`. It then promises to reject votes for
+//! A follower that acknowledges an append sent at `t` received it after `t`. It then promises to refuse votes for
 //! `election_max`. The leader relies on a majority's promises for `election_min / 2`, at most a third of that. Only the
 //! *rates* of two monotonic clocks matter, never their values: they would have to differ by a factor of two before a
 //! second leader could be elected during the lease.
@@ -86,7 +86,7 @@ impl Drop for OpenAppend<'_> {
 pub(crate) struct Lease {
     /// How long the lease lasts, from the send time of an acknowledged append.
     lease_duration: Duration,
-    /// How long a follower rejects votes after a message from its leader.
+    /// How long a follower refuses votes after a message from its leader.
     promise_duration: Duration,
     /// A promise made by an earlier process run or Raft instance may be in force until then.
     guarded_until: Option<Instant>,
@@ -159,7 +159,7 @@ impl Lease {
         may_end
     }
 
-    /// Rejects a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
+    /// Refuses a vote request before it reaches openraft if a promise is in force. `is_leader_transfer`: the leader
     /// itself requested the election.
     pub(crate) fn check_vote_allowed(&self, is_leader_transfer: bool) -> Result<(), RpcError> {
         if self.guarded_until().is_some() {

@@ -11,7 +11,7 @@
 //! it. The proof is taken before the lookup and converted to a staleness afterwards, so a process pause counts as
 //! staleness and fails a bound that it exceeds.
 //!
-//! **Invariant.** A level that this replica cannot prove is rejected, never weakened. Staleness is never
+//! **Invariant.** A level that this replica cannot prove is refused, never weakened. Staleness is never
 //! underestimated.
 
 pub(crate) mod lease;
@@ -80,7 +80,7 @@ impl ReadPath {
         look_up: impl Fn() -> F,
     ) -> Result<(T, Option<Duration>), ReadError> {
         let _ = self.core.context.hlc.observe(context.stamp);
-        if let Some((epoch, why)) = self.core.reject_stale_epoch(context) {
+        if let Some((epoch, why)) = self.core.refuse_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard: self.core.shard_id(), epoch, why });
         }
         let deadline = Instant::now() + context.timeout;
@@ -113,7 +113,7 @@ impl ReadPath {
             return Ok(staleness.filter(|_| is_current));
         }
         let shard = self.core.shard_id();
-        if let Some((epoch, why)) = self.core.reject_stale_epoch(context) {
+        if let Some((epoch, why)) = self.core.refuse_stale_epoch(context) {
             return Err(ReadError::StaleEpoch { shard, epoch, why });
         }
         let caught_up = async {

@@ -115,7 +115,7 @@ async fn handle_append(group: &Group, from: u64, payload: Bytes) -> Result<Bytes
     Ok(encode_append_reply(&reply, &group.core.reply_extras()))
 }
 
-/// Starts the period in which this replica rejects votes, on which the leader's lease relies. Called before
+/// Starts the period in which this replica refuses votes, on which the leader's lease relies. Called before
 /// openraft processes the append, so that no vote slips in between. Skipped for a leader with a stale term.
 fn withhold_votes(group: &Group, term: u64) -> Option<OpenAppend<'_>> {
     let is_stale_term = group.core.with_metrics(|metrics| metrics.current_term > term) == Some(true);

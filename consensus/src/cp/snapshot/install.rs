@@ -27,7 +27,7 @@ impl ReplicaStore {
     /// Replaces the shard's data with a staged snapshot.
     ///
     /// # Errors
-    /// Journal or engine errors, after which the shard rejects reads and applies until a restart redoes the install.
+    /// Journal or engine errors, after which the shard refuses reads and applies until a restart redoes the install.
     /// `Stopped` if `token` is stale.
     pub(crate) async fn install(&self, staged: StagedSnapshot, token: &FenceToken) -> Result<(), StorageError> {
         if !planted!("install-not-atomic") {

@@ -344,7 +344,7 @@ impl Stager {
     }
 }
 
-/// Rejects a snapshot that would make openraft panic.
+/// Refuses a snapshot that would make openraft panic.
 fn check(begin: &SnapshotBegin, staged: &StagedSnapshot, committed: Option<LogId>) -> Result<(), SnapshotError> {
     let membership = decode_stored_membership(staged.applied.membership.clone())?;
     let found = SnapshotMeta { last_log_id: staged.applied.position.map(log_id), last_membership: membership };

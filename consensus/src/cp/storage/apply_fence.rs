@@ -1,7 +1,7 @@
 //! Apply fence: only the newest Raft instance of a replica may modify the shard.
 //!
 //! openraft's shutdown does not wait for its state machine worker, so a group that hibernates and wakes may briefly
-//! have two workers. Each instance holds a numbered fencing token, and older tokens are rejected.
+//! have two workers. Each instance holds a numbered fencing token, and older tokens are refused.
 //!
 //! **Invariant.** Once [`ApplyFence::new_token`] has returned, no older instance applies anything.
 

@@ -7,10 +7,10 @@
 //!
 //! While an entry is in flight, the next is proposed only if it has at least as many commands (Nagle's algorithm).
 //! Otherwise closed-loop callers would stay split into small groups forever, each paying for an entry. An entry stuck
-//! for an election timeout no longer blocks the queue, since later commands may need to be rejected. On a CPU-bound
+//! for an election timeout no longer blocks the queue, since later commands may need to be refused. On a CPU-bound
 //! node the proposer also waits for the next cross-shard batch.
 //!
-//! **Invariant.** A command rejected here, or by openraft before the append, has `Effect::None`. Any other failure has
+//! **Invariant.** A command refused here, or by openraft before the append, has `Effect::None`. Any other failure has
 //! `Effect::Unknown`. Nothing is proposed before the group's initial settings are applied.
 
 use super::{
@@ -151,7 +151,7 @@ impl Proposer {
         self.propose_commands(vec![initial_settings], Bytes::new()).await.map(|_| ())
     }
 
-    /// Rejects commands that must not be proposed and returns the rest.
+    /// Refuses commands that must not be proposed and returns the rest.
     fn admit(&self, batch: Vec<QueuedCommand>, is_initialized: bool) -> Vec<QueuedCommand> {
         let mut admitted = Vec::with_capacity(batch.len());
         for pending in batch {

@@ -1,7 +1,7 @@
 //! The proposal queue: bounded in bytes. A caller that stops waiting withdraws its commands.
 //!
 //! **Invariant.** Commands are taken in arrival order. The commands of one call are queued contiguously, and if one is
-//! rejected, so are all after it.
+//! refused, so are all after it.
 
 use super::reply_handle::{ReplyHandle, Responder, reply_channel};
 use crate::batching::BatchDelay;
@@ -76,7 +76,7 @@ impl ProposalQueue {
         }
     }
 
-    /// Queues commands under one lock and returns one reply handle for all. Commands that do not fit are rejected
+    /// Queues commands under one lock and returns one reply handle for all. Commands that do not fit are refused
     /// through the handle.
     pub(crate) fn submit(&self, commands: Vec<Command>, trace: &Bytes) -> ReplyHandle {
         let (handle, responders) = reply_channel(commands.len());

@@ -255,7 +255,7 @@ pub(crate) fn limits(spec: &KeyspaceSpec, before: Limits) -> Limits {
     }
 }
 
-/// Rejects an empty spec and changes to immutable settings. Repeating a current value is allowed.
+/// Refuses an empty spec and changes to immutable settings. Repeating a current value is allowed.
 pub(crate) fn check_unalterable(spec: &KeyspaceSpec, row: &KeyspaceRow, shards: usize) -> Result<(), AdminError> {
     let refuse = |field, current: String| {
         let problem = format!(

@@ -1,6 +1,6 @@
 //! The planner: a pure function from the map and a command to one batch of row edits.
 //!
-//! A rejection names the field, the limit and the nearest valid alternative. A plan without edits means that the change
+//! A refusal names the field, the limit and the nearest valid alternative. A plan without edits means that the change
 //! is already in effect.
 //!
 //! **Invariant.** The result is deterministic. Every non-empty plan writes the counters last, so only one of two plans
@@ -157,7 +157,7 @@ impl BootstrapConfig {
         (1..).map(ReplicaId).zip(nodes.iter().copied()).take(metadata_replicas(nodes.len())).collect()
     }
 
-    /// Validates the configuration, so that a node can reject it before starting.
+    /// Validates the configuration, so that a node can refuse it before starting.
     ///
     /// # Errors
     /// What is invalid.
@@ -393,7 +393,7 @@ impl<'a> PlanBuilder<'a> {
         Ok(())
     }
 
-    /// Rejects the address of a live member. The address of a member that is down may be reused.
+    /// Refuses the address of a live member. The address of a member that is down may be reused.
     fn check_address_unused(&self, reported: &NodeRow, lost: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let mut members = self.map.nodes.values().filter(|row| !lost.contains(&row.node));
         let Some(member) = members.find(|row| row.peer == reported.peer || row.client == reported.client) else {

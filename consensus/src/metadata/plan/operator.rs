@@ -299,7 +299,7 @@ impl<'a> OperatorCheck<'a> {
         self.map.nodes.keys().copied().filter(is_free).collect()
     }
 
-    /// Rejects a user's move that would reduce zone spread when a better target exists.
+    /// Refuses a user's move that would reduce zone spread when a better target exists.
     fn check_zones(&self, from: NodeId, to: NodeId) -> Result<(), AdminError> {
         let zone = |node: NodeId| self.map.nodes.get(&node).map_or("", |row| row.zone.as_str());
         let remaining_zones: BTreeSet<&str> =

@@ -45,7 +45,7 @@ pub struct PlannedMove {
 /// Computes the effects of `command`.
 ///
 /// # Errors
-/// The error with which `plan` rejects the command.
+/// The error with which `plan` refuses the command.
 pub fn dry_run(map: &ClusterMap, command: &MetadataCommand, stats: &ClusterStats) -> Result<DryRun, AdminError> {
     let lost: BTreeSet<NodeId> = stats.lost.keys().copied().collect();
     let planned = plan(map, command, 0, &lost)?;

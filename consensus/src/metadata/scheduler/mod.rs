@@ -8,7 +8,7 @@
 //! - Only if none of that is pending: spreads replicas over zones, then evens out replica counts, bytes and leaders.
 //!
 //! **Invariant.** The result is deterministic, and repeated application terminates: each balancing move is a strict
-//! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would reject.
+//! improvement, and none is made while a node is down or leaving. It emits no command that `plan` would refuse.
 
 mod by_size;
 pub mod dry_run;
@@ -340,7 +340,7 @@ impl<'a> BalanceState<'a> {
         })
     }
 
-    /// Adds an operator to the output, unless `plan` rejects it.
+    /// Adds an operator to the output, unless `plan` refuses it.
     fn propose(&mut self, shard: ShardId, spec: OperatorSpec, origin: Origin, cause: String) {
         let command = MetadataCommand::Operate { shard, spec, origin, cause };
         if let Err(why) = plan(self.map, &command, 0, &self.lost) {

@@ -268,7 +268,7 @@ impl MetadataService {
     /// Handles a metadata RPC from a peer.
     ///
     /// # Errors
-    /// Why the request was rejected.
+    /// Why the request was refused.
     pub async fn handle(&self, incoming: Incoming) -> Result<Bytes, MetadataError> {
         match incoming.kind {
             MessageKind::MetadataSync => self.handle_sync(incoming.payload).await,

@@ -55,7 +55,7 @@ pub struct Heartbeat {
 pub enum HeartbeatOutcome {
     /// The reply, in the codec of `cp`.
     Answered(Bytes),
-    /// The replica rejected it or does not exist; with the error text.
+    /// The replica refused it or does not exist; with the error text.
     Refused(String),
     /// The node cannot respond for this replica now; with the error text.
     Unreachable(String),

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   leader:    shut the gate ─▶ pause ─▶ request ─▶ all agree, none queued ─▶ stop ─▶ save state ─▶ open the gate
-//!                                             └── rejected, or a request waits ─▶ resume ──────▶ open the gate
+//!                                             └── refused, or a request waits ─▶ resume ──────▶ open the gate
 //! ```
 //!
 //! **Invariant.** A request that finds the gate shut is served afterwards, whatever the outcome. A replica never stops
@@ -36,7 +36,7 @@ use tokio::sync::oneshot;
 pub(crate) enum HandleError {
     /// Temporarily unavailable, as if the replica were absent.
     Unavailable(String),
-    /// The replica rejected it.
+    /// The replica refused it.
     Refused(String),
 }
 
@@ -172,11 +172,11 @@ impl CpReplica {
         match vote_action(&self.hibernation.state(), self.last_known_leader(), candidate, self.context.me()) {
             VoteAction::WakeAndVote => Ok(WakeMode::Follow),
             // A live leader would have woken the group by now, so its node is up but its replica is not.
-            VoteAction::Reject if self.record_redirect_and_check_overdue() => Ok(WakeMode::Follow),
-            VoteAction::Reject => {
+            VoteAction::Refuse if self.record_redirect_and_check_overdue() => Ok(WakeMode::Follow),
+            VoteAction::Refuse => {
                 Err(HandleError::Unavailable("the group is hibernated and its leader is alive".to_owned()))
             }
-            VoteAction::RejectAndWake => {
+            VoteAction::RefuseAndWake => {
                 if let Waker::Here(mode) = self.waker() {
                     self.spawn_wake(mode);
                 }

@@ -67,10 +67,10 @@ pub fn choose_waker(state: &HibernatedState, leader: Option<(NodeId, NodeLivenes
 pub enum VoteAction {
     /// Wake and let Raft decide.
     WakeAndVote,
-    /// Reject, because the leader is alive.
-    Reject,
-    /// Reject and wake, because this replica is the leader and a follower has timed out on it.
-    RejectAndWake,
+    /// Refuse, because the leader is alive.
+    Refuse,
+    /// Refuse and wake, because this replica is the leader and a follower has timed out on it.
+    RefuseAndWake,
 }
 
 /// Decides whether a hibernated replica wakes for a candidate. It does not if its leader is alive: the lease ended with
@@ -85,9 +85,9 @@ pub fn vote_action(
     match leader {
         None => VoteAction::WakeAndVote,
         Some(_) if state.leader == Some(candidate) => VoteAction::WakeAndVote,
-        Some((node, _)) if node == me => VoteAction::RejectAndWake,
+        Some((node, _)) if node == me => VoteAction::RefuseAndWake,
         Some((_, NodeLiveness::Lost)) => VoteAction::WakeAndVote,
-        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Reject,
+        Some((_, NodeLiveness::Alive { .. } | NodeLiveness::Unknown)) => VoteAction::Refuse,
     }
 }
 
@@ -188,10 +188,10 @@ mod tests {
     #[tokio::test]
     async fn hibernated_replica_votes_only_if_leader_is_lost_or_the_candidate() {
         let on = |leader, liveness| vote_action(&state(2, true), Some((leader, liveness)), ReplicaId(3), ME);
-        assert_eq!(on(OTHER, alive()), VoteAction::Reject);
-        assert_eq!(on(OTHER, NodeLiveness::Unknown), VoteAction::Reject);
+        assert_eq!(on(OTHER, alive()), VoteAction::Refuse);
+        assert_eq!(on(OTHER, NodeLiveness::Unknown), VoteAction::Refuse);
         assert_eq!(on(OTHER, NodeLiveness::Lost), VoteAction::WakeAndVote);
-        assert_eq!(on(ME, alive()), VoteAction::RejectAndWake);
+        assert_eq!(on(ME, alive()), VoteAction::RefuseAndWake);
         let itself = vote_action(&state(3, true), Some((OTHER, alive())), ReplicaId(3), ME);
         assert_eq!(itself, VoteAction::WakeAndVote);
         assert_eq!(vote_action(&HibernatedState::default(), None, ReplicaId(3), ME), VoteAction::WakeAndVote);

@@ -47,7 +47,7 @@ impl CpReplica {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<ReadResult, ReadError> {
-        self.reject_stale_epoch(context)?;
+        self.refuse_stale_epoch(context)?;
         let _ = self.context.hlc.observe(context.stamp);
         let shard_id = self.shard_id();
         let GetResult { entry, position } =
@@ -69,7 +69,7 @@ impl CpReplica {
         level: ReadLevel,
         context: &RequestContext,
     ) -> Result<Box<dyn Rows>, ReadError> {
-        self.reject_stale_epoch(context)?;
+        self.refuse_stale_epoch(context)?;
         let _ = self.context.hlc.observe(context.stamp);
         let shard = self.shard.clone();
         let blocking = self.context.env.blocking.clone();
@@ -79,7 +79,7 @@ impl CpReplica {
         Ok(Box::new(ShardRows::new(row_pages(scan), self.shard_id(), blocking, receipt)))
     }
 
-    pub(crate) fn reject_stale_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
+    pub(crate) fn refuse_stale_epoch(&self, context: &RequestContext) -> Result<(), ReadError> {
         let epoch = self.epoch();
         match context.epoch {
             Some(request_epoch) if request_epoch < epoch => {

@@ -1,6 +1,6 @@
 //! Simulated administrator: moves replicas and leaders, cancels operators, drains and recommissions nodes.
 //!
-//! **Invariant.** Operator ids are unique. A rejected command is not a violation: many of the random commands are
+//! **Invariant.** Operator ids are unique. A refused command is not a violation: many of the random commands are
 //! invalid.
 
 use super::cp_client::WorkloadContext;

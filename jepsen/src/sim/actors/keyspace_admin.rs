@@ -60,7 +60,7 @@ pub struct DroppedReplica {
 }
 
 impl KeyspaceLedger {
-    /// Records that another actor may drop the keyspace, so an earlier rejected drop no longer implies that it exists.
+    /// Records that another actor may drop the keyspace, so an earlier refused drop no longer implies that it exists.
     pub fn may_be_dropped(&mut self, name: &str) {
         let dropped = self.dropped.entry(name.to_owned()).or_insert(Outcome::Unknown);
         if *dropped == Outcome::Denied {
@@ -161,7 +161,7 @@ impl KeyspaceAdmin {
         let (outcome, error) = self.change(node, boot, command).await;
         let mut ledger = self.ctx.ledger.lock();
         let before = ledger.dropped.get(&name).copied();
-        // An earlier attempt may have succeeded, so a rejection does not imply that the keyspace exists.
+        // An earlier attempt may have succeeded, so a refusal does not imply that the keyspace exists.
         let outcome = match (before, outcome, &error) {
             (Some(Outcome::Unknown), Outcome::Denied, Some(AdminError::NotFound { .. })) => Outcome::Done,
             (Some(Outcome::Unknown), Outcome::Denied, _) => Outcome::Unknown,

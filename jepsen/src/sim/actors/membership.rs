@@ -1,8 +1,8 @@
 //! Simulated membership changes: machines that join, lose their data and are replaced.
 //!
 //! - A new machine retries its join until it gets a fresh node id.
-//! - A machine that lost its data restarts under its old id and is rejected. The id is removed and a new machine joins.
-//! - A machine that is gone is removed. It later returns and is rejected.
+//! - A machine that lost its data restarts under its old id and is refused. The id is removed and a new machine joins.
+//! - A machine that is gone is removed. It later returns and is refused.
 //!
 //! **Invariant.** A node that lost its data never serves under its old id. The run ends with as many machines as the
 //! scenario specifies.
@@ -46,9 +46,9 @@ pub(crate) struct Membership {
     pub(crate) current: Arc<Mutex<Vec<NodeId>>>,
     tasks: Arc<Mutex<AdminTasks>>,
     directories: u128,
-    /// Nodes that lost their data and have not been rejected yet.
+    /// Nodes that lost their data and have not been refused yet.
     lost: BTreeMap<NodeId, Loss>,
-    /// Those of `lost` that need not be rejected: peers may never have seen what they lost.
+    /// Those of `lost` that need not be refused: peers may never have seen what they lost.
     undetectable: BTreeSet<NodeId>,
     /// Machines that must not be started.
     pub(crate) stopped: BTreeSet<NodeId>,
@@ -113,12 +113,12 @@ impl Membership {
         }
     }
 
-    /// Whether a machine lost its data and has not been rejected yet.
+    /// Whether a machine lost its data and has not been refused yet.
     pub(crate) fn has_lost_data(&self, id: NodeId) -> bool {
         self.lost.contains_key(&id)
     }
 
-    /// Describes what is outstanding: pending tasks, lost nodes not yet rejected, joined nodes not yet started.
+    /// Describes what is outstanding: pending tasks, lost nodes not yet refused, joined nodes not yet started.
     pub(crate) fn outstanding(&self) -> Vec<String> {
         let tasks = self.tasks.lock();
         let open = tasks.open.iter().map(|(name, response)| format!("{name}: {response}"));
@@ -244,7 +244,7 @@ impl World {
         }
     }
 
-    /// Starts joined nodes, restarts removed ones, and discards rejected ones.
+    /// Starts joined nodes, restarts removed ones, and discards refused ones.
     pub(crate) fn update_members(&mut self) {
         let (joined, removed) = {
             let mut tasks = self.members.tasks.lock();

@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// Picks a node and returns its replica of the key's shard. Like the real frontend, this requires that the node is
-    /// up, knows the shard and accepts the client's stamp. A rejected stamp came from a node with a skewed clock, so
+    /// up, knows the shard and accepts the client's stamp. A refused stamp came from a node with a skewed clock, so
     /// the client drops it and repeats the handshake.
     pub(crate) async fn pick_target(&mut self, key: &Key, needs_leader: bool) -> Option<Target> {
         sleep(self.rng.millis(0..3)).await;

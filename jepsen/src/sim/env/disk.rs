@@ -307,7 +307,7 @@ impl SimDisk {
             Err(other) => return Ok(CorruptionOutcome::Undetected(format!("it is answered with {other}"))),
             Ok(corrupted) if journal_contents(&corrupted)? == journal_contents(&expected)? => {
                 match corrupted.last_synced() {
-                    // The batch counter went back, so peers would reject the node as restored from an older copy.
+                    // The batch counter went back, so peers would refuse the node as restored from an older copy.
                     synced if synced < self.last_durable => {
                         CorruptionOutcome::Repaired(format!("it counts its batches from {}", synced.0))
                     }

@@ -115,7 +115,7 @@ impl World {
         let operators = map.into_iter().flat_map(|map| map.operators.values());
         let mut origins = operators.filter(|row| Some(row.shard) == shard).map(|row| row.origin).peekable();
         let have_changed = origins.peek().is_some();
-        // Writes acknowledged by a restored disk image before it was rejected are lost.
+        // Writes acknowledged by a restored disk image before it was refused are lost.
         let is_lost = self.scenario.membership.as_ref().is_some_and(|membership| membership.loss.is_some());
         let had_replica_loss = is_lost || origins.any(|origin| origin != Origin::Balance);
         let has_zones = self.scenario.leaderless.as_ref().is_some_and(|scenario| scenario.zones.len() > 1);

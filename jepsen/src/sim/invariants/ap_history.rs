@@ -163,7 +163,7 @@ pub fn violations(records: &[ApOpRecord], replicas: ReplicaHistory, held: &BTree
     found
 }
 
-/// A version identifies one write of one key, and a rejected write is never visible.
+/// A version identifies one write of one key, and a refused write is never visible.
 fn check_unique_versions(records: &[ApOpRecord], found: &mut Vec<String>) {
     let mut writes: BTreeMap<Version, (&Bytes, Option<&Bytes>)> = BTreeMap::new();
     let refused = |record: &&ApOpRecord| record.result == ApCompletion::Nothing;

@@ -143,7 +143,7 @@ impl World {
         }
     }
 
-    /// Checks that stale handles to dropped replicas reject writes.
+    /// Checks that stale handles to dropped replicas refuse writes.
     async fn check_dropped_replicas(&mut self, ctx: &WorkloadContext, map: &ClusterMap) {
         let handles = std::mem::take(&mut ctx.ledger.lock().dropped_replicas);
         let is_real =

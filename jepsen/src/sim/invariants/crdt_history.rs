@@ -2,7 +2,7 @@
 //!
 //! - An acknowledged element is present at the end, unless a client that may have seen it removed it.
 //! - With the same exception, a quorum read returns every element acknowledged by a quorum before the read began.
-//! - An element whose write was definitely rejected never appears.
+//! - An element whose write was definitely refused never appears.
 //! - An element that a quorum acknowledged is gone for good once a later removal is acknowledged by a quorum.
 //!
 //! A counter shows only the sum of its increments, which must lie between the sum of those that must be included and

@@ -45,7 +45,7 @@ pub struct ObservedNode<'a> {
     pub journal: &'a dyn Journal,
     /// Whether a disk failure was injected.
     pub has_failed: bool,
-    /// Whether the machine lost its data, so that peers should reject it.
+    /// Whether the machine lost its data, so that peers should refuse it.
     pub has_lost_data: bool,
 }
 

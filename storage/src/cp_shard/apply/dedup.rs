@@ -1,8 +1,8 @@
 //! Request deduplication: a write that is sent twice is applied once.
 //!
 //! ```text
-//!        dropped, rejected │ stored or new
-//!   ──────────────────────┼──────●───●─●●───────▶ sequence         too old by `first_sent`: rejected, whatever the
+//!        dropped, refused │ stored or new
+//!   ──────────────────────┼──────●───●─●●───────▶ sequence         too old by `first_sent`: refused, whatever the
 //!                     ack watermark  outcomes                          sequence
 //! ```
 //!
@@ -10,7 +10,7 @@
 //! per-client limit. A client that is idle for longer than the window is evicted, a few rows per log entry, using an
 //! index by age.
 //!
-//! **Invariant.** A request id is executed at most once. Below the watermark it is rejected; at or above it, its
+//! **Invariant.** A request id is executed at most once. Below the watermark it is refused; at or above it, its
 //! outcome is stored. A client is evicted only when all ids that it used here are permanently too old.
 //!
 //! The rows are authoritative. The in-memory state (watermarks, and which sequences have outcomes) is a cache that can
@@ -49,7 +49,7 @@ const CACHED_MAX: usize = 4_096;
 /// One client's deduplication state.
 #[derive(Debug, Default)]
 struct ClientState {
-    /// Sequences below this are rejected.
+    /// Sequences below this are refused.
     ack_watermark: u64,
     /// The latest of logged time and `first_sent` over its commands.
     seen_ms: u64,

@@ -161,7 +161,7 @@ pub(super) fn require(condition: &Condition, found: Option<&Entry>) -> Result<()
             found.is_some_and(|entry| entry.version == *version || (planted!("stale-swap") && entry.version > *version))
         }
         Condition::Value(value) => found.is_some_and(|entry| entry.value.as_ref() == Some(value)),
-        // CP shards have no siblings; the frontend rejects this condition.
+        // CP shards have no siblings; the frontend refuses this condition.
         Condition::Seen(_) => false,
     };
     if holds { Ok(()) } else { Err(OperationStatus::ConditionFailed) }

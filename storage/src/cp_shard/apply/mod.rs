@@ -206,7 +206,7 @@ impl<'a> ApplyContext<'a> {
         Ok(outcome)
     }
 
-    /// Rejects the whole write if any key is outside the shard's range, or locked.
+    /// Refuses the whole write if any key is outside the shard's range, or locked.
     fn refusal(&self, write: &WriteCommand) -> Option<Outcome> {
         let Settings { range, epoch, .. } = self.state.settings.as_ref()?;
         if !write.operations.iter().all(|operation| range.contains(operation.key())) {

@@ -1,6 +1,6 @@
 //! Fuzz tests of the snapshot receiver with malformed chunks that have valid checksums.
 //!
-//! Such a snapshot must be rejected or installed completely, and a shard that installed it must never panic on its
+//! Such a snapshot must be refused or installed completely, and a shard that installed it must never panic on its
 //! rows.
 
 use super::chunk::{Head, RowsWriter, Totals, encode_end, encode_head};

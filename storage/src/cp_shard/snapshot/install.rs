@@ -23,7 +23,7 @@ use kvorum_api::PlacementRange;
 
 impl CpShard {
     /// Replaces the shard's data with a staged snapshot. Idempotent. The caller makes `InstallBegin` durable before and
-    /// writes `InstallDone` after. Reads and applies are rejected during the install and after a failed one.
+    /// writes `InstallDone` after. Reads and applies are refused during the install and after a failed one.
     ///
     /// # Errors
     /// An engine error, or a stage that fails verification.

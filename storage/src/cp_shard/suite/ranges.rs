@@ -164,7 +164,7 @@ fn deduplication_precedes_the_range_check(fixture: &mut dyn Fixture) {
     let out = Outcome::OutOfRange { epoch: 3 };
     assert_eq!(replica.request(late, vec![put("z", "2")]), out);
     assert_eq!(replica.request(late, vec![put("z", "2")]), out, "an out-of-range rejection is not stored");
-    // The rejected command still raises the client's ack watermark.
+    // The refused command still raises the client's ack watermark.
     let higher = replica.id(1, 8, 6);
     assert_eq!(replica.request(higher, vec![put("z", "3")]), out);
     assert_eq!(replica.request(done, vec![put("z", "1")]), below_watermark);

@@ -85,7 +85,7 @@ fn large_previous_value_is_not_stored(fixture: &mut dyn Fixture) {
     }
 }
 
-/// The next request raises the watermark above an abandoned one, so that a late copy is rejected.
+/// The next request raises the watermark above an abandoned one, so that a late copy is refused.
 fn sequence_below_the_ack_watermark_is_rejected(fixture: &mut dyn Fixture) {
     let mut replica = TestReplica::new(fixture);
     let first = replica.id(1, 1, 1);

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** The first failure is never replaced or cleared. A node with a failed engine is poisoned until it
 //! restarts. A flush without disk space is no failure while the engine waits for space: RocksDB keeps the memtables,
-//! rejects writes whole, and resumes by itself.
+//! refuses writes whole, and resumes by itself.
 
 use crate::error::StorageError;
 use parking_lot::{Condvar, Mutex};
@@ -66,7 +66,7 @@ impl Health {
         }
     }
 
-    /// Runs a write or flush, and repeats it while RocksDB rejects it for lack of space. Any other error is latched.
+    /// Runs a write or flush, and repeats it while RocksDB refuses it for lack of space. Any other error is latched.
     pub(super) fn run(
         &self,
         operation: &'static str,

@@ -56,7 +56,7 @@ pub(super) fn return_freed_memory() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         #[cfg(target_env = "gnu")]
-        // SAFETY: `mallopt` takes two integers, locks what it changes, and rejects unknown parameters. A failure only
+        // SAFETY: `mallopt` takes two integers, locks what it changes, and refuses unknown parameters. A failure only
         // costs memory, so the result is ignored.
         unsafe {
             libc::mallopt(libc::M_MMAP_THRESHOLD, RETURNED_BLOCK_BYTES);
