@@ -42,7 +42,9 @@ async fn exited_leader_is_replaced_without_an_election_timeout() {
         cluster.crash(leader).await;
         cluster.network.refuse_connections(leader, &followers);
         let took = time_until_write(&cluster, followers).await;
-        assert!(took < Duration::from_millis(500), "hibernated: {is_hibernated}, {took:?}");
+        // The followers of a hibernated group must first be woken.
+        let limit = Duration::from_millis(if is_hibernated { 500 } else { 200 });
+        assert!(took < limit, "hibernated: {is_hibernated}, {took:?}");
     }
 }
 
