@@ -46,10 +46,6 @@ use tokio::{
 /// Write rounds in flight to the local disk. A few large rounds are faster than many small ones.
 pub(super) const INFLIGHT_ROUNDS_MAX: u32 = 2;
 
-/// The epoch reported by a replica that may have lost acknowledged writes. It matches no real epoch, so the response
-/// counts towards no quorum.
-const INELIGIBLE_EPOCH: u64 = 0;
-
 /// How long a request waits for the local map to reach the request's epoch.
 const MAP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -298,7 +294,8 @@ impl ReplicaCore {
         if epoch > 0 {
             self.wait_for_epoch(epoch, MAP_WAIT_TIMEOUT).await;
         }
-        let epoch = if self.is_quorum_eligible() { self.config().settings.epoch } else { INELIGIBLE_EPOCH };
+        let epoch =
+            if self.is_quorum_eligible() { self.config().settings.epoch } else { ReplyHeader::INELIGIBLE_EPOCH };
         ReplyHeader { epoch, is_joint: self.is_joint() }
     }
 

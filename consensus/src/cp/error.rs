@@ -41,17 +41,17 @@ pub enum RpcError {
 /// Why a step of receiving a snapshot failed.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum SnapshotError {
-    #[error("this snapshot is not being received: begin again")]
+    #[error("snapshot transfer is unknown to the receiver: restart it")]
     UnknownSession,
     #[error("chunk {found} arrived instead of chunk {expected}")]
     OutOfOrder { found: u64, expected: u64 },
-    #[error("an earlier chunk of this snapshot failed: begin again")]
+    #[error("an earlier chunk of this snapshot failed: restart the transfer")]
     ChunkFailed,
-    #[error("this snapshot is not complete here: begin again")]
+    #[error("snapshot is incomplete on the receiver: restart the transfer")]
     Incomplete,
     #[error("a snapshot is being installed: retry later")]
     Installing,
-    #[error("receiving the snapshot was interrupted: begin again")]
+    #[error("snapshot transfer was interrupted on the receiver: restart it")]
     Interrupted,
     #[error("snapshot rejected: {0}")]
     Storage(StorageError),

@@ -65,7 +65,11 @@ async fn replica_is_excluded_from_quorums_after_unclean_restart_until_repaired()
     for id in [2, 3] {
         let refused = cluster.get(id, "k", ReadLevel::Quorum).await.unwrap_err();
         assert!(matches!(refused, ReadError::NoQuorum { .. } | ReadError::Stopped { .. }), "node {id}: {refused}");
-        assert!(cluster.put(id, "other", "v", WriteAck::Quorum).await.is_err(), "node {id}");
+        let unacknowledged = cluster.put(id, "other", "v", WriteAck::Quorum).await.unwrap_err();
+        let cause = if id == 2 { "is being repaired" } else { "awaits repair after a crash" };
+        for error in [refused.to_string(), unacknowledged.to_string()] {
+            assert!(error.contains(cause), "node {id}: {error}");
+        }
     }
     cluster.network.heal();
     cluster.wait_converged().await;

@@ -42,6 +42,20 @@ pub(super) struct ReplyHeader {
     pub(super) is_joint: bool,
 }
 
+impl ReplyHeader {
+    /// The epoch reported by a replica that may have lost acknowledged writes. It matches no real epoch, so the
+    /// response counts towards no quorum.
+    pub(super) const INELIGIBLE_EPOCH: u64 = 0;
+
+    /// Why the response does not count in the sender's epoch, as the end of a sentence about the responder.
+    pub(super) fn why_not_counted(self) -> String {
+        match self.epoch {
+            Self::INELIGIBLE_EPOCH => "awaits repair after a crash".to_owned(),
+            epoch => format!("is in epoch {epoch}"),
+        }
+    }
+}
+
 /// The result of replicating a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplicateResponse {

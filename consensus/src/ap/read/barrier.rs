@@ -71,7 +71,7 @@ async fn gather(
         };
         match answer {
             Ok(answer) if answer.header.epoch != quorum.epoch => {
-                problem = format!("replica {from} is in another epoch")
+                problem = format!("replica {from} {}", answer.header.why_not_counted());
             }
             Ok(answer) if answer.covers.is_full(RUNS_MAX) => problem = format!("replica {from} is being repaired"),
             Ok(answer) => {

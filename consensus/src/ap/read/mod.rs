@@ -107,7 +107,7 @@ impl ResponseState {
             self.is_joint |= header.is_joint;
             resolver.add_response(from, response);
         } else {
-            self.failures.push(format!("replica {from} is in epoch {}", header.epoch));
+            self.failures.push(format!("replica {from} {}", header.why_not_counted()));
         }
     }
 }

@@ -184,7 +184,7 @@ async fn compare_page(
         match response {
             Ok(ScanDigestResponse { header, .. }) if header.epoch != quorum.epoch => {
                 newest = newest.max(header.epoch);
-                failures.push(format!("replica {replica} is in epoch {}", header.epoch));
+                failures.push(format!("replica {replica} {}", header.why_not_counted()));
             }
             Ok(ScanDigestResponse { header, differs }) => {
                 is_joint |= header.is_joint;

@@ -541,7 +541,7 @@ fn count_ack(acks: &mut AckTracker, replica: ReplicaId, header: ReplyHeader) {
     if header.epoch == acks.epoch() || planted!("epochs-mixed") {
         acks.ack_from(replica, header.is_joint);
     } else {
-        let why = format!("replica {replica} stored the write but is in epoch {}", header.epoch);
+        let why = format!("replica {replica} stored the write but {}", header.why_not_counted());
         acks.fail(replica, why);
     }
 }
