@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvorum_api::{ReadLevel, limits};
 use kvorum_client::{Client, Options, admin::KeyspaceSpec};
 use kvorum_jepsen::real::{
-    cluster::Cluster,
+    cluster::{Cluster, ClusterSize},
     directory::RunDirectory,
     namespace::Host,
     network::{self, Link, LinkFaults, NetworkKind},
@@ -313,8 +313,9 @@ async fn largest_write_commits_over_slow_and_distant_links() {
     let home = tempfile::tempdir().unwrap();
     let network = network::create(NetworkKind::Proxies, 3, 1).await.unwrap().network;
     let directory = RunDirectory::claim(&home.path().join("run")).unwrap();
-    let program = (kvd.as_path(), &Preload::NotWanted);
-    let cluster = Cluster::start(directory, network.clone(), program, (3, 0), Default::default()).await.unwrap();
+    let size = ClusterSize { initial_members: 3, joiners: 0 };
+    let cluster =
+        Cluster::start(directory, network.clone(), &kvd, &Preload::NotWanted, size, Default::default()).await.unwrap();
     let faults = LinkFaults { delay: Duration::from_millis(150), bandwidth_mbit: 20.0, ..LinkFaults::default() };
     let links = (1..=3).flat_map(|from| (1..=3).map(move |to| Link::between(from, to)));
     links.for_each(|link| network.degrade(link, faults));

@@ -139,9 +139,7 @@ mod tests {
     fn seen(start: u64, responded_at: Option<Instant>) -> BTreeMap<NodeId, PeerState> {
         let boot = DirectoryBoot { start: StartCount(start), boot_nonce: start, last_synced: BatchNumber(0) };
         let hello = responded_at.map(|at| (Handshake::default(), at));
-        let mut seen = PeerState::default();
-        seen.boot = Some(boot);
-        seen.hello = hello;
+        let seen = PeerState { boot: Some(boot), hello, ..PeerState::default() };
         BTreeMap::from([(NODE, seen)])
     }
 

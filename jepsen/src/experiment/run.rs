@@ -13,7 +13,7 @@ use super::{
 use crate::{
     history::{Process, Rank, Receipt, Record, RecordKind, Value, write_jsonl},
     real::{
-        cluster::{Cluster, Features, NODE_TIMEOUT},
+        cluster::{Cluster, ClusterSize, Features, NODE_TIMEOUT},
         directory::RunDirectory,
         nemesis::Requirement,
         network::{self, CreatedNetwork, NetworkKind},
@@ -180,9 +180,8 @@ pub async fn run(request: &Request, directory: RunDirectory) -> Result<RunData> 
         progress::line(&format!("network: {}", network.describe()));
     }
     let preload = preload(request);
-    let program = (request.kvd.as_path(), &preload);
-    let count = (experiment.nodes, experiment.joiners);
-    let mut cluster = Cluster::start(directory, test_network, program, count, features(request)).await?;
+    let size = ClusterSize { initial_members: experiment.nodes, joiners: experiment.joiners };
+    let mut cluster = Cluster::start(directory, test_network, &request.kvd, &preload, size, features(request)).await?;
     let mut clients = Clients::new(experiment, *seed, &cluster, request.prints_progress)?;
     if let Preload::Missing(why) = &preload {
         clients.log.progress(&format!("faults of disks and clocks will be skipped: {why}"));

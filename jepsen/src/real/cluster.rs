@@ -87,17 +87,26 @@ pub struct Cluster {
     directory: RunDirectory,
 }
 
+/// How many nodes a cluster has.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterSize {
+    pub initial_members: u64,
+    /// Nodes that join through the initial members.
+    pub joiners: u64,
+}
+
 impl Cluster {
     /// Starts the initial members and waits until they are ready and every CP shard has a leader. Joining nodes are
     /// configured but not started. The network must have addresses for both.
     pub async fn start(
         directory: RunDirectory,
         network: Arc<dyn Network>,
-        program: (&Path, &Preload),
-        (initial_members, joiners): (u64, u64),
+        kvd: &Path,
+        preload: &Preload,
+        size: ClusterSize,
         features: Features,
     ) -> Result<Self> {
-        let (kvd, preload) = program;
+        let ClusterSize { initial_members, joiners } = size;
         let kvd = kvd.canonicalize().with_context(|| kvd.display().to_string())?;
         let key = directory.path().join(CLUSTER_KEY);
         let made = Command::new(&kvd).arg("--new-cluster-key").arg(&key).output();

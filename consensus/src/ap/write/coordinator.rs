@@ -256,13 +256,13 @@ impl WriteCoordinator {
         match self.core.log.append(ap_record, bytes.clone(), trace.clone()).await {
             Ok(appended) => {
                 self.core.observe(last);
-                for writes in pending {
+                if let Some(writes) = pending {
                     self.pending_entries.add(appended.index, writes);
                 }
                 self.core.allocator.advance(writes.len());
                 let round =
                     Round { index: appended.index, first, bytes, writes: Arc::new(writes), waiters, _span: span };
-                self.core.node.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, (appended, permit))));
+                self.core.node.tasks.spawn(TRACE.scope(trace, self.clone().replicate_round(round, appended, permit)));
             }
             // The versions and dots never left this node, so the next round reuses them.
             Err(error) => {
@@ -364,8 +364,13 @@ impl WriteCoordinator {
 
     /// Sends a round to all replicas, responds to each waiter once enough have acknowledged, and records hints for
     /// those that do not.
-    async fn replicate_round(self: Arc<Self>, mut round: Round, own: (AppendedRecord, OwnedSemaphorePermit)) {
-        let mut own = Some(own);
+    async fn replicate_round(
+        self: Arc<Self>,
+        mut round: Round,
+        appended: AppendedRecord,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let mut own = Some((appended, permit));
         let mut resolved = BTreeSet::new();
         for attempt in 1.. {
             let (acks, newest) = self.count_acks(&mut round, own.take(), &mut resolved).await;

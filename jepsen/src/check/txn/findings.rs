@@ -166,7 +166,7 @@ impl Findings {
                 let a = first.from;
                 let b = last.to;
                 let reason = match last.label {
-                    Some(cause) => dependency(first.kind, (a, b), cause, has_lists, &mut transactions),
+                    Some(cause) => dependency(first.kind, a, b, cause, has_lists, &mut transactions),
                     None if first.kind == Kind::Process => "one client ran them in this order".to_owned(),
                     None => format!("#{a} ended before #{b} began"),
                 };
@@ -188,7 +188,7 @@ impl Findings {
 }
 
 /// Words a dependency on data, and adds the transactions that prove it to `witnesses`.
-fn dependency(kind: Kind, (a, b): (usize, usize), cause: Cause, has_lists: bool, witnesses: &mut Vec<usize>) -> String {
+fn dependency(kind: Kind, a: usize, b: usize, cause: Cause, has_lists: bool, witnesses: &mut Vec<usize>) -> String {
     let Cause { before, after, evidence, .. } = cause;
     let key = cause.key.to_name();
     let wrote = if has_lists { "appended" } else { "wrote" };
