@@ -21,7 +21,7 @@ pub use drift::differences;
 pub use layers::{ConfigError, ENVIRONMENT_PREFIX};
 pub use security::{Audit, Auth, CertificateFiles, PeerCertificates, StorageKeySource, Tls};
 
-use crate::query::QueryConfig;
+use crate::services::query::QueryConfig;
 use kvorum_api::{
     ClusterId, NodeId,
     limits::{BATCH_BYTES_MAX, VALUE_BYTES_CEILING},
@@ -256,7 +256,7 @@ impl Config {
             let name = name.to_string_lossy().into_owned();
             name.starts_with(ENVIRONMENT_PREFIX).then(|| (name, text.to_string_lossy().into_owned()))
         });
-        Config::parse_within(text.as_deref(), environment, crate::cgroup::memory_limit())
+        Config::parse_within(text.as_deref(), environment, crate::os::cgroup::memory_limit())
     }
 
     /// Like `load`, from the file's text and the given environment, without a cgroup.

@@ -83,7 +83,7 @@ fn open_engine(
         row_bytes: config.storage.row_cache.map_or(buffer.row_bytes, |bytes| bytes as usize),
         ..buffer
     };
-    let open_files_max = crate::open_files::OpenFiles::of_process().tables;
+    let open_files_max = crate::os::open_files::OpenFiles::of_process().tables;
     let options =
         RocksOptions { memory_bytes, open_files_max, is_compressed: cipher.is_none(), ..RocksOptions::default() };
     let mut engine: Arc<dyn Engine> = Arc::new(RocksEngine::open(directory, &options)?);

@@ -7,7 +7,7 @@ use super::{
     convert::{from_proto::FullRequestId, response, validate},
     router::{NotLocal, ShardRoute},
 };
-use crate::observability::requests::within;
+use crate::frontend::telemetry::within;
 use bytes::Bytes;
 use kvorum_api::{
     Effect, NodeId, ReadError, ReadLevel, ShardId, WriteAck, WriteError,

@@ -6,11 +6,7 @@ use super::{
     dispatch::{Deadline, Mutations, WriteRequest},
     forward::{can_forward_read, can_forward_write},
 };
-use crate::{
-    access::{Caller, Need},
-    grpc::{deadline, error, scan},
-    observability::metrics::Op,
-};
+use crate::{access::{Caller, Need}, frontend::deadline, grpc::error, services::scan, observability::metrics::Op};
 use bytes::Bytes;
 use kvorum_api::{
     Stamp,

@@ -18,14 +18,7 @@ pub(crate) mod scan_plan;
 pub(crate) mod testing;
 pub mod txn;
 
-use crate::{
-    access::Access,
-    config::Limits,
-    frontend::forward::Forwarder,
-    gossip::{GossipState, Rank},
-    grpc::error,
-    observability::requests::Telemetry,
-};
+use crate::{access::Access, config::Limits, frontend::{forward::Forwarder, telemetry::Telemetry}, gossip::{GossipState, Rank}, grpc::error};
 use admission::{Admission, Permit};
 use bytes::Bytes;
 use convert::from_proto;

@@ -193,7 +193,7 @@ impl Fixture {
             gossip: crate::gossip::GossipState::default(),
             cluster: ClusterId::default(),
             id: LOCAL_NODE,
-            telemetry: crate::observability::requests::Telemetry::new(&config),
+            telemetry: crate::frontend::telemetry::Telemetry::new(&config),
             limits,
             clock_offset_max: Duration::from_millis(500),
             tasks: TaskTracker::new(),

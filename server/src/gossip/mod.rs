@@ -4,7 +4,7 @@
 //!   summary of this node ─▶ chitchat ◀─ encrypted datagrams ─▶ the nodes of the map
 //!                              │
 //!                              ▼
-//!   view: node ─▶ alive? · start count · summary              read by `crate::hints`, the frontend and status
+//!   view: node ─▶ alive? · start count · summary              read by `crate::services::hints`, the frontend and status
 //! ```
 //!
 //! A supervisor task publishes this node's summary every round, contacts nodes of the map that are not seen alive,
@@ -23,7 +23,7 @@ mod view;
 pub use transport::EncryptedTransport;
 pub use view::{Condition, GossipPeer, GossipView, Rank, Summary};
 
-use crate::{cluster_key::ClusterKeys, listen::ListenError};
+use crate::{cluster_key::ClusterKeys, run::listen::ListenError};
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ProtocolVersion,
 };

@@ -4,17 +4,7 @@
 //! gets a response with what is known about it.
 
 use super::{access_layer::caller, admin::describe, deadline, error, scan};
-use crate::{
-    access::Session,
-    frontend::{
-        Frontend,
-        kv::{Timeout, Write},
-    },
-    observability::{
-        metrics::{Op, RequestMetrics},
-        requests::traceparent,
-    },
-};
+use crate::{access::Session, frontend::{Frontend, kv::{Timeout, Write}, telemetry::traceparent}, observability::metrics::{Op, RequestMetrics}};
 use kvorum_api::{
     Mode, ReadError, Refused, Stamp,
     proto::{self, operation::Kind},

@@ -1,17 +1,10 @@
-//! The `kv.v1.Query` service: admission, deadlines, keepalives and cancellation around [`crate::query`].
+//! The `kv.v1.Query` service: admission, deadlines, keepalives and cancellation around [`crate::services::query`].
 //!
 //! **Invariant.** A reply stream ends with OK only after its last message.
 
 use super::{access_layer::caller, admin::node_status::AdminContext, deadline, error, scan::need_of};
 use crate::access::{Denial, Need, Resource};
-use crate::query::{
-    QueryFailure,
-    coordinator::{self, FilterCursor},
-    dispatch::Prepared,
-    metrics,
-    shard::Task,
-    wire,
-};
+use crate::services::query::{QueryFailure, coordinator::{self, FilterCursor}, dispatch::Prepared, metrics, shard::Task, wire};
 use futures::{StreamExt as _, stream::BoxStream};
 use kvorum_api::{
     Refused,

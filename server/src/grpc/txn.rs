@@ -1,13 +1,7 @@
 //! The `Txn`, `Leases` and `Locks` gRPC services.
 
 use super::{access_layer::caller, deadline, error};
-use crate::{
-    frontend::{Frontend, txn::TxnCall},
-    observability::{
-        metrics::{Op, RequestMetrics},
-        requests::traceparent,
-    },
-};
+use crate::{frontend::{Frontend, txn::TxnCall, telemetry::traceparent}, observability::metrics::{Op, RequestMetrics}};
 use kvorum_api::{frame::Failure, proto};
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -3,11 +3,7 @@
 //! `Watch` is the client library's watch, run inside the node for clients that do not route by themselves.
 
 use super::{access_layer::caller, error};
-use crate::{
-    access::{Caller, Denial, Need, Resource},
-    frontend::{Frontend, convert::to_proto},
-    watch::Watches,
-};
+use crate::{access::{Caller, Denial, Need, Resource}, frontend::{Frontend, convert::to_proto}, services::watch::Watches};
 use futures::{
     StreamExt as _, future,
     stream::{self, BoxStream},

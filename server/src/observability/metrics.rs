@@ -3,10 +3,7 @@
 //!
 //! **Invariant.** Labels have bounded cardinality (operations, outcomes, keyspaces), never keys, clients or peers.
 
-use crate::grpc::admin::{
-    describe,
-    node_status::{AdminContext, role_name},
-};
+use crate::services::admin::{describe, node_status::{AdminContext, role_name}};
 use kvorum_api::frame::Outcome;
 use kvorum_consensus::replicator::ReplicaStatus;
 use kvorum_storage::Engine;
@@ -273,7 +270,7 @@ pub fn collect(context: &AdminContext, engine: &dyn Engine) {
     gauge!("kv_storage_engine_cache_bytes").set(engine.cache_bytes as f64);
     gauge!("kv_storage_engine_stalled_state").set(f64::from(engine.is_stalled));
 
-    crate::query::metrics::take_readings(&context.queries);
+    crate::services::query::metrics::take_readings(&context.queries);
     collect_operator_metrics(context);
     collect_replica_metrics(context);
 }

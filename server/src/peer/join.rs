@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** A request without a valid proof of the cluster key learns nothing and changes nothing.
 
-use crate::{cluster_key::ClusterKeys, config, grpc::error, startup::join::JoinRequest, tls::PeerInfo};
+use crate::{cluster_key::ClusterKeys, config, grpc::error, run::startup::join::JoinRequest, tls::PeerInfo};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kvorum_api::{AdminError, ClusterId, NodeId, Refused, proto};

@@ -2,10 +2,7 @@
 
 use crate::cluster::{self, Cluster, calls, small_config, wait_until};
 use kvorum_api::proto;
-use kvorum_server::{
-    datadir::identity::DataDirectory,
-    startup::join::{self, JoinRequest},
-};
+use kvorum_server::{datadir::identity::DataDirectory, run::startup::join::{self, JoinRequest}};
 use std::{fs, time::Duration};
 
 /// The node ids in one node's cluster map.

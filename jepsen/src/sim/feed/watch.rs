@@ -16,7 +16,7 @@ use futures::{
 };
 use kvorum_api::{KeyFilter, Mode, ReadLevel, ShardId, Sharding};
 use kvorum_consensus::feed::{ChangeKind, FeedError, ShardWatch, WatchEvent, WatchSpec, WatchStart, WatchUpdate};
-use kvorum_server::watch::open_watch;
+use kvorum_server::services::watch::open_watch;
 use std::{collections::VecDeque, time::Duration};
 use tokio::{
     sync::watch,

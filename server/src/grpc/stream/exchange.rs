@@ -4,12 +4,7 @@
 //! window fills. The bound is exceeded by at most one frame of requests and one batch of responses.
 
 use super::inflight::{Completion, StartResult, Work};
-use crate::{
-    access::{Caller, Denial},
-    frontend::Frontend,
-    grpc::{decode_error_layer, error},
-    observability::metrics,
-};
+use crate::{access::{Caller, Denial}, frontend::Frontend, rpc::decode_error_layer, grpc::error, observability::metrics};
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
 use kvorum_api::{

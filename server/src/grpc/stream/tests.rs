@@ -37,7 +37,7 @@ fn fixture(limits: &str) -> Fixture {
 pub(crate) fn open(fixture: &Fixture) -> Client {
     let (frames, received) = mpsc::channel(64);
     let (sender, replies) = mpsc::channel(1);
-    let caller = crate::grpc::access_layer::caller(&fixture.frontend.access, &tonic::Extensions::new());
+    let caller = crate::rpc::access_layer::caller(&fixture.frontend.access, &tonic::Extensions::new());
     let exchange = Exchange::new(fixture.frontend.clone(), caller, sender, ReplyFormat::Brief);
     let server = fixture.frontend.tasks.spawn(exchange.run(ReceiverStream::new(received)));
     Client { frames: Some(frames), replies, server }

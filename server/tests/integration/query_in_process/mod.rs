@@ -17,12 +17,7 @@ use kvorum_consensus::{
     metadata::{BootstrapConfig, KeyspaceSpec, METADATA_KEYSPACE, NodeRow},
     net::transport::{Lane, Transport, TransportError},
 };
-use kvorum_server::query::{
-    Budget, Pool, QueryConfig, QueryFailure,
-    coordinator::{self, Aggregated, Shards},
-    mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState},
-    shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task},
-};
+use kvorum_server::services::query::{Budget, Pool, QueryConfig, QueryFailure, coordinator::{self, Aggregated, Shards}, mirror::{Mirror, MirrorEnv, MirrorSpec, MirrorState}, shard::{Job, LocalShard, ShardOutput, ShardRunner, ShardStats, Task}};
 use kvorum_storage::{
     Blocking, Operation, WriteCommand,
     command::Condition,

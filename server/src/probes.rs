@@ -7,7 +7,7 @@
 //! ```
 
 use super::{help::with_help, keyspaces, metrics};
-use crate::grpc::admin::node_status::AdminContext;
+use crate::services::admin::node_status::AdminContext;
 use axum::{
     Router,
     extract::State,
@@ -52,7 +52,7 @@ pub fn metrics_page(context: &AdminContext, recorder: &PrometheusHandle) -> Stri
 fn page_with(context: &AdminContext, recorder: &PrometheusHandle, sizes: &BTreeMap<ShardId, u64>) -> String {
     let engine = context.engine.as_ref();
     metrics::collect(context, engine);
-    crate::row_cache::record_metrics(engine);
+    crate::services::row_cache::record_metrics(engine);
     context.watches.record_metrics();
     let keyspaces =
         keyspaces::render(&context.frontend.router.table(), engine, sizes, context.frontend.access.now_ms());

@@ -3,10 +3,7 @@
 //! **Invariant.** Grants go by name, so an undrop needs the admin right on both the old name and the new one.
 
 use super::{AdminService, node_status::AdminContext, to_response};
-use crate::{
-    frontend::Frontend,
-    grpc::{access_layer::caller, deadline},
-};
+use crate::{frontend::{Frontend, deadline}, rpc::access_layer::caller};
 use kvorum_api::{AdminError, Refused, proto};
 use kvorum_consensus::{
     metadata::{ClusterMap, DropCommand, KeyspaceRow, MetadataCommand},

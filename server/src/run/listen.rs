@@ -3,34 +3,7 @@
 //! **Invariant.** All ports are bound before the data directory records a start, so a port conflict does not
 //! advance the start count.
 
-use crate::{
-    acceptor::{Acceptor, HTTP2_PREFACE_BYTES},
-    config::{Config, Limits},
-    grpc::{
-        REQUEST_BYTES_MAX,
-        access_layer::{AccessLayer, AccessService},
-        admin::{
-            AdminService, diagnostics::DiagnosticsService, drops::DropsService, gossip::GossipService,
-            keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext,
-            recovery::RecoveriesService,
-        },
-        auth::AuthService,
-        backup::BackupService,
-        decode_error_layer::DecodeErrorLayer,
-        kv::KvService,
-        query::QueryService,
-        stream::StreamService,
-        watch::WatchService,
-    },
-    observability::http::{self, HttpState},
-    open_files::OpenFiles,
-    peer::{
-        inbound::FRAME_BYTES_MAX,
-        service::PeerService,
-        transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
-    },
-    tls::{self, NodeTls, PeerTls},
-};
+use crate::{acceptor::{Acceptor, HTTP2_PREFACE_BYTES}, config::{Config, Limits}, grpc::{REQUEST_BYTES_MAX, kv::KvService, query::QueryService, stream::StreamService, watch::WatchService}, rpc::{access_layer::{AccessLayer, AccessService}, decode_error_layer::DecodeErrorLayer}, services::{admin::{AdminService, diagnostics::DiagnosticsService, drops::DropsService, gossip::GossipService, keyspace_options::KeyspacesService, monitor::MonitorService, node_status::AdminContext, recovery::RecoveriesService}, auth::AuthService, backup::BackupService}, probes::{self, HttpState}, os::open_files::OpenFiles, peer::{inbound::FRAME_BYTES_MAX, service::PeerService, transport::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES}}, tls::{self, NodeTls, PeerTls}};
 use futures::{StreamExt as _, future::OptionFuture};
 use kvorum_api::proto::{
     self, admin_server::AdminServer, backup_server::BackupServer, kv_server::KvServer, peer_server::PeerServer,
@@ -216,7 +189,7 @@ pub async fn serve_redis(
 pub async fn serve_peers(
     listener: TcpListener,
     tls: PeerTls,
-    discovery: crate::startup::discovery::DiscoveryService,
+    discovery: crate::run::startup::discovery::DiscoveryService,
     context: Arc<AdminContext>,
     stop: watch::Receiver<bool>,
 ) -> Result<(), ListenError> {

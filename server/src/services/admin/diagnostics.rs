@@ -3,7 +3,7 @@
 //! **Invariant.** No call needs a majority, and no reply holds a key, value, secret or user name.
 
 use super::{describe, monitor, node_status::AdminContext, upgrade};
-use crate::{events, frontend::router::RoutingTable, grpc::error};
+use crate::{services::events, frontend::router::RoutingTable, grpc::error};
 use kvorum_api::{AdminError, proto};
 use kvorum_client::doctor::{self, Facts, Thresholds};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

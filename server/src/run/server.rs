@@ -9,30 +9,7 @@
 //!
 //! **Invariant.** Every task spawned here is aborted when the `Server` is dropped.
 
-use crate::{
-    access::Access,
-    config::{self, Config},
-    datadir::{
-        disk_monitor::DiskMonitor,
-        identity::DataDirectory,
-        map_file::{self, MapFile},
-        storage::Storage,
-    },
-    events::{self, NodeObserver},
-    frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router},
-    gossip::{self, Gossip, GossipConfig, GossipState},
-    grpc::admin::{monitor::SampleSources, node_status::AdminContext},
-    hints,
-    observability::requests::Telemetry,
-    peer::{
-        join::{AddNodeFn, JoinHandler},
-        transport::TcpTransport,
-    },
-    query::Queries,
-    readiness::{Readiness, Reasons},
-    startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number},
-    tls::PeerTls,
-};
+use crate::{access::Access, config::{self, Config}, datadir::{disk_monitor::DiskMonitor, identity::DataDirectory, map_file::{self, MapFile}, storage::Storage}, services::{events::{self, NodeObserver}, admin::{monitor::SampleSources, node_status::AdminContext}, hints, query::Queries, readiness::{Readiness, Reasons}}, frontend::{Frontend, admission::Admission, forward::Forwarder, router::Router, telemetry::Telemetry}, gossip::{self, Gossip, GossipConfig, GossipState}, peer::{join::{AddNodeFn, JoinHandler}, transport::TcpTransport}, run::startup::{Fatal, StartupInfo, join::JoinRequest, node_config::node_config, random_number}, tls::PeerTls};
 use kvorum_api::{AdminError, Effect, Mode};
 use kvorum_consensus::{
     Clock, Env, Node,
@@ -99,7 +76,7 @@ impl Server {
             transport: Arc::new(transport),
             clock,
             blocking: Blocking::pool(config.storage.blocking_threads, BLOCKING_QUEUE_MAX),
-            idle_probe: crate::cpu_idle::idle_probe(),
+            idle_probe: crate::os::cpu_idle::idle_probe(),
             seed: random_number()? as u64,
         };
         let node = Node::start(env.clone(), node_config(&config, &startup)?).await.map_err(Fatal::of)?;
@@ -140,7 +117,7 @@ impl Server {
             queries,
             join_handler: Arc::new(join_handler),
             sample_sources: SampleSources { config: config.clone(), recorder },
-            watches: crate::watch::Watches::new(frontend.clone()),
+            watches: crate::services::watch::Watches::new(frontend.clone()),
             events: events::spawn_all(&frontend, peer_tls.connector(), &mut tasks),
             frontend,
             journal: env.journal.clone(),
@@ -193,7 +170,7 @@ impl Server {
         &self,
         health: &HealthReporter,
         stop: &watch::Sender<bool>,
-        mut listeners: JoinSet<Result<(), crate::listen::ListenError>>,
+        mut listeners: JoinSet<Result<(), crate::run::listen::ListenError>>,
     ) {
         let drain_timeout = self.config.limits.drain_timeout;
         let deadline = Instant::now() + drain_timeout;
@@ -268,7 +245,7 @@ fn spawn_map_followers(frontend: &Arc<Frontend>, env: &Env, peer_tls: &PeerTls, 
     tasks.spawn(frontend.access.clone().confirm_map(node.clone()));
     tasks.spawn(frontend.access.clone().count_keyspace_bytes(node.clone()));
     tasks.spawn(update_peer_tls(peer_tls.clone(), node.watch_map()));
-    tasks.spawn(crate::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), node.watch_map()));
+    tasks.spawn(crate::services::row_cache::follow_policies(env.engine.clone(), env.blocking.clone(), node.watch_map()));
 }
 
 /// Rebuilds the routing table whenever the cluster map changes.

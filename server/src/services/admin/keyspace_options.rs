@@ -1,7 +1,7 @@
 //! The `kv.v1.Keyspaces` service: keyspace options and row cache statistics.
 
 use super::{AdminService, keyspace_spec, node_status::AdminContext, to_response};
-use crate::{grpc::access_layer::caller, query::shard::check_merge_rule, row_cache};
+use crate::{rpc::access_layer::caller, services::{query::shard::check_merge_rule, row_cache}};
 use kvorum_analytics::keyspace::parse_schema;
 use kvorum_api::{AdminError, MergeRule, RowCachePolicy, proto};
 use kvorum_consensus::metadata::{KeyspaceRow, KeyspaceSpec, MetadataCommand};

@@ -4,21 +4,7 @@
 //! **Invariant.** Every call gets one response: it is rejected immediately, completes, or times out. Its admission
 //! permit is released at that point.
 
-use crate::{
-    access::{Caller, Denial, Need, Session, Share},
-    frontend::{
-        CallOptions, Frontend, RequestHeader, ResolvedRequest,
-        admission::Permit,
-        convert::{from_proto::FullRequestId, response},
-        dispatch::{Deadline, Get, Mutations, WriteRequest, write_timeout_error},
-        router::ShardRoute,
-    },
-    grpc::{deadline, error},
-    observability::{
-        metrics::Op,
-        requests::{Served, Telemetry, within},
-    },
-};
+use crate::{access::{Caller, Denial, Need, Session, Share}, frontend::{CallOptions, Frontend, RequestHeader, ResolvedRequest, admission::Permit, convert::{from_proto::FullRequestId, response}, dispatch::{Deadline, Get, Mutations, WriteRequest, write_timeout_error}, router::ShardRoute, deadline, telemetry::{Served, Telemetry, within}}, grpc::error, observability::metrics::Op};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use kvorum_api::{

@@ -3,10 +3,7 @@
 //! **Invariant.** Recovery runs only if the request explicitly accepts data loss.
 
 use super::{operator::keyspace_of, to_response};
-use crate::{
-    frontend::{Frontend, router::RoutingTable},
-    grpc::deadline,
-};
+use crate::frontend::{Frontend, router::RoutingTable, deadline};
 use kvorum_api::{AdminError, Effect, NodeId, proto};
 use kvorum_consensus::{
     metadata::{RecoveredShard, RecoveryRow, TornTransaction},

@@ -26,13 +26,13 @@ pub struct AdminContext {
     pub engine: Arc<dyn kvorum_storage::Engine>,
     /// The pool for blocking disk I/O.
     pub blocking: kvorum_storage::Blocking,
-    pub watches: Arc<crate::watch::Watches>,
-    pub events: Arc<crate::events::EventLog>,
+    pub watches: Arc<crate::services::watch::Watches>,
+    pub events: Arc<crate::services::events::EventLog>,
     /// Queries and columnar mirrors.
-    pub queries: Arc<crate::query::Queries>,
+    pub queries: Arc<crate::services::query::Queries>,
     /// The start count of this boot.
     pub start: StartCount,
-    pub readiness: Arc<crate::readiness::Readiness>,
+    pub readiness: Arc<crate::services::readiness::Readiness>,
     pub started: Instant,
     pub join_handler: Arc<JoinHandler>,
     pub sample_sources: super::monitor::SampleSources,

@@ -10,23 +10,7 @@
 //! **Invariant.** Nothing is served before the start count is durable; nothing is acknowledged after the journal
 //! stopped.
 
-use crate::{
-    cluster_key::KeyFile,
-    config::Config,
-    datadir::{
-        disk_monitor::DiskMonitor,
-        identity::{DataDirectory, Identity},
-    },
-    gossip,
-    listen::{self, ListenError, Listeners},
-    observability::{http::HttpState, otlp},
-    reload,
-    server::Server,
-    startup::{
-        self, Fatal, Options,
-        discovery::{self, DiscoveryService},
-    },
-};
+use crate::{cluster_key::KeyFile, config::Config, datadir::{disk_monitor::DiskMonitor, identity::{DataDirectory, Identity}}, gossip, run::{listen::{self, ListenError, Listeners}, reload, server::Server, startup::{self, Fatal, Options, discovery::{self, DiscoveryService}}}, probes::HttpState, observability::otlp};
 use futures::FutureExt as _;
 use kvorum_consensus::Clock;
 use metrics_exporter_prometheus::PrometheusHandle;

@@ -111,7 +111,7 @@ pub fn fold(records: &[EventRecord]) -> Vec<ClusterEvent> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::events::record;
+    use crate::services::events::record;
 
     fn seen(kind: &str, span: [u64; 2], time_ms: u64) -> EventRecord {
         EventRecord { first: span[0], last: span[1], time_ms, ..record(kind.to_owned(), kind, kind.to_owned()) }

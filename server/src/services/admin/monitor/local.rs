@@ -1,12 +1,7 @@
 //! The sample of this node: its status, request counters, resources and settings.
 
 use super::counters::{self, series, sums};
-use crate::{
-    config::{self, Config},
-    grpc::admin::node_status::{AdminContext, node_status},
-    observability::http::metrics_page,
-    open_files::OpenFiles,
-};
+use crate::{config::{self, Config}, services::admin::node_status::{AdminContext, node_status}, probes::metrics_page, os::open_files::OpenFiles};
 use kvorum_api::{proto, text};
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -83,7 +78,7 @@ fn of_host(directory: &Path, counts_files: bool) -> proto::NodeResources {
     let [disk_free_bytes, disk_total_bytes] = disk.unwrap_or_default();
     let files = counts_files.then(|| fs::read_dir("/proc/self/fd").ok()).flatten();
     proto::NodeResources {
-        cpu_ms: crate::process_cpu::cpu_time().as_millis() as u64,
+        cpu_ms: crate::os::process_cpu::cpu_time().as_millis() as u64,
         memory_bytes: resident.and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) << 10,
         disk_free_bytes,
         disk_total_bytes,

@@ -8,16 +8,7 @@ use super::{
     shard::{Job, KeyFilter, LocalShard, ShardOutput, Task, check_merge_rule, mirror_view},
     wire,
 };
-use crate::{
-    frontend::{
-        RequestHeader, ResolvedRequest,
-        convert::{from_proto, validate},
-        router::ShardRoute,
-        scan_plan::{self, ScanSpec},
-    },
-    gossip::Rank,
-    grpc::admin::node_status::AdminContext,
-};
+use crate::{frontend::{RequestHeader, ResolvedRequest, convert::{from_proto, validate}, router::ShardRoute, scan_plan::{self, ScanSpec}}, gossip::Rank, services::admin::node_status::AdminContext};
 use kvorum_analytics::{
     keyspace::{Plan, View, parse_schema},
     query::{Clauses, KeyRange, Statement, Table},

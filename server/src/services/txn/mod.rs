@@ -12,11 +12,7 @@ use super::{
         validate,
     },
 };
-use crate::{
-    access::{Need, Session, Share},
-    grpc::error::{self, txn_failure},
-    observability::{metrics::Op, requests::within},
-};
+use crate::{access::{Need, Session, Share}, grpc::error::{self, txn_failure}, observability::metrics::Op, frontend::telemetry::within};
 use futures::future::try_join_all;
 use kvorum_api::{KeyspaceId, Mode, Permission, Refused, Stamp, frame::Failure, limits::KEY_BYTES_MAX, proto};
 use kvorum_consensus::txn::{Action, Lease, LeaseId, LeaseInfo, PendingState, Request, Reservation, TxnError};
